@@ -67,6 +67,11 @@ fn remove_marks(source: &mut Source) {
 fn the_last_point_before_an_unseen_rollback_outlasts_the_retention() {
     let source = &mut Source::start(1, "etcd");
     roll_back_unseen(source, |_| {});
+    let mut files = source.files(&format!("archive/_cluster/etcd/{}", timeline_of(source)));
+    files.retain(|it| it.to_string_lossy().contains("/record-"));
+    // The second record has the user.
+    fs::remove_file(&files[1]).expect("it exists");
+    source.kvctl("archive verify archive", 1, "has lost a record");
 }
 
 #[test]

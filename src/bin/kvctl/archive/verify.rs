@@ -79,15 +79,14 @@ impl Verifier {
         }
         let retentions = Retentions::read(&store).await?;
         for keyspace in keyspaces {
-            let limit = retentions.of(&keyspace).map(|it| Time::now().minus(it)).unwrap_or_default();
             let histories = History::list_all(&store, &keyspace, &markers).await?;
             is_empty &= histories.is_empty();
             let earlier_problems = self.problems.len();
             for history in &histories {
-                self.timeline(&store, history, limit).await?;
+                self.timeline(&store, history, &retentions).await?;
             }
             if let Some(newest) = histories.last().filter(|_| self.problems.len() == earlier_problems) {
-                self.newest_point(&store, &newest.stored, only.is_none()).await?;
+                self.point(&store, &newest.stored, None, only.is_none()).await?;
             }
         }
         for backup in backups {
@@ -100,8 +99,12 @@ impl Verifier {
         if is_empty { self.report("gap", &store.url_of(""), "it has no objects") } else { Ok(()) }
     }
 
-    /// `limit`: the start of the retention.
-    async fn timeline(&mut self, store: &Store, history: &History, limit: Time) -> Result<(), Failure> {
+    async fn timeline(
+        &mut self,
+        store: &Store,
+        history: &History,
+        retentions: &Retentions,
+    ) -> Result<(), Failure> {
         let timeline = &history.stored;
         let url = store.url_of(&format!("{}/{}", timeline.keyspace, timeline.id));
         let earlier_problems = self.problems.len();
@@ -124,14 +127,18 @@ impl Verifier {
                 self.failed(error)?;
             }
         }
+        // The replays may have taken hours, during which further objects have expired.
+        let limit = retentions.limit_of(&timeline.keyspace);
         let held = history.dated.held(limit);
         for span in &held {
             note(format_args!("{url}: {} is kept beyond the retention, because a gap follows it", span.end));
+            self.point(store, timeline, Some(span.end.revision), false).await?;
         }
         let held_to = held.last().map_or(0, |it| it.end.revision);
         let resumed = history.dated.snapshots.keys().find(|it| held_to > 0 && it.revision > held_to);
         let resumed = resumed.copied().unwrap_or_default();
-        self.cluster_objects(store, timeline, resumed.time).await?;
+        let base = history.dated.base_at(limit).filter(|_| !held.is_empty());
+        self.cluster_objects(store, timeline, base.map(|it| it.time).unwrap_or_default()).await?;
         self.explain_unfound(store, timeline, held_to).await?;
         for gap in history.dated.gaps().iter().filter(|gap| gap.last >= resumed.revision) {
             self.report("gap", &url, format_args!("it has {gap}"))?;
@@ -209,14 +216,15 @@ impl Verifier {
         Ok(())
     }
 
-    /// Checks that the newest point has its users, and that of `etcd` all keyspaces.
-    async fn newest_point(
+    /// Checks that a point has its users, and a whole one of `etcd` all keyspaces. The default is the newest.
+    async fn point(
         &mut self,
         store: &Store,
         timeline: &Timeline,
+        to_revision: Option<u64>,
         is_whole: bool,
     ) -> Result<(), Failure> {
-        let target = Target { timeline: Some(timeline.id), ..Target::default() };
+        let target = Target { to_revision, timeline: Some(timeline.id), ..Target::default() };
         let find = async || {
             if is_whole && timeline.keyspace == DEFAULT_NAME {
                 return Ok(ClusterPoint::find(store, &target, &Omissions::default()).await?.warnings);

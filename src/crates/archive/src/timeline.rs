@@ -259,7 +259,8 @@ impl Timeline {
     }
 
     /// The oldest snapshot that a restore from `limit` on needs.
-    pub(crate) fn base_at(&self, limit: Time) -> Option<&Mark> {
+    #[must_use]
+    pub fn base_at(&self, limit: Time) -> Option<&Mark> {
         // A later snapshot with an old time has had a wrong clock, and proves no age of those before it.
         self.snapshots.keys().take_while(|it| it.time <= limit).last().or(self.snapshots.keys().next())
     }
