@@ -87,8 +87,8 @@ impl Policy {
         out.count(self.roles.len());
         for (name, role) in &self.roles {
             out.blob(name.as_bytes());
-            out.count(role.granted().len());
-            for (keys, permission) in role.granted() {
+            out.count(role.grants().len());
+            for (keys, permission) in role.grants() {
                 out.blob(&keys.key);
                 out.blob(&keys.end);
                 put_choice(out, &PERMISSIONS, permission);

@@ -90,7 +90,7 @@ impl<'a> Rights<'a> {
 
     /// Checks that an action is permitted on at least one key.
     pub fn any_key(self, action: Action) -> Result<(), Denied> {
-        let is_permitted = self.is_root || self.roles().any(|role| role.keys(action).spans().len() > 0);
+        let is_permitted = self.is_root || self.roles().any(|role| !role.keys(action).spans().is_empty());
         if is_permitted { Ok(()) } else { Err(Denied::NoKeys(action)) }
     }
 
