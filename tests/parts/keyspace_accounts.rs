@@ -1,6 +1,11 @@
 //! The users and roles of created keyspaces in the policy: their format, their tokens and their limits.
 
-use distribkv_state::auth::{Change, Claims, Mode, Permission, Policy, ROOT, Refusal, Rights, Secret};
+use std::collections::BTreeMap;
+
+use distribkv_state::auth::{
+    Certificate, Change, Claims, Head, Mode, POLICY_KEY, PasswordHash, Permission, Policy, ROOT, Refusal,
+    Rights, Secret, Tenants, Terms, part_key,
+};
 use distribkv_state::mvcc::KeyRange;
 
 fn add_user(user: &str) -> Change {
@@ -67,7 +72,7 @@ fn a_tenant_changes_neither_the_operators_nor_the_mode() {
     let added = add_user("ann").apply_in(None, &before).expect("a new user");
     let grant = Change::GrantRole { user: "ann".into(), role: ROOT.into() };
     assert_eq!(grant.apply_in(None, &added), Err(Refusal::NameOfOperator));
-    // A restored snapshot can still bring such a name.
+    // An earlier version may have restored such a name.
     let policy = grant.apply(&added).expect("the user exists");
     for name in [ROOT, "ann"] {
         assert_eq!(add_user(name).apply_in(Some(2), &policy), Err(Refusal::NameOfOperator));
@@ -82,7 +87,7 @@ fn a_tenant_changes_neither_the_operators_nor_the_mode() {
 }
 
 #[test]
-fn large_tenants_leave_room_for_all_others() {
+fn large_tenants_leave_room_for_all_others_during_an_upgrade() {
     let accounts = |ranges: u8, key_bytes| {
         let empty = Change::AddRole { role: "r".into() }.apply(&Policy::default()).expect("a new role");
         (0..ranges).fold(empty, |policy, byte| {
@@ -101,4 +106,73 @@ fn large_tenants_leave_room_for_all_others() {
     assert!(policy.with_accounts(1000, accounts(1, 430)).is_ok());
     assert!(policy.with_accounts(3, accounts(62, 1000)).is_ok(), "a large one may shrink");
     assert!(add_user("operator").apply(&policy).is_ok());
+}
+
+fn holders(policy: &Policy, name: &str) -> Vec<u64> {
+    let holds = |id: &u64| {
+        policy.enforced_in(*id).users.get(name).is_some_and(|it| it.certificate() != Certificate::Denied)
+    };
+    policy.tenants.keys().copied().filter(holds).collect()
+}
+
+#[test]
+fn a_snapshot_brings_neither_an_operator_nor_a_foreign_certificate() {
+    let mut policy = with_root(&policy(), None, "ops");
+    let snapshot = |name| with_root(&Policy::default(), None, name);
+    assert_eq!(policy.with_accounts(3, snapshot("ops")), Err(Refusal::NameOfOperator));
+    let restored = policy.with_accounts(3, snapshot("ann")).expect("it is small");
+    assert_eq!(holders(&restored, "ann"), [1]);
+    assert_eq!(restored.accounts_of(Some(3)).users["ann"].certificate(), Certificate::Held, "it is hidden");
+    for _ in 0..2 {
+        policy.adopt(Some(3), snapshot("ann"));
+        assert_eq!(holders(&policy, "ann"), [1]);
+    }
+}
+
+/// Tenants change their users in a seeded order, and each policy is stored and read again.
+#[test]
+fn tenants_never_share_a_certificate_and_the_stored_parts_stay_whole() {
+    let terms = Terms { may_divide: true, ..Terms::default() };
+    let keys = KeyRange::single(vec![1; 60_000].into());
+    let grant = Change::GrantPermission { role: "r".into(), keys, permission: Permission::Read };
+    let role = Change::AddRole { role: "r".into() };
+    let large = role.apply(&Policy::default()).and_then(|it| grant.apply(&it)).expect("a valid role");
+    let (mut policy, mut values, mut cache) = (Policy::default(), BTreeMap::new(), Tenants::default());
+    let mut seed = 1_u64;
+    for _ in 0..1000 {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let (id, user, password) = ((seed >> 33) % 24, "app".to_owned(), PasswordHash::default());
+        let apply =
+            |change: Change| change.apply_on(terms, Some(id), &policy).unwrap_or_else(|_| policy.clone());
+        let next = match seed >> 61 {
+            0 => apply(add_user(&user)),
+            1 | 2 => apply(Change::AddUser { user, password: Some(password) }),
+            3 => apply(Change::SetPassword { user, password }),
+            4 => apply(Change::DeleteUser { user }),
+            5 => policy.without_tenants(&[id]),
+            _ => policy.with_restored(id, large.clone(), terms).expect("its space is its own"),
+        };
+        let (before, after) = (holders(&policy, "app"), holders(&next, "app"));
+        assert!(after.len() <= 1 && after.iter().all(|it| *it == id || before.contains(it)), "{after:?}");
+        for lost in before.iter().filter(|it| **it != id && !after.contains(it)) {
+            assert_eq!(policy.enforced_in(*lost).users["app"].certificate(), Certificate::Provisional);
+        }
+
+        values.extend(next.writes_after(&policy));
+        values.retain(|_, value| value.is_some());
+        let value = |key: bytes::Bytes| values[&key].clone().expect("it is stored");
+        let stored = value(POLICY_KEY);
+        assert!(Head::decode(&stored[..(seed >> 20) as usize % stored.len().min(500)]).is_err());
+        let mut head = Head::decode(&stored).expect("a head");
+        head.exchange(&mut cache);
+        let wanted = head.wanted().unwrap_or_default();
+        assert!(wanted.len() <= 2, "unchanged parts are read again: {wanted:?}");
+        for id in wanted {
+            head.add(id, &value(part_key(id))).expect("a part");
+        }
+        head.exchange(&mut cache);
+        policy = head.finish();
+        assert!(policy == next && values.len() == cache.len() + 1);
+    }
+    assert!(!cache.is_empty());
 }

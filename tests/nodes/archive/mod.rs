@@ -1,5 +1,6 @@
 //! Archives in a directory or a mock of S3. `tests/clients` has the tests with a real server.
 
+mod accounts;
 mod clocks;
 mod encryption;
 mod losses;

@@ -118,12 +118,12 @@ fn has_mark(text: &str) -> bool {
     text.contains(MARK) || MARK.as_bytes().windows(6).any(|part| text.contains(&BASE64_STANDARD.encode(part)))
 }
 
-async fn add_root(client: &Client, name: &str, password: &str) {
+pub(super) async fn add_root(client: &Client, name: &str, password: &str) {
     client.ask("UserAdd", &json!({"name": name, "password": password}).to_string()).await;
     client.ask("UserGrantRole", &json!({"user": name, "role": "root"}).to_string()).await;
 }
 
-async fn cluster_with_access_control() -> SecureCluster {
+pub(super) async fn cluster_with_access_control() -> SecureCluster {
     let cluster = SecureCluster::start(1).await;
     add_root(&cluster.root(1), "root", "").await;
     add_root(&cluster.root(1), "operator", "secret").await;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod commands;
+mod identities;
 mod isolation;
 mod routing;
 mod secure_cluster;

@@ -1,0 +1,64 @@
+//! The users and roles of tenants in snapshots, backups and archives.
+
+use std::process::Command;
+
+use super::site::Site;
+use super::source::assert_exit;
+use crate::processes::Cluster;
+use crate::processes::skip::works_or_skip;
+
+#[test]
+fn full_tenants_and_their_certificates_survive_each_restore() {
+    let (mut site, key) = (Site::start(Cluster::new_quick(1)), "k".repeat(63_000));
+    site.run(&format!(
+        "keyspace create t0; --keyspace t0 role add r; --keyspace t0 role grant-permission r read {key};
+         keyspace backup t0 full.db"
+    ));
+    // Together they exceed one value of the system group, and one answer to an archiver.
+    for number in 1..=33 {
+        site.run(&format!("keyspace restore t{number} full.db"));
+    }
+    site.kvctl(&format!("--keyspace t33 role grant-permission r read {key:.1000}"), 2, "in one keyspace");
+    site.run(
+        "keyspace delete t9 --yes; --keyspace t33 user add app --no-password;
+         keyspace deny-certificate t33 app; backup all; keyspace restore t9 all --from-keyspace t32",
+    );
+    site.kvctl("--keyspace t9 role get r", 0, &key);
+    site.archive("--all-keyspaces", &["keyspace t33:", "keyspace t9:"]);
+    for source in ["archive", "all"] {
+        site.restore(&format!("--from {source}"));
+        site.run("--keyspace t33 role add later");
+        site.kvctl("--keyspace t33 role get r", 0, &key);
+        site.kvctl("keyspace list", 0, "does not count for the user in t33");
+    }
+}
+
+#[test]
+fn neither_a_restore_nor_auth_disable_opens_the_cluster_silently() {
+    let mut site = Site::start(Cluster::new_quick(1));
+    site.run(
+        "keyspace create a; --keyspace a user add ops --no-password; keyspace backup a a.db;
+         --keyspace a user delete ops; user add ops --no-password; user grant-role ops root",
+    );
+    for flags in ["--dry-run", ""] {
+        site.kvctl(&format!("keyspace restore b a.db {flags}"), 2, "names of operators");
+    }
+    site.kvctl("keyspace restore b a.db --without-user ops", 0, "0 users");
+
+    site.run("user add root:pw; auth enable");
+    site.user = Some("root:pw");
+    site.kvctl("auth disable", 0, "any client can read, change and delete all 3 keyspaces");
+    site.kvctl("auth status", 0, "is off");
+    if !works_or_skip("script --version") {
+        return;
+    }
+    site.run("auth enable");
+    let kvctl = format!("{} --endpoints {}", env!("CARGO_BIN_EXE_kvctl"), site.cluster.node(1).address);
+    for (answer, code, status) in [("no", 2, "is on"), ("yes", 0, "is off")] {
+        let line = format!("{kvctl} --timeout 25s --user root:pw auth disable");
+        let mut terminal = Command::new("sh");
+        terminal.args(["-c", &format!("echo {answer} | script -qec '{line}' /dev/null")]);
+        assert_exit(site.exit_of(terminal), code, "type yes");
+        site.kvctl("auth status", 0, status);
+    }
+}
