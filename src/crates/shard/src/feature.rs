@@ -21,7 +21,7 @@ pub enum Feature {
     Keyspaces = 8,
     /// The introductions in a handshake, and public instances.
     Instance = 9,
-    /// The commands and formats that isolate tenants.
+    /// The commands and formats that isolate tenants: parts of the access policy, and states of certificates.
     Isolation = 10,
 }
 
