@@ -9,4 +9,5 @@ mod pins;
 mod model;
 mod random;
 mod replica;
+mod spills;
 mod values;
