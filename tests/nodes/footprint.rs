@@ -25,7 +25,7 @@ async fn empty_node(cores: &str) -> (Cluster, u64) {
 }
 
 /// A number in the kernel's status of a process.
-fn status_of(process: u32, field: &str) -> u64 {
+pub fn status_of(process: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).expect("the process runs");
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
     value.and_then(|value| value.parse().ok()).expect("Linux reports it")

@@ -1,6 +1,7 @@
 //! Created etcd keyspaces.
 
 mod backups;
+mod bulk;
 mod commands;
 mod identities;
 mod isolation;
