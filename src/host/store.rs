@@ -17,7 +17,7 @@ use distribkv_edge::{SERVICES, is_etcd_service};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Member};
+use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::etcd_group;
 use distribkv_shard::{
@@ -173,6 +173,10 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn send_catalog(&self, catalog: &Arc<Catalog>) {
         self.runner.send_members(catalog);
+    }
+
+    fn admitted_directory(&self, node: NodeId) -> Option<Binding> {
+        self.runner.admitted_directory(node)
     }
 
     fn instance(&self) -> Option<Instance> {

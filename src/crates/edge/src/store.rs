@@ -22,7 +22,7 @@ use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::feature::Feature;
-use distribkv_shard::members::Catalog;
+use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
@@ -64,6 +64,12 @@ pub trait Store: Clone + 'static {
     /// Sends a catalog that this node has committed to the other nodes.
     #[doc(hidden)]
     fn send_catalog(&self, _catalog: &Arc<Catalog>) {}
+
+    /// The data directory with which a node was last admitted.
+    #[doc(hidden)]
+    fn admitted_directory(&self, _node: NodeId) -> Option<Binding> {
+        None
+    }
 
     /// The instance of the cluster, if the node knows it.
     #[doc(hidden)]

@@ -125,10 +125,11 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         }
         // A group elects its first leader only if a quorum of voters recognizes itself as its founders.
         let unbound_max = if self.env.now() < *bound_by { 0 } else { (catalog.voters().count() - 1) / 2 };
-        if matches!(change, KeyspaceChange::Create(_) | KeyspaceChange::Stage { .. })
-            && catalog.unbound_voters() > unbound_max
-        {
-            return Ok(None);
+        if matches!(change, KeyspaceChange::Create(_) | KeyspaceChange::Stage { .. }) {
+            if catalog.unbound_voters() > unbound_max {
+                return Ok(None);
+            }
+            next.update_founders(&catalog, |node| self.store.admitted_directory(node));
         }
         if let (KeyspaceChange::Delete { .. }, Some(old)) = (&change, old) {
             next.record_deleted_revision(name, self.revision_of(old.id()).await.max(old.start));

@@ -56,6 +56,11 @@ impl RecordedStarts {
         }
     }
 
+    /// The data directory with which a node was last admitted.
+    pub(crate) fn directory_of(&self, node: NodeId) -> Option<Binding> {
+        self.starts.lock().unwrap_or_else(PoisonError::into_inner).get(&node.0).map(|(of, _)| *of)
+    }
+
     /// The refusal of a hello that does not descend from the recorded start of its directory.
     pub(crate) fn check_descent(&self, hello: &Hello) -> Option<Rejection> {
         let (of, start) = *self.starts.lock().unwrap_or_else(PoisonError::into_inner).get(&hello.node.0)?;

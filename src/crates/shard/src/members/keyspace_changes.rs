@@ -21,7 +21,7 @@ use distribkv_base::keyspace::{NAME_RULE, is_name, is_reserved};
 use distribkv_base::slot::slot_of;
 use distribkv_log::PeerDirectory;
 
-use super::catalog::Catalog;
+use super::catalog::{Binding, Catalog};
 use super::keyspaces::{
     Closing, KEYSPACES_MAX, KeptHistory, Keyspace, KeyspaceGroup, KeyspaceSettings, Keyspaces, first_group,
     keyspace_number,
@@ -266,6 +266,25 @@ impl Catalog {
         voters
             .map(|it| (it.id.0, it.binding.map_or(0, |bound| PeerDirectory::from(bound).directory.0)))
             .collect()
+    }
+
+    /// Founds the groups that `before` lacks in the `admitted` directories, if these are of later recoveries
+    /// than the bound ones. A node binds its directory only while it runs, and a group that is founded in a
+    /// lost one tolerates one loss less. Any choice is safe, because it names one directory of each node.
+    pub fn update_founders(&mut self, before: &Self, admitted: impl Fn(NodeId) -> Option<Binding>) {
+        let recovered_at = |it: Option<Binding>| it.map_or(0, |it| PeerDirectory::from(it).recovered_at.0);
+        let mut all = self.keyspaces().clone();
+        let groups = all.list.iter_mut().flat_map(|it| it.group.iter_mut().chain(&mut it.staged));
+        let added = groups.filter(|group| group.id >= before.keyspaces().next_group);
+        for (node, directory) in added.flat_map(|group| &mut group.founders) {
+            let bound = self.node(NodeId(*node)).and_then(|member| member.binding);
+            if let Some(newest) = admitted(NodeId(*node))
+                && recovered_at(Some(newest)) > recovered_at(bound)
+            {
+                *directory = PeerDirectory::from(newest).directory.0;
+            }
+        }
+        self.set_keyspaces(Arc::new(all));
     }
 
     /// The number of voters whose data directory is unknown. They may not count as founders.

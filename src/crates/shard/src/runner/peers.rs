@@ -12,7 +12,7 @@ use super::Runner;
 use super::core::LOG_TARGET;
 use crate::admission::{Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection};
 use crate::feature::Feature;
-use crate::members::{Catalog, Member};
+use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
 use crate::runner_config::Config;
@@ -70,6 +70,12 @@ impl<E: Env> Runner<E> {
     /// Shares the records of admission with this core.
     pub fn set_recorded(&self, recorded: RecordedStarts) {
         self.core.borrow_mut().offers.recorded = recorded;
+    }
+
+    /// The data directory with which a node was last admitted.
+    #[must_use]
+    pub fn admitted_directory(&self, node: NodeId) -> Option<Binding> {
+        self.core.borrow().offers.recorded.directory_of(node)
     }
 
     /// The instance of the cluster, if the node knows it.
