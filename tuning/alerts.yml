@@ -261,7 +261,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has a NOSPACE alarm, and refuses writes."
-          description: Free space or raise its quota. Then run etcdctl alarm disarm on an endpoint of that keyspace.
+          description: Free space or raise its quota. Then run kvctl --keyspace NAME alarm disarm.
 
       - alert: DistribKVKeyspacePortFailed
         expr: |
