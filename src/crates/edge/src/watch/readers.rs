@@ -165,7 +165,7 @@ async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {
         // Streams run first: they use the last page, and their watchers join the next read.
         futures_lite::future::yield_now().await;
         shared.throttle.admit(&shared.env, &mut account).await;
-        let Some(mut wanted) = shared.watchers.borrow().wanted(round) else { break };
+        let Some(mut wanted) = shared.watchers.borrow_mut().wanted(round) else { break };
         match read_revisions(&shared, &mut wanted, &Pin::default(), None).await {
             Ok(read) if read.end <= wanted.from => shared.env.sleep(RETRY_DELAY).await,
             Ok(Revisions { draft, events, end, .. }) => {

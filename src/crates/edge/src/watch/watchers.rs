@@ -103,6 +103,8 @@ pub(super) struct Watchers {
     transitions: u64,
     /// The last revision with too many previous values. It is not read for the keys of later watchers.
     oversized: Revision,
+    /// The events of the watcher that gets the next read of that revision for itself.
+    alone: Option<Scope>,
     bytes: usize,
     with_previous: usize,
 }
@@ -200,11 +202,14 @@ impl Watchers {
 
     /// Chooses the next read of the history. Even rounds serve the watcher that is furthest behind, so that
     /// it joins the others and shares their reads. Odd rounds serve the longest wait, so that none starves.
-    pub(super) fn wanted(&self, round: u64) -> Option<Wanted> {
+    pub(super) fn wanted(&mut self, round: u64) -> Option<Wanted> {
         let (from, _) = match round % 2 {
             0 => *self.behind.first()?,
             _ => *self.behind.iter().min_by_key(|(_, slot)| self.entries[*slot].since)?,
         };
+        if let Some(scope) = self.alone.take() {
+            return Some(Wanted { from: self.oversized, coverage: Coverage::of(&[&scope])? });
+        }
         let shared = if self.oversized == from { 1 } else { SHARED_REVISIONS_MAX };
         let slots = self.behind_at(from..Revision(from.0 + shared));
         let scopes: Vec<_> = slots.into_iter().map(|slot| &self[slot].cursor.scope).collect();
@@ -242,19 +247,23 @@ impl Watchers {
         }
     }
 
-    /// The same for the watchers that wait for these keys in a revision, or only for their previous values.
-    pub(super) fn overtake_keys(&mut self, revision: Revision, mut keys: Vec<&[u8]>, only_previous: bool) {
+    /// The same for the watchers that need all these keys of a revision, which exceed the memory. If they are
+    /// too many only for several watchers together, the one with the most gets a read for itself.
+    pub(super) fn overtake_keys(&mut self, revision: Revision, mut keys: Vec<&[u8]>, with_previous: bool) {
         keys.sort_unstable();
-        self.oversized = revision;
+        (self.oversized, self.alone) = (revision, None);
         // With so many watchers, the next read would cover these keys again.
         let are_many = self.behind.len() > WATCHERS_MAX;
+        let mut most = 0;
         for slot in self.behind_at(revision..revision.next()) {
-            let Scope { span, has_previous } = &self[slot].cursor.scope;
-            let first = keys.get(keys.partition_point(|key| span.start > **key));
-            if (*has_previous || !only_previous) && (are_many || first.is_some_and(|key| span.contains(key)))
-            {
+            let scope = self[slot].cursor.scope.clone();
+            let rest = &keys[keys.partition_point(|key| scope.span.start > **key)..];
+            let own = rest.partition_point(|key| scope.span.contains(key));
+            if (scope.has_previous || !with_previous) && (are_many || own == keys.len()) {
                 self[slot].overtaken_by = Some(revision.next());
                 self.set_state(slot, State::Ready);
+            } else if own > most {
+                (most, self.alone) = (own, Some(scope));
             }
         }
     }
