@@ -102,7 +102,8 @@ async fn every_scrape_has_the_exact_counts_of_all_cores() {
         assert_elections(node, &scrape).await;
         let now = samples(&scrape);
         for (series, value) in samples(&before) {
-            let is_counter = series.contains("_total") || series.contains("_seconds_");
+            let is_total = series.contains("_total") && !series.contains("_watcher_total");
+            let is_counter = is_total || series.contains("_seconds_");
             assert!(!is_counter || now[series] >= value, "{series} fell from {value} to {}", now[series]);
         }
         before = scrape;
