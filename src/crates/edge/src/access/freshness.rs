@@ -103,6 +103,8 @@ struct Waiter {
 }
 
 /// Waits until the node's policy is fresh enough for a request that has arrived. A check has to follow.
+///
+/// Fails if the connection has lost its keyspace in a catalog that is as fresh.
 pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     edge: &Edge<E, S>,
     freshness: Freshness,
@@ -111,21 +113,11 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     let access = edge.access();
     let is_local =
         freshness == Freshness::Local || access.node().planted().is(PlantedBug::PolicyNotConfirmed);
-    if access.is_off() || (is_local && access.is_known()) {
-        return Ok(());
-    }
-    wait_for_read(edge, freshness, deadline, false).await.map(drop)
-}
-
-/// Like [`wait_for_policy`], for a request to the connection's keyspace. Fails if the connection has lost it.
-pub(crate) async fn wait_for_selection<E: Env, S: Store>(
-    edge: &Edge<E, S>,
-    freshness: Freshness,
-    deadline: Instant,
-) -> Result<(), AccessError> {
-    if freshness == Freshness::Local || !edge.depends_on_catalog() {
-        wait_for_policy(edge, freshness, deadline).await?;
-    } else if let Some(catalog) = wait_for_read(edge, freshness, deadline, true).await? {
+    let has_policy = access.is_off() || (is_local && access.is_known());
+    let needs_catalog = !is_local && edge.depends_on_catalog();
+    if (needs_catalog || !has_policy)
+        && let Some(catalog) = wait_for_read(edge, freshness, deadline, needs_catalog).await?
+    {
         edge.compare_selection(&catalog);
     }
     if edge.is_selection_outdated() {
@@ -141,10 +133,8 @@ pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Edge<E, S>, method: Metho
         Doubt::Slight => Freshness::Preferred,
         Doubt::Serious => Freshness::Confirmed,
     };
-    let Method::Etcd(method) = method else { return None };
     // These return no keys, and help to diagnose a lost quorum.
-    let is_status =
-        matches!(method, EtcdMethod::MemberList | EtcdMethod::Maintenance(MaintenanceCall::Status));
+    let is_status = Freshness::of(method) == Freshness::Local && !may_be_linearizable(method);
     (!is_status).then_some(freshness)
 }
 
@@ -184,7 +174,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     let access = edge.access();
     if let Some(freshness) = first_freshness(edge, method) {
         let due = deadline.min(edge.env().now() + edge.inner.options.etcd.request_timeout());
-        wait_for_selection(edge, freshness, due).await?;
+        wait_for_policy(edge, freshness, due).await?;
         edge.settle_selection();
     }
     if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {

@@ -19,7 +19,7 @@ use super::method::{ElectionCall, EtcdMethod};
 use super::options::EtcdOptions;
 use super::{auth_leases, error};
 use crate::Edge;
-use crate::access::{Caller, Freshness, wait_for_selection};
+use crate::access::{Caller, Freshness, wait_for_policy};
 use crate::budget::{Budget, Reservation};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
@@ -167,7 +167,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if self.edge.access().is_off() && !self.edge.depends_on_catalog() {
             return Ok(());
         }
-        wait_for_selection(self.edge, freshness, self.due()).await.map_err(|refusal| {
+        wait_for_policy(self.edge, freshness, self.due()).await.map_err(|refusal| {
             if self.edge.is_selection_outdated() { error::selection_outdated() } else { of_access(refusal) }
         })
     }

@@ -146,7 +146,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         }
         Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) | Request::Members => None,
     };
-    let answer = if edge.access().is_off() {
+    let answer = if edge.access().is_off() && !edge.depends_on_catalog() {
         Answering::Sent(edge.store().call(shard, request, deadline))
     } else {
         let (edge, caller) = (edge.clone(), caller.clone());

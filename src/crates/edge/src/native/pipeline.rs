@@ -274,7 +274,7 @@ async fn read<E: Env, S: Store>(
             Guarded::Gone => return Err(ReadError::Status(Status::shutting_down())),
         };
         match decode(edge, state, message, deadline)? {
-            Some(decoded) if edge.access().is_off() => state.begin(decoded),
+            Some(decoded) if edge.access().is_off() && !edge.depends_on_catalog() => state.begin(decoded),
             Some(decoded) => {
                 let mut batch = vec![decoded];
                 let end = gather(edge, state, &mut messages, &mut batch, deadline).await;

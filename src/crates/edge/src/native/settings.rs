@@ -9,6 +9,7 @@ use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 
 use super::{Edge, encode};
 use crate::access::{Caller, PolicyStore};
+use crate::etcd::error::selection_outdated;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
@@ -29,6 +30,10 @@ pub(super) async fn export<E: Env, S: Store>(
     // A restored keyspace gets its users before it serves, so the policy is read last.
     let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
     let stored = PolicyStore::new(env, store, edge.access().node(), deadline).read().await?;
+    edge.compare_selection(&catalog);
+    if edge.is_selection_outdated() {
+        return Err(selection_outdated());
+    }
     edge.access().check(caller, |rights| rights.root())?;
     let cluster_id = client_id(store, edge.keyspace().group()).expect("the wait has ended");
     let version = catalog.revision + stored.written_at.0;

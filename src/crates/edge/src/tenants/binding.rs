@@ -1,6 +1,6 @@
 //! Ties an open connection to the keyspace that it has selected, for as long as the catalog agrees.
 //!
-//! The node's own catalog may be behind, so [`wait_for_selection`](crate::access::wait_for_selection) reads
+//! The node's own catalog may be behind, so [`wait_for_policy`](crate::access::wait_for_policy) reads
 //! the current one for the first call of a connection, and for each write and linearizable read.
 //!
 //! Invariant: a binding that one catalog has contradicted stays outdated. Its connection starts no further
