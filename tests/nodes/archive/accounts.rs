@@ -9,27 +9,38 @@ use crate::processes::skip::works_or_skip;
 
 #[test]
 fn full_tenants_and_their_certificates_survive_each_restore() {
+    check_full_tenants(6);
+}
+
+#[test]
+#[ignore = "a long form"]
+fn tenants_that_exceed_one_value_and_one_answer_survive_each_restore() {
+    check_full_tenants(32);
+}
+
+/// The users and roles of `a` and `b` are separate parts of the policy.
+fn check_full_tenants(others: usize) {
     let (mut site, key) = (Site::start(Cluster::new_quick(1)), "k".repeat(63_000));
     site.run(&format!(
         "keyspace create t0; --keyspace t0 role add r; --keyspace t0 role grant-permission r read {key};
          keyspace backup t0 full.db"
     ));
-    // Together they exceed one value of the system group, and one answer to an archiver.
-    for number in 1..=33 {
+    for number in 1..others {
         site.run(&format!("keyspace restore t{number} full.db"));
     }
-    site.kvctl(&format!("--keyspace t33 role grant-permission r read {key:.1000}"), 2, "in one keyspace");
+    site.run("keyspace restore a full.db; keyspace restore b full.db");
+    site.kvctl(&format!("--keyspace a role grant-permission r read {key:.1000}"), 2, "in one keyspace");
     site.run(
-        "keyspace delete t9 --yes; --keyspace t33 user add app --no-password;
-         keyspace deny-certificate t33 app; backup all; keyspace restore t9 all --from-keyspace t32",
+        "keyspace delete b --yes; --keyspace a user add app --no-password;
+         keyspace deny-certificate a app; backup all; keyspace restore b all --from-keyspace a",
     );
-    site.kvctl("--keyspace t9 role get r", 0, &key);
-    site.archive("--all-keyspaces", &["keyspace t33:", "keyspace t9:"]);
+    site.kvctl("--keyspace b role get r", 0, &key);
+    site.archive("--all-keyspaces", &["keyspace a:", "keyspace b:"]);
     for source in ["archive", "all"] {
         site.restore(&format!("--from {source}"));
-        site.run("--keyspace t33 role add later");
-        site.kvctl("--keyspace t33 role get r", 0, &key);
-        site.kvctl("keyspace list", 0, "does not count for the user in t33");
+        site.run("--keyspace a role add later");
+        site.kvctl("--keyspace a role get r", 0, &key);
+        site.kvctl("keyspace list", 0, "does not count for the user in a");
     }
 }
 

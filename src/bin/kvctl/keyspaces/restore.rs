@@ -40,6 +40,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     nodes.check(name, settings).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
     if old.as_ref().is_none_or(|it| it.group == 0)
+        && !contents.policy.users.is_empty()
         && let Some(names) = Names::read(&admin.clerk).await
     {
         names.check(&contents.policy)?;
