@@ -155,6 +155,12 @@ impl<E: Env> GroupStorage<E> {
         self.memtables.get().holds_back_answer(self.shard, || state.answer_bytes()) && !state.is_applying()
     }
 
+    /// Whether one of these two waits is likely. No event of the group ends them.
+    pub(crate) fn is_bulk_exceeded(&self) -> bool {
+        let sum = self.memtables.get();
+        sum.bulk_budget.is_some_and(|budget| sum.bulk_bytes.max(sum.answer_bytes) > budget.bytes)
+    }
+
     /// Updates the sums of the core. The state had these sizes before it applied entries.
     pub(crate) fn count_bulk(&self, state: &dyn Machine, bulk_before: usize, answer_before: usize) {
         self.memtables.update(|sum| Memtables {
