@@ -60,7 +60,7 @@ impl EtcdOptions {
         message_bytes + ENVELOPE_BYTES <= self.request_bytes_max
     }
 
-    /// The memory that one delete may take: a quarter of the node's.
+    /// The cost that one delete may have: a quarter of the node's memory, as a full disk takes no spills.
     pub(crate) fn delete_bytes_max(&self) -> u32 {
         self.answer_bytes_max.saturating_mul(4).try_into().unwrap_or(u32::MAX)
     }
