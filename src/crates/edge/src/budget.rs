@@ -134,6 +134,10 @@ impl CoreBudget {
         }
     }
 
+    pub(super) fn bytes_max(&self) -> usize {
+        self.core.bytes_max.get()
+    }
+
     /// The bytes in flight on all connections.
     pub(super) fn reserved(&self) -> usize {
         self.core.reserved.get()

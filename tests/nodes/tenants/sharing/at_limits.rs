@@ -151,7 +151,7 @@ impl Trial {
     async fn large_values(&self) {
         self.greedy.fill(scaled(20)).await;
         let calls = scaled(250);
-        self.hold("short reads", |it| it.unread(16, calls, RANGE, get("big/0/0"))).await;
+        self.hold("short reads", |it| it.unread(48, calls, RANGE, get("big/0/0"))).await;
         self.hold("lists", |it| it.unread(8, calls, RANGE, prefix("big/"))).await;
         self.hold("sorted reads", |it| it.unread(4, calls, RANGE, sorted("big/"))).await;
         self.hold("answers to writes", |it| it.unread(2, scaled(50), TXN, write_and_read("big/1"))).await;

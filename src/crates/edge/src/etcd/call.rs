@@ -250,14 +250,27 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     /// Runs an authorized query. The timeout of requests limits its wait for the cluster, but not its work.
-    pub(super) fn read_long(
+    pub(super) async fn read_long(
         &self,
         query: Query,
         consistency: Consistency,
-    ) -> impl Future<Output = Result<Served<Answer>, KeyspaceError>> {
-        let due = self.due();
+    ) -> Result<Served<Answer>, KeyspaceError> {
+        let mut due = self.due();
         let is_short = matches!(&query, Query::Range { range, .. } if range.keys.end.is_empty());
-        self.edge.keyspace().read_long(query, consistency, due, if is_short { due } else { self.due_late() })
+        let turns = &self.edge.served.read_turns[usize::from(is_short)];
+        let mut turn = None;
+        if self.edge.tenant().is_some() {
+            turn = turns.try_acquire().ok();
+            if turn.is_none() {
+                turn = Box::pin(turns.acquire()).await.ok();
+                // The wait for other long reads counts as work.
+                due = if is_short { due } else { self.due() };
+            }
+        }
+        let deadline = if is_short { due } else { self.due_late() };
+        let outcome = self.edge.keyspace().read_long(query, consistency, due, deadline).await;
+        drop(turn);
+        outcome
     }
 
     /// Runs a query that has passed its `check`.

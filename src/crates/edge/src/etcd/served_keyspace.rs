@@ -9,6 +9,7 @@ use distribkv_env::Env;
 
 use super::lock_waiter::RecentGrants;
 use super::quota::Usage;
+use super::request::SHORT_ANSWER_BYTES;
 use crate::EdgeOptions;
 use crate::access::{Access, NodeAccess};
 use crate::budget::CoreBudget;
@@ -42,6 +43,9 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(super) list_turn: tokio::sync::Mutex<()>,
     /// One request for a merge waits at the replica, whose queue also serves backups.
     pub(super) merge_turn: Arc<tokio::sync::Mutex<()>>,
+    /// A created keyspace's running reads of ranges, and of single keys. Their first attempts reserve no
+    /// memory, so each kind is limited to answers of a quarter of the core's bytes in flight.
+    pub(super) read_turns: [tokio::sync::Semaphore; 2],
     pub(super) usage: Usage,
     pub(super) recent_grants: RecentGrants,
 }
@@ -85,6 +89,8 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             backlog: Rc::default(),
             list_turn: tokio::sync::Mutex::default(),
             merge_turn: Arc::default(),
+            read_turns: [budget.bytes_max().div_ceil(4 * SHORT_ANSWER_BYTES); 2]
+                .map(tokio::sync::Semaphore::new),
             auth_turn: tokio::sync::Mutex::default(),
             handle,
             watches,
