@@ -31,7 +31,7 @@ const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Below this `memory_bytes`, kept memory and huge pages could take a node beyond it.
-const SMALL_NODE_BYTES: u64 = 512 << 20;
+const SMALL_NODE_BYTES: u64 = 1 << 30;
 
 fn is_small_node(settings: &Settings) -> bool {
     settings.node.heap_ready_bytes == 0 && settings.memory_bytes(cgroup::memory_bytes) < SMALL_NODE_BYTES
