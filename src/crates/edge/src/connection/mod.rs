@@ -302,7 +302,7 @@ where
             context.waker().wake_by_ref();
         }
         let bytes = unread.min(unread_before) + session.output().len();
-        let fits = self.backlog.resize(bytes, self.edge.limits().core_bytes_max);
+        let fits = self.backlog.resize(bytes, self.edge.limits().core_bytes_max / 4);
         if !fits {
             self.edge.log_refusal("too many clients of a keyspace do not read: closing their connections");
         }
