@@ -67,8 +67,11 @@ fn a_count_reads_few_blocks() {
 fn large_deletes_take_steps_and_a_compaction_frees_their_space() {
     for command in [delete_all(false), Command::Revoke { lease: LEASE }] {
         let mut replica = filled(5000, 100);
-        replica.apply(&command).expect("it is accepted");
-        assert!(replica.pauses >= 5, "{} pauses", replica.pauses);
+        let (loaded, mut steps) = (&mut Loaded::default(), 0);
+        while replica.step(&command, loaded).is_none() {
+            steps += usize::from(replica.state.is_applying());
+        }
+        assert!(steps >= 5, "the writes took {steps} steps");
         assert_eq!((replica.state.keys(), replica.state.revision()), (0, Revision(5002)));
         assert_eq!(count(&mut replica, KeyRange::all(), Some(Revision(5001))), 5000);
         replica.apply(&Command::Compact { revision: Revision(5002) }).expect("it is accepted");
