@@ -112,11 +112,14 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         self.edit(Arc::new(move |policy| change.apply(policy)), &authorize).await
     }
 
-    /// Removes the users and roles of deleted keyspaces.
+    /// Removes the users and roles of deleted keyspaces. Until then, these hold their certificates.
     #[doc(hidden)]
     pub async fn purge(&self) -> Result<(), AccessError> {
         // A keyspace exists before its users do. So one that a later catalog lacks is deleted.
         let policy = self.node.policy().ok_or(AccessError::UnknownPolicy)?.policy;
+        if policy.tenants.is_empty() {
+            return Ok(());
+        }
         let catalog = CatalogStore::new(self.env, self.store, self.deadline).current().await;
         let catalog = catalog.map_err(|_| AccessError::Failed(Failure::of(FailureKind::NoLeader)))?;
         let listed: BTreeSet<_> = catalog.keyspaces().all().iter().map(|keyspace| keyspace.id).collect();

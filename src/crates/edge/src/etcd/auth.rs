@@ -53,12 +53,8 @@ pub(super) async fn answer<E: Env, S: Store>(
             message.decode().map(|(pb::AuthDisableRequest {}, held)| (Change::Disable, held))?
         }
         AuthCall::UserAdd => {
-            let (pb::AuthUserAddRequest { name, password, options, .. }, held) = message.decode()?;
-            // In etcd, an empty password allows no login either.
-            let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
-            service.sharing = service.sharing_of(&name, has_password.then_some(&password[..])).await?;
-            let password = if has_password { Some(service.hash(password).await?) } else { None };
-            (Change::AddUser { user: name, password }, held)
+            let (request, held) = message.decode()?;
+            (service.prepare_user(request).await?, held)
         }
         AuthCall::UserDelete => {
             let (pb::AuthUserDeleteRequest { name }, held) = message.decode()?;
@@ -253,6 +249,19 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             return Ok(None);
         }
         Ok(names_of(&self.store().wait_for_nodes(changed.revision).await))
+    }
+
+    async fn prepare_user(&mut self, request: pb::AuthUserAddRequest) -> Result<Change, Status> {
+        let pb::AuthUserAddRequest { name, password, options, .. } = request;
+        // In etcd, an empty password allows no login either.
+        let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
+        self.sharing = self.sharing_of(&name, has_password.then_some(&password[..])).await?;
+        if self.sharing == Sharing::Refused {
+            let _turn = self.turn().await;
+            self.store().purge().await.map_err(of_access)?;
+        }
+        let password = if has_password { Some(self.hash(password).await?) } else { None };
+        Ok(Change::AddUser { user: name, password })
     }
 
     /// An operator who adds a user without a password, or with that of its namesake, means the same client.

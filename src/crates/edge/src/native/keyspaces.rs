@@ -121,12 +121,14 @@ async fn prepare_switch<E: Env, S: Store>(
         let accounts =
             if finish.users.is_empty() { Ok(Policy::default()) } else { Policy::decode(&finish.users) };
         let (id, accounts) = (keyspace.id, accounts.map_err(|_| Status::invalid("invalid users and roles"))?);
+        let policies = PolicyStore::new(env, store, edge.access().node(), deadline);
+        if !accounts.users.is_empty() {
+            policies.read().await.map_err(of_access)?;
+            policies.purge().await.map_err(of_access)?;
+        }
         let terms = Terms { may_divide: store.all_know(Feature::Isolation), ..Terms::default() };
         let edit = Arc::new(move |policy: &Policy| policy.with_restored(id, accounts.clone(), terms));
-        PolicyStore::new(env, store, edge.access().node(), deadline)
-            .edit(edit, &|_| Ok(()))
-            .await
-            .map_err(of_access)?;
+        policies.edit(edit, &|_| Ok(())).await.map_err(of_access)?;
     }
     Ok(())
 }
