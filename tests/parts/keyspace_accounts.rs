@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use distribkv_state::auth::{
     Certificate, Change, Claims, Head, Mode, POLICY_KEY, PasswordHash, Permission, Policy, ROOT, Refusal,
-    Rights, Secret, Tenants, Terms, part_key,
+    Rights, Secret, Sharing, Tenants, Terms, part_key,
 };
 use distribkv_state::mvcc::KeyRange;
 
@@ -127,6 +127,14 @@ fn a_snapshot_brings_neither_an_operator_nor_a_foreign_certificate() {
         policy.adopt(Some(3), snapshot("ann"));
         assert_eq!(holders(&policy, "ann"), [1]);
     }
+}
+
+#[test]
+fn a_tenant_cannot_take_a_certificate_that_an_operator_has_shared() {
+    let terms = Terms { sharing: Sharing::Allowed, ..Terms::default() };
+    let add = Change::AddUser { user: "app".into(), password: Some(PasswordHash::default()) };
+    let shared = (1..=2).try_fold(policy(), |it, id| add.apply_on(terms, Some(id), &it)).expect("new users");
+    assert_eq!(holders(&with_root(&shared, Some(3), "app"), "app"), [1, 2]);
 }
 
 /// Tenants change their users in a seeded order, and each policy is stored and read again.

@@ -30,6 +30,8 @@ use crate::store::Store;
 
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The parts that fit into one log entry with the head. New users can take certificates from many keyspaces.
+const CHANGED_PARTS_MAX: usize = 2 * PARTS_PER_CALL_MAX;
 /// The pause between two reads of the confirmations.
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -139,6 +141,10 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
             let (was_enabled, before, change) = (policy.is_enabled(), policy.revision, change.clone());
             let apply = move || change(&policy).map(|next| (next.revision, next.writes_after(&policy)));
             let (revision, writes) = self.env.offload(apply).await.map_err(AccessError::Refused)?;
+            if writes.len() > 1 + CHANGED_PARTS_MAX {
+                let unit = "keyspaces in one change; use deny-certificate for users with these names first";
+                return Err(AccessError::Refused(Refusal::Limit { unit, max: CHANGED_PARTS_MAX }));
+            }
             if revision == before || self.replace(written_at, writes).await? {
                 return Ok(Changed { was_enabled, revision });
             }

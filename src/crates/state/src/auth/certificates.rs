@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A certificate counts in a further keyspace only by the act of an operator.
 //! - The state is decided when a user arrives. Deleting a user gives its certificate to no other one.
-//! - Only an operator takes a certificate from a user, unless it is [`Certificate::Provisional`].
+//! - Only an operator takes a certificate away, except an unshared [`Certificate::Provisional`] one.
 //! - Adding a user has the same answer whether or not another tenant has the name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +103,9 @@ impl Policy {
             let has_password = holders.iter().any(|(id, user)| *id == keyspace && user.password.is_some());
             holders.retain(|(id, user)| *id != keyspace && user.certificate() != Certificate::Denied);
             let yields = |user: &User| !has_password && user.certificate() == Certificate::Provisional;
-            if sharing == Sharing::Refused && !holders.iter().all(|(_, user)| yields(user)) {
+            // Several holders are the decision of an operator.
+            let is_taken = holders.len() > 1 || holders.iter().any(|(_, user)| !yields(user));
+            if sharing == Sharing::Refused && is_taken {
                 states.entry(keyspace).or_default().push((name, Certificate::Denied));
                 continue;
             }
