@@ -106,6 +106,13 @@ fn large_tenants_leave_room_for_all_others_during_an_upgrade() {
     assert!(policy.with_accounts(1000, accounts(1, 430)).is_ok());
     assert!(policy.with_accounts(3, accounts(62, 1000)).is_ok(), "a large one may shrink");
     assert!(add_user("operator").apply(&policy).is_ok());
+
+    policy.divide_if_large();
+    assert!(Policy::decode(&policy.encode_head()).is_ok(), "a restore keeps the earlier format");
+    policy.adopt(Some(9), accounts(63, 1000));
+    assert_eq!(policy.check(), Ok(()));
+    policy.divide_if_large();
+    assert!(policy.encode_head().len() < 20_000, "restored tenants take the room of the operators");
 }
 
 fn holders(policy: &Policy, name: &str) -> Vec<u64> {

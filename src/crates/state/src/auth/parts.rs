@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use distribkv_base::codec::Sink as _;
 
-use super::change::POLICY_BYTES_MAX;
 use super::codec::{Reader, UnreadablePolicy};
 use super::policy::{POLICY_KEY, Policy, Tenant, Tenants};
 
@@ -115,15 +114,6 @@ impl Policy {
         }
         writes.extend(old.keys().filter(|id| !new.contains_key(id)).map(|id| (part_key(*id), None)));
         writes
-    }
-
-    /// Makes a part of each tenant, if a restored policy does not fit into one value.
-    pub fn divide_if_large(&mut self) {
-        if self.inline_bytes() > POLICY_BYTES_MAX {
-            for tenant in self.tenants.values_mut() {
-                tenant.part = Some(self.revision);
-            }
-        }
     }
 
     /// The revision of each part, by the id of its keyspace.

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::certificates::Sharing;
-use super::change::{Change, Refusal, require, within};
+use super::change::{Change, POLICY_BYTES_MAX, Refusal, require, within};
 use super::policy::{Certificate, Mode, Policy, ROOT, Tenant, User};
 use super::token::keyspace_secret;
 
@@ -129,6 +129,17 @@ impl Policy {
             }
         }
         self.assign_certificates(keyspace, &new, Sharing::Refused);
+    }
+
+    /// Makes a part of each tenant of a restored policy, if they exceed their room in the head.
+    pub fn divide_if_large(&mut self) {
+        let excess = |tenant: &Tenant| tenant.encoded.len().saturating_sub(GUARANTEED_BYTES);
+        let shared: usize = self.tenants.values().map(excess).sum();
+        if shared > SHARED_BYTES_MAX || self.inline_bytes() > POLICY_BYTES_MAX {
+            for tenant in self.tenants.values_mut() {
+                tenant.part = Some(self.revision);
+            }
+        }
     }
 
     /// Removes the users and roles of deleted keyspaces.
