@@ -5,13 +5,14 @@
 //!
 //! Invariants:
 //! - Memory is bounded by the settings of the node. A memtable above `snapshot_bytes_max` is merged into an
-//!   intermediate table in the new lane, and the block cache has a fixed size.
+//!   intermediate table in the new lane, or spilled within an entry. The block cache has a fixed size.
 //! - The resulting state does not depend on these settings.
 //! - Only intermediate tables are removed.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, ShardId, Term};
@@ -20,13 +21,13 @@ use distribkv_log::read::read_only::EntryReader;
 use distribkv_log::{TableSet, table_name};
 use distribkv_raft::{Entry, Standing};
 use distribkv_shard::config::Settings;
-use distribkv_shard::tables::GroupFiles;
 use distribkv_shard::tables::cache::{BlockCache, CachedBlocks, Pinned, SharedCache};
 use distribkv_shard::tables::load::read_all;
+use distribkv_shard::tables::{GroupFiles, OpenSnapshot};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::engine::{Frozen, RestoredAt};
+use distribkv_state::engine::{Frozen, RestoredAt, Run};
 use distribkv_state::kv::{self, Command, Resolved, session_id};
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{Kind, Machine, State};
 use distribkv_state::mvcc::{self, Progress, Refusal};
 
 use super::error::RestoreError;
@@ -204,7 +205,7 @@ impl<'a, E: Env> Replay<'a, E> {
             self.sessions_lost = applied;
         }
         self.damaged.clone_from(damaged);
-        self.spill(frozen, lost_ids).await?;
+        self.rewrite(frozen, lost_ids).await?;
         self.history_lost = Some(self.state.revision());
         if !lost_ids.is_empty() && self.state.keys() < keys {
             losses.retain(|loss| !matches!(loss, Loss::KeyCount(_)));
@@ -246,12 +247,23 @@ impl<'a, E: Env> Replay<'a, E> {
                     }
                 }
             }
+            if self.state.is_applying() && self.is_memtable_full() {
+                self.spill().await?;
+            }
         }
-        if self.state.memtable_bytes() as u64 > self.memtable_bytes_max {
+        if self.is_memtable_full() || !self.spills().is_empty() {
             let frozen = self.state.freeze(term, Bytes::new());
-            self.spill(frozen, &[]).await?;
+            self.rewrite(frozen, &[]).await?;
         }
         Ok(())
+    }
+
+    fn is_memtable_full(&self) -> bool {
+        self.state.memtable_bytes() as u64 > self.memtable_bytes_max
+    }
+
+    fn spills(&self) -> &[Rc<Run>] {
+        if let State::Mvcc(state) = &self.state { Machine::spills(&**state) } else { &[] }
     }
 
     fn decode(&self, data: Bytes) -> Result<Decoded, kv::DecodeError> {
@@ -297,13 +309,28 @@ impl<'a, E: Env> Replay<'a, E> {
 
     /// Fails if the mapped index of the table could not be read.
     fn check_index(&self) -> Result<(), RestoreError> {
-        let lost =
-            self.state.tables().find(|index| index.is_lost()).and_then(|index| self.files.run(index.salt()));
+        let mut indexes = self.state.runs().iter().chain(self.spills()).map(|run| run.index());
+        let lost = indexes.find(|index| index.is_lost()).and_then(|index| self.files.run(index.salt()));
         lost.map_or(Ok(()), |file| Err(file.lost().into()))
     }
 
+    /// Moves the memtable to a temporary file, within an entry.
+    async fn spill(&mut self) -> Result<(), RestoreError> {
+        let frozen = self.state.freeze_flush(self.term, Bytes::new());
+        let inputs: Vec<_> = frozen.inputs().iter().map(|run| run.index().salt()).collect();
+        let named =
+            write_run(self.env, self.dir, frozen, &[], async |handle| self.block(handle).await).await?;
+        self.check_index()?;
+        let mut opened = OpenSnapshot::open(self.env, self.dir, self.shard, &TableSet::of_run(named)).await?;
+        let run = opened.runs.remove(0);
+        let path = run.file.path().to_owned();
+        self.files.edit(&inputs, Some(run.file), Vec::new());
+        drop(self.state.install_table(run.index));
+        self.env.remove(&path).await.map_err(|source| RestoreError::Write { path, source })
+    }
+
     /// Writes an intermediate run, and continues from it.
-    async fn spill(&mut self, frozen: Frozen, lost_ids: &[Range<u64>]) -> Result<(), RestoreError> {
+    async fn rewrite(&mut self, frozen: Frozen, lost_ids: &[Range<u64>]) -> Result<(), RestoreError> {
         let named = self.merge(frozen, lost_ids).await?;
         let (state, mut files) = salvage::open(self.env, self.dir, self.kind, self.shard, &named).await?;
         files.edit(&[], None, self.files.values().to_vec());
