@@ -550,7 +550,8 @@ impl Cluster {
         data_root().join(format!("dir-{}", self.node(node).disk.get()))
     }
 
-    fn settings(&self, node: NodeId) -> Settings {
+    #[must_use]
+    pub fn settings(&self, node: NodeId) -> Settings {
         let config = &self.inner.config;
         let election_ms = u64::try_from(config.election.as_millis()).expect("a short time");
         Settings {

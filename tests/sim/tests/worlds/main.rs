@@ -27,6 +27,7 @@ mod repairs;
 mod scenarios;
 mod seeds;
 mod snapshot_limits;
+mod spills;
 mod storage;
 #[cfg(debug_assertions)]
 mod strangers;
