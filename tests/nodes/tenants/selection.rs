@@ -2,6 +2,7 @@
 
 use std::io::Read as _;
 use std::net::{Shutdown, TcpListener};
+use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv::http2::frame::PREFACE;
@@ -11,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::secure_cluster::{Client, DOMAIN, SecureCluster, keyspace_port};
 use crate::processes::etcd::wait_until;
-use crate::processes::web;
+use crate::processes::skip::works_or_skip;
+use crate::processes::{Process, web};
 
 const NAME: &str = r#"{"key": 'name'}"#;
 
@@ -92,6 +94,33 @@ async fn the_port_selects_first_then_the_server_name_and_nothing_falls_back() {
         assert_ne!(answer.first(), Some(&0), "seed {seed}: {bytes:?} gets {answer:?}");
     }
     assert_eq!(main.ask("Range", NAME).await["header"]["revision"], 2);
+}
+
+#[tokio::test]
+async fn json_for_another_host_does_not_run_on_a_shared_connection() {
+    if !works_or_skip("curl --http2 --version") {
+        return;
+    }
+    let cluster = SecureCluster::start(1).await;
+    let (main, red) = (cluster.root(1).port, cluster.create("red").await.port);
+    for (server_name, port, host, code) in [
+        ("red.keyspaces.test", main, "red.node-1.keyspaces.test", 200),
+        ("red.keyspaces.test", main, "proxy.test", 200),
+        ("red.keyspaces.test", main, "etcd.keyspaces.test", 421),
+        (DOMAIN, main, "RED.keyspaces.test", 421),
+        (DOMAIN, main, "green.keyspaces.test", 421),
+        (DOMAIN, red, "green.keyspaces.test", 200),
+        ("127.0.0.1", main, "red.keyspaces.test", 421),
+        ("127.0.0.1", main, "proxy.keyspaces.test", 200),
+    ] {
+        let mut curl = Command::new("curl");
+        curl.args("-sSi --http2 --noproxy * --cacert ca.crt --cert root.crt --key root.key".split(' '));
+        curl.args(["--connect-to", "::127.0.0.1:", "-H", &format!("Host: {host}:{port}")]);
+        curl.args(["-d", r#"{"key":"YQ=="}"#, &format!("https://{server_name}:{port}/v3/kv/put")]);
+        curl.current_dir(cluster.0.dir());
+        let output = Process::start(curl).wait_for_exit().await.output;
+        assert!(output.contains(&format!("HTTP/2 {code}")), "{host} on {server_name}:{port}: {output}");
+    }
 }
 
 fn damaged_preamble(seed: u64) -> Vec<u8> {

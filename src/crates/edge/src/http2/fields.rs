@@ -31,7 +31,6 @@ pub struct RequestFields {
     pub(crate) web: WebFields,
     pub(super) library: Library,
     has_scheme: bool,
-    has_authority: bool,
     /// A regular field was found. No pseudo-header may follow.
     has_regular: bool,
     /// The headers violate the protocol.
@@ -65,6 +64,7 @@ impl Library {
 pub(crate) struct WebFields {
     /// `GET`, `HEAD` or `POST`. It is empty for any other method.
     pub(crate) method: &'static str,
+    pub(crate) authority: Option<Rc<str>>,
     /// The first `authorization`, with its scheme.
     pub(crate) authorization: Option<Rc<str>>,
     /// The first `grpc-metadata-token`.
@@ -84,7 +84,7 @@ impl RequestFields {
     /// Whether these are valid trailers of a request.
     pub(super) fn are_trailers(&self) -> bool {
         let has_pseudo =
-            self.has_scheme || self.has_authority || self.is_post.is_some() || self.path.is_some();
+            self.has_scheme || self.web.authority.is_some() || self.is_post.is_some() || self.path.is_some();
         !self.is_malformed && !has_pseudo
     }
 }
@@ -140,7 +140,7 @@ impl HeaderFields for RequestFields {
                 _ => ParsedField::Malformed,
             },
             Name::Scheme => ParsedField::Scheme,
-            Name::Authority => ParsedField::Authority,
+            Name::Authority => ParsedField::Authority(text()),
             Name::ContentType => ParsedField::ContentType { is_grpc: is_grpc(value) },
             Name::ContentLength => match std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()) {
                 Some(length) => ParsedField::ContentLength(length),
@@ -185,7 +185,9 @@ impl HeaderFields for RequestFields {
             }
             ParsedField::Path(path) => self.is_malformed |= self.path.replace(Rc::clone(path)).is_some(),
             ParsedField::Scheme => self.is_malformed |= std::mem::replace(&mut self.has_scheme, true),
-            ParsedField::Authority => self.is_malformed |= std::mem::replace(&mut self.has_authority, true),
+            ParsedField::Authority(host) => {
+                self.is_malformed |= self.web.authority.replace(Rc::clone(host)).is_some();
+            }
             ParsedField::ContentType { is_grpc } => self.is_grpc = Some(*is_grpc),
             ParsedField::Encoding(encoding) => self.encoding = Some(Rc::clone(encoding)),
             ParsedField::Timeout(timeout) => self.timeout = Some(timeout.clone()),
@@ -243,7 +245,7 @@ pub enum ParsedField {
     Method { is_post: bool, name: &'static str },
     Path(Rc<str>),
     Scheme,
-    Authority,
+    Authority(Rc<str>),
     ContentType { is_grpc: bool },
     ContentLength(u64),
     Encoding(Rc<str>),
@@ -263,7 +265,7 @@ pub enum ParsedField {
 
 impl ParsedField {
     fn is_pseudo(&self) -> bool {
-        matches!(self, Self::Method { .. } | Self::Path(_) | Self::Scheme | Self::Authority)
+        matches!(self, Self::Method { .. } | Self::Path(_) | Self::Scheme | Self::Authority(_))
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Selected {
 
 /// The selection of one connection.
 pub(crate) struct Binding {
-    selection: Selection,
+    pub(super) selection: Selection,
     pub(super) selected: Selected,
     /// The revision of the newest catalog that it was compared with.
     compared: Cell<u64>,

@@ -129,6 +129,21 @@ impl<E: Env, S: Store> Edge<E, S> {
         !own.into_iter().flat_map(Member::client_hosts).any(|it| it == host)
     }
 
+    /// Whether the `:authority` of a request names another keyspace than that of its connection. Browsers and
+    /// some libraries use one HTTP/2 connection for all hosts in its certificate.
+    pub(crate) fn is_misdirected(&self, authority: &str) -> bool {
+        let selection = self.binding.as_ref().map(|binding| &binding.selection);
+        if selection.is_some_and(|it| it.port.is_some()) {
+            return false;
+        }
+        let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let catalog = self.store().catalog();
+        let Some(name) = selected_by_host(&catalog, &host) else { return false };
+        // A proxy that sends no server name may have its own host below the domain.
+        let is_meant = selection.is_some() || catalog.keyspaces().named(name).is_some();
+        is_meant && name != self.binding.as_ref().map_or(DEFAULT_NAME, |it| it.selected.name.as_str())
+    }
+
     /// Turns the client URLs of a member into those that select this keyspace as this client has.
     pub(crate) fn selecting_urls(
         &self,

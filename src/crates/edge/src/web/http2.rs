@@ -93,6 +93,8 @@ impl WebStreams {
             return Err(Gone);
         }
         let request = Request::of_http2(&fields);
+        let is_misdirected = self.role != Role::Metrics
+            && fields.web.authority.as_deref().is_some_and(|authority| edge.is_misdirected(authority));
         drop(fields);
         let mut stream = Http2Exchange {
             edge,
@@ -104,6 +106,11 @@ impl WebStreams {
             in_flight: budget.try_reserve(TASK_BYTES + request.bytes),
             long_lived: None,
         };
+        if is_misdirected {
+            drop(request);
+            let reason = "this connection belongs to another keyspace: send the host as the TLS server name";
+            return stream.send_page(&Response::text(Code::Misdirected, reason)).await;
+        }
         if !gateway::serves(edge, self.role, &request) {
             return self.serve_page(&mut stream, request).await;
         }
