@@ -30,11 +30,15 @@ async fn in_time<T>(work: impl Future<Output = T>) -> T {
 
 /// One connection. Its streams have the default window of 64 KiB.
 #[derive(Clone)]
-struct Client(SendRequest<Bytes>);
+pub struct Client(SendRequest<Bytes>);
 
 impl Client {
     async fn of(cluster: &Cluster) -> Self {
-        let socket = tokio::net::TcpStream::connect(&cluster.node(1).address).await.expect("it listens");
+        Self::at(&cluster.node(1).address).await
+    }
+
+    pub async fn at(address: &str) -> Self {
+        let socket = tokio::net::TcpStream::connect(address).await.expect("it listens");
         socket.set_nodelay(true).expect("it is open");
         let handshake = h2::client::Builder::new().initial_connection_window_size(1 << 24).handshake(socket);
         let (requests, connection) = handshake.await.expect("a handshake");
@@ -53,7 +57,7 @@ impl Client {
         requests.send_request(request.body(()).expect("a valid request"), false).expect("it is open")
     }
 
-    async fn send(&self, line: &str, headers: Headers<'_>, body: &str) -> ResponseFuture {
+    pub async fn send(&self, line: &str, headers: Headers<'_>, body: &str) -> ResponseFuture {
         let (response, mut stream) = self.open(line, headers).await;
         stream.send_data(body.to_owned().into(), true).expect("it is open");
         response
@@ -96,7 +100,7 @@ impl Client {
     }
 }
 
-async fn body_of(response: ResponseFuture) -> RecvStream {
+pub async fn body_of(response: ResponseFuture) -> RecvStream {
     let response = in_time(response).await.expect("a response");
     assert_eq!(response.status(), 200);
     response.into_body()

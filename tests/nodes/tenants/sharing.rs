@@ -13,6 +13,8 @@ use pb::watch_client::WatchClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::secure_cluster::with_base64;
+use crate::http2;
 use crate::long_calls::{all, create, in_time, wait_for_metric};
 use crate::processes::Cluster;
 use crate::processes::etcd::{assert_fails, delete_prefix, get, prefix, put, put_op};
@@ -79,6 +81,22 @@ async fn unread_answers_leave_memory_for_a_neighbour() {
     neighbour.kv().put(put("k", vec![7; 1_000_000])).await.expect("bytes in flight are left");
     let read = in_time("a large read", neighbour.kv().range(sorted("big/"))).await;
     assert_eq!(read.expect("the stalled answers make room").into_inner().kvs.len(), 80);
+}
+
+#[tokio::test]
+async fn unread_json_leaves_memory_for_a_neighbour() {
+    let (cluster, greedy, neighbour) = two_tenants().await;
+    let client = http2::Client::at(&format!("127.0.0.1:{}", greedy.port)).await;
+    let range = with_base64(r#"{"key": 'big/0/1', "range_end": 'big/0/2'}"#);
+    let mut unread = Vec::new();
+    // Each takes 1.1 MB. The first seven count as bytes in flight.
+    for _ in 0..16 {
+        unread.push(http2::body_of(client.send("POST /v3/kv/range", &[], &range).await).await);
+    }
+    wait_for_metric(cluster.node(1), "distribkv_client_memory_bytes answers", |bytes| bytes > 9e6).await;
+    let read = in_time("a large read", neighbour.kv().range(sorted("big/"))).await;
+    assert_eq!(read.expect("the stalled answers make room").into_inner().kvs.len(), 80);
+    drop(unread);
 }
 
 #[tokio::test]

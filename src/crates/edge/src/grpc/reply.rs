@@ -35,8 +35,8 @@ use crate::store::Store;
 /// A client is slow if it does not accept this many bytes within the patience of its answer.
 const PROGRESS_BYTES_MIN: usize = 256 << 10;
 /// The patience with a keyspace that holds the memory of others. Their calls should not time out meanwhile.
-const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
-const RIVALS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const RIVALS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Other calls that may wait for the end of an answer.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use distribkv_env::Env;
 use futures_lite::future::{or, poll_once, yield_now};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 
-use super::exchange::{BodyBuffer, Exchange, WRITE_BYTES, within};
+use super::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use super::gateway::{self, Gateway};
 use super::request::{BadRequest, Request};
 use super::response::{Code, Response};
@@ -153,7 +153,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Http1Exchange<'_, IO,
         let parts = if is_short { &joined[..] } else { parts };
         for piece in parts.iter().flat_map(|part| part.chunks(WRITE_BYTES)) {
             let sending = self.wire.send(piece);
-            if within(self.edge.env(), self.edge.limits().stall_timeout, sending).await != Some(true) {
+            if unless_stalled(self.edge, sending).await != Some(true) {
                 return Err(Gone);
             }
         }

@@ -6,12 +6,15 @@ use distribkv_env::Env;
 use futures_lite::future::or;
 
 use super::response::Response;
+use crate::Edge;
 use crate::access::Caller;
 use crate::budget::Reservation;
 use crate::grpc::frame::ReadError;
 use crate::grpc::method::Method;
+use crate::grpc::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
 use crate::grpc::status::{Code, Status};
 use crate::http2::Gone;
+use crate::store::Store;
 
 /// The part of a response that the client has to accept within the stall timeout.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
@@ -71,6 +74,23 @@ impl BodyBuffer {
         }
         Ok(())
     }
+}
+
+/// Runs a write of at most [`WRITE_BYTES`]. `None`: the client has stalled it for too long. As with gRPC, a
+/// keyspace gets less time while others wait for the memory of its answers.
+pub(super) async fn unless_stalled<E: Env, S: Store, T>(
+    edge: &Edge<E, S>,
+    write: impl Future<Output = T>,
+) -> Option<T> {
+    let displaced = async {
+        let Some(tenant) = edge.tenant() else { return std::future::pending().await };
+        edge.env().sleep(MEMORY_PATIENCE).await;
+        while !edge.inner.memory.answers.is_in_the_way(tenant.id) {
+            edge.env().sleep(RIVALS_CHECK_INTERVAL).await;
+        }
+        None
+    };
+    or(within(edge.env(), edge.limits().stall_timeout, write), displaced).await
 }
 
 /// `None` if the work takes longer than `limit`.

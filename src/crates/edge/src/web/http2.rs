@@ -14,7 +14,7 @@ use distribkv_env::Env;
 use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
-use super::exchange::{BodyBuffer, Exchange, WRITE_BYTES, within};
+use super::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use super::gateway::{self, Gateway};
 use super::request::{Framing, Request};
 use super::response::{Code, Response};
@@ -271,7 +271,7 @@ impl<E: Env, S: Store> Exchange for Http2Exchange<'_, E, S> {
     async fn send_line(&mut self, line: &[u8]) -> Result<(), Gone> {
         let edge = self.edge;
         for piece in line.chunks(WRITE_BYTES) {
-            within(edge.env(), edge.limits().stall_timeout, self.send_piece(piece)).await.ok_or(Gone)??;
+            unless_stalled(edge, self.send_piece(piece)).await.ok_or(Gone)??;
         }
         Ok(())
     }
