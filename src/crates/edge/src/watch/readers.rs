@@ -240,7 +240,8 @@ async fn read_revisions<E: Env, K: Source>(
             if !has_previous {
                 return Err(KeyspaceError::Refused(Refusal::Compacted { compacted: wanted.from.next() }));
             }
-            wanted.coverage.has_previous = false;
+            // The keys are narrowed again below, perhaps for watchers that were created meanwhile.
+            wanted.coverage = Coverage::all();
             (events, draft, pages, previous_bytes) = Default::default();
             from = start;
         }
