@@ -7,6 +7,11 @@ use std::rc::Rc;
 /// Each connection may have this backlog, whatever the others have.
 pub(super) const GUARANTEED_BYTES: usize = 16 << 10;
 
+/// Output counts less than input, because any large answer on a slow network fills the buffer.
+pub(super) fn weight_of_output(bytes: usize) -> usize {
+    bytes.min(GUARANTEED_BYTES) + bytes.saturating_sub(GUARANTEED_BYTES) / 4
+}
+
 /// The part of one connection.
 pub(super) struct Backlog {
     of_keyspace: Rc<Cell<usize>>,

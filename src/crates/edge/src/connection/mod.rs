@@ -301,7 +301,7 @@ where
             // New input counts in the next turn, after the streams have run.
             context.waker().wake_by_ref();
         }
-        let bytes = unread.min(unread_before) + session.output().len();
+        let bytes = unread.min(unread_before) + backlog::weight_of_output(session.output().len());
         let fits = self.backlog.resize(bytes, self.edge.limits().core_bytes_max / 4);
         if !fits {
             self.edge.log_refusal("too many clients of a keyspace do not read: closing their connections");
