@@ -25,6 +25,10 @@ async fn a_certificate_counts_in_a_further_keyspace_only_if_an_operator_allows_i
     let (red, blue) = (cluster.create("red").await, cluster.create("blue").await);
     add_root(&red, "holder", "red").await;
     let session = red.log_in("holder", "red").await;
+    add_root(&blue, "neighbour", "blue").await;
+    add_root(&blue.log_in("neighbour", "blue").await, "holder", "").await;
+    assert_eq!([accepts(&red).await, accepts(&blue).await], [true, false], "a tenant has taken it");
+    blue.ask("UserDelete", r#"{"name": "holder"}"#).await;
     add_root(&blue, "holder", "").await;
     assert_eq!([accepts(&red).await, accepts(&blue).await], [false, true]);
 

@@ -256,7 +256,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         // In etcd, an empty password allows no login either.
         let has_password = !password.is_empty() && !options.is_some_and(|options| options.no_password);
         self.sharing = self.sharing_of(&name, has_password.then_some(&password[..])).await?;
-        if self.sharing == Sharing::Refused {
+        if self.sharing != Sharing::Allowed {
             let _turn = self.turn().await;
             self.store().purge().await.map_err(of_access)?;
         }
@@ -275,7 +275,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let Some(password) = password else { return Ok(Sharing::Allowed) };
         let is_same =
             edge.access().node().is_password_of_holder(edge.env(), policy, name.into(), password.into());
-        Ok(if is_same.await.map_err(of_access)? { Sharing::Allowed } else { Sharing::Refused })
+        Ok(if is_same.await.map_err(of_access)? { Sharing::Allowed } else { Sharing::Unasked })
     }
 
     fn require_root(&self, policy: &Arc<Policy>) -> Result<(), AccessError> {

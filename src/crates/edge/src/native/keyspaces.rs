@@ -14,7 +14,7 @@ use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
 };
-use distribkv_state::auth::{Policy, Terms};
+use distribkv_state::auth::{Policy, Sharing, Terms};
 use distribkv_state::mvcc::{Import, KeyValue, LeaseId};
 
 use super::{Edge, encode};
@@ -126,7 +126,7 @@ async fn prepare_switch<E: Env, S: Store>(
             policies.read().await.map_err(of_access)?;
             policies.purge().await.map_err(of_access)?;
         }
-        let terms = Terms { may_divide: store.all_know(Feature::Isolation), ..Terms::default() };
+        let terms = Terms { sharing: Sharing::Unasked, may_divide: store.all_know(Feature::Isolation) };
         let edit = Arc::new(move |policy: &Policy| policy.with_restored(id, accounts.clone(), terms));
         policies.edit(edit, &|_| Ok(())).await.map_err(of_access)?;
     }

@@ -16,8 +16,11 @@ use super::policy::{Certificate, Policy, ROOT, User};
 /// Whether the certificate of a new user counts even if it counts in another keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sharing {
+    /// A tenant adds the user.
     #[default]
     Refused,
+    /// An operator restores the user, or adds it with a password of its own.
+    Unasked,
     /// An operator adds the user, without a password or with that of its namesake.
     Allowed,
 }
@@ -102,10 +105,14 @@ impl Policy {
         for (name, mut holders) in self.namesakes(|name| name != ROOT && new.contains(name)) {
             let has_password = holders.iter().any(|(id, user)| *id == keyspace && user.password.is_some());
             holders.retain(|(id, user)| *id != keyspace && user.certificate() != Certificate::Denied);
-            let yields = |user: &User| !has_password && user.certificate() == Certificate::Provisional;
+            let yields = |user: &User| match user.certificate() {
+                Certificate::Provisional => !has_password,
+                Certificate::Assigned => !has_password && sharing == Sharing::Allowed,
+                _ => false,
+            };
             // Several holders are the decision of an operator.
             let is_taken = holders.len() > 1 || holders.iter().any(|(_, user)| !yields(user));
-            if sharing == Sharing::Refused && is_taken {
+            if sharing != Sharing::Allowed && is_taken {
                 states.entry(keyspace).or_default().push((name, Certificate::Denied));
                 continue;
             }
@@ -113,7 +120,12 @@ impl Policy {
                 states.entry(*id).or_default().push((name.clone(), Certificate::Denied));
             }
             if has_password && keyspace.is_some() {
-                states.entry(keyspace).or_default().push((name, Certificate::Provisional));
+                let state = if sharing == Sharing::Refused {
+                    Certificate::Provisional
+                } else {
+                    Certificate::Assigned
+                };
+                states.entry(keyspace).or_default().push((name, state));
             }
         }
         for (id, states) in states {

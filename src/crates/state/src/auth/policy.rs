@@ -41,7 +41,7 @@ pub struct User {
     /// `None`: the user logs in by certificate only.
     pub password: Option<PasswordHash>,
     /// The revision that created the user, set the password or enabled access control, whichever is latest.
-    /// Tokens of other generations are invalid. The two highest bits hold the state of the certificate.
+    /// Tokens of other generations are invalid. The three highest bits hold the certificate's state.
     pub generation: u64,
     /// The names of the granted roles.
     pub roles: BTreeSet<String>,
@@ -60,9 +60,11 @@ pub enum Certificate {
     Allowed = 2,
     /// It does not.
     Denied = 3,
+    /// It does, until an operator adds a user with this name and no password to another keyspace.
+    Assigned = 4,
 }
 
-const GENERATION_BITS: u32 = 62;
+const GENERATION_BITS: u32 = 61;
 const GENERATION_MASK: u64 = (1 << GENERATION_BITS) - 1;
 
 #[doc(hidden)]
@@ -73,6 +75,7 @@ impl User {
             0 => Certificate::Held,
             1 => Certificate::Provisional,
             2 => Certificate::Allowed,
+            4 => Certificate::Assigned,
             _ => Certificate::Denied,
         }
     }
