@@ -130,12 +130,19 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
 pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Edge<E, S>, method: Method) -> Option<Freshness> {
     let freshness = match edge.unsettled_doubt() {
         Doubt::None => return None,
+        Doubt::Slight if has_own_wait(method) => return None,
         Doubt::Slight => Freshness::Preferred,
         Doubt::Serious => Freshness::Confirmed,
     };
     // These return no keys, and help to diagnose a lost quorum.
     let is_status = Freshness::of(method) == Freshness::Local && !may_be_linearizable(method);
     (!is_status).then_some(freshness)
+}
+
+/// Whether a call waits for the catalog anyway, and a second wait could outlast a lease or a dial timeout.
+fn has_own_wait(method: Method) -> bool {
+    use EtcdMethod::{Auth, LeaseKeepAlive, Snapshot};
+    matches!(method, Method::Etcd(LeaseKeepAlive | Snapshot | Auth(AuthCall::Authenticate)))
 }
 
 async fn wait_for_read<E: Env, S: Store>(
