@@ -178,6 +178,7 @@ async fn a_node_that_has_missed_a_change_serves_only_certain_selections() {
 
     for certain in [main.clone(), main.naming("red")] {
         ask(&certain, "Range", STALE_READ).await;
+        ask(&certain, "Snapshot", "{}").await;
     }
     ask(&moved, "Status", "{}").await;
     let doubtful = [moved.clone(), main.naming("pink")];
@@ -230,7 +231,11 @@ impl World {
         let ids = [operator.create(NAMES[0], ports[0]).await, operator.create(NAMES[1], ports[1]).await];
         // Seeds differ in whether the catalog is read alone, or together with the policy.
         if seed % 2 == 1 {
-            ask(&operator.0, "UserAdd", r#"{"name": "root", "password": "secret"}"#).await;
+            wait_until("root exists", async || {
+                operator.0.call("UserAdd", r#"{"name": "root", "password": "secret"}"#).await;
+                operator.0.call("UserGet", r#"{"name": "root"}"#).await[0]["code"].is_null()
+            })
+            .await;
             ask(&operator.0, "UserGrantRole", r#"{"user": "root", "role": "root"}"#).await;
             ask(&operator.0, "AuthEnable", "{}").await;
         }
@@ -307,6 +312,12 @@ impl World {
     async fn round(&mut self, round: u32) -> u32 {
         let (node, is_killed) = (1 + self.below(3) as u32, self.below(2) == 0);
         println!("round {round}: node {node} is {}", if is_killed { "killed" } else { "paused" });
+        // The others need a quorum also in the groups that were created during the last outage.
+        for id in (1..=3).filter(|id| *id != node) {
+            for port in &self.ports[..NAMES.len()] {
+                self.cluster.root(id).on_port(port + id as u16 - 1).wait_for("/readyz", 200, "ok").await;
+            }
+        }
         let mut writers = self.connect(node, round).await;
         if is_killed {
             self.cluster.0.kill(node);

@@ -192,8 +192,11 @@ async fn a_port_that_no_node_can_bind_fails_the_status_but_leaves_the_nodes_in_s
         node.wait_for("/readyz?verbose", 200, "[!]keyspace_ports ignored").await;
         node.naming("red").wait_for("/readyz", 200, "ok").await;
     }
-    let status = cluster.kvctl("status").await;
-    assert!(status.code != Some(0) && status.output.contains("port"), "{status:?}");
+    wait_until("the status fails for the port", async || {
+        let status = cluster.kvctl("status").await;
+        status.code == Some(1) && status.output.contains("port")
+    })
+    .await;
     drop(occupants);
     wait_until("the status is good", async || cluster.kvctl("status").await.code == Some(0)).await;
 }

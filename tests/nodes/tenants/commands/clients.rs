@@ -9,14 +9,15 @@ use super::{by_name, free_ports, listed, start};
 use crate::audit::LOADGEN;
 use crate::keyspace_clerk::connect;
 use crate::kvctl_keyspace::Kvctl;
+use crate::processes::etcd::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port};
 
 #[tokio::test]
 async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
-    let mut cluster = Cluster::new_quick(3);
+    let mut cluster = Cluster::new(3, &[]);
     let (kvctl, port) = (start(&mut cluster).await, free_ports());
-    kvctl.text(&format!("keyspace create a --port {port}"));
-    kvctl.text("--keyspace a put k own");
+    kvctl.text(&format!("--timeout 25s keyspace create a --port {port}"));
+    wait_until("a put", async || by_name(&kvctl, "a").put("k", "own").await.is_ok()).await;
     let at_port = Kvctl(format!("127.0.0.1:{port}"));
     at_port.assert_fails("--keyspace b get k", 2, "belongs to another keyspace");
     at_port.assert_fails("keyspace backup etcd missing/file", 2, "belongs to another keyspace");
@@ -29,9 +30,14 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     for (line, part) in
         [("get k", "own"), ("usage", "a keyspace"), ("status", "NODE"), ("keyspace list", "etcd")]
     {
-        let mut command = kvctl.command(line);
-        command.env("KVCTL_KEYSPACE", "a");
-        Process::start(command).wait_for_exit().await.assert_prints(&[part]);
+        // The status fails during an election.
+        wait_until(line, async || {
+            let mut command = kvctl.command(line);
+            command.env("KVCTL_KEYSPACE", "a");
+            let exit = Process::start(command).wait_for_exit().await;
+            exit.code == Some(0) && exit.output.contains(part)
+        })
+        .await;
     }
 
     let mut clients = Vec::new();
@@ -41,11 +47,12 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     cluster.kill(1);
     for (mut watcher, keyspace) in clients {
         assert_eq!(keyspace.get("k").await.expect("another node answers").kvs[0].value, "own");
-        keyspace.put("later", "v").await.expect("a put");
+        wait_until("a put", async || keyspace.put("later", "v").await.is_ok()).await;
         let events = timeout(WAIT_MAX, watcher.next()).await.expect("an answer").expect("events");
-        assert_eq!(events[0].kv.as_ref().map(|kv| kv.mod_revision), Some(3));
+        let first = events[0].kv.as_ref().expect("a key");
+        assert_eq!((&first.key[..], first.version), (&b"later"[..], 1));
     }
-    assert_eq!(Kvctl(cluster.node(2).address.clone()).text("--keyspace etcd scan"), "");
+    assert_eq!(Kvctl(cluster.node(2).address.clone()).text("--timeout 25s --keyspace etcd scan"), "");
 }
 
 #[tokio::test]
