@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
+use crate::http2::Client;
 use crate::processes::etcd::wait_until;
 use crate::processes::web::{post, request, sum, wait_for};
 use crate::processes::{Cluster, Exit, Node, Process, free_port};
@@ -50,6 +51,19 @@ async fn create_blue(node: &Node) -> String {
     address
 }
 
+/// Sends many writes at once, each of which exceeds the quota of `blue`.
+async fn exceed_quota(address: &str) {
+    let put = |length| json!({"key": "YQ==", "value": "A".repeat(length)});
+    assert_eq!(post(address, "kv/put", put(1_396_000)).await, 200);
+    let (client, mut responses) = (Client::at(address).await, Vec::new());
+    for _ in 0..10 {
+        responses.push(client.send("POST /v3/kv/put", &[], &put(4000).to_string()).await);
+    }
+    for response in responses {
+        assert_eq!(response.await.expect("a response").status(), 429);
+    }
+}
+
 #[tokio::test]
 async fn changes_snapshots_and_refused_logins_have_one_line_each() {
     let cluster = with_json_log().await;
@@ -58,7 +72,7 @@ async fn changes_snapshots_and_refused_logins_have_one_line_each() {
     assert_one(node, json!({"call": "ChangeKeyspace", "keyspace": "blue", "result": "ok"})).await;
     cluster.back_up(1).await;
     assert_one(node, json!({"call": "Backup", "result": "ok", "from": "127.0.0.1"})).await;
-    post(blue, "kv/put", json!({"key": "YQ==", "value": "A".repeat(1_600_000)})).await;
+    exceed_quota(blue).await;
     assert_one(node, json!({"call": "Alarm", "keyspace": "blue", "credential": "node"})).await;
     post(etcd, "maintenance/alarm", json!({})).await;
     for (path, body, call, result) in [

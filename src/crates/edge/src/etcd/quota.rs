@@ -5,6 +5,7 @@
 //! A core reads it only from time to time, so other cores and nodes may exceed the quota meanwhile.
 
 use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_env::metrics::Metric;
@@ -31,6 +32,10 @@ pub(crate) struct Usage {
     /// The last size that was read, plus the commands since.
     bytes: Cell<u64>,
     valid_until: Cell<Instant>,
+    /// One reference for each call that is raising the alarm, plus this one.
+    raising: Rc<()>,
+    /// The calls that have raised it.
+    raised: Cell<u64>,
     disk_quota: Cell<u64>,
     disk_valid_until: Cell<Instant>,
 }
@@ -66,6 +71,7 @@ impl Usage {
             _ => command.encoded_len() as u64,
         };
         if now >= self.valid_until.get() || self.bytes.get() + added > quota {
+            let raised_before = self.raised.get();
             // A replica that cannot answer must not stop the writes.
             let summary = keyspace.read(Query::Summary, Consistency::Stale, deadline).await;
             let Ok(Answer::Summary { bytes, alarms, .. }) = summary.map(|served| served.value) else {
@@ -75,11 +81,19 @@ impl Usage {
             self.valid_until.set(now + SIZE_AGE_MAX);
             if bytes + added > quota {
                 if alarms.is_empty() {
-                    tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
+                    // Of the calls that miss the same alarm, only the first one logs it.
+                    let raising = Rc::clone(&self.raising);
+                    let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
+                    let audit = is_first.then(|| {
+                        tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
+                        edge.audit_quota_alarm()
+                    });
                     let alarm = Alarm { member: edge.store().identity().node.0.into() };
-                    let audit = edge.audit_quota_alarm();
                     keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
-                    audit.end(None);
+                    self.raised.update(|raised| raised + 1);
+                    if let Some(audit) = audit {
+                        audit.end(None);
+                    }
                 }
                 return Err(KeyspaceError::Refused(Refusal::NoSpace));
             }
