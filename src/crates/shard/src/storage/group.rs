@@ -10,6 +10,7 @@ use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
+use distribkv_state::engine::Frozen;
 use distribkv_state::engine::table::Block;
 use distribkv_state::machine::Machine;
 
@@ -145,7 +146,7 @@ impl<E: Env> GroupStorage<E> {
     /// Whether applying waits until a flush or a spill takes the bulk deletes from the memtable. They stay in
     /// memory if a spill could take the disk space of the flush after it, because deletes free a full disk.
     pub(crate) fn is_bulk_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
-        self.memtables.get().is_bulk_full(|| state.bulk_bytes())
+        (self.memtables.get().is_bulk_full(|| state.bulk_bytes()) || is_flush_overdue(state))
             && !self.flushes.found_disk_full()
             && self.disk.fits(self.flush_bytes(state, settings).saturating_mul(2))
     }
@@ -259,6 +260,15 @@ impl<E: Env> GroupStorage<E> {
         }
         lengths.values().sum()
     }
+}
+
+/// Whether several entries have spilled, so that the next one waits for the start of a flush. Otherwise each
+/// check might fall within an entry, and neither the spills nor the log would ever be released.
+fn is_flush_overdue(state: &dyn Machine) -> bool {
+    let [newest, .., oldest] = state.spills() else { return false };
+    newest.index().meta().applied > oldest.index().meta().applied
+        && !state.is_applying()
+        && state.frozen().is_none_or(Frozen::is_spill)
 }
 
 /// What a service needs of its storage.

@@ -238,7 +238,8 @@ impl<E: Env> Replica<E> {
     pub(crate) fn ticks_until_due(&self) -> u32 {
         let is_busy =
             self.repair.is_state_damaged() || !self.transfers.is_empty() || self.balance.is_campaigning();
-        let waits_for_memory = self.storage.is_bulk_exceeded() && self.applied() < self.applying.committed();
+        let waits_for_memory = self.applied() < self.applying.committed()
+            && (self.storage.is_bulk_exceeded() || !self.service.state().spills().is_empty());
         if is_busy || waits_for_memory { 1 } else { self.raft.ticks_until_due() }
     }
 
