@@ -41,6 +41,7 @@ fn check_full_tenants(others: usize) {
         site.run("--keyspace a role add later");
         site.kvctl("--keyspace a role get r", 0, &key);
         site.kvctl("keyspace list", 0, "does not count for the user in a");
+        site.kvctl(&format!("keyspace restore c {source} --from-keyspace a"), 0, ", c. If it belongs");
     }
 }
 

@@ -140,10 +140,12 @@ async fn a_revision_beyond_the_memory_cancels_only_the_watchers_that_need_all_of
         let requests = stream::once(watch_of(keys, prev_kv)).chain(stream::pending());
         let mut responses = client.watch(requests).await.expect("it opens").into_inner();
         assert!(responses.message().await.expect("it is served").expect("a response").created);
-        async move { in_time("an event", responses.message()).await.expect("served").expect("a response") }
+        responses
     };
-    let (whole, first, last) =
-        (open("long/", false).await, open("long/00", true).await, open("long/~", false).await);
+    let streams = [open("long/", false).await, open("long/00", true).await, open("long/~", false).await];
+    let [whole, first, last] = streams.map(|mut responses| async move {
+        in_time("an event", responses.message()).await.expect("served").expect("a response")
+    });
     // A large delete may time out, and still completes.
     if let Err(status) = tenant.kv().delete_range(delete_prefix("long/")).await {
         assert_eq!(status.code(), Code::Unavailable, "{status}");

@@ -61,7 +61,8 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let begin = Change::BeginRestore(BeginRestore { revision: contents.revision.0, replace: old.is_some() });
     let staged = admin.change(name, Some(settings), begin).await?.unwrap_or_default();
     let (group, keys) = (staged.staged_group, contents.key_count());
-    let accounts = if staged.group == 0 { contents.policy.accounts_of(None) } else { Policy::default() };
+    let accounts =
+        if staged.group == 0 { contents.policy.restorable_accounts(None) } else { Policy::default() };
     let filling = async {
         Upload::new(admin.clerk.keyspaces(), name, group).run(&snapshot).await?;
         let finish = FinishRestore { group, keys, users: accounts.encode().into(), force: args.force };
@@ -115,7 +116,11 @@ async fn snapshot_of(admin: &Admin, path: &Path, args: &RestoreArgs) -> Result<S
     let wanted =
         Wanted { name, takes_only_one: !args.replace, needs_users: prefix.is_none() && !keeps_users };
     let mut snapshot = source.keyspace(&args.point, wanted, on_progress).await.map_err(failed)?;
-    snapshot.contents.policy.users.retain(|user, _| !args.without_user.contains(user));
+    for user in &args.without_user {
+        if snapshot.contents.policy.users.remove(user).is_none() {
+            note(format_args!("warning: --without-user {user:?}: the source has no such user"));
+        }
+    }
     if let Some(prefix) = prefix {
         snapshot.retain_prefix(prefix).map_err(KeyspaceFault::Reread)?;
         if snapshot.contents.key_count() == 0 {

@@ -257,7 +257,7 @@ pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>,
     };
     let objects = ClusterObjects::list(store, &point.timeline.keyspace, point.timeline.id).await?;
     match objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))? {
-        Some(name) => Ok(Some(objects.read(store, name).await?.policy.accounts_of(None))),
+        Some(name) => Ok(Some(objects.read(store, name).await?.policy.restorable_accounts(None))),
         None => Ok(None),
     }
 }

@@ -63,7 +63,7 @@ impl Record {
             return Some(self.clone());
         }
         let keyspace = self.keyspaces.named(name).filter(|_| self.served.get(name) == Some(&timeline))?;
-        let policy = self.policy.accounts_of(Some(keyspace.id));
+        let policy = self.policy.restorable_accounts(Some(keyspace.id));
         let (shards, keyspaces, served) = Default::default();
         Some(Self { timeline, version: self.version, shards, keyspaces, policy, served })
     }

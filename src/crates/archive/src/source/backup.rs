@@ -129,7 +129,7 @@ impl Backup {
         if contents.key_count() != part.keys {
             return Err(failed(BackupFault::WrongTable(part.shard)));
         }
-        contents.policy = self.policy(from).map_err(failed)?.accounts_of(keyspace.map(|it| it.id));
+        contents.policy = self.policy(from).map_err(failed)?.restorable_accounts(keyspace.map(|it| it.id));
         Ok(Snapshot { file: spool, contents })
     }
 }

@@ -40,11 +40,18 @@ impl Policy {
     /// Only the users and roles of one keyspace, as a policy for a separate cluster. `None` is `etcd`.
     #[must_use]
     pub fn accounts_of(&self, keyspace: Option<u64>) -> Self {
-        let mut own = self.stored_accounts(keyspace);
+        let mut own = self.restorable_accounts(keyspace);
         // These states would reveal the names of other keyspaces' users.
         for user in own.users.values_mut() {
             user.set_certificate(Certificate::Held);
         }
+        own
+    }
+
+    /// Like [`Self::accounts_of`], with the states of certificates. Only operators may see them.
+    #[must_use]
+    pub fn restorable_accounts(&self, keyspace: Option<u64>) -> Self {
+        let own = self.stored_accounts(keyspace);
         Self { mode: if own.is_operator(ROOT) { self.mode } else { Mode::Off }, ..own }
     }
 
@@ -98,15 +105,21 @@ impl Policy {
         self.with_restored(keyspace, accounts, Terms::default())
     }
 
-    /// Replaces the users and roles of a created keyspace by those of a snapshot.
+    /// Replaces the users and roles of a created keyspace by restored ones. Denied certificates stay so.
     pub fn with_restored(&self, keyspace: u64, mut accounts: Self, terms: Terms) -> Result<Self, Refusal> {
         require(self.operators_among(&accounts).is_empty(), Refusal::NameOfOperator)?;
-        for user in accounts.users.values_mut() {
+        let mut new = BTreeSet::new();
+        for (name, user) in &mut accounts.users {
+            let is_denied = user.certificate() == Certificate::Denied;
             user.generation = self.revision + 1;
+            if is_denied {
+                user.set_certificate(Certificate::Denied);
+            } else {
+                new.insert(name.clone());
+            }
             let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
             within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")?;
         }
-        let new = accounts.users.keys().cloned().collect();
         let mut next = self.with_tenant(keyspace, accounts, terms)?;
         next.assign_certificates(Some(keyspace), &new, terms.sharing);
         Ok(next)
