@@ -63,6 +63,8 @@ pub(crate) struct Etcd {
     counters: Counters,
     /// Whether a restore still fills it. The time of its leases begins afterwards.
     is_staged: bool,
+    /// Whether it is a tenant's, whose leases have a part of the memory.
+    is_created: bool,
     /// The last round of heartbeats that this replica has answered.
     answered_round: Option<(Term, u64)>,
 }
@@ -80,12 +82,14 @@ impl Etcd {
             compactor: Compactor::new(config.auto_compaction, now),
             counters: Counters::new(config.times.tick * config.times.heartbeat_ticks),
             is_staged: false,
+            is_created: false,
             answered_round: None,
         }
     }
 
     pub(super) fn follow(&mut self, created: &Created, config: &Config, now: Instant) {
         self.is_staged = created.is_staged;
+        self.is_created = true;
         self.compactor.set_mode(created.retention.map_or(config.auto_compaction, Into::into), now);
     }
 
@@ -219,7 +223,7 @@ impl Etcd {
 
     pub(super) fn refuse(&self, command: &Command, lease_bytes_max: usize) -> Option<CallResult> {
         let is_grant = matches!(command.inner(), Command::Grant { .. });
-        if !is_grant || Machine::lease_bytes(&self.state) < lease_bytes_max {
+        if !is_grant || !self.is_created || Machine::lease_bytes(&self.state) < lease_bytes_max {
             return None;
         }
         let body = etcd::Body::Changed { index: self.state.applied(), outcome: Err(mvcc::Refusal::TooMany) };
