@@ -79,22 +79,22 @@ impl Usage {
             };
             self.bytes.set(bytes);
             self.valid_until.set(now + SIZE_AGE_MAX);
-            if bytes + added > quota {
-                if alarms.is_empty() {
-                    // Of the calls that miss the same alarm, only the first one logs it.
-                    let raising = Rc::clone(&self.raising);
-                    let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
-                    let audit = is_first.then(|| {
-                        tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
-                        edge.audit_quota_alarm()
-                    });
-                    let alarm = Alarm { member: edge.store().identity().node.0.into() };
-                    keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
-                    self.raised.update(|raised| raised + 1);
-                    if let Some(audit) = audit {
-                        audit.end(None);
-                    }
+            if bytes + added > quota && alarms.is_empty() {
+                // Of the calls that miss the same alarm, only the first one logs it.
+                let raising = Rc::clone(&self.raising);
+                let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
+                let audit = is_first.then(|| {
+                    tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
+                    edge.audit_quota_alarm()
+                });
+                let alarm = Alarm { member: edge.store().identity().node.0.into() };
+                keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
+                self.raised.update(|raised| raised + 1);
+                if let Some(audit) = audit {
+                    audit.end(None);
                 }
+            }
+            if bytes + added > quota {
                 return Err(KeyspaceError::Refused(Refusal::NoSpace));
             }
         }
