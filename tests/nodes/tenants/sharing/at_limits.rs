@@ -25,6 +25,7 @@ use crate::processes::{Cluster, Process};
 const MEMORY_BYTES: u64 = 512 << 20;
 const TINY_KEYS: usize = 500_000;
 const LEASE: i64 = 7;
+const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 /// The least duration of each kind of load.
 const LOAD_TIME: Duration = Duration::from_secs(3);
 /// Keyspaces have no limits on CPU time, so the neighbour may be slow. The nodes enforce their own timeouts.
@@ -215,7 +216,41 @@ impl Trial {
         for refusal in clients.map(grant_all).collect::<JoinSet<_>>().join_all().await {
             assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
         }
-        self.hold("leases", |it| it.unread(2, scaled(100), "/etcdserverpb.Lease/LeaseLeases", ())).await;
+        self.hold("leases", |it| it.unread(2, scaled(100), LEASES, ())).await;
+    }
+
+    /// Fills the budgets for clients together, while the leases and a third keyspace's cache keep theirs.
+    async fn all_at_once(&self) {
+        let large = Tenant::create(&self.cluster, "large", "1GiB").await;
+        large.fill(scaled(300)).await;
+        let watchers = stream::repeat(create(vec![7; 10_000]));
+        let load = |it: Tenant| {
+            (
+                it.unread(4, scaled(250), RANGE, sorted("big/1")),
+                it.unread(8, scaled(250), RANGE, prefix("big/")),
+                it.unread(2, scaled(100), LEASES, ()),
+                it.unread(2, scaled(100), SNAPSHOT, ()),
+                it.unread_streams(scaled(50), 4, WATCH, &watchers),
+                it.unread(48, scaled(250), RANGE, get("big/0/0")),
+            )
+        };
+        for _ in 0..3 {
+            for offset in 0..nodes() {
+                read_each_value(&large.at(offset), scaled(300)).await;
+            }
+            self.hold("all at once", &load).await;
+        }
+    }
+}
+
+async fn read_each_value(tenant: &Tenant, megabytes: usize) {
+    let kv = tenant.kv();
+    for part in 0..megabytes {
+        let read = |at| {
+            let mut kv = kv.clone();
+            async move { kv.range(get(&format!("big/{part}/{at}"))).await }
+        };
+        all((0..40).map(read)).await;
     }
 }
 
@@ -251,6 +286,7 @@ async fn a_tenant_at_its_limits_fails_no_neighbour_and_ends_no_node() {
         trial.tiny_keys().await;
         trial.large_lease().await;
         trial.many_leases().await;
+        trial.all_at_once().await;
     };
     Box::pin(or(loads, trial.run_neighbour(&neighbour))).await;
 }
