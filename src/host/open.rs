@@ -72,7 +72,8 @@ pub struct NodeConfig {
     pub asks_for_instance: bool,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
-    budget: MemoryBudget,
+    #[doc(hidden)]
+    pub budget: MemoryBudget,
     /// The stored catalog at the start. Core 0 sets it before the other cores get the identity.
     members: OnceLock<Catalog>,
     pub(super) starts: RecordedStarts,

@@ -8,6 +8,7 @@ use distribkv::tune::memory_bytes_max;
 use distribkv_env::os::usage::Usage;
 use distribkv_env::os::{cgroup, heap};
 use distribkv_shard::config::Settings;
+use distribkv_shard::tables::MemoryBudget;
 
 use crate::tune::{executors, gather};
 
@@ -18,6 +19,9 @@ const AVAILABLE_DIVISOR_MIN: u64 = 4;
 
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The interval between two checks of a heap that has half of the node's memory.
+const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A node is quiet if it has used less than this CPU time in this number of checks: 15 % of a core for 15 s.
 const QUIET_CPU_MAX: Duration = Duration::from_millis(2250);
@@ -75,6 +79,20 @@ pub fn trim_when_due(settings: &Settings) {
     };
     // If no thread can be started, the node fails to start as well, and reports the reason.
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
+}
+
+/// Shrinks the caches while the heap has more than three quarters of the node's memory.
+pub fn limit_caches(settings: &Settings, budget: MemoryBudget) {
+    let memory = settings.memory_bytes(cgroup::memory_bytes) as usize;
+    let check = move || {
+        loop {
+            let bytes = heap::anonymous_bytes().unwrap_or(0) as usize;
+            budget.follow_process(bytes, memory / 4 * 3);
+            thread::sleep(if bytes > memory / 2 { FULL_CHECK_INTERVAL } else { TRIM_CHECK_INTERVAL });
+        }
+    };
+    // If no thread can be started, the node fails to start as well, and reports the reason.
+    drop(thread::Builder::new().name("heap-limit".into()).spawn(check));
 }
 
 /// Resumes huge pages when the heap has grown, or at once if it is prefaulted. A small node gets none.

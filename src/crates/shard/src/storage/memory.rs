@@ -3,6 +3,9 @@
 //! One core owns the etcd keyspace, so cores do not get equal parts. Each takes what the others leave, and is
 //! only guaranteed an equal part. Its cache gets what remains after its other uses. The cores publish their
 //! use several times a second, so the limit can be exceeded by the growth in that time.
+//!
+//! The limits for clients and for data add up to more than the node's memory, because few loads reach them
+//! all. The caches give way if one does.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,6 +37,8 @@ const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
 const VIEW_BYTES_MIN: usize = 128 << 20;
 /// The cache has at least this size, even if memtables and indexes take the whole budget.
 const CACHE_BYTES_MIN: usize = 8 << 20;
+/// At each measurement of the process, the caches regain this fraction of its room.
+const REGROWTH_DIVISOR: usize = 16;
 
 /// The budget of a node, shared by its cores.
 #[derive(Clone, Debug)]
@@ -43,6 +48,8 @@ pub struct MemoryBudget {
     used: Arc<[AtomicUsize]>,
     /// The part of it that leases take.
     leases: Arc<[AtomicUsize]>,
+    /// The part that the caches leave to the rest of the process.
+    withheld: Arc<AtomicUsize>,
 }
 
 impl MemoryBudget {
@@ -52,7 +59,20 @@ impl MemoryBudget {
     pub fn of_node(memory_bytes: u64, cores: u32) -> Self {
         let bytes = usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX);
         let zeros = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
-        Self { bytes, used: zeros(), leases: zeros() }
+        Self { bytes, used: zeros(), leases: zeros(), withheld: Arc::default() }
+    }
+
+    /// Shrinks the caches by the excess of the process over its limit, or lets them grow back into the room.
+    #[doc(hidden)]
+    pub fn follow_process(&self, process_bytes: usize, process_bytes_max: usize) {
+        let before = self.withheld.load(Ordering::Relaxed);
+        let withheld = if process_bytes > process_bytes_max {
+            let used: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
+            before.max(self.bytes.saturating_sub(used) + process_bytes - process_bytes_max)
+        } else {
+            before.saturating_sub((process_bytes_max - process_bytes) / REGROWTH_DIVISOR)
+        };
+        self.withheld.store(withheld.min(self.bytes), Ordering::Relaxed);
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -63,7 +83,8 @@ impl MemoryBudget {
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
         let total: usize = self.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
-        self.bytes.saturating_sub(total.saturating_sub(used)).max(self.bytes / self.used.len())
+        let bytes = self.bytes - self.withheld.load(Ordering::Relaxed);
+        bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
     }
 }
 
@@ -79,6 +100,11 @@ pub(super) struct CoreMemory {
 impl CoreMemory {
     pub(super) fn set_budget(&mut self, budget: MemoryBudget, cache_bytes: Option<usize>) {
         (self.budget, self.cache_bytes) = (Some(budget), cache_bytes);
+    }
+
+    /// Whether the caches have to give way.
+    pub(super) fn is_short(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.withheld.load(Ordering::Relaxed) > 0)
     }
 
     /// The most memory of the views of pinned readers.
@@ -202,5 +228,15 @@ mod tests {
         assert_eq!(budget.claim(CoreId(0), 900), 900);
         assert_eq!(budget.claim(CoreId(1), 400), 500);
         assert_eq!(budget.claim(CoreId(0), 900), 600);
+    }
+
+    #[test]
+    fn the_budget_shrinks_by_the_excess_of_the_process_and_grows_back() {
+        let budget = MemoryBudget::of_node(2000, 1);
+        assert_eq!(budget.claim(CoreId(0), 800), 1000);
+        for (process_bytes, expected) in [(1600, 700), (1600, 700), (1340, 710), (9000, 0)] {
+            budget.follow_process(process_bytes, 1500);
+            assert_eq!(budget.claim(CoreId(0), 800), expected);
+        }
     }
 }

@@ -236,7 +236,7 @@ impl<E: Env> Storage<E> {
         if Some(now) < shared.check_at.get() {
             return Vec::new();
         }
-        let is_filling = shared.memtables.get().is_half_full();
+        let is_filling = shared.memtables.get().is_half_full() || self.memory.borrow().is_short();
         shared.check_at.set(Some(now + if is_filling { CHECK_EVERY / 4 } else { CHECK_EVERY }));
         shared.settle_requests(now);
         let (context, level) = (shared.job_context(random), self.space().level);
