@@ -198,8 +198,9 @@ pub fn watch_signals() -> Result<Signals, Exit> {
             tracing::info!(signal, "stopped during startup");
             output::exit(0);
         }
-        notifier.ring();
+        // An idle node may exit before this thread runs again.
         tracing::info!(signal, "stopping");
+        notifier.ring();
     })
     .map_err(failed)?;
     Ok(signals)
