@@ -11,19 +11,19 @@ const TRIES: u64 = 150;
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 34] = [
     ("HeaderDamageIgnored", 178),
-    ("ReachIgnored", 167),
+    ("ReachIgnored", 267),
     ("SummariesOmitted", 8),
     ("FragmentsDropped", 121),
-    ("EntriesNeverCopied", 87),
+    ("EntriesNeverCopied", 121),
     ("ReplyFromDeposedLeader", 4),
     ("ResentWithoutAnswer", 8),
-    ("RepeatsAdmitted", 41),
+    ("RepeatsAdmitted", 53),
     ("ReadBeforeApplied", 38),
     ("ReadServedByAnyNode", 6),
-    ("AcknowledgeBeforeWrite", 8),
-    ("OwnCopyCountedEarly", 9),
+    ("AcknowledgeBeforeWrite", 9),
+    ("OwnCopyCountedEarly", 13),
     ("ReadBeforeFirstCommit", 9),
-    ("CommitBeyondMatch", 12),
+    ("CommitBeyondMatch", 20),
     ("SessionsLostOnRestart", 1),
     ("WipedVotesInForgottenTerm", 223),
     ("StartRecordedAfterWelcome", 1),
@@ -38,9 +38,9 @@ const PLANTED: [(&str, u64); 34] = [
     ("StaleBatchAccepted", 1),
     ("AnswerNotStored", 3),
     ("AppendNotIdempotent", 3),
-    ("RecoveryActsOnUnsynced", 618),
+    ("RecoveryActsOnUnsynced", 746),
     ("CutNotRecorded", 1),
-    ("CompletedBeforeWrite", 58),
+    ("CompletedBeforeWrite", 68),
     ("BlockRewritten", 201),
     ("ClerkNotExecutedAfterLostSending", 3),
     ("ClerkResendWithNewSequence", 3),
@@ -60,12 +60,12 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 59), ("EnablingTakenForOff", 2)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 64), ("EnablingTakenForOff", 9)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
-    ("EarlierSettlingAccepted", 9),
+    ("EarlierSettlingAccepted", 77),
     ("StaleMemberList", 2),
     ("MembershipNotWritten", 1),
     ("RestampOmitted", 1),
@@ -79,7 +79,7 @@ const OF_MEMBERS: [(&str, u64); 11] = [
 
 /// The faults that stray nodes detect.
 const OF_STRAYS: [(&str, u64); 3] =
-    [("StrayCatalogAdopted", 1), ("StrayRefusalCounted", 2), ("StrayRecoveryRecorded", 16)];
+    [("StrayCatalogAdopted", 1), ("StrayRefusalCounted", 2), ("StrayRecoveryRecorded", 32)];
 
 /// The faults that created keyspaces detect. `tenants` has scenarios for the others.
 const OF_TENANTS: [(&str, u64); 4] =
