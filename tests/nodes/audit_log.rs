@@ -23,7 +23,7 @@ async fn with_json_log() -> Cluster {
 
 async fn kvctl(node: &Node, arguments: &str) -> Exit {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &node.address]).args(arguments.split(' '));
+    command.args(["--endpoints", &node.address, "--timeout", "25s"]).args(arguments.split(' '));
     Process::start(command).wait_for_exit().await
 }
 

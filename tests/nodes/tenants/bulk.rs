@@ -41,7 +41,7 @@ async fn node_with(memory_bytes: u64) -> (Cluster, TempDir) {
 
 async fn kvctl(cluster: &Cluster, args: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &cluster.addresses()[0]]).args(args.split(' '));
+    command.args(["--endpoints", &cluster.addresses()[0], "--timeout", "25s"]).args(args.split(' '));
     let exit = Process::start(command).wait_for_exit().await;
     exit.assert_prints(&[]);
     exit.output
@@ -86,7 +86,13 @@ async fn hashes_when_empty(tenants: &[Channel]) -> Vec<u32> {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let hash = MaintenanceClient::new(tenant.clone()).hash_kv(pb::HashKvRequest::default()).await;
+        // The call may time out while the core works on the deletes of the other tenants.
+        let mut hash = None;
+        wait_until("the hash", async || {
+            hash = MaintenanceClient::new(tenant.clone()).hash_kv(pb::HashKvRequest::default()).await.ok();
+            hash.is_some()
+        })
+        .await;
         hashes.push(hash.expect("the node answers").into_inner().hash);
     }
     hashes

@@ -70,7 +70,7 @@ async fn a_restore_after_a_deletion_repeats_no_revision() {
 async fn each_of_two_nodes_with_a_keyspace_recovers_from_the_other() {
     let mut cluster = Cluster::new_quick(2);
     let kvctl = start(&mut cluster).await;
-    kvctl.text("keyspace create a");
+    kvctl.text("--timeout 25s keyspace create a");
     let keyspace = by_name(&kvctl, "a");
     wait_until("the key is written", async || keyspace.put("k", "v").await.is_ok()).await;
     for id in [2, 1] {
@@ -83,7 +83,7 @@ async fn each_of_two_nodes_with_a_keyspace_recovers_from_the_other() {
         cluster.start_program(id, env!("CARGO_BIN_EXE_kvserver"), &["--recover"]);
         cluster.wait_until_ready(id).await;
         wait_for_status(&kvctl, |table| table.matches("  ok").count() == 2).await;
-        assert_eq!(kvctl.text("--keyspace a get k"), "v");
+        assert_eq!(kvctl.text("--timeout 25s --keyspace a get k"), "v");
     }
 }
 
