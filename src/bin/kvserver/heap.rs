@@ -84,10 +84,17 @@ pub fn trim_when_due(settings: &Settings) {
 /// Shrinks the caches while the heap has more than three quarters of the node's memory.
 pub fn limit_caches(settings: &Settings, budget: MemoryBudget) {
     let memory = settings.memory_bytes(cgroup::memory_bytes) as usize;
+    let bytes_max = memory / 4 * 3;
+    let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
-            let bytes = heap::anonymous_bytes().unwrap_or(0) as usize;
-            budget.follow_process(bytes, memory / 4 * 3);
+            let mut bytes = measure();
+            // Kept memory goes first.
+            if bytes > bytes_max {
+                heap::trim();
+                bytes = measure();
+            }
+            budget.follow_process(bytes, bytes_max);
             thread::sleep(if bytes > memory / 2 { FULL_CHECK_INTERVAL } else { TRIM_CHECK_INTERVAL });
         }
     };
