@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use distribkv::tune::memory_bytes_max;
+use distribkv_edge::heap_level;
 use distribkv_env::os::usage::Usage;
 use distribkv_env::os::{cgroup, heap};
 use distribkv_shard::config::Settings;
@@ -20,8 +21,11 @@ const AVAILABLE_DIVISOR_MIN: u64 = 4;
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval between two checks of a heap that has half of the node's memory.
-const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// A heap is checked again before it can be full at this rate, but not sooner than after this interval.
+const GROWTH_BYTES_PER_MS: usize = 2 << 20;
+const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(15);
+/// The least limits of a node allow a heap of this size, whatever its `memory_bytes`.
+const FULL_BYTES_MIN: usize = 192 << 20;
 
 /// A node is quiet if it has used less than this CPU time in this number of checks: 15 % of a core for 15 s.
 const QUIET_CPU_MAX: Duration = Duration::from_millis(2250);
@@ -81,10 +85,11 @@ pub fn trim_when_due(settings: &Settings) {
     drop(thread::Builder::new().name("heap-trim".into()).spawn(check));
 }
 
-/// Shrinks the caches while the heap has more than three quarters of the node's memory.
-pub fn limit_caches(settings: &Settings, budget: MemoryBudget) {
+/// Shrinks the caches when the heap nears the node's memory, and an eighth later holds busy tenants back.
+pub fn limit_growth(settings: &Settings, budget: MemoryBudget) {
     let memory = settings.memory_bytes(cgroup::memory_bytes) as usize;
-    let bytes_max = memory / 4 * 3;
+    let bytes_max = memory / 8 * if is_small_node(settings) { 5 } else { 6 };
+    let full_bytes = (bytes_max + memory / 8).max(FULL_BYTES_MIN);
     let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
@@ -95,7 +100,10 @@ pub fn limit_caches(settings: &Settings, budget: MemoryBudget) {
                 bytes = measure();
             }
             budget.follow_process(bytes, bytes_max);
-            thread::sleep(if bytes > memory / 2 { FULL_CHECK_INTERVAL } else { TRIM_CHECK_INTERVAL });
+            heap_level::set_full(bytes > full_bytes);
+            let until_full =
+                Duration::from_millis((full_bytes.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
+            thread::sleep(until_full.clamp(FULL_CHECK_INTERVAL, TRIM_CHECK_INTERVAL));
         }
     };
     // If no thread can be started, the node fails to start as well, and reports the reason.

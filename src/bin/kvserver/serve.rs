@@ -109,7 +109,7 @@ pub fn run(
         exit_text: recover::exit_text,
     };
     let mut node = NodeConfig::new(settings, cores);
-    heap::limit_caches(&node.settings, node.budget.clone());
+    heap::limit_growth(&node.settings, node.budget.clone());
     node.recovery = recovery;
     node.planted = planted;
     node.keyspaces_max = keyspaces_max(open_files_max);

@@ -30,6 +30,7 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::heap_level;
 use crate::pool::Allocation;
 
 /// The core's limit divided by this number is guaranteed to each connection.
@@ -210,8 +211,15 @@ impl Budget {
         let keyspace = self.connection.keyspace.as_ref();
         let left_free = keyspace.map_or(0, |own| own.above_limit() + (own.reserved.get() + bytes) / 3);
         let has_room = self.connection.has_room(bytes)
-            && (self.core.has_room(bytes + left_free) || self.guarantees(bytes));
+            && ((self.core.has_room(bytes + left_free) && !self.strains_heap()) || self.guarantees(bytes));
         has_room.then(|| self.force_reserve(bytes))
+    }
+
+    /// Whether the heap is almost full, and its created keyspace has a quarter of the core's limit.
+    fn strains_heap(&self) -> bool {
+        let keyspace = self.connection.keyspace.as_ref();
+        keyspace.is_some_and(|own| own.reserved.get() > self.core.bytes_max.get() / 4)
+            && heap_level::is_full()
     }
 
     fn guarantees(&self, bytes: usize) -> bool {
@@ -231,9 +239,10 @@ impl Budget {
             || self.is_keyspace_overdrawn()
     }
 
-    /// Whether it belongs to a created keyspace that exceeds the core's limit by half.
+    /// Whether it belongs to a created keyspace that exceeds the core's limit by half, or strains the heap.
     pub(super) fn is_keyspace_overdrawn(&self) -> bool {
         self.connection.keyspace.as_ref().is_some_and(|own| own.above_limit() > self.core.bytes_max.get())
+            || self.strains_heap()
     }
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.

@@ -57,6 +57,8 @@ pub mod http2;
 pub mod web;
 mod pool;
 mod snapshot_turns;
+#[doc(hidden)]
+pub mod heap_level;
 mod memory;
 mod audit;
 mod counters;

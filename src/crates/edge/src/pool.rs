@@ -10,8 +10,8 @@
 //!
 //! So a single client can use most of a pool, and each further one still gets most of the rest.
 //!
-//! A created keyspace with more than a quarter of a pool is *in the way* while another client waits. It then
-//! gets nothing more, and its stalled answers end.
+//! A created keyspace with more than a quarter of a pool is *in the way* while another client waits, or
+//! the heap is almost full. It then gets nothing more, and its stalled answers end.
 //!
 //! Invariants:
 //! - The allocations never exceed the size of the pool.
@@ -22,6 +22,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
+
+use crate::heap_level;
 
 /// The multiples of the free memory for a connection and for its user or host.
 const FREE_MULTIPLES_MAX: [usize; 2] = [3, 7];
@@ -69,7 +71,8 @@ impl State {
     fn is_in_the_way(&self, client: &Holder) -> bool {
         matches!(client, Holder::Keyspace(_))
             && self.held.get(client).is_some_and(|held| *held > (self.free + self.used) / 4)
-            && self.waiting.iter().any(|next| next.holders[1] != *client && !next.sender.is_closed())
+            && (heap_level::is_full()
+                || self.waiting.iter().any(|next| next.holders[1] != *client && !next.sender.is_closed()))
     }
 
     fn try_take(&mut self, holders: &Holders, bytes: usize) -> bool {
