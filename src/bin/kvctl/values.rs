@@ -13,22 +13,6 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     if is_usable { Ok(duration) } else { Err("it must be from 1ms to a day".to_owned()) }
 }
 
-/// A positive number of bytes. As in du, GB is a power of 1000, and G and GiB are powers of 1024.
-pub fn size(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let power = |letter: &u8| Some(b"kmgt".iter().position(|it| it == letter)? as i32 + 1);
-    let factor = match unit.trim_start().as_bytes() {
-        [] | [b'b'] if !number.contains('.') => 1.0,
-        [letter, b'b'] => 1000_f64.powi(power(letter)?),
-        [letter] | [letter, b'i'] | [letter, b'i', b'b'] => 1024_f64.powi(power(letter)?),
-        _ => return None,
-    };
-    let bytes = (number.parse::<f64>().ok()? * factor).round();
-    (1.0..i64::MAX as f64).contains(&bytes).then_some(bytes as u64)
-}
-
 /// A name that a created keyspace can have.
 pub fn created_name(text: &str) -> Result<String, &'static str> {
     if text == "etcd" {
@@ -87,15 +71,6 @@ pub fn health_service(name: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_have_binary_and_decimal_units() {
-        let sizes = ["2GiB", "500MB", "8G", "1.5 ki", "4096", "7B"].map(size);
-        assert_eq!(sizes, [2 << 30, 500_000_000, 8 << 30, 1536, 4096, 7].map(Some));
-        for bad in ["", "0", "G", "-1G", "1.5", "1,5G", "2X", "1e3", "99999999TiB", "1ä"] {
-            assert_eq!(size(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn durations_have_units() {

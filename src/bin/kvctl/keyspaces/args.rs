@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
-use distribkv_base::input::path;
+use distribkv_base::input::{path, size};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings};
 use distribkv_shard::config::{CompactionMode, Retention};
 
 use super::fault::KeyspaceFault;
-use crate::values::{created_name, size};
+use crate::values::created_name;
 
 const SETTINGS: [&str; 3] = ["port", "quota", "auto_compaction_retention"];
 
@@ -207,7 +207,7 @@ fn quota(text: &str) -> Result<u64, &'static str> {
     if text == "default" {
         Ok(0)
     } else {
-        size(text).ok_or("expected a size above 0 like 2GiB or 500MB, or default")
+        size::parse(text).ok().filter(|bytes| *bytes > 0).ok_or("expected a size above 0 like 2GiB or 500MB, or default")
     }
 }
 

@@ -10,7 +10,7 @@
 use std::path::PathBuf;
 
 use distribkv_base::input::address;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 mod compaction;
 mod io;
@@ -149,12 +149,15 @@ pub struct Node {
     pub io: Io,
     /// The size of a log segment in bytes: a multiple of 4096, and at least twice `batch_bytes_max`. The
     /// files grow to at least 12 MiB, so that the largest entry fits. Default 64 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub segment_bytes: u64,
     /// The size of a new lane's first segment. Each further one is twice as large, up to
     /// `segment_bytes`, which also limits the first. A multiple of 4096, 2 MiB to 4 GiB. Default 2 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub segment_bytes_min: u64,
     /// The largest batch write in bytes: a multiple of 4096, and at least 5 MiB. A larger entry is written
     /// alone. Default 8 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub batch_bytes_max: u64,
     /// Microseconds that a batch waits for more entries after its first one. It waits only if the previous
     /// batch had eight entries or more, so a single client is not delayed. 0 to 10,000. Default 0.
@@ -169,11 +172,13 @@ pub struct Node {
     /// restart replays them from the log. At twice this value the shard refuses all writes but deletes, at
     /// four times deletes as well. A node needs about three times this value in memory for each busy shard,
     /// and flushes earlier if `memory_bytes` is too small for that. 64 KiB to 1 GiB. Default 32 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub snapshot_bytes_max: u64,
     /// With fewer bytes of changes than this, a shard writes a table only after some time, see
     /// `snapshot_interval_s`, or if the lane has more than `log_segments_max` segments. So if the same keys
     /// of a small table change again and again, the table is rewritten only once for this number of bytes.
     /// Values above `snapshot_bytes_max` have the same effect as that value. 64 KiB to 1 GiB. Default 4 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub snapshot_bytes_min: u64,
     /// Seconds after which changes of an eighth of the size of the shard's table are enough to write a new
     /// one. 1 to 86,400. Default 30.
@@ -190,6 +195,7 @@ pub struct Node {
     /// The highest rate at which a new member fetches its first snapshot of a group, in bytes per second. It
     /// slows down to 32 MiB while the source answers late. Later fetches have no limit, so that it catches up
     /// under any load. 0 (no limit, and no slowing), or 1 MiB to 1 TiB. Default 1 GiB.
+    #[serde(deserialize_with = "read::size")]
     pub join_bytes_per_s: u64,
     /// The number of entries that the log keeps although the shard's table includes them, so that a follower
     /// need not fetch the table after a short outage. A lane with few writes releases old segments despite
@@ -203,20 +209,25 @@ pub struct Node {
     pub auto_compaction_retention: String,
     /// The size of each core's cache of blocks and values, in bytes. 1 MiB to 1 TiB. Default 0: the cores
     /// share a budget of half of `memory_bytes`, and take it as they need it.
+    #[serde(deserialize_with = "read::size")]
     pub block_cache_bytes: u64,
     /// Bytes of heap memory that are prepared at startup, so that later requests do not wait for page faults.
     /// If the settings may need more than 70 % of the memory available to the process, none is prepared, and
     /// preparation stops when less than a quarter of that memory is free. 0 (off) to 512 MiB. Default 0.
+    #[serde(deserialize_with = "read::size")]
     pub heap_ready_bytes: u64,
     /// The memory of the node. The budget for its data and the limits for clients follow from it. At least 64
     /// MiB. Default 0: the memory of the host, or the limit of the cgroup.
+    #[serde(deserialize_with = "read::size")]
     pub memory_bytes: u64,
     /// Bytes of disk space to keep free, in addition to the node's own reserve (the runs of its largest
     /// group, a value file, the unflushed changes, and two segments for each lane). Below this limit,
     /// requests that grow the data are refused. 0 to 1 TiB. Default 0.
+    #[serde(deserialize_with = "read::size")]
     pub disk_reserve_bytes: u64,
     /// The read rate of the scrubber in bytes per second for each core. The scrubber verifies files even if
     /// no request reads them. 0 (off) to 1 GiB. Default 4 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub scrub_bytes_per_s: u64,
     /// The shortest time between the starts of two scrub rounds, in seconds. 1 to 31,536,000. Default 3600.
     #[serde(deserialize_with = "read::seconds")]
@@ -226,10 +237,12 @@ pub struct Node {
     pub calls_max: u64,
     /// The largest Put, DeleteRange or Txn of the etcd API that this node accepts, in bytes. 1 KiB to 10 MiB.
     /// Default 1.5 MiB.
+    #[serde(deserialize_with = "read::size")]
     pub max_request_bytes: u64,
     /// The most conditions of a Txn of the etcd API, and the most operations in each branch. Default 128.
     pub max_txn_ops: u32,
     /// The size of the etcd keyspace from which this node raises a NOSPACE alarm. Default 0: no quota.
+    #[serde(deserialize_with = "read::size")]
     pub quota_backend_bytes: u64,
     /// The time between two progress notifications of an idle watcher that asks for them, in milliseconds.
     /// 100 ms to one day. Default 10 minutes.
@@ -251,7 +264,7 @@ pub struct Node {
 }
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Plain text.

@@ -5,4 +5,5 @@ pub mod address;
 pub mod duration;
 pub mod password;
 pub mod path;
+pub mod size;
 pub mod text;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use distribkv_base::input::duration;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The unit of `auto_compaction_retention`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionMode {
     /// A duration. A number without a unit counts hours.

@@ -1,9 +1,9 @@
 //! The setting `io`.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// The kernel interface for files, sockets and timers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub enum Io {

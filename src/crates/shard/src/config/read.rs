@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use distribkv_base::input::duration::{Unit, parse_whole};
-use distribkv_base::input::{address, path};
+use distribkv_base::input::{address, path, size};
 use serde::de::{Error, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -56,27 +56,38 @@ impl<'de> Deserialize<'de> for Item {
 
 /// A number of microseconds, or a text such as `"1ms"`.
 pub(super) fn micros<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Span(Unit::Micros))
+    from.deserialize_any(Amount::Time(Unit::Micros))
 }
 
 /// A number of milliseconds, or a text such as `"1s"`.
 pub(super) fn millis<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Span(Unit::Millis))
+    from.deserialize_any(Amount::Time(Unit::Millis))
 }
 
 /// A number of seconds, or a text such as `"1m30s"`.
 pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Span(Unit::Seconds))
+    from.deserialize_any(Amount::Time(Unit::Seconds))
 }
 
-/// A duration as a whole number of a unit.
-struct Span(Unit);
+/// A number of bytes, or a text such as `"2GiB"`.
+pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    from.deserialize_any(Amount::Bytes)
+}
 
-impl Visitor<'_> for Span {
+/// A whole number of a unit, which a text may replace by its own.
+enum Amount {
+    Bytes,
+    Time(Unit),
+}
+
+impl Visitor<'_> for Amount {
     type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a number of {}, or a duration such as \"5s\"", self.0)
+        match self {
+            Self::Bytes => f.write_str("a number of bytes, or a size such as \"2GiB\""),
+            Self::Time(unit) => write!(f, "a number of {unit}, or a duration such as \"5s\""),
+        }
     }
 
     fn visit_i64<E: Error>(self, count: i64) -> Result<u64, E> {
@@ -88,6 +99,9 @@ impl Visitor<'_> for Span {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
-        parse_whole(text, self.0).map_err(E::custom)
+        match self {
+            Self::Bytes => size::parse(text).map_err(E::custom),
+            Self::Time(unit) => parse_whole(text, unit).map_err(E::custom),
+        }
     }
 }
