@@ -41,6 +41,7 @@ use distribkv_log::metadata::starts::Starts;
 use distribkv_log::{Lane, LaneConfig, OpenError};
 use distribkv_raft as raft;
 use distribkv_shard::admission::{HELLO_BYTES, Hello, Introduction, Invitation, VERDICT_BYTES, Verdict};
+use distribkv_shard::config::Settings;
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Request;
 use distribkv_shard::route::parcel::Parcel;
@@ -141,12 +142,13 @@ impl Directory {
     }
 }
 
-const MIRRORED_KINDS: [MirroredKind; 5] = [
+const MIRRORED_KINDS: [MirroredKind; 6] = [
     MirroredKind::Manifest,
     MirroredKind::Identity,
     MirroredKind::Starts,
     MirroredKind::Members,
     MirroredKind::Instance,
+    MirroredKind::Founding,
 ];
 
 /// A copy of a mirrored file with a valid checksum.
@@ -157,6 +159,7 @@ fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
         MirroredKind::Starts => 3,
         MirroredKind::Members => 4,
         MirroredKind::Instance => 5,
+        MirroredKind::Founding => 6,
     };
     let mut bytes = b"dKVt".to_vec();
     bytes.extend_from_slice(&mirrored_file::FORMAT.to_le_bytes());
@@ -540,6 +543,9 @@ fn read_payload(kind: MirroredKind, payload: &[u8]) {
         MirroredKind::Instance => {
             assert!(InstanceRecord::decode(payload).is_none_or(|read| read.encode() == payload));
             assert!(Introduction::decode(payload).is_none_or(|read| read.encode() == payload));
+        }
+        MirroredKind::Founding => {
+            drop(Settings::of_layers(&[(String::new(), String::from_utf8_lossy(payload).into())]));
         }
         MirroredKind::Identity => drop(identity::decode(payload, Path::new("identity-a"))),
     }

@@ -511,6 +511,13 @@ impl Identity {
 }
 
 impl IdentityConfig {
+    /// Why [`IdentityStore::open_or_create`] would refuse this start, unless the directory is an old copy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disagreement(&self, kept: &Identity) -> Option<Disagreement> {
+        disagreement(kept, self).or_else(|| kept.clone().recover(self.recovery?).err())
+    }
+
     fn new_identity(&self, directory: DirectoryId) -> Identity {
         Identity {
             node: self.node,

@@ -1,5 +1,5 @@
-//! A small file with two copies: a lane's manifest, a node's identity, starts, members or instance. This is
-//! format version 1; later versions read it.
+//! A small file with two copies: a lane's manifest, a node's identity, starts, members, instance or
+//! founding. This is format version 1; later versions read it.
 //!
 //! ```text
 //!  0       4        6      8            16       20         24
@@ -76,6 +76,8 @@ pub enum MirroredKind {
     Members,
     /// The instance of the cluster: `instance-a`, `instance-b`.
     Instance,
+    /// The settings with which the cluster was founded: `founding-a`, `founding-b`.
+    Founding,
 }
 
 impl MirroredKind {
@@ -86,6 +88,7 @@ impl MirroredKind {
             Self::Starts => 3,
             Self::Members => 4,
             Self::Instance => 5,
+            Self::Founding => 6,
         }
     }
 
@@ -98,6 +101,7 @@ impl MirroredKind {
             Self::Starts => ["starts-a", "starts-b"],
             Self::Members => ["members-a", "members-b"],
             Self::Instance => ["instance-a", "instance-b"],
+            Self::Founding => ["founding-a", "founding-b"],
         }
     }
 }
@@ -394,17 +398,29 @@ impl<E: Env> MirroredFile<E> {
 
     fn encoded(&self, payload: &[u8], spare_bytes: usize) -> E::Buf {
         let mut buf = self.env.buf(block_padded(HEADER_BYTES + payload.len()) + spare_bytes);
-        let out = buf.as_mut();
-        let length = u32::try_from(payload.len()).expect("at most PAYLOAD_BYTES_MAX");
-        put_u32(out, 0, MAGIC);
-        put_u32(out, 4, u32::from(FORMAT) | u32::from(self.kind.number()) << 16);
-        put_u64(out, 8, self.generation);
-        put_u32(out, 16, length);
-        out[HEADER_BYTES..HEADER_BYTES + payload.len()].copy_from_slice(payload);
-        let sum = checksum(&out[..CHECKSUM_AT], payload);
-        put_u32(out, CHECKSUM_AT, sum);
+        encode_into(buf.as_mut(), self.kind, self.generation, payload);
         buf
     }
+}
+
+/// A copy of a file that is written once, without an executor.
+#[doc(hidden)]
+#[must_use]
+pub fn encode(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
+    let mut out = vec![0; block_padded(HEADER_BYTES + payload.len())];
+    encode_into(&mut out, kind, 1, payload);
+    out
+}
+
+fn encode_into(out: &mut [u8], kind: MirroredKind, generation: u64, payload: &[u8]) {
+    let length = u32::try_from(payload.len()).expect("at most PAYLOAD_BYTES_MAX");
+    put_u32(out, 0, MAGIC);
+    put_u32(out, 4, u32::from(FORMAT) | u32::from(kind.number()) << 16);
+    put_u64(out, 8, generation);
+    put_u32(out, 16, length);
+    out[HEADER_BYTES..HEADER_BYTES + payload.len()].copy_from_slice(payload);
+    let sum = checksum(&out[..CHECKSUM_AT], payload);
+    put_u32(out, CHECKSUM_AT, sum);
 }
 
 async fn read_copy<E: Env>(env: &E, path: &Path, kind: MirroredKind) -> Result<Found, OpenError> {
