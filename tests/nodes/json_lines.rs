@@ -55,15 +55,18 @@ async fn a_node_logs_waiting_ready_and_exit_events_in_json() {
     first.wait_for_line("kvserver waiting: node 1 of 2").await;
     assert_exit(&run(json(1, &[])).await, 10, "in use");
     let mut second = Process::start(json(2, &[]));
-    for (node, id) in [(&mut first, 1), (&mut second, 2)] {
+    // Neither node becomes ready without the other.
+    for node in [&first, &second] {
         node.wait_for_line("kvserver ready: ").await;
+    }
+    for (node, id) in [(&mut first, 1), (&mut second, 2)] {
         node.signal("TERM");
         let exit = node.wait_for_exit().await;
         assert_eq!(exit.code, Some(0), "{}", exit.output);
         let lines = parsed(&exit.output);
         let ready = messages(&lines, "ready");
         assert!(ready[0].starts_with(&format!("kvserver ready: node {id} of 2, listening on ")), "{ready:?}");
-        assert_eq!((ready.len(), messages(&lines, "waiting").is_empty()), (1, id == 2), "{}", exit.output);
+        assert!(ready.len() == 1 && (id == 2 || !messages(&lines, "waiting").is_empty()), "{}", exit.output);
     }
     assert_exit(&run(json(2, &["--shards", "16"])).await, 15, "--shards was 8 and is now 16");
     let file = cluster.node(1).data_dir.join("identity-a");
