@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_client::tls::{Authority, ClientTls, Files, Subject};
 
 use distribkv_base::input::text::shell_word;
 
+const CA_NAME: &str = "distribKV local CA";
 const VALID_DAYS: i64 = 365;
 
 /// The directory of the certificates.
@@ -28,8 +30,16 @@ impl LocalTls {
         if ["node", "client"].into_iter().all(|name| ClientTls::load(files(name)).is_ok()) {
             return Ok(());
         }
-        fs::create_dir_all(&self.dir)?;
-        let ca = Authority::new("distribKV local CA")?;
+        if let Some(foreign) =
+            ["ca", "node", "client"].into_iter().filter_map(|it| file(it, "crt")).find(|it| is_foreign(it))
+        {
+            let text = format!(
+                "{} is not from `kvserver local`: move it away, or use another --data-dir",
+                foreign.display()
+            );
+            return Err(io::Error::other(text));
+        }
+        let ca = Authority::new(CA_NAME)?;
         let hosts = &["localhost", "127.0.0.1", "::1"];
         ca.issue(Subject { name: "node", hosts, days: VALID_DAYS })?.write(&self.dir, "node")?;
         ca.issue(Subject { name: "root", hosts: &[], days: VALID_DAYS })?.write(&self.dir, "client")?;
@@ -53,4 +63,13 @@ impl LocalTls {
             .map(|(flag, file)| format!("--{flag} {} ", shell_word(&self.dir.join(file).to_string_lossy())))
             .concat()
     }
+}
+
+/// Whether a file has other content than a certificate of a throwaway CA. An interrupted write leaves none.
+fn is_foreign(file: &Path) -> bool {
+    let Ok(bytes) = fs::read(file) else { return false };
+    let text = String::from_utf8_lossy(&bytes);
+    let encoded: String = text.lines().filter(|line| !line.starts_with('-')).collect();
+    let names_ca = |der: Vec<u8>| der.windows(CA_NAME.len()).any(|name| name == CA_NAME.as_bytes());
+    !bytes.is_empty() && !BASE64_STANDARD.decode(encoded).is_ok_and(names_ca)
 }
