@@ -18,7 +18,7 @@
 //! - `access` keeps the users and roles of the node current.
 //! - [`monitor`] gathers the metrics of all cores, and the summaries of the other nodes for the status page.
 //!   `traffic` measures the links.
-//! - [`cluster_file`] stores the cluster settings in readable form, and explains a start with different ones.
+//! - `start` turns the settings and the data directory into a plan. [`cluster_file`] has its released paths.
 //! - [`restore`] creates a data directory from a backup, or from that of a surviving node.
 //! - [`startup_report`] counts and logs what a core has recovered, and how long it took.
 //! - [`exit`] defines the errors that end the process, and their exit codes.
@@ -47,6 +47,8 @@ pub mod peers;
 pub mod readiness;
 pub mod restore;
 pub mod server;
+#[doc(hidden)]
+pub mod start;
 pub mod startup_report;
 pub mod store;
 mod traffic;

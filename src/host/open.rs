@@ -211,7 +211,7 @@ async fn upgrade_directory<E: Env>(
 }
 
 /// Whether an older version derived this id from the same settings.
-fn is_older_id(settings: &Settings, id: ClusterId) -> bool {
+pub(super) fn is_older_id(settings: &Settings, id: ClusterId) -> bool {
     settings.older_origins().iter().any(|origin| ClusterId(stable_hash(origin)) == id)
 }
 

@@ -53,6 +53,9 @@ use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
 use crate::host::store::{NodeFacts, NodeStore};
 use crate::host::traffic::{LinkTraffic, Metered};
 
+#[doc(hidden)]
+pub use crate::host::start::setup::Advertised;
+
 /// The result of a core. An error, with exit code and text, ends the process.
 type CoreResult = Result<(), (i32, String)>;
 
@@ -102,17 +105,6 @@ pub struct Network {
     pub own: Advertised,
     /// Nodes that may know the members better than the data directory does.
     pub contacts: Vec<String>,
-}
-
-/// How the settings of a node describe it to the other nodes and to clients.
-#[doc(hidden)]
-#[derive(Clone, Debug, Default)]
-pub struct Advertised {
-    pub name: Option<String>,
-    /// Its address for peers.
-    pub address: String,
-    /// `None`: it serves clients at that address.
-    pub client_urls: Option<Vec<String>>,
 }
 
 /// The listeners of one core.
@@ -305,8 +297,8 @@ async fn open_identity(node: &NodeConfig, env: &RingEnv) -> Result<(IdentityStor
             blocking(move || cluster_file::write_or_warn(&dir, &cluster)).await;
             Ok(opened)
         }
-        // This reads a file, and may block: the error cannot be sent to another thread, and no other task
-        // runs on this one yet.
+        // The plan of `kvserver` has refused other settings, but programs may call `run` without one. This
+        // blocks: the error cannot be sent to another thread, and no other task runs on this one yet.
         Err(exit) => Err(cluster_file::explained(exit, &cluster)),
     }
 }

@@ -12,7 +12,7 @@ const FILE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + distribkv_env::BLOCK_BYTES;
 
 /// The state of a copy.
 #[derive(Debug)]
-pub(super) enum CopyFound {
+pub(crate) enum CopyFound {
     /// Intact.
     Whole {
         generation: u64,
@@ -31,28 +31,28 @@ pub(super) enum CopyFound {
 
 /// Both copies.
 #[derive(Debug)]
-pub(super) struct MirroredCopies {
+pub(crate) struct MirroredCopies {
     /// Their names in the data directory.
-    pub(super) names: [String; 2],
+    pub(crate) names: [String; 2],
     /// Their states.
-    pub(super) copies: [CopyFound; 2],
+    pub(crate) copies: [CopyFound; 2],
 }
 
 impl MirroredCopies {
     /// Reads both copies of a directory.
-    pub(super) fn read(files: &impl Files, dir: &str, kind: MirroredKind) -> Self {
+    pub(crate) fn read(files: &impl Files, dir: &str, kind: MirroredKind) -> Self {
         let names = kind.names().map(|name| join(dir, name));
         let copies = [0, 1].map(|at: usize| read_copy(files, &names[at], kind));
         Self { names, copies }
     }
 
     /// Whether both are missing.
-    pub(super) fn are_missing(&self) -> bool {
+    pub(crate) fn are_missing(&self) -> bool {
         self.copies.iter().all(|copy| matches!(copy, CopyFound::Missing))
     }
 
     /// The contents that a start would use.
-    pub(super) fn newest(&self) -> Option<&[u8]> {
+    pub(crate) fn newest(&self) -> Option<&[u8]> {
         let whole = self.copies.iter().filter_map(|copy| match copy {
             CopyFound::Whole { generation, payload } => Some((*generation, payload)),
             CopyFound::Missing | CopyFound::Damaged | CopyFound::Format(_) | CopyFound::Unreadable(_) => None,
@@ -111,6 +111,10 @@ impl MirroredCopies {
 }
 
 impl CopyFound {
+    pub(crate) fn payload(&self) -> Option<&[u8]> {
+        if let Self::Whole { payload, .. } = self { Some(payload) } else { None }
+    }
+
     /// The finding about a copy that is not intact. The severity depends on the other copy.
     fn finding(self, severity: Severity, name: &str) -> Option<Finding> {
         let (severity, problem) = match self {

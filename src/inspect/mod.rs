@@ -29,7 +29,7 @@ mod groups;
 mod instance;
 mod lane;
 mod members;
-mod mirrored_file;
+pub(crate) mod mirrored_file;
 mod segment;
 mod starts;
 mod table;

@@ -130,6 +130,11 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let identity = read_identity(files, &names, &mut report);
     report.findings.extend(check_starts(files, identity.as_ref()));
     check_instance(files, identity.as_ref(), &mut report.findings);
+    // Earlier versions write no such file.
+    let founding = MirroredCopies::read(files, "", MirroredKind::Founding);
+    if !founding.are_missing() {
+        founding.findings_of_replaceable(&mut report.findings);
+    }
     let members = identity.as_ref().and_then(|identity| check_members(files, identity, &mut report.findings));
     let groups = identity.as_ref().map(|identity| StoredGroups::new(identity, members.as_ref()));
     let lanes = lanes(&names, identity.as_ref());
@@ -148,6 +153,7 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
             || MirroredKind::Identity.names().contains(&name)
             || MirroredKind::Starts.names().contains(&name)
             || MirroredKind::Instance.names().contains(&name)
+            || MirroredKind::Founding.names().contains(&name)
             || MirroredKind::Members.names().contains(&name)
     });
     if identity.is_some_and(|own| members.map_or(own.nodes == 1, |all| !all.has_other_voter(own.node))) {

@@ -70,7 +70,9 @@ async fn a_directory_without_cluster_toml_gets_it_at_the_next_successful_start()
     assert_eq!(cluster.terminate(1).await.code, Some(0));
     let file = cluster.node(1).data_dir.join(FILE);
     let text = fs::read_to_string(&file).expect("a started node writes the file");
-    fs::remove_file(&file).expect("the test directory is writable");
+    for name in [FILE, "founding-a", "founding-b"] {
+        fs::remove_file(file.with_file_name(name)).expect("the test directory is writable");
+    }
     let (old, new) = (cluster.node(1).address.clone(), format!("localhost:{}", free_port()));
 
     // The identity stores the number of shards and of peers, and a hash of the other settings.

@@ -88,7 +88,10 @@ async fn a_piped_backup_is_verified_before_it_is_restored() {
     }
     let restored = restore_piped(&cluster, &bytes, &dir);
     assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
-    assert_eq!(names(&dir), ["LOCK", "cluster.toml", "identity-a", "identity-b", "lane-0", "member"]);
+    assert_eq!(
+        names(&dir),
+        ["LOCK", "cluster.toml", "founding-a", "founding-b", "identity-a", "identity-b", "lane-0", "member"]
+    );
     assert_serves(&mut cluster, dir.clone()).await;
     assert_fails(&restore_piped(&cluster, &bytes, &dir), 2, &["not empty", "Nothing was changed"]);
     // Standard input by its device name, and standard input redirected from a file.

@@ -88,7 +88,7 @@ const LAYERS: &[(&str, &str)] = &[
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
          state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
-         shard::members state::etcd_snapshot archive",
+         shard::members state::etcd_snapshot archive distribkv::inspect",
     ),
 ];
 

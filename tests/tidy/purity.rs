@@ -16,6 +16,11 @@ const PURE: &[&str] = &[
     "src/crates/raft/src/",
     "src/crates/shard/src/route/",
     "src/crates/state/src/",
+    "src/host/start/answers.rs",
+    "src/host/start/founders.rs",
+    "src/host/start/join.rs",
+    "src/host/start/owner.rs",
+    "src/host/start/plan.rs",
     "src/tune/",
 ];
 /// The crates that pure code may use.

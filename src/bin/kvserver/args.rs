@@ -2,27 +2,26 @@
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
 
-use std::fmt::Write as _;
-use std::num::NonZeroU64;
-use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::path::PathBuf;
 
-use clap::{Arg, Args, Parser, Subcommand};
+use clap::{Arg, ArgAction, Args, Parser, Subcommand};
+use distribkv::host::exit::Exit;
 use distribkv::host::restore::ATTEMPTS_MAX;
+use distribkv::host::start::directory::Directory;
+use distribkv::host::start::plan::place;
+use distribkv::host::start::settings::row::{Kind, Row};
+use distribkv::host::start::settings::table::SECTIONS;
+use distribkv::host::start::settings::{Given, Sources, variables};
+use distribkv::host::start::setup::{Config, Setup};
 use distribkv_archive::cluster::Omissions;
 use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
-use distribkv_base::ids::{ClusterId, ShardId};
+use distribkv_base::ids::ShardId;
 use distribkv_base::input::duration::{self, Unit};
-use distribkv_base::input::{path, text};
+use distribkv_base::input::path;
 use distribkv_base::keyspace::is_name;
-use distribkv_base::planted::Planted;
-use distribkv_log::{LostDirectory, RecoveredAt};
-use distribkv_shard::config::{Io, LogFormat, PROFILE_NAMES, built_in_profile};
+use distribkv_shard::config::{Io, LogFormat, Settings};
 use distribkv_shard::route::place::GROUP_NAMES;
-
-use crate::etcd_settings::Given;
-use crate::tls::TlsFlags;
 
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
 ///
@@ -32,40 +31,25 @@ use crate::tls::TlsFlags;
 ///
 /// In place of --peers and --id, a node takes etcd's flags, ETCD_* variables and --config-file: see
 /// proto/etcd/settings.md.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(version, args_conflicts_with_subcommands = true, args_override_self = true)]
 #[command(long_version = distribkv_version::with_commit!())]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = AFTER_HELP, args = node_flags(SECTIONS.len()))]
 pub struct Cli {
     /// Without a subcommand, the process runs one node.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// The flags of that node.
-    #[command(flatten)]
+    /// Print each setting with its source and what the start would do, and exit with the code of a refusal.
+    ///
+    /// It checks the settings, the TLS files and the data directory, and may ask other nodes for their
+    /// members. It binds no port and changes nothing, so the node may run meanwhile.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[arg(skip)]
     pub node: NodeArgs,
 }
 
-pub const PROFILE_DEFAULT: &str = "balanced";
-
-/// Separates the flags of a node from a subcommand's own flags, which the help lists first.
-const NODE_HEADING: &str = "Node options";
-
-const AFTER_HELP: &str = "Main flags of etcd, in place of --peers and --id (also as ETCD_* variables):
-  --name NAME                         name of this member [default: default]
-  --listen-client-urls URLS           listeners for clients [default: http://localhost:2379]
-  --advertise-client-urls URLS        client URLs in the member list
-  --listen-peer-urls URLS             listeners for other members [default: http://localhost:2380]
-  --initial-advertise-peer-urls URLS  URLs at which other members reach this one
-  --listen-metrics-urls URLS          listeners for metrics and probes
-  --initial-cluster NAME=URL,...      all members, for an empty data directory
-  --initial-cluster-state STATE       new founds a cluster, existing joins one [default: new]
-  --initial-cluster-token TOKEN       as --cluster-name
-  --election-timeout MS               as --election-timeout-ms
-  --heartbeat-interval MS             as --heartbeat-ms
-  --force-new-cluster                 continue alone with the data of this member
-  --config-file FILE                  settings of etcd in YAML
-
-Exit codes:
+const AFTER_HELP: &str = "Exit codes:
   0   stopped on request, or removed from the cluster
   1   I/O error on a file or socket
   2   invalid flags, settings or certificates
@@ -82,12 +66,15 @@ Exit codes:
   20  refused by other nodes: different data directory, or an older copy of it
   21  `kvserver tune`: this host does not meet a requirement
 
-These settings must be the same on all nodes: --peers, --shards, --cluster-name, lease_reads. Shards and
-name are fixed when the cluster is created, and `kvctl member` changes its nodes. Timeouts change by a rolling
-restart. To change lease_reads, or a timeout while it is on, stop all nodes first: a node that the majority
-refuses exits with code 19.";
+These settings must be the same on all nodes: --peers, --shards, --cluster-name, lease_reads. Shards and \
+name are fixed when the cluster is created, and `kvctl member` changes its nodes. Timeouts change by a \
+rolling restart. To change lease_reads, or a timeout while it is on, stop all nodes first: a node that the \
+majority refuses exits with code 19.";
 
-#[derive(Debug, Subcommand)]
+const FURTHER_FLAGS: &str =
+    "It also takes all other flags of a node, and those of etcd: see `kvserver --help`.";
+
+#[derive(Subcommand)]
 pub enum Command {
     /// Run a whole cluster on this machine, one process per node, until Ctrl-C.
     Local(LocalArgs),
@@ -102,6 +89,7 @@ pub enum Command {
     /// The whole backup is verified before anything is written. If the command is interrupted (Ctrl-C) while
     /// it reads or verifies the backup, the directory stays empty. If it is interrupted later, the directory
     /// is incomplete, no node starts in it, and it must be emptied before the next restore.
+    #[command(after_help = FURTHER_FLAGS)]
     Restore(Box<RestoreArgs>),
     /// Check the data directory of a stopped node, without changing it.
     #[command(after_help = VERIFY_HELP)]
@@ -113,18 +101,37 @@ pub enum Command {
     /// Pass the flags of the node that will run here, or its --config: the requirements depend on them. The
     /// disk is measured in the data directory, or in its nearest existing parent, with a scratch file of
     /// 32 MiB that is removed afterwards. A node may run at the same time, but is slower meanwhile.
-    #[command(after_help = TUNE_HELP)]
+    #[command(after_help = format!("{FURTHER_FLAGS}\n\n{TUNE_HELP}"))]
     Tune(Box<TuneArgs>),
 }
 
-/// Omits flags of a node from the help of a subcommand that refuses or ignores them.
-fn hide(ids: &'static [&'static str]) -> impl Fn(Arg) -> Arg {
-    move |flag| if ids.contains(&flag.get_id().as_str()) { flag.hide(true) } else { flag }
+/// The flags of a node, of which the help lists this number of sections. `split_flags` takes their values.
+fn node_flags(sections: usize) -> Vec<Arg> {
+    let flag = |at: usize, heading, row: &Row| {
+        let default = row.field.map(|field| (field.value)(&Settings::default()));
+        let default =
+            default.filter(|it| (it.is_string() || it.as_u64() > Some(0)) && !row.help.contains("[default"));
+        let default =
+            default.map(|it| format!(" [default: {}]", it.to_string().trim_matches('"'))).unwrap_or_default();
+        let flag =
+            Arg::new(row.flag).long(row.flag).help(format!("{}{default}", row.help)).help_heading(heading);
+        let flag = flag.value_name(row.value_name).hide(at >= sections || row.help.is_empty());
+        match row.kind {
+            Kind::Switch if row.flag == "no-pin" => flag.value_name(None).action(ArgAction::SetTrue),
+            Kind::Switch => flag.num_args(0..=1).require_equals(true),
+            _ => flag,
+        }
+    };
+    let rows = SECTIONS
+        .into_iter()
+        .enumerate()
+        .flat_map(|(at, (heading, rows))| rows.iter().map(move |row| (at, heading, row)));
+    rows.filter(|(.., row)| !row.flag.is_empty()).map(|(at, heading, row)| flag(at, heading, row)).collect()
 }
 
 /// The flags of `kvserver restore`.
-#[derive(Debug, Args)]
-#[command(mut_args = hide(&["join", "recover", "reset_root_password"]))]
+#[derive(Args)]
+#[command(args = node_flags(1))]
 pub struct RestoreArgs {
     /// The file or s3:// URL of `kvctl backup` or `etcdctl snapshot save`, or the URL of `kvctl archive run`.
     /// With -, a backup is read from standard input.
@@ -150,11 +157,6 @@ pub struct RestoreArgs {
     /// the original node restarts, and serves old keys to its clients.
     #[arg(long)]
     pub without_ports: bool,
-    /// With --from: verify the source and print what would be restored, but change nothing.
-    ///
-    /// The temporary files are in TMPDIR, or else in /var/tmp.
-    #[arg(long, conflicts_with = "from_data_dir")]
-    pub dry_run: bool,
     /// The data directory of a stopped node, if a majority of its cluster is lost for good.
     ///
     /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
@@ -186,8 +188,13 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
+    /// With --from: verify the source and print what would be restored, but change nothing.
+    ///
+    /// The temporary files are in TMPDIR, or else in /var/tmp.
+    #[arg(long, conflicts_with = "from_data_dir")]
+    pub dry_run: bool,
     /// The node to restore. Its data directory must be empty or missing.
-    #[command(flatten, next_help_heading = NODE_HEADING)]
+    #[arg(skip)]
     pub node: NodeArgs,
 }
 
@@ -266,8 +273,8 @@ Exit codes:
 Output to a terminal is coloured; NO_COLOR=1 turns colours off.";
 
 /// The flags of `kvserver tune`.
-#[derive(Debug, Args)]
-#[command(mut_args = hide(&["recover", "reset_root_password"]))]
+#[derive(Args)]
+#[command(args = node_flags(1))]
 pub struct TuneArgs {
     /// Run only the checks, without benchmarks, and print only the findings that need attention.
     #[arg(long)]
@@ -286,13 +293,8 @@ pub struct TuneArgs {
     #[arg(long)]
     pub json: bool,
     /// The node that will run on this host.
-    #[command(flatten, next_help_heading = NODE_HEADING)]
+    #[arg(skip)]
     pub node: NodeArgs,
-}
-
-/// A number of milliseconds, or a duration.
-fn millis(text: &str) -> Result<u64, String> {
-    duration::parse_whole(text, Unit::Millis)
 }
 
 /// A number of seconds, or a duration: 1 to 60 seconds.
@@ -341,374 +343,44 @@ pub struct LocalArgs {
     pub log_format: Option<LogFormat>,
 }
 
-/// The flags of one node. Each one sets a key of the configuration file.
-#[derive(Debug, Default, Args)]
+/// The settings on the command line.
+#[derive(Default)]
 pub struct NodeArgs {
-    /// Id of this node: its position in --peers, starting at 1.
-    #[arg(long, value_name = "N")]
-    pub id: Option<u32>,
-    /// Addresses of all nodes as host:port, in the order of their ids. IPv6 addresses need brackets:
-    /// [::1]:10001.
-    #[arg(long, value_name = "A,B,C")]
-    pub peers: Option<Vec<String>>,
-    /// Join a running cluster through one of these members, after `kvctl member add`.
-    ///
-    /// Give the address that was added with --initial-advertise-peer-urls, and a name with --name. The node
-    /// serves clients and peers at that address or at --listen, unless --listen-peer-urls separates them. Its
-    /// data directory is NAME.etcd by default. Later starts take the same flags, and use the addresses only
-    /// if the members have changed meanwhile.
-    #[arg(long, value_name = "HOST:PORT,...")]
-    pub join: Option<String>,
-    /// Name that distinguishes this cluster from others [default: default].
-    #[arg(long, value_name = "NAME")]
-    pub cluster_name: Option<String>,
-    /// Path to the data directory [default: ./data/node-ID].
-    #[arg(long, value_name = "DIR", value_parser = path::parser())]
-    pub data_dir: Option<PathBuf>,
-    /// Address to listen on for clients and peers [default: this node's address in --peers].
-    #[arg(long, value_name = "HOST:PORT")]
-    pub listen: Option<String>,
-    /// Number of shards (Raft groups), fixed when the cluster is created [default: 8].
-    #[arg(long, value_name = "N")]
-    pub shards: Option<u32>,
-    /// CPUs to run on: auto (all that the process may use), a number of them, or a list such as 0,2,4-7
-    /// [default: auto].
-    #[arg(long, value_name = "auto|N|LIST")]
-    pub cores: Option<String>,
-    /// Do not pin executor threads to CPUs.
-    #[arg(long)]
-    pub no_pin: bool,
-    /// Kernel interface for files and sockets [default: auto].
-    #[arg(long)]
-    pub io: Option<Io>,
-    /// Memory of this node in bytes, from which its caches and limits follow [default: that of the host, or
-    /// the limit of the container].
-    #[arg(long, value_name = "BYTES")]
-    pub memory_bytes: Option<u64>,
-    /// Size of a log segment in bytes [default: 67108864].
-    #[arg(long, value_name = "BYTES")]
-    pub segment_bytes: Option<u64>,
-    /// Unit of --auto-compaction-retention [default: periodic].
-    #[arg(long, value_name = "MODE", value_parser = ["periodic", "revision"])]
-    pub auto_compaction_mode: Option<String>,
-    /// History that the etcd keyspace keeps: hours or a duration such as 30m, or a number of revisions
-    /// [default: 0, only clients compact].
-    #[arg(long, value_name = "RETENTION")]
-    pub auto_compaction_retention: Option<String>,
-    /// Largest write request of the etcd API in bytes, at most 10485760 [default: 1572864].
-    #[arg(long, value_name = "BYTES")]
-    pub max_request_bytes: Option<u64>,
-    /// Most conditions of an etcd Txn, and most operations in each branch [default: 128].
-    #[arg(long, value_name = "N")]
-    pub max_txn_ops: Option<u32>,
-    /// Size of the etcd keyspace at which writes raise a NOSPACE alarm [default: 0, no quota].
-    #[arg(long, value_name = "BYTES", allow_negative_numbers = true)]
-    pub quota_backend_bytes: Option<i64>,
-    /// Time between two progress notifications of an idle watcher in milliseconds, or a duration such as 5s
-    /// [default: 10m].
-    #[arg(long, value_name = "MS", value_parser = millis)]
-    pub watch_progress_notify_interval: Option<u64>,
-    /// Set of defaults: balanced, low-latency, throughput, dev, or the path to a settings file [default:
-    /// balanced].
-    #[arg(long, value_name = "NAME|FILE")]
-    pub profile: Option<String>,
-    /// Path to the configuration file (TOML, with any setting; see tuning/settings.md). Flags override
-    /// it.
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub config: Option<PathBuf>,
-    /// Log format [default: text].
-    #[arg(long, value_name = "text|json")]
-    pub log_format: Option<LogFormat>,
-    /// Log level: error, warn, info, debug, trace, or a filter such as info,distribkv::shard=debug [default:
-    /// info].
-    #[arg(long, value_name = "LEVEL")]
-    pub log_level: Option<String>,
-    /// Election timeout in milliseconds, or a duration such as 1s [default: 1000].
-    #[arg(long, value_name = "MS", value_parser = millis)]
-    pub election_timeout_ms: Option<u64>,
-    /// Time between two heartbeats of a leader in milliseconds, or a duration such as 100ms [default: 100].
-    #[arg(long, value_name = "MS", value_parser = millis)]
-    pub heartbeat_ms: Option<u64>,
-    /// Seconds after which an unused token expires, or a duration such as 10m [default: 3600].
-    #[arg(long, value_name = "S", value_parser = |text: &str| duration::parse_whole(text, Unit::Seconds))]
-    pub auth_token_ttl: Option<u64>,
-    /// Serve the etcd API as JSON under /v3 [default: true].
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub enable_grpc_gateway: Option<bool>,
-    /// Add this number to the port of each keyspace, if several nodes share a host [default: 0].
-    #[arg(long, value_name = "N")]
-    pub keyspace_port_offset: Option<u16>,
-    /// Set the lost password of the user root to the first line of this file. Needed for one start only.
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub reset_root_password: Option<PathBuf>,
-    /// Recover this node under its id after its data directory was permanently lost.
-    ///
-    /// The node starts with an empty directory and fetches all data from the other nodes. It may have
-    /// forgotten votes and acknowledged entries. It therefore neither votes nor acknowledges until a quorum
-    /// of other nodes (both in a cluster of three, three in a cluster of five) have reported their terms, and
-    /// counts towards a quorum again when it has caught up. The lost directory must never be used again, and
-    /// no other process may run under this id. A directory that is not lost is refused (exit code 15). The
-    /// flag is needed for one start only.
-    ///
-    /// If the cluster was restored from a backup, pass the cluster id, --recover=ID. The other nodes report
-    /// it when they refuse the empty directory.
-    #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true, value_parser = cluster_id)]
-    pub recover: Option<Option<ClusterId>>,
-    #[command(flatten)]
-    pub tls: TlsFlags,
-    /// Exit when the parent process, which has this id, exits.
-    #[arg(long, hide = true, require_equals = true, value_name = "PID")]
-    pub die_with_parent: Option<u32>,
-    /// The number of nodes that share the memory of this host, unless the settings give the node's memory.
-    #[arg(long, hide = true, value_name = "N")]
-    pub nodes_on_host: Option<NonZeroU64>,
-    /// Enable a deliberate bug, to prove that the tests detect it.
-    #[cfg(debug_assertions)]
-    #[arg(long, hide = true)]
-    pub planted_bug: Option<String>,
-    /// The flags that only etcd has, and its variables.
-    #[arg(skip)]
-    pub etcd: EtcdArgs,
-}
-
-/// The settings of etcd that a process was started with.
-#[derive(Clone, Debug, Default)]
-pub struct EtcdArgs {
     pub flags: Vec<Given>,
-    pub variables: Vec<Given>,
     /// Whether the program was started under the name `etcd`.
-    pub is_program_name: bool,
-}
-
-/// Parses a cluster id in the form that `kvctl status` and refusals print.
-fn cluster_id(text: &str) -> Result<ClusterId, String> {
-    u64::from_str_radix(text, 16).map(ClusterId).map_err(|_| "a cluster id has 16 hexadecimal digits".into())
+    pub is_named_etcd: bool,
 }
 
 impl NodeArgs {
-    /// The declaration that the data directory is lost, with the current time, if `--recover` is given.
-    pub fn recovery(&self) -> Option<LostDirectory> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX).max(1));
-        self.recover.map(|cluster| LostDirectory { at: RecoveredAt(now), cluster })
+    /// Merges them with the variables and the files.
+    pub fn merge(&self) -> Result<(Sources, Config), String> {
+        let mut sources = Sources::read(variables(std::env::vars_os()), self.flags.clone())?;
+        sources.merge(self.is_named_etcd || sources.has_member_variables()).map(|config| (sources, config))
     }
 
-    /// The password in the file of `--reset-root-password`.
-    pub fn new_root_password(&self) -> Result<Option<String>, String> {
-        let Some(file) = &self.reset_root_password else { return Ok(None) };
-        let failed = |reason| format!("--reset-root-password {}: {reason}", file.display());
-        let password = text::read(file).map_err(failed)?.lines().next().unwrap_or_default().to_owned();
-        distribkv_state::auth::check_password(&password).map_err(failed)?;
-        Ok(Some(password))
+    /// The settings of a node that is not started.
+    pub fn settings(&self) -> Result<Settings, String> {
+        setup_of(&self.merge()?.1).map(|setup| setup.settings).map_err(|exit| exit.to_string())
     }
+}
 
-    /// The deliberate bug to enable.
-    pub fn planted(&self) -> Result<Planted, String> {
-        #[cfg(debug_assertions)]
-        if let Some(name) = &self.planted_bug {
-            return Planted::named(name).ok_or_else(|| format!("--planted-bug: unknown bug {name:?}"));
-        }
-        Ok(Planted::NONE)
-    }
-
-    /// The name of the profile. For a file, this is the file name without its directories.
-    pub fn profile_name(&self) -> String {
-        let named = self.profile.as_deref().unwrap_or(PROFILE_DEFAULT);
-        let file = Path::new(named).file_name();
-        file.map_or_else(|| named.to_owned(), |file| file.to_string_lossy().into_owned())
-    }
-
-    pub fn profile_layer(&self) -> Result<(String, String), String> {
-        let name = self.profile.as_deref().unwrap_or(PROFILE_DEFAULT);
-        let text = match built_in_profile(name) {
-            Some(text) => text.to_owned(),
-            None => path::expand(name.into()).and_then(|file| text::read(&file)).map_err(|error| {
-                format!("--profile {name}: {error}; use {} or a file", PROFILE_NAMES.join(", "))
-            })?,
-        };
-        Ok((format!("--profile {name}"), text))
-    }
-
-    /// The given flags in the format of a configuration file.
-    pub fn flags_layer(&self) -> String {
-        let mut cluster = String::from("[cluster]\n");
-        let mut node = String::from("[node]\n");
-        let text = |value: &str| toml::Value::String(value.to_owned()).to_string();
-        let put = |table: &mut String, key: &str, value: Option<String>| {
-            if let Some(value) = value {
-                // Writing into a String cannot fail.
-                let _ = writeln!(table, "{key} = {value}");
-            }
-        };
-        let peers = self
-            .peers
-            .as_ref()
-            .map(|peers| peers.iter().map(|peer| text(peer)).collect::<Vec<_>>().join(", "));
-        put(&mut cluster, "peers", peers.map(|peers| format!("[{peers}]")));
-        put(&mut cluster, "name", self.cluster_name.as_deref().map(text));
-        put(&mut cluster, "shards", self.shards.map(|value| value.to_string()));
-        put(&mut cluster, "election_timeout_ms", self.election_timeout_ms.map(|value| value.to_string()));
-        put(&mut cluster, "heartbeat_ms", self.heartbeat_ms.map(|value| value.to_string()));
-        put(&mut node, "id", self.id.map(|value| value.to_string()));
-        put(&mut node, "listen", self.listen.as_deref().map(text));
-        put(&mut node, "cores", self.cores.as_deref().map(text));
-        put(&mut node, "io", self.io.map(Io::name).map(text));
-        put(&mut node, "memory_bytes", self.memory_bytes.map(|value| value.to_string()));
-        put(&mut node, "pin", self.no_pin.then(|| "false".to_owned()));
-        put(&mut node, "auto_compaction_mode", self.auto_compaction_mode.as_deref().map(text));
-        put(&mut node, "auto_compaction_retention", self.auto_compaction_retention.as_deref().map(text));
-        put(&mut node, "segment_bytes", self.segment_bytes.map(|value| value.to_string()));
-        put(&mut node, "max_request_bytes", self.max_request_bytes.map(|value| value.to_string()));
-        put(&mut node, "max_txn_ops", self.max_txn_ops.map(|value| value.to_string()));
-        put(&mut node, "quota_backend_bytes", self.quota_backend_bytes.map(|value| value.max(0).to_string()));
-        // As in etcd, 0 means the default.
-        let interval = self.watch_progress_notify_interval.filter(|ms| *ms > 0).map(|ms| ms.to_string());
-        put(&mut node, "watch_progress_notify_interval_ms", interval);
-        let format = self.log_format.map(|format| match format {
-            LogFormat::Text => text("text"),
-            LogFormat::Json => text("json"),
-        });
-        put(
-            &mut node,
-            "auth_token_ttl_s",
-            self.auth_token_ttl.filter(|ttl| *ttl > 0).map(|ttl| ttl.to_string()),
-        );
-        put(&mut node, "enable_grpc_gateway", self.enable_grpc_gateway.map(|value| value.to_string()));
-        put(&mut node, "keyspace_port_offset", self.keyspace_port_offset.map(|offset| offset.to_string()));
-        put(&mut node, "log_format", format);
-        put(&mut node, "log_level", self.log_level.as_deref().map(text));
-        cluster + &node
-    }
+/// The node of a command that does not start it.
+pub fn setup_of(config: &Config) -> Result<Setup, Exit> {
+    place(config, &Directory::peek(&Directory::store_of(config), None))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsStr;
-    use std::os::unix::ffi::OsStrExt as _;
+    use clap::CommandFactory as _;
 
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn flags_become_settings() {
-        let line =
-            ["kvserver", "--id", "2", "--peers", "a:1,b:2,c:3", "--no-pin", "--cores", "1", "--shards", "4"];
-        let settings = Cli::parse_from(line).node.settings().expect("valid flags");
-        assert_eq!(settings.cluster.peers, ["a:1", "b:2", "c:3"]);
-        assert_eq!((settings.node.id, settings.node.pin, settings.cluster.shards), (2, false, 4));
-    }
-
-    #[test]
-    fn a_duration_has_a_unit_or_is_in_the_unit_of_its_flag() {
-        let line = ["kvserver", "--election-timeout-ms", "2s", "--heartbeat-ms", "50"];
-        let cluster = Cli::parse_from(line).node.settings().expect("durations").cluster;
-        assert_eq!((cluster.election_timeout_ms, cluster.heartbeat_ms), (2000, 50));
-        let refused = Cli::try_parse_from(["kvserver", "--heartbeat-ms", "fast"]).expect_err("no duration");
-        let refused = refused.to_string();
-        assert!(refused.contains("--heartbeat-ms") && refused.contains("500ms"), "{refused}");
         for (seconds, is_taken) in [("5", true), ("1m", true), ("61", false), ("0", false)] {
             let parsed = Cli::try_parse_from(["kvserver", "tune", "--seconds", seconds]);
             assert_eq!(parsed.is_ok(), is_taken, "{seconds}");
         }
-    }
-
-    #[test]
-    fn a_data_directory_may_start_with_a_tilde_or_contain_any_bytes() {
-        let home = std::env::home_dir().expect("the test's user has a home directory");
-        let dir = |dir: &OsStr| {
-            let line = [OsStr::new("kvserver"), OsStr::new("--data-dir"), dir];
-            Cli::parse_from(line).node.settings().expect("a directory").data_dir()
-        };
-        assert_eq!(dir(OsStr::new("~/kv")), home.join("kv"));
-        assert_eq!(dir(OsStr::new("./~")), Path::new("./~"));
-        let bytes = OsStr::from_bytes(b"/data/\xff");
-        assert_eq!(dir(bytes), Path::new(bytes));
-        let refused = Cli::try_parse_from(["kvserver", "--data-dir=~bob/kv"]).expect_err("another user");
-        assert!(refused.to_string().contains("./~bob/kv"), "{refused}");
-    }
-
-    #[test]
-    fn ambiguous_addresses_are_refused() {
-        let settings = |flags: &[&'static str]| {
-            Cli::parse_from(["kvserver", "--id", "1"].iter().chain(flags)).node.settings()
-        };
-        let peers = settings(&["--peers", "a:1, http://b:2/", "--peers", "c:3,", "--listen", " [::]:1"]);
-        let peers = peers.expect("unambiguous addresses");
-        assert_eq!(peers.cluster.peers, ["a:1", "b:2", "c:3"]);
-        assert_eq!(peers.listen(), "[::]:1");
-        for (flags, named) in [
-            (&["--peers", "a:1,b"][..], "--peers \"b\": the port is missing"),
-            (&["--peers", ""], "--peers \"\": there is no address"),
-            (&["--peers", "a:1,a:1"], "--peers: names a:1 twice"),
-            (&["--listen", "https://a:1"], "--listen \"https://a:1\": omit https://"),
-        ] {
-            let error = settings(flags).expect_err(named);
-            assert!(error.contains(named), "{error}");
-        }
-    }
-
-    #[test]
-    fn profiles_are_found_by_name() {
-        for (name, spin_us) in [("balanced", 200), ("low-latency", 200), ("throughput", 200), ("dev", 0)] {
-            let settings = Cli::parse_from(["kvserver", "--profile", name]).node.settings();
-            assert_eq!(settings.expect("a built-in profile").node.spin_us, spin_us, "{name}");
-        }
-        let error = Cli::parse_from(["kvserver", "--profile", "fast"]).node.settings().expect_err("no file");
-        assert!(error.contains("low-latency, throughput"), "{error}");
-    }
-
-    #[test]
-    fn the_profile_name_of_a_file_is_its_file_name() {
-        let name = |line: &[&str]| Cli::parse_from([&["kvserver"][..], line].concat()).node.profile_name();
-        assert_eq!(name(&[]), "balanced");
-        assert_eq!(name(&["--profile", "dev"]), "dev");
-        assert_eq!(name(&["--profile", "tuning/three-nodes.toml"]), "three-nodes.toml");
-    }
-
-    /// A configuration file overrides the profile.
-    #[test]
-    fn the_example_configuration_overrides_no_setting_of_a_profile() {
-        let table = |text: &str| text.parse::<toml::Table>().expect("a valid file");
-        let file = table(include_str!("../../../tuning/three-nodes.toml"));
-        for name in PROFILE_NAMES {
-            let profile = table(built_in_profile(name).expect("a built-in profile"));
-            for (section, keys) in file.iter().filter_map(|(name, keys)| Some((name, keys.as_table()?))) {
-                let in_profile = profile.get(section).and_then(toml::Value::as_table);
-                let overridden =
-                    keys.keys().find(|key| in_profile.is_some_and(|keys| keys.contains_key(*key)));
-                assert_eq!(overridden, None, "the file overrides a setting of {name}");
-            }
-        }
-    }
-
-    #[test]
-    fn an_error_names_the_invalid_flag() {
-        let line = ["kvserver", "--id", "4", "--peers", "a:1,b:2,c:3"];
-        let error = Cli::parse_from(line).node.settings().expect_err("there is no node 4");
-        assert!(error.contains("--id"), "{error}");
-    }
-
-    #[test]
-    fn a_single_node_cluster_cannot_recover_its_node() {
-        let alone = Cli::parse_from(["kvserver", "--recover"]).node;
-        let resolved = alone.resolve().expect("valid flags");
-        let checked = crate::join::check_flags(&resolved.settings, &resolved.topology, true);
-        let error = checked.expect_err("there is no other node");
-        assert!(error.contains("--recover"), "{error}");
-        let of_three = |more: &[&'static str]| {
-            let line = ["kvserver", "--id", "2", "--peers", "a:1,b:2,c:3"];
-            Cli::parse_from(line.iter().chain(more)).node.recovery()
-        };
-        assert_eq!(of_three(&[]), None);
-        let lost = of_three(&["--recover"]).expect("--recover is given");
-        assert!(lost.at > RecoveredAt::NEVER && lost.cluster.is_none());
-        let of_restored = of_three(&["--recover=00d1c1d942a0e4ea"]).expect("--recover is given");
-        assert_eq!(of_restored.cluster, Some(ClusterId(0x00d1_c1d9_42a0_e4ea)));
-        Cli::try_parse_from(["kvserver", "--recover=monday"]).expect_err("not a cluster id");
     }
 }

@@ -13,6 +13,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribkv::host::exit::Exit;
+use distribkv::host::start::settings::Sources;
+use distribkv::host::start::setup::Config;
+use distribkv_base::input::path;
 use distribkv_env::backend::Backend;
 use distribkv_shard::config::{Io, LogFormat};
 use serde::de::IgnoredAny;
@@ -21,7 +24,6 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 
 use crate::args::NodeArgs;
-use crate::settings::NodeSettings;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
@@ -40,10 +42,11 @@ pub fn is_json() -> bool {
 ///
 /// # Errors
 /// A setting is invalid.
-pub fn settings_of(args: &NodeArgs) -> Result<NodeSettings, Exit> {
-    let settings = args.resolve().map_err(Exit::Usage);
-    set_format(settings.as_ref().map_or_else(|_| format_of(args), |it| it.settings.node.log_format));
-    match settings.as_ref().map(|it| it.settings.node.io) {
+pub fn settings_of(args: &NodeArgs) -> Result<(Sources, Config), Exit> {
+    let settings = args.merge().map_err(Exit::Usage);
+    let node = settings.as_ref().map(|(_, config)| &config.setup.settings.node);
+    set_format(node.map_or_else(|_| format_of(args), |node| node.log_format));
+    match node.map(|node| node.io) {
         Ok(Io::IoUring) => Backend::IoUring.require(),
         Ok(Io::Epoll) => Backend::Epoll.require(),
         Ok(Io::Auto) | Err(_) => {}
@@ -52,9 +55,10 @@ pub fn settings_of(args: &NodeArgs) -> Result<NodeSettings, Exit> {
 }
 
 fn format_of(args: &NodeArgs) -> LogFormat {
-    let of_config = || args.config.as_deref().and_then(format_of_file);
-    let of_profile = || args.profile.as_deref().and_then(|profile| format_of_file(Path::new(profile)));
-    args.log_format.or_else(of_config).or_else(of_profile).unwrap_or(LogFormat::Text)
+    let flag = |name| args.flags.iter().rev().find_map(|given| given.value_of(name));
+    let of_flag = flag("log-format").map(|it| if it == "json" { LogFormat::Json } else { LogFormat::Text });
+    let of_file = |name| format_of_file(&path::expand(flag(name)?.into()).ok()?);
+    of_flag.or_else(|| of_file("config")).or_else(|| of_file("profile")).unwrap_or(LogFormat::Text)
 }
 
 /// The log format in a settings file. Errors are ignored, because the file is validated elsewhere. Only a

@@ -10,17 +10,17 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
+use distribkv::host::start::directory::{Directory, LOCK_FILE, refuse_etcd};
 use distribkv::inspect::{self, DirFiles, Selection};
 use distribkv_base::ids::ShardId;
 use distribkv_log::format::batch::SegmentId;
 
 use crate::args::{DumpArgs, ShardName, VerifyArgs};
-use crate::data_dir::{LOCK_FILE, refuse_etcd, store_in};
 
 /// Checks a data directory, prints the findings, and returns the exit code.
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
     let _lock = lock(&args.data_dir)?;
-    let files = DirFiles::new(&store_in(&args.data_dir, false));
+    let files = DirFiles::new(&Directory::store_in(&args.data_dir, false));
     let report = inspect::verify(&files).map_err(|source| io_exit(&args.data_dir, source))?;
     let mut out = BufWriter::new(io::stdout().lock());
     let mut lines = report.findings.iter().map(ToString::to_string).chain(report.legend(&files));
@@ -32,7 +32,7 @@ pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
 /// Prints the contents of a data directory.
 pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
     let _lock = lock(&args.data_dir)?;
-    let files = DirFiles::new(&store_in(&args.data_dir, false));
+    let files = DirFiles::new(&Directory::store_in(&args.data_dir, false));
     let shard = args.shard.as_ref().map(|shard| id_of(shard, &files, &args.data_dir)).transpose()?;
     let selection = Selection { shard, segment: args.segment.map(SegmentId), values: args.values };
     let mut out = BufWriter::new(io::stdout().lock());
@@ -65,7 +65,7 @@ fn id_of(shard: &ShardName, files: &DirFiles, dir: &Path) -> Result<ShardId, Exi
 /// Locks the directory, so that no node starts in it, until the returned file is closed. A directory in which
 /// no node has run has no lock file.
 pub fn lock(dir: &Path) -> Result<Option<File>, Exit> {
-    let dir = &store_in(dir, false);
+    let dir = &Directory::store_in(dir, false);
     refuse_etcd(dir)?;
     let file = match File::open(dir.join(LOCK_FILE)) {
         Ok(file) => file,

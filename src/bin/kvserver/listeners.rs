@@ -3,39 +3,59 @@
 use std::io::ErrorKind;
 
 use distribkv::host::exit::Exit;
+use distribkv::host::start::setup::Setup;
+use distribkv::host::start::url::Place;
 use distribkv_base::input::address::host_and_port;
 use distribkv_edge::connection::accept::{BindError, Listeners, bind, bind_unix};
 use distribkv_edge::connection::port::{Port, Role};
-use distribkv_shard::config::Settings;
 
-use crate::etcd_settings::{Place, Topology};
-
-/// Binds all of them. The port that the kernel chose for clients replaces port 0 in the advertised URLs.
-pub fn bind_all(
-    settings: &mut Settings,
-    topology: &mut Topology,
+/// The listeners of all cores.
+pub struct Bound {
     cores: usize,
-) -> Result<Vec<(Port, Listeners)>, Exit> {
-    // `0.0.0.0` stays with IPv4 if another listener has its port on IPv6.
-    let has_v6 = |port| {
-        let is_v6 = |address: &str| address.starts_with('[') && address.ends_with(&format!(":{port}"));
-        topology.listeners.iter().any(|(place, _)| matches!(place, Place::Tcp(it) if is_v6(it)))
-    };
-    let bound = topology.listeners.iter().map(|(place, port)| {
-        Ok((*port, listen(place, cores, |number| port.role != Role::All && !has_v6(number))?))
-    });
-    let bound = bound.collect::<Result<Vec<_>, Exit>>()?;
-    let mut for_clients = bound.iter().take_while(|(port, _)| port.role == Role::Clients);
-    if let Some(address) = for_clients.find_map(|(_, listeners)| listeners.addresses.first()) {
-        settings.node.listen.get_or_insert_with(|| address.to_string());
-        let of_members = topology.members.iter_mut().flatten().map(|member| &mut member.client_urls);
-        for url in of_members.chain(&mut topology.own.client_urls).flatten() {
-            if let Some(host) = url.strip_suffix(":0").filter(|host| host.starts_with("http")) {
-                *url = format!("{host}:{}", address.port());
+    listeners: Vec<(Port, Listeners)>,
+}
+
+impl Bound {
+    pub fn new(cores: usize) -> Self {
+        Self { cores, listeners: Vec::new() }
+    }
+
+    /// Binds all of them, at the first call.
+    pub fn bind(&mut self, setup: &Setup) -> Result<(), Exit> {
+        // `0.0.0.0` stays with IPv4 if another listener has its port on IPv6.
+        let has_v6 = |port| {
+            let is_v6 = |address: &str| address.starts_with('[') && address.ends_with(&format!(":{port}"));
+            setup.listeners.iter().any(|(place, _)| place.address().is_some_and(is_v6))
+        };
+        for (place, port) in &setup.listeners[self.listeners.len()..] {
+            self.listeners
+                .push((*port, listen(place, self.cores, |it| port.role != Role::All && !has_v6(it))?));
+        }
+        Ok(())
+    }
+
+    /// Returns the listeners. The port that the kernel chose for clients replaces port 0 in the advertised
+    /// URLs.
+    pub fn advertise(self, setup: &mut Setup) -> Vec<(Port, Listeners)> {
+        let mut for_clients = self.listeners.iter().take_while(|(port, _)| port.role == Role::Clients);
+        if let Some(address) = for_clients.find_map(|(_, listeners)| listeners.addresses.first()) {
+            if setup
+                .listeners
+                .iter()
+                .find_map(|(place, _)| place.address())
+                .is_some_and(|it| it.ends_with(":0"))
+            {
+                setup.settings.node.listen = Some(address.to_string());
+            }
+            let of_members = setup.members.iter_mut().flatten().map(|member| &mut member.client_urls);
+            for url in of_members.chain(&mut setup.own.client_urls).flatten() {
+                if let Some(host) = url.strip_suffix(":0").filter(|host| host.starts_with("http")) {
+                    *url = format!("{host}:{}", address.port());
+                }
             }
         }
+        self.listeners
     }
-    Ok(bound)
 }
 
 fn listen(place: &Place, cores: usize, takes_v6: impl Fn(u16) -> bool) -> Result<Listeners, Exit> {

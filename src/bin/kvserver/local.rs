@@ -17,6 +17,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use distribkv::host::start::{directory, replacement};
 use distribkv_env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
 use distribkv_env::os::process;
 use distribkv_env::os::signal::is_ignored;
@@ -24,7 +25,7 @@ use distribkv_shard::config::LogFormat;
 
 use crate::args::LocalArgs;
 use crate::local_tls::LocalTls;
-use crate::{data_dir, event, output};
+use crate::{event, output};
 
 /// The time after which nodes that have not stopped are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,12 +45,12 @@ enum Event {
 pub fn run(args: &LocalArgs) -> i32 {
     let of_profile = || event::format_of_file(Path::new(&args.profile));
     event::set_format(args.log_format.or_else(of_profile).unwrap_or(LogFormat::Text));
-    if let Err(exit) = data_dir::refuse_etcd(&args.data_dir) {
-        print_error(&exit.to_string());
-        return exit.code();
+    if let Err(refusal) = directory::refuse_etcd(&args.data_dir) {
+        print_error(&refusal.text);
+        return refusal.code;
     }
     if let Some(tls) = tls_of(args)
-        && let Err(error) = data_dir::create(&tls.dir).and_then(|()| tls.create())
+        && let Err(error) = replacement::create(&tls.dir).and_then(|()| tls.create())
     {
         print_error(&format!("cannot create certificates in {}: {error}", tls.dir.display()));
         return 1;

@@ -5,22 +5,16 @@
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 mod args;
-mod auto_tls;
-mod data_dir;
 mod in_place;
 mod listeners;
-mod replacement;
-mod etcd_settings;
 mod event;
 mod executor;
 mod heap;
 mod inspect;
-mod join;
 mod local;
 mod local_tls;
 mod logging;
 mod output;
-mod owner;
 mod placement;
 mod restore;
 mod restore_history;
@@ -29,7 +23,7 @@ mod restore_source;
 mod restore_text;
 mod recover;
 mod serve;
-mod settings;
+mod start;
 mod tls;
 mod tune;
 
@@ -40,15 +34,15 @@ use std::path::Path;
 use clap::{CommandFactory as _, Parser as _};
 use distribkv::flags;
 use distribkv::host::exit::Exit;
+use distribkv::host::start::settings::split_flags;
 use distribkv_edge::ETCD_VERSION;
 use distribkv_env::os::heap::{defer_huge_pages, resume_huge_pages};
 use distribkv_env::os::ring_memory::RingMemory;
 use distribkv_shard::config::LogFormat;
 use mimalloc::MiMalloc;
 
-use args::{Cli, Command, EtcdArgs, NodeArgs};
+use args::{Cli, Command, NodeArgs};
 use event::Event;
-use settings::NodeSettings;
 
 #[global_allocator]
 static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
@@ -67,7 +61,8 @@ fn main() {
         Some(Command::Verify(args)) => inspect::verify(&args).unwrap_or_else(report),
         Some(Command::Dump(args)) => report_result(inspect::dump(&args)),
         Some(Command::Tune(args)) => report_result(tune::run(&args)),
-        None => report_result(run_node(&cli.node)),
+        None if cli.dry_run => report_result(start::dry_run(&cli.node)),
+        None => report_result(start::run(&cli.node)),
     };
     output::exit(code);
 }
@@ -82,22 +77,27 @@ fn parse_command_line() -> Cli {
              a TCP load balancer"
         ))));
     }
-    let (args, flags) = etcd_settings::split_flags(std::env::args_os().collect());
+    let all: Vec<_> = std::env::args_os().collect();
+    let has_node = !["local", "verify", "dump", "help"].iter().any(|name| command == *name);
+    let (args, flags) = if has_node { split_flags(all.clone()) } else { (all.clone(), Vec::new()) };
     let args = flags::with_two_dashes(args, &Cli::command());
-    let is_program_name = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
-    if is_program_name && args.get(1).is_some_and(|flag| flag == "--version") {
+    let is_named_etcd = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
+    if is_named_etcd && args.get(1).is_some_and(|flag| flag == "--version") {
         // Scripts read the first line of etcd's answer.
         let own = distribkv_version::with_commit!();
         output::stdout().last_line(format!("etcd Version: {ETCD_VERSION}\nServed by: kvserver {own}"));
         output::exit(0);
     }
-    let mut cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&args, &error));
+    let mut cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&all, &error));
     let node = match &mut cli.command {
         Some(Command::Restore(args)) => &mut args.node,
         Some(Command::Tune(args)) => &mut args.node,
+        Some(_) if !flags.is_empty() => {
+            output::exit(report(Exit::Usage("write the subcommand before its flags".into())))
+        }
         _ => &mut cli.node,
     };
-    node.etcd = EtcdArgs { flags, variables: etcd_settings::variables(std::env::vars_os()), is_program_name };
+    *node = NodeArgs { flags, is_named_etcd };
     cli
 }
 
@@ -124,32 +124,6 @@ fn exit_with_usage(args: &[OsString], error: &clap::Error) -> ! {
     }
     event::set_format(LogFormat::Json);
     output::exit(report(Exit::Usage(error.to_string().trim_end().to_owned())));
-}
-
-fn run_node(args: &NodeArgs) -> Result<(), Exit> {
-    let resolved = event::settings_of(args)?;
-    let NodeSettings { settings, topology, etcd, notices } = &resolved;
-    etcd.check_protections(&settings.node, topology).map_err(Exit::Usage)?;
-    let first_root_password = etcd.root_password().map_err(Exit::Usage)?;
-    heap::keep(settings);
-    let planted = args.planted().map_err(Exit::Usage)?;
-    let recovery = args.recovery();
-    let new_root_password = args.new_root_password().map_err(Exit::Usage)?;
-    serve::follow_parent(args.die_with_parent)?;
-    // The first log line starts a thread, which has to inherit the signal mask.
-    let signals = serve::watch_signals()?;
-    logging::start(settings)?;
-    notices.iter().for_each(|notice| tracing::warn!("{notice}"));
-    let NodeSettings { settings, topology, .. } =
-        if in_place::run(&resolved)? { event::settings_of(args)? } else { resolved };
-    join::check_flags(&settings, &topology, args.recover.is_some()).map_err(Exit::Usage)?;
-    let profile = args.profile_name();
-    serve::run(
-        settings,
-        topology,
-        serve::Options { profile, recovery, new_root_password, first_root_password, planted },
-        signals,
-    )
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

@@ -11,6 +11,8 @@ use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{Plan, RestoreError};
+use distribkv::host::start::directory::{Directory, LOCK_FILE, Lock, refuse_etcd, refuse_two_stores};
+use distribkv::host::start::setup::{Origin, Setup};
 use distribkv_archive::source::spool::SPOOL_FILE;
 use distribkv_archive::source::{Image, Source};
 use distribkv_env::os::process;
@@ -20,15 +22,12 @@ use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::{GroupKind, system_group};
 
-use crate::args::RestoreArgs;
-use crate::data_dir::{LOCK_FILE, lock, refuse_etcd, store_in};
-use crate::etcd_settings::Origin;
+use crate::args::{RestoreArgs, setup_of};
 use crate::event::{self, Event};
 use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_progress::Progress;
 use crate::serve::follow_parent;
-use crate::settings::NodeSettings;
 use crate::{executor, inspect, logging, output, restore_source, restore_text};
 use distribkv_shard::config::CLUSTER_NODES_MAX;
 
@@ -47,16 +46,17 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 ];
 
 pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
-    let NodeSettings { settings, topology, .. } = event::settings_of(&args.node)?;
+    let (sources, config) = event::settings_of(&args.node)?;
+    let Setup { settings, contacts, origin, .. } = setup_of(&config)?;
     // The nodes would serve as separate clusters.
-    let has_too_many = settings.cluster.peers.len() == 1 && topology.contacts.len() >= CLUSTER_NODES_MAX;
-    if topology.origin == Origin::Join || has_too_many {
+    let has_too_many = settings.cluster.peers.len() == 1 && contacts.len() >= CLUSTER_NODES_MAX;
+    if origin == Origin::Join || has_too_many {
         return Err(Exit::Usage(format!(
             "a restore founds a cluster: name its nodes, at most {CLUSTER_NODES_MAX}, with --peers or \
              --initial-cluster, and leave out --join"
         )));
     }
-    follow_parent(args.node.die_with_parent)?;
+    follow_parent(&sources)?;
     logging::start(&settings)?;
     // All value files of a group are open at once.
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
@@ -68,7 +68,8 @@ pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
             if args.dry_run { restore() } else { in_empty_directory(&settings.data_dir(), restore) }
         }
         (None, Some(path)) => {
-            let source = SourceDirectory { path: store_in(path, false), skip_damaged: args.skip_damaged };
+            let source =
+                SourceDirectory { path: Directory::store_in(path, false), skip_damaged: args.skip_damaged };
             from_directory(settings, source, args)
         }
         (None, None) => Err(Exit::Usage("--from or --from-data-dir is required".into())),
@@ -143,9 +144,8 @@ fn print_ports(keyspaces: &Keyspaces) {
 
 /// Locks the data directory for a restore. If that fails before it writes, a new directory is removed again.
 fn in_empty_directory(dir: &Path, restore: impl FnOnce() -> Result<(), Exit>) -> Result<(), Exit> {
-    check_empty(dir)?;
     let created: Vec<_> = dir.ancestors().take(2).take_while(|path| !path.exists()).collect();
-    let _lock = lock(dir)?;
+    let _lock = lock_empty(dir)?;
     let restored = restore();
     if restored.is_err() && !created.is_empty() && check_empty(dir).is_ok() {
         // The error of the restore is the one to report.
@@ -186,8 +186,7 @@ fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArg
         }
         other => other,
     })?;
-    check_empty(&settings.data_dir())?;
-    let _lock = lock(&settings.data_dir())?;
+    let _lock = lock_empty(&settings.data_dir())?;
     let history = History::of_survivor(&source.path);
     let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
     let report = store_survivor(&settings, source, attempt, args.without_ports)?;
@@ -270,6 +269,15 @@ fn check_outside(dir: &Path, source: &Path) -> Result<(), Exit> {
         return Err(Exit::Usage(format!("--data-dir {dir} must be outside of {what}. Nothing was changed")));
     }
     Ok(())
+}
+
+fn lock_empty(dir: &Path) -> Result<Lock, Exit> {
+    check_empty(dir)?;
+    refuse_two_stores(dir)?;
+    let mut lock = Lock::open(dir)?;
+    lock.claim()?;
+    // A node may have started and stopped before the lock.
+    check_empty(dir).map(|()| lock)
 }
 
 /// Refuses a directory with files that could be taken for files of the restored node.

@@ -1,4 +1,4 @@
-//! Runs one node until a signal or a failure: settings, lock, sockets and signals. The rest is
+//! Runs a planned node until a signal or a failure: its limits, its warnings and the signals. The rest is
 //! [`distribkv::host::server`].
 //!
 //! A signal during the start ends the process at once, with exit code 0. Later it drains the node.
@@ -12,76 +12,89 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, Network, ServerOptions, Starting};
+use distribkv::host::start::settings::{Sources, row};
+use distribkv::host::start::setup::Setup;
 use distribkv::tune::connections_per_core;
 use distribkv_base::input::address::host_and_port;
+use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
+use distribkv_client::tls::{NodeTls, start_reloading};
 use distribkv_edge::EdgeLimits;
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Members;
+use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::cgroup;
 use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
-use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::KEYSPACES_MAX;
 use distribkv_shard::route::place::{additional_groups, legend};
 use sd_notify::NotifyState;
 
-use crate::etcd_settings::Topology;
 use crate::event::Event;
-use crate::join::{self, Joiner};
-use crate::placement::placements;
+use crate::listeners::Bound;
 use crate::tune::{self, gather};
-use crate::{auto_tls, data_dir, heap, listeners, output, recover, tls};
+use crate::{heap, output, recover, tls};
 
 /// A node accepts one connection for this much of its memory. An idle one takes about a quarter with TLS.
 const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
 
-/// The flags of a node that are no settings.
+/// The flags of a node that are no fields of its settings.
 pub struct Options {
     /// The name of its profile.
-    pub profile: String,
-    /// Set if its data directory was declared lost.
-    pub recovery: Option<LostDirectory>,
-    pub new_root_password: Option<String>,
+    profile: String,
+    new_root_password: Option<String>,
     /// The password with which access control is turned on, if there is no user root yet.
-    pub first_root_password: Option<String>,
-    pub planted: Planted,
+    first_root_password: Option<String>,
+    planted: Planted,
 }
 
-/// The result of [`watch_signals`].
-pub struct Signals {
+impl Options {
+    pub fn of(sources: &Sources) -> Result<Self, String> {
+        let new_root_password = sources.parsed("reset-root-password", |file| {
+            let failed = |reason| format!("{}: {reason}", file.display());
+            let text = path::expand(file.into()).and_then(|file| text::read(&file)).map_err(failed)?;
+            let password = text.lines().next().unwrap_or_default();
+            distribkv_state::auth::check_password(password).map(|()| password.to_owned()).map_err(failed)
+        })?;
+        let planted = sources.parsed("planted-bug", |name| {
+            Planted::named(&name.to_string_lossy()).ok_or_else(|| format!("unknown bug {name:?}"))
+        })?;
+        let (profile, first_root_password) = (sources.profile_name(), sources.root_password()?);
+        Ok(Self {
+            profile,
+            new_root_password,
+            first_root_password,
+            planted: planted.unwrap_or(Planted::NONE),
+        })
+    }
+}
+
+/// The result of [`prepare_process`].
+pub struct Process {
     starting: Starting,
     stop_signal: Notification,
+    open_files_max: u64,
 }
 
-/// Runs a node until it stops.
-pub fn run(
-    mut settings: Settings,
-    mut topology: Topology,
-    options: Options,
-    signals: Signals,
-) -> Result<(), Exit> {
-    let Options { profile, mut recovery, new_root_password, first_root_password, planted } = options;
-    let Signals { starting, stop_signal } = signals;
-    let not_ignored = |source| Exit::Io { what: "ignoring SIGXFSZ".into(), source };
-    process::ignore_file_size_signal().map_err(not_ignored)?;
-    let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
-    let open_files_max = process::raise_open_files().map_err(not_raised)?;
-    output::start();
-    join::find_own_address(&settings, &mut topology)?;
-    auto_tls::create(&settings.node, &topology)?;
-    let tls = tls::start(&settings, &topology.own.address)?;
-    let dir = settings.data_dir();
-    let placements = placements(&settings)?;
-    let _lock = data_dir::lock(&dir)?;
-    let joins = join::follow_directory(&mut settings, &mut topology, &tls, announce)?;
-    let cores = u32::try_from(placements.len()).expect("validated to be few");
-    let listeners = listeners::bind_all(&mut settings, &mut topology, placements.len())?;
-    if joins {
-        let joiner = Joiner { settings, topology, recovery, cores };
-        Joiner { settings, topology, recovery, .. } = joiner.join(tls.clone(), announce)?;
-    }
+/// What a start has taken of its host.
+pub struct Host {
+    pub placements: Vec<CorePlacement>,
+    pub bound: Bound,
+    pub tls: NodeTls,
+    /// Whether the members of the cluster have changed.
+    pub has_members: bool,
+}
+
+/// Runs a node in its locked store until it stops.
+pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> Result<(), Exit> {
+    let Options { profile, new_root_password, first_root_password, planted } = options;
+    let Process { starting, stop_signal, open_files_max } = process;
+    let Host { placements, bound, tls, has_members } = host;
+    start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
+    let listeners = bound.advertise(&mut setup);
+    let Setup { settings, members, own, contacts, recovery, .. } = setup;
+    let (dir, cores) = (settings.data_dir(), u32::try_from(placements.len()).expect("validated to be few"));
     let bound: Vec<_> = listeners
         .iter()
         .flat_map(|(port, bound)| bound.addresses.iter().map(|address| (*address, *port)))
@@ -93,7 +106,7 @@ pub fn run(
     let shards = settings.cluster.shards;
     let groups: Vec<_> = additional_groups(shards).into_iter().filter_map(|id| legend(id, shards)).collect();
     tracing::info!("{}", groups.join(", "));
-    warn_about_risks(&settings, &bound, &addresses);
+    warn_about_risks(&settings, &bound, &addresses, has_members);
     tune::warn_at_start(&settings);
     heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
@@ -114,14 +127,13 @@ pub fn run(
     node.planted = planted;
     node.keyspaces_max = keyspaces_max(open_files_max);
     node.first_root_password = first_root_password;
-    let Topology { members, own, contacts, .. } = topology;
     let network = Network { listeners, members: Members::new(members), own, contacts };
     server::run_on(node, options, placements, network, stop_signal)?;
     tracing::info!("stopped");
     Ok(())
 }
 
-fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses: &str) {
+fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses: &str, has_members: bool) {
     let for_peers = bound.iter().filter(|(_, port)| matches!(port.role, Role::All | Role::Peers));
     if is_unreachable(settings, &for_peers.map(|(address, _)| *address).collect::<Vec<_>>()) {
         tracing::warn!(
@@ -131,7 +143,7 @@ fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses
              --listen-peer-urls"
         );
     }
-    for warning in tls::plain_text_warnings(settings, bound) {
+    for warning in tls::warnings(settings, bound, has_members) {
         tracing::warn!("{warning}");
     }
     if settings.cluster.lease_reads {
@@ -143,7 +155,7 @@ fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses
 }
 
 /// Prints that the node is ready, or why it is not, on standard output. Tells systemd too, if that waits.
-fn announce(announcement: Announcement<'_>) {
+pub fn announce(announcement: Announcement<'_>) {
     let (event, states) = match announcement {
         Announcement::Waiting(text) => (Event::info("waiting", text), vec![NotifyState::Status(text)]),
         Announcement::Ready(text) => {
@@ -186,13 +198,16 @@ fn connections_max(open_files_max: u64, memory_bytes: u64, cores: u32) -> usize 
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-/// Handles the signals that stop the process: exits immediately while cores are starting, and notifies core 0
-/// through the returned notification afterwards. Call it before the process has a second thread.
-pub fn watch_signals() -> Result<Signals, Exit> {
+/// Raises the limit on open files, and handles the signals that stop the process: it exits immediately while
+/// cores are starting, and notifies core 0 afterwards. Call it before the process has a second thread.
+pub fn prepare_process() -> Result<Process, Exit> {
+    let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
+    let open_files_max = process::raise_open_files().map_err(not_raised)?;
     let failed = |source| Exit::Io { what: "handling signals".into(), source };
+    process::ignore_file_size_signal().map_err(failed)?;
     let (notifier, stop_signal) = signal::notification();
     let starting = Starting::default();
-    let signals = Signals { starting: starting.clone(), stop_signal };
+    let prepared = Process { starting: starting.clone(), stop_signal, open_files_max };
     signal::watch(move |signal| {
         if starting.is_starting() {
             tracing::info!(signal, "stopped during startup");
@@ -203,7 +218,7 @@ pub fn watch_signals() -> Result<Signals, Exit> {
         notifier.ring();
     })
     .map_err(failed)?;
-    Ok(signals)
+    Ok(prepared)
 }
 
 /// Whether the node has peers on other hosts, but listens only on loopback addresses.
@@ -225,8 +240,10 @@ fn busy_poll_limit(settings: &Settings, cpu_quota_milli: Option<u64>) -> Duratio
 }
 
 /// Makes this process exit with its parent, if `--die-with-parent` is given.
-pub fn follow_parent(parent: Option<u32>) -> Result<(), Exit> {
-    let Some(parent) = parent else { return Ok(()) };
+pub fn follow_parent(sources: &Sources) -> Result<(), Exit> {
+    let Some(parent) = sources.parsed("die-with-parent", row::number).map_err(Exit::Usage)? else {
+        return Ok(());
+    };
     process::die_with_parent(parent)
         .map_err(|source| Exit::Io { what: "watching the parent process".into(), source })
 }

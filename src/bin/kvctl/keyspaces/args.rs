@@ -207,7 +207,10 @@ fn quota(text: &str) -> Result<u64, &'static str> {
     if text == "default" {
         Ok(0)
     } else {
-        size::parse(text).ok().filter(|bytes| *bytes > 0).ok_or("expected a size above 0 like 2GiB or 500MB, or default")
+        size::parse(text)
+            .ok()
+            .filter(|bytes| *bytes > 0)
+            .ok_or("expected a size above 0 like 2GiB or 500MB, or default")
     }
 }
 

@@ -1,21 +1,96 @@
-//! etcd's flags, variables and file become the settings of a node.
+//! Flags, variables and files become the settings of a node.
 
-use clap::CommandFactory as _;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
 use distribkv_edge::connection::port::Role;
+use distribkv_shard::config::built_in_profile;
 
 use super::*;
-use crate::args::{Cli, EtcdArgs};
-use crate::etcd_settings::{Place, split_flags, variables};
+use crate::host::start::directory::{Content, Directory};
+use crate::host::start::plan::place;
+use crate::host::start::setup::Setup;
+use crate::host::start::url::Place;
 
-fn resolve(environment: &str, line: &str) -> Result<NodeSettings, String> {
-    let (own, flags) = split_flags(format!("kvserver {line}").split_whitespace().map(Into::into).collect());
+/// The node in an empty directory.
+fn resolve(environment: &str, line: &str) -> Result<Setup, String> {
+    let (rest, flags) = split_flags(line.split_whitespace().map(Into::into).collect());
+    if !rest.is_empty() {
+        return Err(format!("left to the parser: {rest:?}"));
+    }
     let pairs = environment.split_whitespace().filter_map(|pair| pair.split_once('='));
-    let variables = variables(pairs.map(|(name, value)| (name.into(), value.into())));
-    let own = distribkv::flags::with_two_dashes(own, &Cli::command());
-    let mut node = Cli::try_parse_from(own).map_err(|error| error.to_string())?.node;
-    node.etcd = EtcdArgs { flags, variables, is_program_name: false };
-    let resolved = node.resolve()?;
-    resolved.etcd.check_protections(&resolved.settings.node, &resolved.topology).map(|()| resolved)
+    let mut sources =
+        Sources::read(variables(pairs.map(|(name, value)| (name.into(), value.into()))), flags)?;
+    let config = sources.merge(sources.has_member_variables())?;
+    sources.check_protections(&config.setup)?;
+    let directory =
+        Directory { store: Directory::store_of(&config), content: Content::Empty, is_forced: false };
+    sources.check_directory(&directory)?;
+    place(&config, &directory).map_err(|exit| exit.to_string())
+}
+
+#[test]
+fn every_field_has_one_row() {
+    let mut keys = Vec::new();
+    for table in ["cluster", "node"] {
+        // The error for an unknown key quotes that key, and then all known ones.
+        let error = toml::from_str::<Settings>(&format!("{table}.unknown = 0")).expect_err("an unknown key");
+        keys.extend(error.message().split('`').skip(3).step_by(2).map(|key| format!("{table}.{key}")));
+    }
+    let mut rows: Vec<_> = table::rows().filter_map(|row| Some(row.field?.key)).collect();
+    keys.sort();
+    rows.sort_unstable();
+    assert_eq!(keys, rows);
+}
+
+#[test]
+fn values_have_units_and_lists_add_up() {
+    let line = "--id 2 --peers a:1,http://b:2/, -peers c:3 --no-pin --election-timeout-ms 2s --heartbeat-ms \
+                50 --memory-bytes 2GiB --quota-backend-bytes=500MB --data-dir ~/kv --profile dev";
+    let Settings { cluster, node } = resolve("", line).expect("valid").settings;
+    assert_eq!(
+        (cluster.election_timeout_ms, cluster.heartbeat_ms, cluster.peers.join(",")),
+        (2000, 50, "a:1,b:2,c:3".into())
+    );
+    assert_eq!(
+        (node.id, node.pin, node.memory_bytes, node.quota_backend_bytes),
+        (2, false, 2 << 30, 500_000_000)
+    );
+    assert_eq!((node.data_dir, node.spin_us), (std::env::home_dir().map(|home| home.join("kv")), 0));
+    let bytes = OsStr::from_bytes(b"/data/\xff");
+    let mut sources =
+        Sources::read(Vec::new(), split_flags(vec!["--data-dir".into(), bytes.into()]).1).expect("valid");
+    assert_eq!(sources.merge(false).expect("any bytes").setup.settings.data_dir(), Path::new(bytes));
+}
+
+#[test]
+fn a_variable_removes_no_protection_of_a_toml_file_and_a_default_none_of_a_variable() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let text = "[node]\ncert_file = 'c'\nkey_file = 'k'\ntrusted_ca_file = 'ca'\nclient_cert_auth = false\n\
+                auth_token_ttl_s = 7\nmemory_bytes = '1 GiB'\n[cluster]\npeers = 'h:1'";
+    std::fs::write(&file, text).expect("it is writable");
+    for (flag, ttl) in [("--profile", 9), ("--config", 7)] {
+        let environment = "ETCD_TRUSTED_CA_FILE=other ETCD_CLIENT_CERT_AUTH=1 ETCD_AUTH_TOKEN_TTL=9";
+        let node = resolve(environment, &format!("--id 1 {flag} {}", file.path().display()))
+            .expect(flag)
+            .settings
+            .node;
+        assert_eq!((node.trusted_ca_file, node.client_cert_auth), (Some("ca".into()), true));
+        assert_eq!((node.auth_token_ttl_s, node.memory_bytes), (ttl, 1 << 30));
+    }
+}
+
+/// A configuration file overrides the profile.
+#[test]
+fn the_example_configuration_overrides_no_setting_of_a_profile() {
+    let table = |text: &str| text.parse::<toml::Table>().expect("a valid file");
+    let file = table(include_str!("../../../../tuning/three-nodes.toml"));
+    for profile in PROFILE_NAMES.map(|name| table(built_in_profile(name).expect("a built-in profile"))) {
+        for (name, section) in &file {
+            let is_in_profile = |key: &&String| profile.get(name).is_some_and(|keys| keys.get(key).is_some());
+            assert_eq!(section.as_table().expect("a section").keys().find(is_in_profile), None);
+        }
+    }
 }
 
 #[test]
@@ -24,7 +99,8 @@ fn founders_are_sorted_by_name_and_each_url_gets_a_listener() {
                 --listen-peer-urls=http://0.0.0.0:1 --listen-client-urls http://h2:2,unix:///run/kv \
                 --enable-pprof --snapshot-count 5 --experimental-new-thing=1 -election-timeout 500 \
                 --quota-backend-bytes -1 --experimental-watch-progress-notify-interval=5s";
-    let NodeSettings { settings, topology, notices, .. } = resolve("", line).expect("valid flags");
+    let Setup { settings, listeners, members, warnings: notices, .. } =
+        resolve("", line).expect("valid flags");
     assert_eq!(
         (settings.node.id, &settings.cluster.peers[..]),
         (2, &["h1:1", "h2:1", "h3:1"].map(String::from)[..])
@@ -34,13 +110,13 @@ fn founders_are_sorted_by_name_and_each_url_gets_a_listener() {
         (500, 5000)
     );
     assert_eq!(settings.data_dir(), PathBuf::from("b.etcd/member"));
-    let listeners: Vec<_> = topology.listeners.into_iter().map(|(place, port)| (place, port.role)).collect();
+    let listeners: Vec<_> = listeners.into_iter().map(|(place, port)| (place, port.role)).collect();
     let (tcp, unix) = (|address: &str| Place::Tcp(address.into()), Place::Unix("/run/kv".into()));
     assert_eq!(
         listeners,
         [(tcp("h2:2"), Role::Clients), (unix, Role::Clients), (tcp("0.0.0.0:1"), Role::Peers)]
     );
-    assert_eq!(topology.members[1].as_ref().expect("a member").peer_urls, ["http://h2:1", "http://other:1"]);
+    assert_eq!(members[1].as_ref().expect("a member").peer_urls, ["http://h2:1", "http://other:1"]);
     assert_eq!(
         notices,
         ["ignoring these settings of etcd: --enable-pprof, --snapshot-count, --experimental-new-thing"]
@@ -58,14 +134,14 @@ fn a_flag_overrides_the_file_and_the_file_a_variable() {
     std::fs::write(&file, text).expect("it is writable");
     let environment = "ETCD_NAME=variable ETCD_MAX_TXN_OPS=100 ETCD_DATA_DIR=dir ETCD_LOG_FORMAT=console";
     let line = format!("--config-file {} --heartbeat-interval=30", file.path().display());
-    let NodeSettings { settings: Settings { cluster, node }, topology, .. } =
+    let Setup { settings: Settings { cluster, node }, members, .. } =
         resolve(environment, &line).expect("valid");
     assert_eq!(
         (node.max_txn_ops, cluster.heartbeat_ms, node.watch_progress_notify_interval_ms),
         (200, 30, 5000)
     );
     assert_eq!((node.data_dir, node.cert_file), (Some("dir/member".into()), Some("c".into())));
-    assert_eq!(topology.members[0].as_ref().expect("a member").name, "file");
+    assert_eq!(members[0].as_ref().expect("a member").name, "file");
 }
 
 #[test]
@@ -86,9 +162,9 @@ fn a_file_may_have_merge_keys_and_the_booleans_of_older_yaml() {
 fn flags_may_be_empty_zero_or_repeated_as_templates_write_them() {
     let line = "--listen-client-urls http://h:1,http://h:1 --listen-metrics-urls= --max-txn-ops=5 \
                 --max-txn-ops=6 --watch-progress-notify-interval=0s";
-    let NodeSettings { settings: Settings { node, .. }, topology, .. } = resolve("", line).expect("valid");
+    let Setup { settings: Settings { node, .. }, listeners, .. } = resolve("", line).expect("valid");
     assert_eq!((node.max_txn_ops, node.watch_progress_notify_interval_ms), (6, 600_000));
-    assert_eq!(topology.listeners.len(), 2);
+    assert_eq!(listeners.len(), 2);
 }
 
 #[test]
@@ -96,9 +172,12 @@ fn a_node_with_peers_ignores_the_variables_of_an_etcd_beside_it() {
     let environment = "ETCD_NAME=a ETCD_DATA_DIR=/etcd ETCD_HEARTBEAT_INTERVAL=50 ETCD_FORCE_NEW_CLUSTER=1";
     let resolved =
         resolve(environment, "--id 1 --peers h:1 --listen-metrics-urls http://h:2").expect("valid");
-    assert_eq!((resolved.settings.node.data_dir, resolved.settings.cluster.heartbeat_ms), (None, 100));
-    assert_eq!(resolved.topology.listeners.len(), 2);
-    assert!(resolved.notices[0].contains("ETCD_DATA_DIR"), "{:?}", resolved.notices);
+    assert_eq!(
+        (resolved.settings.data_dir(), resolved.settings.cluster.heartbeat_ms),
+        ("./data/node-1".into(), 100)
+    );
+    assert_eq!(resolved.listeners.len(), 2);
+    assert!(resolved.warnings[0].contains("ETCD_DATA_DIR"), "{:?}", resolved.warnings);
 }
 
 #[test]
@@ -124,6 +203,14 @@ fn a_wrong_setting_is_named_with_its_cause() {
         ("", "--name a --initial-cluster-state old", "neither new nor existing"),
         ("", "--name a --bcrypt-cost 14", "the cost is always 10"),
         ("", "--nmae a", "--nmae"),
+        ("", "--id 4 --peers a:1,b:2,c:3", "--id: is 4"),
+        ("", "--id 1 --peers a:1,b", "--peers: \"b\": the port is missing"),
+        ("", "--id 1 --peers=", "--peers: \"\": there is no address"),
+        ("", "--listen https://a:1", "--listen: \"https://a:1\": omit https://"),
+        ("", "--heartbeat-ms fast", "500ms"),
+        ("", "--memory-bytes 2X", "2GiB"),
+        ("", "--data-dir=~bob/kv", "./~bob/kv"),
+        ("", "--profile fast", "low-latency, throughput"),
         ("ETCD_NAME=a ETCD_DISCOVERY_SRV=example.org", "", "variable ETCD_DISCOVERY_SRV"),
         ("ETCD_NAME=a ETCD_MAX_TXN_OPS=many", "", "variable ETCD_MAX_TXN_OPS: invalid value"),
         ("ETCD_NAME=a ETCD_ELECTION_TIMEOUT=1", "", "(variable ETCD_ELECTION_TIMEOUT): is 1"),
@@ -133,7 +220,7 @@ fn a_wrong_setting_is_named_with_its_cause() {
     }
 }
 
-fn resolve_file(text: &str, environment: &str, flags: &str) -> Result<NodeSettings, String> {
+fn resolve_file(text: &str, environment: &str, flags: &str) -> Result<Setup, String> {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&file, text).expect("it is writable");
     resolve(environment, &format!("--config-file {} {flags}", file.path().display()))
@@ -163,12 +250,12 @@ fn values_are_read_as_etcd_reads_them() {
     let text = "name: a\nmax-txn-ops: 5\nname: 2\nmax-txn-ops: 1_000\nquota-backend-bytes: 8.589934592e+09\n\
                 max-request-bytes: 33554432\nauth-token: jwt,priv-key=k,ttl=10m\n";
     let flags = "--cert-file= --auth-token-ttl=0 --listen-client-urls http://[127.0.0.1]:0";
-    let NodeSettings { settings: Settings { node, .. }, topology, notices, .. } =
+    let Setup { settings: Settings { node, .. }, own, listeners, warnings: notices, .. } =
         resolve_file(text, "", flags).expect("valid");
     assert_eq!(
         (node.max_txn_ops, node.quota_backend_bytes, node.max_request_bytes),
         (1000, 8 << 30, 10 << 20)
     );
-    assert_eq!((node.auth_token_ttl_s, node.cert_file, topology.own.name), (600, None, Some("2".into())));
-    assert_eq!((&topology.listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 3));
+    assert_eq!((node.auth_token_ttl_s, node.cert_file, own.name), (600, None, Some("2".into())));
+    assert_eq!((&listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 3));
 }

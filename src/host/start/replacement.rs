@@ -1,4 +1,5 @@
-//! Replaces the content of a store by a restored one, and keeps the old content in [`ORIGINAL`].
+//! Discards the content of a store, or replaces it by a restored one. A replacement keeps the old content in
+//! [`ORIGINAL`].
 //!
 //! The name of the folder with the new content is the phase:
 //!
@@ -12,15 +13,18 @@
 //! the last two before it reads anything else. Everything stays inside the store, so that may be a mount
 //! point, and removing it leaves nothing behind.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use distribkv::host::cluster_file::has_identity;
-use distribkv_log::CLUSTER_FILE;
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR};
+use distribkv_log::metadata::mirrored_file::MirroredKind::{
+    self, Founding, Identity, Instance, Members, Starts,
+};
+use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX};
 
-use crate::data_dir::{create, is_state};
+use super::founding::has_foreign_file;
 
 const WRITING: &str = "restore-writing";
 const COMPLETE: &str = "restore-complete";
@@ -30,16 +34,40 @@ pub const ORIGINAL: &str = "restore-original";
 /// An empty file that exists while the last start had `--force-new-cluster`.
 pub const FORCED: &str = "forced";
 
-/// Whether the start of a node has to replace its store first, or is refused.
-pub fn is_due(store: &Path, is_forced: bool) -> bool {
-    is_interrupted(store)
-        || match has_identity(store) {
-            true => is_forced && !store.join(FORCED).exists(),
-            false => etcd_guard::etcd_store(store) == Some("snap/db"),
-        }
+/// The files beside the lanes, in the order in which [`discard`] removes them.
+const STATE_FILES: [MirroredKind; 5] = [Instance, Starts, Identity, Members, Founding];
+
+/// Whether an entry of a store holds state of its node.
+pub(super) fn is_state(name: &str) -> bool {
+    name.starts_with(LANE_DIR_PREFIX) || STATE_FILES.into_iter().any(|kind| kind.names().contains(&name))
 }
 
-pub fn is_interrupted(store: &Path) -> bool {
+/// Removes the files of an unused store. Lanes without an identity are damage, and so is an identity without
+/// its members, which gives the order.
+pub fn discard(store: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(store)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(LANE_DIR_PREFIX) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    let readable = (!has_foreign_file(store)).then_some(CLUSTER_FILE);
+    for name in STATE_FILES.into_iter().flat_map(MirroredKind::names).chain(readable) {
+        sync(store)?;
+        if store.join(name).exists() {
+            fs::remove_file(store.join(name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Durably creates or removes the file [`FORCED`].
+pub fn set_forced(store: &Path, is_forced: bool) -> io::Result<()> {
+    let marker = store.join(FORCED);
+    if is_forced { fs::write(marker, "") } else { fs::remove_file(marker) }.and_then(|()| sync(store))
+}
+
+pub(super) fn is_interrupted(store: &Path) -> bool {
     [COMPLETE, MOVING].iter().any(|phase| store.join(phase).exists())
 }
 
@@ -66,20 +94,21 @@ pub fn commit(store: &Path) -> io::Result<()> {
 
 /// Runs the phases that remain after [`commit`] was interrupted.
 pub fn finish(store: &Path) -> io::Result<()> {
+    let has_foreign_file = has_foreign_file(store);
     if store.join(COMPLETE).exists() {
         let original = store.join(ORIGINAL).join(MEMBER_DIR);
         create(&original)?;
         sync(&store.join(ORIGINAL))?;
         sync(store)?;
         move_entries(store, &original, |name| {
-            is_state(name) || [CLUSTER_FILE, "snap", "wal"].contains(&name)
+            is_state(name) || ["snap", "wal"].contains(&name) || (name == CLUSTER_FILE && !has_foreign_file)
         })?;
         fs::rename(store.join(COMPLETE), store.join(MOVING))?;
     }
     sync(store)?;
-    move_entries(&store.join(MOVING), store, |_| true)?;
+    move_entries(&store.join(MOVING), store, |name| name != CLUSTER_FILE || !has_foreign_file)?;
     etcd_guard::write(etcd_guard::data_dir_of(store))?;
-    fs::remove_dir(store.join(MOVING))?;
+    fs::remove_dir_all(store.join(MOVING))?;
     sync(store)
 }
 
@@ -92,11 +121,16 @@ fn move_entries(from: &Path, to: &Path, is_moved: impl Fn(&str) -> bool) -> io::
     sync(to).and_then(|()| sync(from))
 }
 
+/// Creates a directory and its missing parents for the owner only. An existing directory keeps its mode.
+pub fn create(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
 fn remove(dir: &Path) -> io::Result<()> {
     if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
 }
 
-pub fn sync(dir: &Path) -> io::Result<()> {
+fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -121,12 +155,12 @@ mod tests {
                     fs::write(store.join(folder).join(name), text).expect("writable");
                 }
             }
-            assert!(is_due(&store, false));
+            assert!(is_interrupted(&store));
             finish(&store).expect("writable");
             let read =
                 |folder| names.map(|name| fs::read_to_string(store.join(folder).join(name)).expect(name));
             assert_eq!([read(""), read(kept)], [["new"; 2], ["old"; 2]]);
-            assert!(!is_due(&store, false) && etcd_guard::is_written(dir.path()));
+            assert!(!is_interrupted(&store) && etcd_guard::is_written(dir.path()));
         }
     }
 }

@@ -47,9 +47,21 @@ impl Url {
         text.trim().trim_end_matches(',').split(',').map(Self::parse).collect()
     }
 
+    #[must_use]
     pub fn address(&self) -> Option<&str> {
-        if let Place::Tcp(address) = &self.place { Some(address) } else { None }
+        self.place.address()
     }
+}
+
+impl Place {
+    #[must_use]
+    pub fn address(&self) -> Option<&str> {
+        if let Self::Tcp(address) = self { Some(address) } else { None }
+    }
+}
+
+pub(super) fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.text.clone()).collect()
 }
 
 /// Also accepts port 0, and an IPv4 address in brackets, as templates for both versions of IP write it.
@@ -61,4 +73,9 @@ fn address_of(text: &str) -> Result<String, String> {
         None => address::parse(text),
     };
     parsed.map_err(|fault| fault.reason)
+}
+
+/// Whether an address has an IP address in place of a name.
+pub(super) fn has_literal_host(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok()
 }

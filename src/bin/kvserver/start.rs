@@ -1,0 +1,215 @@
+//! Carries out the plan of a start, or prints it: see [`distribkv::host::start`].
+//!
+//! Invariant: the CPUs, the TLS files and the listeners are checked before the first change of the directory.
+
+use std::net::ToSocketAddrs as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv::host::exit::Exit;
+use distribkv::host::join::Contacts;
+use distribkv::host::open::{NodeConfig, create_joined};
+use distribkv::host::readiness::Announcement;
+use distribkv::host::start::answers::{Answers, Step};
+use distribkv::host::start::directory::{Directory, Lock, failure};
+use distribkv::host::start::plan::{Plan, plan};
+use distribkv::host::start::settings::Sources;
+use distribkv::host::start::setup::{Config, Setup};
+use distribkv::host::start::{founding, replacement};
+use distribkv_client::tls::NodeTls;
+use distribkv_env::Env as _;
+use distribkv_shard::admission::Invitation;
+
+use crate::args::NodeArgs;
+use crate::event::{self, Event};
+use crate::listeners::Bound;
+use crate::placement::{cores_of, placements};
+use crate::serve::{self, Options};
+use crate::{executor, heap, in_place, logging, output, tls};
+
+/// The pause between two questions to the members.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// An unchanged reason to wait is printed again after this number of questions.
+const REPEAT_AFTER: u32 = 120;
+/// The questions before a node believes a contact that may be outdated.
+const PATIENCE: u32 = 4;
+
+/// Runs a node until it stops.
+pub fn run(args: &NodeArgs) -> Result<(), Exit> {
+    let (sources, mut config, options) = read_settings(args)?;
+    heap::keep(&config.setup.settings);
+    serve::follow_parent(&sources)?;
+    // The first log line starts a thread, which has to inherit the signal mask.
+    let process = serve::prepare_process()?;
+    logging::start(&config.setup.settings)?;
+    output::start();
+    log(&std::mem::take(&mut config.setup.warnings));
+    let (store, config) = (Directory::store_of(&config), Arc::new(config));
+    let placements = placements(&config.setup.settings)?;
+    let (mut lock, mut bound) = (Lock::open(&store)?, Bound::new(placements.len()));
+    let mut directory = Arc::new(Directory::peek(&store, sources.wal_dir()));
+    sources.check_directory(&directory).map_err(Exit::Usage)?;
+    log(directory.forced_notice(&config).as_slice());
+    loop {
+        let first = plan_locally(&config, &directory);
+        let (Plan { step, setup }, tls) = match first.step {
+            Step::Refuse(refusal) => return Err(refusal.into()),
+            Step::Resume => (first, NodeTls::default()),
+            _ => {
+                let given = tls::load_given(&first.setup, &directory)?;
+                // A node with data may have to find out whether the original of its directory still listens.
+                if !(matches!(first.step, Step::Ask(_)) && directory.node().is_some()) {
+                    bound.bind(&first.setup)?;
+                }
+                let tls = tls::generate(&first.setup, &directory, &mut lock)?.unwrap_or(given);
+                (ask(first, &config, &directory, &tls, true)?, tls)
+            }
+        };
+        if let Step::Refuse(refusal) = step {
+            return Err(refusal.into());
+        }
+        bound.bind(&setup)?;
+        lock.claim()?;
+        match step {
+            Step::Resume => replacement::finish(&store).map_err(failure(&store))?,
+            Step::Restore(source) => in_place::restore(&setup, source, config.is_forced)?,
+            Step::Discard => {
+                tracing::info!("discarding the files of a start that was never admitted");
+                replacement::discard(&store).map_err(failure(&store))?;
+            }
+            step => {
+                let mut has_members = directory.node().is_some_and(|node| node.catalog.is_some());
+                if let Step::Join(invitation) = step {
+                    has_members = invitation.catalog.is_activated();
+                    join(&setup, *invitation)?;
+                }
+                if config.is_forced != directory.is_forced {
+                    replacement::set_forced(&store, config.is_forced).map_err(failure(&store))?;
+                }
+                log(&setup.warnings);
+                return serve::run(
+                    setup,
+                    options,
+                    process,
+                    serve::Host { placements, bound, tls, has_members },
+                );
+            }
+        }
+        directory = Arc::new(Directory::peek(&store, None));
+    }
+}
+
+/// Prints the plan and the settings. It locks, binds and changes nothing, so a node may run meanwhile.
+pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
+    let (sources, config, _) = read_settings(args)?;
+    logging::start(&config.setup.settings)?;
+    let directory = Arc::new(Directory::peek(&Directory::store_of(&config), sources.wal_dir()));
+    let config = Arc::new(config);
+    let mut plan = plan_locally(&config, &directory);
+    let check = |first: Plan| {
+        placements(&config.setup.settings)?;
+        sources.check_directory(&directory).map_err(Exit::Usage)?;
+        if matches!(first.step, Step::Refuse(_) | Step::Resume) {
+            return Ok(first);
+        }
+        tls::load_given(&first.setup, &directory)?;
+        // Without its generated certificate, the node cannot ask.
+        match tls::load_for_peers(&first.setup, &directory) {
+            Ok(tls) => ask(first, &config, &directory, &tls, false),
+            Err(_) => Ok(first),
+        }
+    };
+    let setup = plan.setup.clone();
+    plan = check(plan).unwrap_or_else(|exit| Plan { step: exit.into(), setup });
+    for line in sources.describe(&plan.setup.settings) {
+        output::stdout().last_line(Event::info("setting", &line));
+    }
+    for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&config)) {
+        output::stdout().last_line(Event::warn("warning", &format!("warning: {warning}")));
+    }
+    output::stdout().last_line(Event::info("plan", &format!("plan: {plan}")));
+    output::flush();
+    if let Step::Refuse(refusal) = plan.step { Err(refusal.into()) } else { Ok(()) }
+}
+
+fn read_settings(args: &NodeArgs) -> Result<(Sources, Config, Options), Exit> {
+    let (sources, mut config) = event::settings_of(args)?;
+    sources.check_protections(&config.setup).map_err(Exit::Usage)?;
+    config.setup.recovery = crate::recover::declaration(&sources).map_err(Exit::Usage)?;
+    let options = Options::of(&sources).map_err(Exit::Usage)?;
+    Ok((sources, config, options))
+}
+
+fn log(warnings: &[String]) {
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+}
+
+/// The plan without the answers of other nodes. Blocks.
+fn plan_locally(config: &Config, directory: &Directory) -> Plan {
+    plan_with(config, directory, &mut Answers::default())
+}
+
+fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> Plan {
+    loop {
+        let plan = plan(config, directory, answers);
+        let Step::Resolve(addresses) = plan.step else { return plan };
+        for address in addresses {
+            let resolved = address.to_socket_addrs().into_iter().flatten().map(|it| it.to_string()).collect();
+            answers.resolved.insert(address, resolved);
+        }
+    }
+}
+
+/// Asks other nodes, if the first plan needs them, until the plan has another step. Blocks.
+fn ask(
+    first: Plan,
+    config: &Arc<Config>,
+    directory: &Arc<Directory>,
+    tls: &NodeTls,
+    may_wait: bool,
+) -> Result<Plan, Exit> {
+    if !matches!(first.step, Step::Ask(_) | Step::Wait(_)) {
+        return Ok(first);
+    }
+    let (config, directory, tls) = (Arc::clone(config), Arc::clone(directory), tls.clone());
+    executor::run("kv-join", async move |env| {
+        let mut answers = Answers::default();
+        answers.patience = if may_wait { PATIENCE } else { 0 };
+        loop {
+            // The resolver may block, because this executor has no other task.
+            let plan = plan_with(&config, &directory, &mut answers);
+            match plan.step {
+                Step::Ask(addresses) => {
+                    for address in addresses {
+                        let answer = Contacts::new(std::slice::from_ref(&address), &tls).ask(env).await;
+                        answers.invitations.insert(address, answer);
+                    }
+                }
+                Step::Wait(reason) if may_wait => {
+                    if answers.expire(&reason).is_multiple_of(REPEAT_AFTER) {
+                        serve::announce(Announcement::Waiting(&format!("kvserver waiting: {reason}")));
+                    }
+                    env.sleep(RETRY_INTERVAL).await;
+                }
+                _ => return Ok(plan),
+            }
+        }
+    })
+}
+
+/// Creates the store of a member.
+fn join(setup: &Setup, invitation: Invitation) -> Result<(), Exit> {
+    let (settings, store) = (&setup.settings, setup.settings.data_dir());
+    tracing::info!(node = settings.node.id, cluster = %invitation.catalog.cluster(), "joining the cluster");
+    if !invitation.catalog.is_activated() {
+        return founding::write(&store, &settings.cluster).map_err(failure(&store));
+    }
+    let (settings, recovery, cores) = (settings.clone(), setup.recovery, cores_of(settings)?);
+    executor::run("kv-join", async move |env| {
+        let mut node = NodeConfig::new(settings, cores);
+        node.recovery = recovery;
+        create_joined(env, &node, &invitation).await
+    })
+}

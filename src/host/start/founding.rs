@@ -1,0 +1,155 @@
+//! The settings that the cluster id is a hash of. A start with `--join` or with etcd's settings takes its
+//! cluster from them, and any other start names those that differ.
+//!
+//! This text is the payload of the mirrored file `founding`. `cluster.toml` has it too, for operators and for
+//! earlier versions:
+//!
+//! ```toml
+//! [cluster]
+//! name = "default"
+//! peers = ["kv1:10001", "kv2:10001", "kv3:10001"]
+//! shards = 8
+//! ```
+//!
+//! Invariants:
+//! - A copy counts only if it hashes to the origin in the identity.
+//! - Each start rewrites the copies that are missing or differ, after it has opened the identity. A founder
+//!   that recovers with `--join` writes them first, because its flags lack the peers.
+//! - A `cluster.toml` that no node has written is never replaced, moved or removed: it may be the operator's
+//!   `--config`.
+//!
+//! All functions block, and need the lock of the directory.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use distribkv_base::ids::ClusterId;
+use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::{CLUSTER_FILE, Identity};
+use distribkv_shard::config::{Cluster, Settings};
+
+use crate::host::open::stable_hash;
+
+/// The most bytes that are read of `cluster.toml`.
+pub(super) const BYTES_MAX: usize = 64 << 10;
+
+/// Durably writes the copies that the store does not have yet.
+pub fn write(store: &Path, cluster: &Cluster) -> io::Result<()> {
+    let text = encode(cluster);
+    let copy = mirrored_file::encode(MirroredKind::Founding, text.as_bytes());
+    for name in MirroredKind::Founding.names() {
+        replace(store, name, &copy)?;
+    }
+    if has_foreign_file(store) { Ok(()) } else { replace(store, CLUSTER_FILE, text.as_bytes()) }
+}
+
+/// Whether the store has a `cluster.toml` that is not exactly one of a node.
+pub(super) fn has_foreign_file(store: &Path) -> bool {
+    let path = store.join(CLUSTER_FILE);
+    let is_own = |bytes: Vec<u8>| decode(&bytes).is_some_and(|cluster| encode(&cluster).as_bytes() == bytes);
+    path.symlink_metadata().is_ok_and(|found| !(found.is_file() && fs::read(&path).is_ok_and(is_own)))
+}
+
+fn replace(store: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let (path, fresh) = (store.join(name), store.join(format!("{name}.new")));
+    if fs::read(&path).is_ok_and(|found| found == bytes) {
+        return Ok(());
+    }
+    let mut file = File::create(&fresh)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&fresh, &path)?;
+    File::open(store)?.sync_all()
+}
+
+fn encode(cluster: &Cluster) -> String {
+    let mut table = toml::Table::new();
+    table.insert("name".into(), cluster.name.clone().into());
+    table.insert("peers".into(), cluster.peers.clone().into());
+    table.insert("shards".into(), i64::from(cluster.shards).into());
+    // A change of the comment would make the files of earlier versions foreign.
+    format!(
+        "# The settings that this data directory was created with. kvserver writes this file, and reads it\n\
+         # to explain why a start with other settings is refused. Editing it has no effect.\n\
+         [cluster]\n{table}"
+    )
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Option<Cluster> {
+    let text = String::from_utf8(bytes.into()).ok()?;
+    Some(Settings::of_layers(&[(CLUSTER_FILE.into(), text)]).ok()?.cluster)
+}
+
+/// The id of a cluster with these settings, unless it was restored.
+#[must_use]
+pub fn origin_of(cluster: &Cluster) -> ClusterId {
+    ClusterId(stable_hash(&cluster.origin()))
+}
+
+/// Names each setting that differs from those of a store, its old and new value, and the remedy.
+pub(in crate::host) fn explain(
+    store: &Path,
+    kept: &Identity,
+    known: Option<&Cluster>,
+    asked: &Cluster,
+) -> String {
+    let differences =
+        known.map_or_else(|| differences_by_identity(kept, asked), |known| differences(known, asked));
+    let mut text = format!(
+        "data directory {} was created with other cluster settings: {differences}. To start this node, use \
+         the old settings. For a new, empty cluster, use another --data-dir",
+        store.display()
+    );
+    if kept.shards == asked.shards {
+        text += ". To take the data over into a cluster with the new settings, make a backup with the old \
+                 ones (kvctl backup) and restore it into empty directories (kvserver restore)";
+    }
+    if differences.contains("--peers") {
+        text +=
+            ". If `kvctl member` has changed the members while this node was stopped, name one with --join";
+    }
+    text + ". Nothing was changed"
+}
+
+/// Names the settings that differ, if all old values are known.
+fn differences(old: &Cluster, new: &Cluster) -> String {
+    let (old_peers, new_peers) = (old.peers.join(","), new.peers.join(","));
+    let settings = [
+        ("--cluster-name", old.name.clone(), new.name.clone()),
+        ("--peers", old_peers, new_peers),
+        ("--shards", old.shards.to_string(), new.shards.to_string()),
+    ];
+    let differing = settings.into_iter().filter(|(_, old, new)| old != new);
+    let texts: Vec<String> =
+        differing.map(|(setting, old, new)| format!("{setting} was {old} and is now {new}")).collect();
+    texts.join(", ")
+}
+
+/// Names what differs if only the identity is known, which has two numbers and a hash.
+fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
+    let mut texts = Vec::new();
+    if kept.nodes as usize != asked.peers.len() {
+        let (old, new) = (kept.nodes, asked.peers.len());
+        texts.push(format!("--peers had {old} addresses and has now {new} ({})", asked.peers.join(",")));
+    }
+    if kept.shards != asked.shards {
+        texts.push(format!("--shards was {} and is now {}", kept.shards, asked.shards));
+    }
+    if !texts.is_empty() {
+        return texts.join(", ");
+    }
+    let default = Cluster { name: Cluster::default().name, ..asked.clone() };
+    if origin_of(&default) == kept.origin {
+        return differences(&default, asked);
+    }
+    format!(
+        "--cluster-name or --peers has changed, now {} and {}. The old values are not known, because only \
+         earlier versions have started this node: cluster id {} is a hash of them, the new ones have {}. The \
+         other nodes of the cluster still have them",
+        asked.name,
+        asked.peers.join(","),
+        kept.origin,
+        origin_of(asked)
+    )
+}

@@ -1,0 +1,36 @@
+//! The start of a node: from its settings and its data directory to a plan.
+//!
+//! ```text
+//! flags, variables, files ─► settings ─► Config ────┐
+//! data directory ─► lock, one read ─► Directory ────┼─► plan ─► Found | Open | Recover | Join | Restore
+//! other nodes, the resolver ─► Answers ─────────────┘    │      Resume | Discard | Refuse
+//!                                 ▲───── Ask, Wait ──────┘
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | [`settings`] | the table of all settings, their sources, and the merge |
+//! | [`setup`], [`url`] | the result of the merge: what a node runs with |
+//! | [`directory`], [`stored`] | finds the store, locks it and reads it |
+//! | [`plan`], `founders`, `owner`, `join`, [`answers`] | the decision |
+//! | [`founding`], [`replacement`] | the files that a start writes before its executors run |
+//!
+//! `kvserver` and the simulator carry a plan out. `kvserver --dry-run` prints it.
+//!
+//! Invariants:
+//! - The merge reads no data directory, and the plan reads nothing but its arguments.
+//! - Every check comes before the first change. A refused start leaves the directory as it was.
+//! - A start replaces only files that a node has written.
+
+pub mod answers;
+pub mod directory;
+mod founders;
+pub mod founding;
+mod join;
+mod owner;
+pub mod plan;
+pub mod replacement;
+pub mod settings;
+pub mod setup;
+pub mod stored;
+pub mod url;

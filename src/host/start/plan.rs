@@ -1,0 +1,302 @@
+//! Decides what a start does, from the settings, the directory and the answers of other nodes. It is pure.
+//!
+//! | directory | settings | step |
+//! |---|---|---|
+//! | empty | `--peers`, or the state `new` | found; with `--recover`, recover |
+//! | empty | `--join`, or the state `existing` | ask, then join, wait or refuse |
+//! | a node | its own | open |
+//! | a node | another address | ask, then open, wait or refuse |
+//! | a node that was never admitted | it joins as another member | discard |
+//! | a node | `--force-new-cluster`, unlike its last start | restore it as a cluster of one |
+//! | restored by etcdutl | any but `--peers` | restore |
+//! | etcd's, damaged, of another node or cluster | any | refuse |
+//!
+//! The functions return a step as their error, if it comes before the rest of their checks.
+
+use std::fmt;
+
+use distribkv_base::ids::NodeId;
+use distribkv_base::input::address::are_same;
+use distribkv_log::{Disagreement, OpenError};
+use distribkv_shard::members::{Catalog, Member, address_of};
+
+use super::answers::{Answers, Source, Step};
+use super::directory::{Content, Convertible, Directory};
+use super::founders::Known;
+use super::owner::Owner;
+use super::setup::{Config, Origin, PEER_ADDRESS_DEFAULT, Setup};
+use super::stored::{Refusal, Stored};
+use super::{founding, join};
+use crate::host::exit::Exit;
+use crate::host::open::{fresh_identity, is_older_id};
+
+/// The next step of a start, and the node as far as it is known by then.
+#[derive(Debug)]
+pub struct Plan {
+    pub step: Step,
+    pub setup: Setup,
+}
+
+#[must_use]
+pub fn plan(config: &Config, directory: &Directory, answers: &Answers) -> Plan {
+    let mut setup = config.setup.clone();
+    let (Ok(step) | Err(step)) = decide(config, directory, answers, &mut setup);
+    Plan { step, setup }
+}
+
+/// The node of these settings in this directory, for a command that does not start it.
+///
+/// # Errors
+/// The settings do not describe a member of their cluster.
+pub fn place(config: &Config, directory: &Directory) -> Result<Setup, Exit> {
+    let known = match &directory.content {
+        Content::Empty => Known::Nothing,
+        Content::Node(node) if node.catalog.is_none() && !is_forced_now(config, directory) => {
+            // A node that joins discards the files of a refused start.
+            let is_binding = !(config.setup.origin == Origin::Existing && node.is_unused);
+            node.founded().map_or(Known::Nothing, |(cluster, id)| Known::Founded { cluster, id, is_binding })
+        }
+        _ => Known::Later,
+    };
+    place_with(config, directory, known)
+}
+
+fn place_with(config: &Config, directory: &Directory, known: Known<'_>) -> Result<Setup, Exit> {
+    let mut setup = config.setup.clone();
+    setup.settings.node.data_dir = Some(directory.store.clone());
+    if let Some(founders) = &config.founders {
+        founders.place(&mut setup, known).map_err(Exit::Usage)?;
+    }
+    Ok(setup)
+}
+
+fn is_forced_now(config: &Config, directory: &Directory) -> bool {
+    config.is_forced && !directory.is_forced
+}
+
+fn decide(
+    config: &Config,
+    directory: &Directory,
+    answers: &Answers,
+    setup: &mut Setup,
+) -> Result<Step, Step> {
+    *setup = place(config, directory).map_err(|exit| blame_damage(directory, exit))?;
+    let may_convert = setup.origin != Origin::Peers;
+    match &directory.content {
+        Content::Interrupted => Ok(Step::Resume),
+        Content::Etcd(_, Some(Convertible::RestoredByEtcdutl(_))) if may_convert => {
+            restore(config, directory, setup).map(|()| Step::Restore(Source::Etcdutl))
+        }
+        Content::Etcd(_, Some(Convertible::Snapshot)) if may_convert && config.is_forced => {
+            restore(config, directory, setup).map(|()| Step::Restore(Source::Snapshot))
+        }
+        Content::Etcd(refusal, _) | Content::Unusable(refusal) => Ok(Step::Refuse(refusal.clone())),
+        Content::Node(_) if is_forced_now(config, directory) => {
+            restore(config, directory, setup).map(|()| Step::Restore(Source::Survivor))
+        }
+        Content::Node(node) => open(directory, node, answers, setup),
+        Content::Empty => {
+            check_contacts(setup, true)?;
+            if setup.origin.joins() {
+                return join::decide(setup, answers);
+            }
+            setup.contacts.clear();
+            Ok(if setup.recovery.is_some() { Step::Recover } else { Step::Found })
+        }
+    }
+}
+
+/// Refuses the flags that need other nodes, if the settings name none.
+fn check_contacts(setup: &Setup, is_empty: bool) -> Result<(), Exit> {
+    if !setup.contacts.is_empty() {
+        return Ok(());
+    }
+    if setup.recovery.is_some() && setup.settings.cluster.peers.len() == 1 {
+        let text = "--recover: a single-node cluster has no other node to fetch the data from. Bring the \
+                    data directory back, or start without --recover, with an empty directory. If members \
+                    were added, name one with --join";
+        return Err(Exit::Usage(text.into()));
+    }
+    if setup.origin == Origin::Existing && is_empty {
+        return Err(Exit::Usage(format!(
+            "--initial-cluster-state is existing, but {} has no node, and --initial-cluster names no other \
+             member to join through",
+            setup.settings.data_dir().display()
+        )));
+    }
+    Ok(())
+}
+
+/// Sets the new cluster of a restore in place. As in etcd, a restored directory names its members.
+fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<(), Step> {
+    let (store, node) = (directory.store.display(), directory.node());
+    let usage = |text: String| Step::from(Exit::Usage(text));
+    if setup.recovery.is_some() {
+        let text = format!("--recover: {store} is not lost, it has a restored database of etcd");
+        return Err(Step::Refuse(Refusal::foreign(text)));
+    }
+    if node.is_some_and(|node| node.is_unused) {
+        return Err(usage(format!("--force-new-cluster: {store} never joined its cluster, and has no data")));
+    }
+    if setup.origin == Origin::Peers {
+        let text = "--force-new-cluster leaves only this node: use --id 1 and only its address in --peers";
+        return if setup.settings.cluster.peers.len() == 1 { Ok(()) } else { Err(usage(text.into())) };
+    }
+    let settings = &mut setup.settings;
+    let stored = node.and_then(|node| Some(node.members()?.node(node.identity.node)?.address()));
+    let (mut peers, mut own) = (Vec::from_iter(stored), 0);
+    if let Content::Etcd(_, Some(Convertible::RestoredByEtcdutl(log))) = &directory.content {
+        let addresses = log.members.iter().map(|it| it.peer_urls.iter().find_map(|url| address_of(url)));
+        let invalid = || usage(format!("{store}: a restored member has no http or https URL"));
+        (peers, own) = (addresses.collect::<Option<_>>().ok_or_else(invalid)?, log.own);
+        settings.cluster.name = format!("etcd-{:x}", log.cluster);
+    }
+    // A restore without a list of members has the default address, which the settings may replace.
+    if config.is_forced || peers == [PEER_ADDRESS_DEFAULT] {
+        let given = &setup.own.address;
+        let address = peers.get(own).filter(|_| given == PEER_ADDRESS_DEFAULT).unwrap_or(given);
+        (peers, own) = (vec![address.clone()], 0);
+    }
+    (settings.cluster.peers, settings.node.id) = (peers, own as u32 + 1);
+    settings
+        .validate()
+        .map_err(|reason| usage(format!("the members that {store} was restored for: {reason}")))?;
+    // The checks of the start that follows.
+    let known = Known::Founded { cluster: &settings.cluster, id: NodeId(settings.node.id), is_binding: true };
+    setup.own = place_with(config, directory, known)?.own;
+    Ok(())
+}
+
+fn open(directory: &Directory, node: &Stored, answers: &Answers, setup: &mut Setup) -> Result<Step, Step> {
+    let id = node.identity.node;
+    match node.catalog.as_ref().map(|catalog| catalog.member(id)) {
+        None => check_contacts(setup, false)?,
+        Some(Some(own)) => setup.own.address = own_address(setup, own, answers)?,
+        Some(None) => {}
+    }
+    if let Some(catalog) = node.members() {
+        let owner = Owner { id, catalog };
+        if setup.origin.joins() && node.is_unused && owner.is_outdated(setup, answers)? {
+            return Ok(Step::Discard);
+        }
+        owner.check(setup, answers)?;
+        follow(setup, owner, node.catalog.is_some());
+    } else if setup.origin != Origin::Join {
+        setup.contacts.clear();
+    }
+    check_identity(directory, node, setup).map_err(|exit| blame_damage(directory, exit))?;
+    Ok(if setup.recovery.is_some() && !node.identity.entitled { Step::Recover } else { Step::Open })
+}
+
+/// The address of a member in its list, if the settings imply it.
+fn own_address(setup: &Setup, own: &Member, answers: &Answers) -> Result<String, Step> {
+    let (address, listen) = (&setup.own.address, setup.settings.listen());
+    if !own.is_at(address) && own.addresses().any(|known| are_same(&known, listen)) {
+        Ok(listen.into())
+    } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
+        Ok(own.started_address())
+    } else {
+        answers.spelling(address, own.addresses().collect())
+    }
+}
+
+/// Takes the cluster and the id from the directory, unless the settings must name them. Keeps the contacts
+/// that may know newer members.
+fn follow(setup: &mut Setup, Owner { id, catalog }: Owner, has_changed: bool) {
+    let is_member = |address: &String| catalog.member_at(address).is_some();
+    let peers = &setup.settings.cluster.peers;
+    if setup.origin == Origin::Peers
+        && has_changed
+        && *peers != catalog.founding.peers
+        && !peers.iter().all(is_member)
+    {
+        setup.warnings.push(
+            "--peers differs from the members, which `kvctl member` changes: it only names contacts".into(),
+        );
+    }
+    if setup.origin != Origin::Join {
+        setup.warnings.extend(ignored_members(setup, &catalog));
+        setup.contacts.retain(|it| has_changed && !is_member(it) && !catalog.founding.peers.contains(it));
+    }
+    if has_changed || setup.origin == Origin::Join {
+        setup.adopt(catalog.founding, id);
+    }
+}
+
+fn ignored_members(setup: &Setup, catalog: &Catalog) -> Option<String> {
+    let members: Vec<_> = catalog.listed().flat_map(Member::addresses).collect();
+    let urls = setup.members.iter().flatten().flat_map(|member| &member.peer_urls);
+    let known: Vec<_> = urls.filter_map(|url| address_of(url)).chain(members.clone()).collect();
+    let is_unknown = |listed: &String| !known.iter().any(|member| are_same(member, listed));
+    (setup.origin != Origin::Peers && setup.contacts.iter().any(is_unknown)).then(|| {
+        format!(
+            "ignoring --initial-cluster: the data directory belongs to a cluster of only {}",
+            members.join(", ")
+        )
+    })
+}
+
+/// Refuses the start that the identity would refuse.
+fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result<(), Exit> {
+    let (kept, settings, dir) = (&node.identity, &setup.settings, directory.store.clone());
+    let mut asked = fresh_identity(settings, 1);
+    // An older version may have hashed another spelling of the peers, which the catalog does not have.
+    if kept.has_members() || is_older_id(settings, kept.origin) {
+        asked.cluster = kept.origin;
+    }
+    let superseded = node.superseded.filter(|_| setup.recovery.is_none() || kept.entitled);
+    asked.recovery = setup.recovery.filter(|_| superseded.is_none());
+    match (asked.disagreement(kept), superseded) {
+        (
+            Some(Disagreement::Cluster { .. } | Disagreement::Nodes { .. } | Disagreement::Shards { .. }),
+            _,
+        ) => {
+            let text = founding::explain(&dir, kept, node.founding.as_ref(), &settings.cluster);
+            Err(Exit::Message { code: 15, text })
+        }
+        (Some(what), _) => Err(Exit::Open { dir: dir.clone(), source: OpenError::Disagrees { dir, what } }),
+        (None, Some(proof)) => {
+            Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
+        }
+        (None, None) => Ok(()),
+    }
+}
+
+/// Replaces a refusal of settings that an intact directory would have completed.
+fn blame_damage(directory: &Directory, exit: Exit) -> Exit {
+    let is_lost = |node: &Stored| node.is_founding_damaged && node.members().is_none();
+    if !directory.node().is_some_and(is_lost) || ![2, 15].contains(&exit.code()) {
+        return exit;
+    }
+    let text = format!(
+        "data directory {}: founding-a and founding-b are damaged. Copy them from another member, or start \
+         with the settings that founded the cluster. Without them: {exit}",
+        directory.store.display()
+    );
+    Exit::Message { code: 17, text }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (settings, store) = (&self.setup.settings, self.setup.settings.data_dir());
+        let (store, id, origin) = (store.display(), settings.node.id, founding::origin_of(&settings.cluster));
+        let founders = settings.cluster.peers.join(",");
+        match &self.step {
+            Step::Found => write!(f, "found cluster {origin} of {founders}, as node {id} in {store}"),
+            Step::Open => write!(f, "open {store} as node {id} at {}", self.setup.own.address),
+            Step::Recover => write!(f, "recover node {id} in {store} from the other nodes"),
+            Step::Join(it) => write!(f, "join cluster {} as node {id} in {store}", it.catalog.cluster()),
+            Step::Restore(source) => {
+                let from = if *source == Source::Survivor { "the node" } else { "etcd's database" };
+                write!(f, "restore {from} in {store} as node {id} of a new cluster of {founders}")
+            }
+            Step::Resume => write!(f, "resume the interrupted restore in {store}"),
+            Step::Discard => {
+                write!(f, "discard the files of a start that was never admitted in {store}, and join")
+            }
+            Step::Ask(addresses) | Step::Resolve(addresses) => write!(f, "ask for {}", addresses.join(",")),
+            Step::Wait(reason) => write!(f, "wait: {reason}"),
+            Step::Refuse(refusal) => write!(f, "refuse with exit code {}", refusal.code),
+        }
+    }
+}

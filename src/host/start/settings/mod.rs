@@ -1,0 +1,242 @@
+//! Merges flags, variables and files into the [`Config`] of a node.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`table`], [`row`] | every setting: its key, its flag, etcd's name, its type, and whether it protects |
+//! | `given`, `etcd_file`, `yaml` | each source yields rows with their values and places |
+//! | `sources` | their order |
+//! | `members` | nodes and listeners from etcd's names and URLs |
+//! | `protections` | refuses the settings that ask for a missing protection, or that remove one |
+//!
+//! Invariant: no setting is ignored silently. One that asks for a protection that the node lacks prevents the
+//! start. The others without an effect are logged.
+
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+
+use distribkv_base::input::{address, text};
+use distribkv_env::os::cgroup;
+use distribkv_shard::config::{Invalid, Node, PROFILE_NAMES, Settings};
+
+use super::directory::{Directory, has_identity};
+use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin};
+use super::stored::Stored;
+use given::Place;
+use row::{Kind, Row};
+
+mod etcd_file;
+mod given;
+mod members;
+mod protections;
+pub mod row;
+mod sources;
+pub mod table;
+mod yaml;
+
+pub use given::{Given, split_flags, variables};
+pub use sources::Sources;
+
+/// The upper limit of `--max-request-bytes`.
+const REQUEST_BYTES_MAX: u64 = 10 << 20;
+
+/// The folder of generated certificates in a data directory. It is that of etcd, because scripts read it.
+const FIXTURES_DIR: &str = "fixtures";
+
+impl Sources {
+    /// Whether only variables describe a member. They do not move a node that already runs without any
+    /// settings, because they may be those of an etcd beside it. Only this case reads a directory.
+    #[must_use]
+    pub fn has_member_variables(&self) -> bool {
+        let is_of_member =
+            |it: &Given| it.is_variable() && (it.kind() == Some(Kind::Member) || it.is("data-dir"));
+        let is_bare = |dir: PathBuf| {
+            has_identity(&dir) && Directory::peek(&dir, None).node().is_none_or(Stored::is_bare)
+        };
+        self.all.iter().any(is_of_member)
+            && !self.names_member()
+            && self.own_settings().is_ok_and(|own| {
+                !names_cluster(&own) && !is_bare(own.node.data_dir.unwrap_or("./data/node-1".into()))
+            })
+    }
+
+    /// Merges all sources, and validates the result. With `prefers_etcd`, a node whose flags and files name
+    /// no cluster gets the defaults and the variables of etcd.
+    pub fn merge(&mut self, prefers_etcd: bool) -> Result<Config, String> {
+        let parse_join = |list: &str| address::parse_endpoints(&[list]).map_err(|fault| fault.to_string());
+        let join = self.parsed("join", |list| parse_join(&list.to_string_lossy()))?;
+        let own = self.own_settings()?;
+        let is_joiner = join.is_some() && (own.cluster.peers.is_empty() || own.node.id == 0);
+        if !is_joiner && (names_cluster(&own) || !(prefers_etcd || self.names_member())) {
+            self.set_has_peers()?;
+        }
+        let is_forced = self.parsed("force-new-cluster", row::switch)? == Some(true);
+        if is_forced && (self.get("recover").is_some() || join.is_some()) {
+            return Err("--force-new-cluster leaves the cluster: remove it, or --recover and --join".into());
+        }
+        let token_notice = self.translate_token()?;
+        let mut settings = self.settings(|_| true)?;
+        let mut notices = self.notices(&settings);
+        notices.extend(token_notice);
+        let nodes = self.parsed("nodes-on-host", row::number::<NonZeroU64>)?;
+        if let Some(nodes) = nodes.filter(|_| settings.node.memory_bytes == 0) {
+            settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
+        }
+        if !self.has_peers {
+            self.adjust_member(&mut settings.node, is_joiner, &mut notices)?;
+        } else if settings.cluster.peers.is_empty() && self.get("config").is_none() {
+            settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
+            settings.node.id = settings.node.id.max(1);
+        }
+        let data_dir = settings.data_dir();
+        place_generated_files(&mut settings.node, &data_dir)?;
+        let mut config = match (self.has_peers, is_joiner) {
+            (true, _) => self.validate(&settings).and_then(|()| self.node_with_peers(settings))?,
+            (false, true) => self.joiner(settings)?,
+            (false, false) => self.member(settings)?,
+        };
+        self.validate(&config.setup.settings)?;
+        if let Some(join) = join {
+            (config.setup.contacts, config.setup.origin) = (join.addresses, Origin::Join);
+        }
+        (config.setup.warnings, config.is_forced) = (notices, is_forced);
+        Ok(config)
+    }
+
+    /// Whether a flag or etcd's file describes a member.
+    fn names_member(&self) -> bool {
+        self.all.iter().any(|it| !it.is_variable() && it.kind() == Some(Kind::Member))
+    }
+
+    /// The settings without etcd's variables and file.
+    fn own_settings(&self) -> Result<Settings, String> {
+        self.settings(|it| !it.is_variable() && !it.is_of_yaml())
+    }
+
+    fn settings(&self, counts: impl Fn(&Given) -> bool) -> Result<Settings, String> {
+        let mut settings = Settings::default();
+        self.applying().filter(|it| counts(it)).try_for_each(|given| given.apply(&mut settings))?;
+        let written = self.get("peers").and_then(|given| match given.place.toml() {
+            Some(file) => file.settings.node.peers_as_written.clone(),
+            None => Some(given.value.to_string_lossy().into_owned()),
+        });
+        settings.node.peers_as_written = written.filter(|it| *it != settings.cluster.peers.join(","));
+        Ok(settings)
+    }
+
+    /// Adds etcd's default directory, and adjusts the values that only a node with `--peers` refuses.
+    fn adjust_member(
+        &self,
+        node: &mut Node,
+        is_joiner: bool,
+        notices: &mut Vec<String>,
+    ) -> Result<(), String> {
+        if node.data_dir.is_none() {
+            let name = self.text("name").or((!is_joiner).then(|| NAME_DEFAULT.into()));
+            node.data_dir = Some(format!("{}.etcd", name.ok_or("--join needs --name or --data-dir")?).into());
+        }
+        if node.max_request_bytes > REQUEST_BYTES_MAX {
+            node.max_request_bytes = REQUEST_BYTES_MAX;
+            notices.push(format!("--max-request-bytes is above the limit: using {REQUEST_BYTES_MAX}"));
+        }
+        let is_alone = self.text("initial-cluster").is_none_or(|members| !members.contains(','));
+        let lacks_ca = node.peer_cert_file.is_some() && node.peer_trusted_ca_file.is_none();
+        if is_alone && lacks_ca && !node.peer_client_cert_auth {
+            node.peer_trusted_ca_file = node.peer_cert_file.clone();
+            notices.push(
+                "no --peer-trusted-ca-file: peers need a certificate that is in --peer-cert-file".into(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Names the source of an invalid setting.
+    fn validate(&self, settings: &Settings) -> Result<(), String> {
+        let Err(invalid) = settings.validate() else { return Ok(()) };
+        let Invalid { setting, reason } = &invalid;
+        let is_named = |row: &Row| {
+            setting.strip_prefix("--") == Some(row.flag) || row.name().strip_prefix("node.") == Some(setting)
+        };
+        // Users have no file of a built-in profile.
+        let is_built_in = PROFILE_NAMES.contains(&&*self.text("profile").unwrap_or(self.profile_name()));
+        Err(match self.applying().rfind(|it| it.row.is_some_and(is_named)).map(|it| &it.place) {
+            None | Some(Place::Flag(_)) => invalid.to_string(),
+            Some(Place::Profile(_)) if is_built_in => invalid.to_string(),
+            Some(Place::Profile(file) | Place::Config(file)) => {
+                invalid.located(&[(file.name.clone(), file.text.clone())]).to_string()
+            }
+            Some(place) => format!("{setting} ({place}): {reason}"),
+        })
+    }
+
+    /// The password with which some images of etcd turn on access control.
+    pub fn root_password(&self) -> Result<Option<String>, String> {
+        let checked = |it: String| distribkv_state::auth::check_password(&it).map(|()| it);
+        let of_file = self.parsed("root-password-file", |file| {
+            checked(text::read(file.as_ref())?.trim_end_matches(['\r', '\n']).into())
+        })?;
+        match of_file {
+            Some(password) => Ok(Some(password)),
+            None => self.parsed("root-password", |it| checked(it.to_str().ok_or("it is not UTF-8")?.into())),
+        }
+    }
+
+    /// A line for each field and each other given setting: its name, its value in `used`, and its source.
+    #[must_use]
+    pub fn describe(&self, used: &Settings) -> Vec<String> {
+        let merged = self.settings(|_| true).unwrap_or_default();
+        let mut lines = Vec::new();
+        for row in table::rows() {
+            let given = self.applying().rfind(|it| it.row.is_some_and(|it| it.name() == row.name()));
+            let value = match (row.field, given) {
+                (Some(field), _) => (field.value)(used).to_string(),
+                (None, None) => continue,
+                (None, Some(_)) if matches!(row.kind, Kind::Secret | Kind::Unsupported(..)) => {
+                    "(hidden)".into()
+                }
+                (None, Some(given)) => format!("{:?}", given.value),
+            };
+            let is_derived = row.field.is_some_and(|field| (field.value)(used) != (field.value)(&merged));
+            let source = match given {
+                Some(given) if is_derived => format!("derived from {}", given.place),
+                Some(given) => given.place.to_string(),
+                None => if is_derived { "derived" } else { "default" }.into(),
+            };
+            lines.push(format!("{} = {value}  # {source}", row.name()));
+        }
+        lines
+    }
+}
+
+fn names_cluster(own: &Settings) -> bool {
+    !own.cluster.peers.is_empty() || own.node.id != 0 || own.node.listen.is_some()
+}
+
+/// Sets the paths for `--auto-tls` and `--peer-auto-tls`. As in etcd, given files turn the flag of their side
+/// off.
+fn place_generated_files(node: &mut Node, data_dir: &Path) -> Result<(), String> {
+    let paths =
+        |side| ["cert.pem", "key.pem"].map(|name| Some(data_dir.join(FIXTURES_DIR).join(side).join(name)));
+    node.auto_tls &= node.cert_file.is_none() && node.key_file.is_none();
+    node.peer_auto_tls &= node.peer_cert_file.is_none() && node.peer_key_file.is_none();
+    if node.auto_tls {
+        [node.cert_file, node.key_file] = paths("client");
+    }
+    if !node.peer_auto_tls {
+        return Ok(());
+    }
+    let has_names = !node.peer_cert_allowed_cn.is_empty() || !node.peer_cert_allowed_hostname.is_empty();
+    let has_files = node.peer_trusted_ca_file.is_some() || node.peer_crl_file.is_some();
+    if has_names || has_files || node.peer_client_cert_auth {
+        return Err(
+            "--peer-auto-tls verifies no peer, but another setting asks for that: remove it, or set \
+                    --peer-cert-file and --peer-key-file"
+                .into(),
+        );
+    }
+    [node.peer_cert_file, node.peer_key_file] = paths("peer");
+    node.peer_trusted_ca_file = node.peer_cert_file.clone();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,157 @@
+//! Checks that a node gives every protection that its settings ask for.
+//!
+//! etcd ignores flags and variables beside its `--config-file`, so a unit may have leftovers that never had
+//! an effect. Here they apply. The start is refused if one would hide data, or remove a protection of the
+//! file.
+
+use std::path::{Path, PathBuf};
+
+use distribkv_base::input::path;
+use distribkv_edge::connection::port::Role;
+use distribkv_shard::config::Settings;
+
+use super::given::Given;
+use super::row::{Kind, Protects};
+use super::sources::Sources;
+use crate::host::start::directory::{Content, Directory, has_identity};
+use crate::host::start::setup::{NAME_DEFAULT, Setup};
+use crate::host::start::url::Url;
+
+const ADVICE: &str = "etcd would follow only the file. Remove the other setting, or change the file";
+
+/// The settings that decide which cluster an empty directory gets.
+const FOUNDING: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
+
+/// Lists of URLs, in which `https://` asks for TLS.
+const CLIENT_URLS: [&str; 3] = ["listen-client-urls", "listen-client-http-urls", "advertise-client-urls"];
+const PEER_URLS: [&str; 3] = ["listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"];
+
+impl Sources {
+    /// Checks the merged settings against each given one.
+    pub fn check_protections(&self, Setup { settings, listeners, .. }: &Setup) -> Result<(), String> {
+        let weakened = self.all.iter().find(|given| given.is_of_yaml() && is_weakened(given, settings));
+        let weakened = weakened.map(|given| format!("another setting overrides {}", given.place));
+        if let Some(conflict) = weakened.or_else(|| self.plain_listener()) {
+            return Err(format!("{conflict}: {ADVICE}"));
+        }
+        if let Some((given, advice)) = self.all.iter().find_map(|it| Some((it, self.lack(it, settings)?))) {
+            return Err(format!(
+                "{} asks for a protection or a feature that this node would not give: {advice}. To start \
+                 without it, remove the setting",
+                given.place
+            ));
+        }
+        let is_plain = listeners.iter().all(|(_, port)| port.role == Role::Peers || port.allows_plain_text);
+        if is_plain && settings.node.cert_file.is_some() && self.get("listen-client-urls").is_none() {
+            return Err(
+                "--cert-file is set, but no listener uses it: set --listen-client-urls with https://".into(),
+            );
+        }
+        Ok(())
+    }
+
+    /// The remedy, if a setting asks for more than the node gives.
+    fn lack(&self, given: &Given, Settings { node, .. }: &Settings) -> Option<&'static str> {
+        let (row, value) = (given.row?, given.value.to_string_lossy());
+        // A later value replaces it. In etcd, none replaces that of the file.
+        if !given.is_of_yaml() && self.get(row.flag).is_some_and(|newest| newest.value != given.value) {
+            return None;
+        }
+        if let Kind::Unsupported(harmless, advice) = row.kind {
+            return (self.applies(given) && !harmless.contains(&&*value)).then_some(advice);
+        }
+        match row.flag {
+            _ if !value.contains("https://") && !value.contains("unixs://") => None,
+            "listen-metrics-urls" if node.cert_file.is_none() => {
+                Some("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url")
+            }
+            flag if CLIENT_URLS.contains(&flag) && node.cert_file.is_none() => {
+                Some("set --cert-file and --key-file")
+            }
+            flag if PEER_URLS.contains(&flag) && node.peer_cert_file.is_none() => {
+                Some("set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
+            }
+            _ => None,
+        }
+    }
+
+    fn of_yaml(&self, flag: &str) -> Option<&Given> {
+        self.all.iter().rfind(|given| given.is_of_yaml() && given.is(flag))
+    }
+
+    fn plain_listener(&self) -> Option<String> {
+        self.of_yaml("cert-file")?;
+        let plain_urls = |given: &Given| {
+            let urls = Url::parse_list(&given.value.to_string_lossy()).unwrap_or_default();
+            urls.into_iter().filter(|url| !url.is_tls).collect::<Vec<_>>()
+        };
+        ["listen-client-urls", "listen-client-http-urls"].into_iter().find_map(|name| {
+            let (used, allowed) = (self.get(name)?, self.of_yaml(name).map(plain_urls).unwrap_or_default());
+            let added = plain_urls(used).into_iter().find(|url| !allowed.contains(url))?;
+            Some(format!("{} serves {} without the TLS of --config-file", used.place, added.text))
+        })
+    }
+
+    /// Checks that the node uses the data of etcd's file, or founds its cluster.
+    pub fn check_directory(&self, used: &Directory) -> Result<(), String> {
+        if self.has_peers || self.get("config-file").is_none() {
+            return Ok(());
+        }
+        let name = self.of_yaml("name").map_or(NAME_DEFAULT.into(), |given| given.value.to_string_lossy());
+        let dir = self.of_yaml("data-dir").map_or_else(|| format!("{name}.etcd").into(), path_of);
+        let store = Directory::store_in(&dir, true);
+        let has_data = !is_same_file(&store, &used.store)
+            && match Directory::peek(&store, None).content {
+                Content::Empty => false,
+                // After a move to another directory, that of etcd is kept for the way back.
+                Content::Etcd(..) => used.node().is_none(),
+                Content::Node(_) | Content::Interrupted => true,
+                Content::Unusable(_) => has_identity(&store),
+            };
+        if has_data {
+            let (dir, used) = (dir.display(), used.store.display());
+            return Err(format!(
+                "the data of --config-file is in {dir}, but a flag or variable for data-dir or name selects \
+                 {used}: {ADVICE}"
+            ));
+        }
+        let mut pairs = FOUNDING.into_iter().filter_map(|name| self.of_yaml(name).zip(self.get(name)));
+        match pairs.find(|(of_file, other)| of_file.value != other.value && used.node().is_none()) {
+            Some((of_file, other)) => Err(format!("{} overrides {}: {ADVICE}", other.place, of_file.place)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether the merged settings relax a check that `given` asks for.
+fn is_weakened(given: &Given, merged: &Settings) -> bool {
+    let Some((field, protects)) = given.row.and_then(|row| Some((row.field?, row.protects))) else {
+        return false;
+    };
+    let mut asked = merged.clone();
+    given.apply(&mut asked).expect("the merge has parsed it");
+    let (asked, used) = ((field.value)(&asked), (field.value)(merged));
+    let names = |list: &serde_json::Value| {
+        Vec::from_iter(
+            list.as_array().into_iter().flatten().filter_map(|it| Some(it.as_str()?.trim().to_owned())),
+        )
+    };
+    match protects {
+        _ if asked == used => false,
+        Protects::No | Protects::Yes => false,
+        Protects::SameFile => used.as_str().is_none_or(|used| !is_same_file(used.as_ref(), &path_of(given))),
+        Protects::StaysOn => asked == true,
+        Protects::NoMoreNames => {
+            names(&used).is_empty() || names(&used).iter().any(|it| !names(&asked).contains(it))
+        }
+        Protects::NoLower => used.as_str() < asked.as_str(),
+    }
+}
+
+fn path_of(given: &Given) -> PathBuf {
+    path::expand((&given.value).into()).unwrap_or_else(|_| (&given.value).into())
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}

@@ -1,0 +1,169 @@
+//! The node of a store, as its mirrored files describe it.
+
+use std::io;
+use std::path::Path;
+
+use distribkv_base::ids::NodeId;
+use distribkv_log::metadata::identity::{self, Identity};
+use distribkv_log::metadata::mirrored_file::{FORMAT, MirroredKind};
+use distribkv_log::metadata::starts::{Starts, Superseded};
+use distribkv_log::{CLUSTER_FILE, Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
+use distribkv_shard::config::Cluster;
+use distribkv_shard::members::Catalog;
+
+use super::founding;
+use super::setup::ADDRESS_DEFAULT;
+use crate::host::exit::Exit;
+use crate::inspect::Files;
+use crate::inspect::mirrored_file::{CopyFound, MirroredCopies};
+
+/// An [`Exit`] that can be copied, and sent to another thread.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: i32,
+    pub text: String,
+}
+
+impl Refusal {
+    /// The directory belongs to another node, another cluster or etcd.
+    pub(super) fn foreign(text: String) -> Self {
+        Self { code: 15, text: text + ". Nothing was changed" }
+    }
+}
+
+impl From<Exit> for Refusal {
+    fn from(exit: Exit) -> Self {
+        Self { code: exit.code(), text: exit.to_string() }
+    }
+}
+
+impl From<Refusal> for Exit {
+    fn from(Refusal { code, text }: Refusal) -> Self {
+        Self::Message { code, text }
+    }
+}
+
+#[derive(Debug)]
+pub struct Stored {
+    pub identity: Identity,
+    /// The settings that the origin is a hash of. `None`: they are lost, or only version 0.1 has run here.
+    pub founding: Option<Cluster>,
+    /// Whether the file with these settings exists, but neither copy is intact.
+    pub is_founding_damaged: bool,
+    /// Set once the members or the keyspaces have changed.
+    pub catalog: Option<Catalog>,
+    /// Set if a peer has refused the directory as an old copy.
+    pub superseded: Option<Superseded>,
+    /// Whether it holds no data: it never could vote or acknowledge, and was not restored.
+    pub is_unused: bool,
+}
+
+impl Stored {
+    /// `None`: the store is missing, or has no node.
+    pub(in crate::host) fn read(store: &Path, files: &impl Files) -> Result<Option<Self>, Refusal> {
+        let names = match files.list("") {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            names => names
+                .map_err(|source| Exit::Io { what: format!("data directory {}", store.display()), source })?,
+        };
+        let has_lanes = names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX));
+        let read = |kind| MirroredCopies::read(files, "", kind);
+        let copies = read(MirroredKind::Identity);
+        if copies.are_missing() && !has_lanes {
+            return Ok(None);
+        }
+        let identity = identity_of(store, &copies)?;
+        let is_copy_unused = |copy: &CopyFound| match copy {
+            CopyFound::Whole { payload, .. } => {
+                matches!(identity::decode(payload, store), Ok(Some(it)) if is_unused(&it))
+            }
+            _ => false,
+        };
+        // An interrupted discard leaves only the second copy.
+        let [first, second] = &copies.copies;
+        let is_unused =
+            is_copy_unused(second) && (is_copy_unused(first) || (!has_lanes && first.payload().is_none()));
+        let mirrored = read(MirroredKind::Founding);
+        let decode =
+            |bytes: &[u8]| founding::decode(bytes).filter(|it| founding::origin_of(it) == identity.origin);
+        let founding = mirrored.copies.iter().find_map(|copy| decode(copy.payload()?));
+        let founding = founding.or_else(|| decode(&files.read(CLUSTER_FILE, 0, founding::BYTES_MAX).ok()?));
+        let is_founding_damaged = !mirrored.are_missing() && mirrored.newest().is_none();
+        let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
+        let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
+        let catalog =
+            identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members))).transpose()?;
+        Ok(Some(Self { identity, founding, is_founding_damaged, catalog, superseded, is_unused }))
+    }
+
+    /// The cluster and the id of a founder.
+    #[must_use]
+    pub fn founded(&self) -> Option<(&Cluster, NodeId)> {
+        let id = self.identity.node;
+        self.founding.as_ref().filter(|cluster| id.0 as usize <= cluster.peers.len()).map(|it| (it, id))
+    }
+
+    /// The members that the node knows.
+    #[must_use]
+    pub fn members(&self) -> Option<Catalog> {
+        self.catalog.clone().or_else(|| Some(Catalog::founding(self.identity.cluster, self.founded()?.0)))
+    }
+
+    /// Whether it may have been created without any settings.
+    #[must_use]
+    pub(super) fn is_bare(&self) -> bool {
+        self.members()
+            .is_none_or(|it| it.is_founder(self.identity.node) && it.founding.peers == [ADDRESS_DEFAULT])
+    }
+}
+
+fn is_unused(it: &Identity) -> bool {
+    !it.entitled && (it.cluster == it.origin || it.is_recovered() || it.node.0 > it.nodes)
+}
+
+fn identity_of(store: &Path, copies: &MirroredCopies) -> Result<Identity, Exit> {
+    let file = store.join(&copies.names[0]);
+    let failed = |source| Exit::Open { dir: store.into(), source };
+    let damage = |kind| failed(OpenError::Damaged(Damage { file: file.clone(), offset: 0, kind }));
+    check_readable(store, copies)?;
+    match copies.newest() {
+        Some(payload) => {
+            identity::decode(payload, &file).map_err(failed)?.ok_or_else(|| damage(DamageKind::Content))
+        }
+        None if copies.are_missing() => Err(damage(DamageKind::CopiesMissing)),
+        None => Err(damage(DamageKind::Copies)),
+    }
+}
+
+fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Exit> {
+    check_readable(store, copies)?;
+    let text = format!(
+        "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
+         directory away, and start this node with --join and --recover",
+        store.display()
+    );
+    copies.newest().and_then(Catalog::decode).ok_or(Exit::Message { code: 17, text })
+}
+
+/// Refuses a later format, and an error that is no damage, such as a missing permission.
+fn check_readable(store: &Path, copies: &MirroredCopies) -> Result<(), Exit> {
+    for (name, copy) in copies.names.iter().zip(&copies.copies) {
+        let file = store.join(name);
+        match copy {
+            CopyFound::Format(found) => {
+                let source = OpenError::Format { file, found: *found, known: FORMAT };
+                return Err(Exit::Open { dir: store.into(), source });
+            }
+            CopyFound::Unreadable(error)
+                if copies.newest().is_none() && error.raw_os_error() != Some(libc::EIO) =>
+            {
+                return Err(Exit::Message {
+                    code: 1,
+                    text: format!("cannot read {}: {error}", file.display()),
+                });
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
