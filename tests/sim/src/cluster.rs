@@ -35,7 +35,6 @@ use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
-use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
 use distribkv_shard::members::State;
 use distribkv_shard::route::call::{Answered, Failure, Request};
@@ -605,16 +604,11 @@ impl Cluster {
     /// Starts the cores of a node. Fails with a reason if its disk may have lost acknowledged data
     /// without a trace.
     async fn start_node(&self, node: NodeId, env: SimEnv) -> Result<Result<(), &'static str>, Exit> {
-        let mut config = NodeConfig::new(self.settings(node), self.inner.config.cores);
-        let now_ms = RecoveredAt(1 + self.inner.world.time().0 / 1000);
-        let lost = LostDirectory { at: now_ms, cluster: None };
-        config.recovery = self.node(node).is_directory_lost.take().then_some(lost);
+        let mut config = self.plan_start(node, &env).await?;
         config.planted = self.inner.config.planted;
         config.asks_for_instance = !self.lacks_instance(node);
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
-        self.check_owner(node)?;
-        self.join(&env, &config).await?;
         let (store, identity) = open_identity(&env, &config).await?;
         let cluster = self.clone();
         let mut first = Some((store, move |exit: Exit| cluster.fail(node, &exit)));

@@ -1,24 +1,29 @@
-//! The part of a simulated node in changes of members: its machine, its join and its controller.
+//! The part of a simulated node in changes of members: its machine, its start and its controller.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
+use distribkv::host::join::Unanswered;
 use distribkv::host::node::NodeCore;
 use distribkv::host::open::{NodeConfig, create_joined};
+use distribkv::host::start::answers::{Answers, Step};
+use distribkv::host::start::directory::{Content, Directory};
+use distribkv::host::start::plan::{Plan, plan};
+use distribkv::host::start::setup::{Advertised, Config, Origin, Setup};
+use distribkv::host::start::stored::Refusal;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_edge::members::{CatalogStore, Controller, MemberError};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
-use distribkv_log::metadata::identity;
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::{LostDirectory, RecoveredAt};
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::members::{Catalog, Change, Start};
 
-use super::{Cluster, EdgeCore};
+use super::{Cluster, EdgeCore, first_address};
 use crate::disk::Crash;
 use crate::env::SimEnv;
+use crate::inspect::DiskFiles;
 use crate::observer::InvariantViolation;
 
 /// The pause before a joiner asks the members again.
@@ -114,73 +119,101 @@ impl Cluster {
         }
     }
 
-    /// Refuses a directory of another member than the settings name, as `kvserver` does, and reports a wrong
-    /// decision. `kvserver` would run an accepted copy as the original.
-    pub(super) fn check_owner(&self, node: NodeId) -> Result<(), Exit> {
-        let owner_in = |bytes: &[u8]| Some(identity::decode(bytes, Path::new("")).ok()??.node);
-        let owners = self.stored(node, MirroredKind::Identity, owner_in);
-        let stored = self.stored(node, MirroredKind::Members, Catalog::decode).into_iter().map(Arc::new);
-        let newest = stored.chain(self.catalog()).max_by_key(|catalog| catalog.revision);
-        let (Some(&owner), Some(catalog)) = (owners.first(), newest) else { return Ok(()) };
-        let Some(other) = catalog.other_member(owner, Some(&format!("node-{node}")), &self.address(node))
-        else {
-            if owner != node && catalog.member(node).is_some() && !catalog.has_removed(owner) {
-                self.report(InvariantViolation::CopyAccepted { node, owner });
-            }
-            return Ok(());
-        };
-        let text = format!("the settings are those of member {}, the directory is of {owner}", other.id);
-        if owner == node && !catalog.has_removed(node) {
-            self.report(InvariantViolation::IntactNodeRefused { node, text: text.clone() });
-        }
-        Err(Exit::Message { code: 15, text })
-    }
-
-    /// The readable copies of a file in the directory of a node.
-    fn stored<T>(&self, node: NodeId, kind: MirroredKind, decode: fn(&[u8]) -> Option<T>) -> Vec<T> {
-        let read = |name| {
-            let bytes = self.machine(node).disk().contents(&self.data_dir(node).join(name))?;
-            decode(mirrored_file::decode(&bytes, kind)?.payload)
-        };
-        kind.names().into_iter().filter_map(read).collect()
-    }
-
-    /// Creates an empty directory from an invitation, as `--join` does. A founder also starts with `--peers`,
-    /// unless it has founded the cluster alone.
-    pub(super) async fn join(&self, env: &SimEnv, config: &NodeConfig) -> Result<(), Exit> {
-        let (node, founders) = (NodeId(config.settings.node.id), self.inner.config.nodes);
-        let has = |name: &&str| self.machine(node).disk().contents(&self.data_dir(node).join(name)).is_some();
-        if !self.has_spares() || MirroredKind::Identity.names().iter().any(has) {
-            return Ok(());
-        }
-        let is_replaced = self.node(node).disk.get() > 0;
-        let is_activated = self.catalog().is_some_and(|catalog| catalog.is_activated());
-        let must_join = node.0 > founders || (is_replaced && founders == 1);
-        if !(must_join || (is_replaced && is_activated && env.random().is_multiple_of(2))) {
-            return Ok(());
-        }
+    /// Plans the start of a node as `kvserver` does, and creates the directory of one that joins.
+    pub(super) async fn plan_start(&self, node: NodeId, env: &SimEnv) -> Result<NodeConfig, Exit> {
+        let (store, mut answers) = (self.data_dir(node), Answers::default());
+        let directory =
+            Directory::of_files(&store, &DiskFiles::new(self.machine(node).disk(), store.clone()));
+        let config = Config { setup: self.setup(node, env, &directory), ..Config::default() };
         loop {
-            let Some(invitation) = self.invitation().filter(|it| it.catalog.is_activated()) else {
-                env.sleep(ASK_AFTER).await;
-                continue;
-            };
-            match invitation.catalog.member(node) {
-                Some(_) if config.recovery.is_none() && invitation.has_started(node) => {
-                    return Err(Exit::Message { code: 20, text: "the member has another directory".into() });
+            let Plan { step, setup } = plan(&config, &directory, &answers);
+            let mut planned = NodeConfig::new(setup.settings, self.inner.config.cores);
+            planned.recovery = setup.recovery;
+            match step {
+                Step::Ask(addresses) => {
+                    answers.invitations.extend(addresses.into_iter().map(|it| (it.clone(), self.ask(&it))))
                 }
-                Some(_) => return create_joined(env, config, &invitation).await,
-                None => env.sleep(ASK_AFTER).await,
+                // Each simulated address has one spelling.
+                Step::Resolve(addresses) => {
+                    answers.resolved.extend(addresses.into_iter().map(|it| (it, Vec::new())))
+                }
+                Step::Wait(reason) => {
+                    answers.expire(&reason);
+                    env.sleep(ASK_AFTER).await;
+                }
+                Step::Refuse(refusal) => return Err(self.check_refusal(node, &directory, refusal)),
+                Step::Discard => return Err(Exit::removed(node)),
+                Step::Restore(_) | Step::Resume => unreachable!("no simulated node is restored in place"),
+                Step::Found | Step::Open | Step::Recover | Step::Join(_) => {
+                    let owner = NodeId(planned.settings.node.id);
+                    if owner != node {
+                        return Err(self.check_copy(node, owner));
+                    }
+                    if let Step::Join(invitation) = step
+                        && invitation.catalog.is_activated()
+                    {
+                        create_joined(env, &planned, &invitation).await?;
+                    }
+                    return Ok(planned);
+                }
             }
         }
     }
 
-    fn invitation(&self) -> Option<Invitation> {
+    /// The settings of a start. A founder has `--peers`, or sometimes `--join` after the loss of its disk.
+    fn setup(&self, node: NodeId, env: &SimEnv, directory: &Directory) -> Setup {
+        let founders = self.inner.config.nodes;
+        let is_replaced = self.has_spares()
+            && matches!(directory.content, Content::Empty)
+            && self.node(node).disk.get() > 0;
+        let is_activated = self.catalog().is_some_and(|catalog| catalog.is_activated());
+        let joins = node.0 > founders
+            || (is_replaced && (founders == 1 || (is_activated && env.random().is_multiple_of(2))));
+        let lost = LostDirectory { at: RecoveredAt(1 + self.inner.world.time().0 / 1000), cluster: None };
+        let (mut settings, address) = (self.settings(node), self.address(node));
+        settings.node.listen = Some(address.clone());
+        let others =
+            self.machines().into_iter().filter(|other| *other != node && (joins || other.0 <= founders));
+        Setup {
+            settings,
+            origin: if joins { Origin::Join } else { Origin::Peers },
+            own: Advertised { name: joins.then(|| format!("node-{node}")), address, client_urls: None },
+            contacts: others
+                .map(|other| if joins { self.address(other) } else { first_address(other) })
+                .collect(),
+            recovery: self.node(node).is_directory_lost.take().then_some(lost),
+            ..Setup::default()
+        }
+    }
+
+    /// The answer of the node of this cluster at an address. It does not use the network.
+    fn ask(&self, address: &str) -> Result<Invitation, Unanswered> {
         let of = |node: &super::Node| {
-            let core = node.cores.borrow().first()?.clone();
+            let core = node.cores.borrow().first().filter(|_| *node.address.borrow() == address)?.clone();
             let invitation =
                 node.config.borrow().as_ref()?.invitation(&core.identity, &core.runner.members());
             Invitation::decode(&invitation.encode())
         };
-        self.inner.nodes.values().filter_map(of).max_by_key(|invitation| invitation.catalog.revision)
+        let silence =
+            || Unanswered { reasons: format!("no answer from {address}"), may_be_earlier_version: false };
+        self.inner.nodes.values().filter_map(of).max_by_key(|it| it.catalog.revision).ok_or_else(silence)
+    }
+
+    /// Reports the refusal of a member's own directory as that of another node.
+    fn check_refusal(&self, node: NodeId, directory: &Directory, refusal: Refusal) -> Exit {
+        let is_own = directory.node().is_some_and(|stored| stored.identity.node == node);
+        let is_member = self.catalog().is_some_and(|catalog| !catalog.has_removed(node));
+        if is_own && is_member && refusal.text.contains("belongs to node") {
+            self.report(InvariantViolation::IntactNodeRefused { node, text: refusal.text.clone() });
+        }
+        refusal.into()
+    }
+
+    /// Reports a plan that would run a copy as its original, and ends the start.
+    fn check_copy(&self, node: NodeId, owner: NodeId) -> Exit {
+        if self.catalog().is_some_and(|it| it.member(node).is_some() && !it.has_removed(owner)) {
+            self.report(InvariantViolation::CopyAccepted { node, owner });
+        }
+        Exit::Message { code: 15, text: format!("the directory of node {node} is that of {owner}") }
     }
 }
