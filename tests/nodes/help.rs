@@ -58,6 +58,7 @@ fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
     let all = walk(env!("CARGO_BIN_EXE_kvserver"), "");
     assert!(all.iter().any(|help| help.name == "restore" && help.lists("peers") && !help.lists("join")));
     for help in &all[1..] {
+        assert!(help.flags.len() <= 25, "{}: {:?}", help.name, help.flags);
         // The other commands do not take the flags of a node.
         if help.lists("peers") {
             help.assert_own_flags_precede(&all[0]);
@@ -66,6 +67,15 @@ fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
             assert!(all[0].lists(flag) && !help.lists(flag), "{}: --{flag}", help.name);
         }
     }
+}
+
+#[test]
+fn the_last_paragraph_of_the_help_is_wrapped_once() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let output = command.arg("--help").env("COLUMNS", "80").output().expect("it was built");
+    let text = String::from_utf8(output.stdout).expect("text");
+    let lines: Vec<_> = text.trim_end().rsplit("\n\n").next().expect("a paragraph").lines().collect();
+    assert!(lines.len() > 2 && lines[..lines.len() - 1].iter().all(|line| line.len() > 60), "{lines:#?}");
 }
 
 #[test]

@@ -54,6 +54,7 @@ mod open_files;
 mod power_failure;
 mod restore_cli;
 mod start_failures;
+mod start_plans;
 mod starts;
 mod strangers;
 mod survivor;

@@ -28,4 +28,5 @@ mod kv_scripts;
 mod log_scripts;
 mod manual;
 mod released_paths;
+mod start_plans;
 mod tune_tables;
