@@ -12,7 +12,8 @@ pub fn parse(text: &str) -> Result<u64, String> {
 }
 
 fn bytes_of(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     let power = |letter: &u8| Some(b"kmgt".iter().position(|it| it == letter)? as i32 + 1);
     let factor = match unit.trim_start().as_bytes() {
         [] | [b'b'] => return number.parse().ok(),
