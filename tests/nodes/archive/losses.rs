@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use distribkv_archive::cluster_objects::RecordName;
 use distribkv_archive::events::Events;
 use distribkv_archive::name::{EventsName, Mark, Name, TimelineId};
 use distribkv_archive::time::Time;
@@ -213,6 +214,53 @@ fn the_loss_of_the_newest_objects_or_of_a_keyspace_is_noticed() {
         fs::rename(source.path("away"), path).expect("it exists");
     }
     source.kvctl("archive verify archive", 0, "");
+}
+
+#[test]
+fn a_writer_replaces_its_lost_settings_and_native_keys() {
+    const NATIVE: &str = "stored a backup of the native keys";
+    let node = format!("--id 1 --peers 127.0.0.1:{}", free_port());
+    for flags in [QUICK, SLOW] {
+        let source = Source::start(1, "etcd");
+        source.kvctl("put native value", 0, "");
+        let writer = source.writer(flags, SNAPSHOT);
+        source.wait_for(&writer, NATIVE);
+        let folder = format!("archive/_cluster/etcd/{}", timeline_of(&source));
+        fs::rename(source.path(&folder), source.path("away")).expect("it exists");
+        if flags == QUICK {
+            source.wait_until("both objects are stored again", || source.files(&folder).len() >= 2);
+        }
+        assert!(source.stop(writer).contains("gap: the users and settings were removed"));
+        assert_exit(source.restore_node(&node), 0, "native keys: 1 ");
+    }
+}
+
+#[test]
+fn the_loss_of_the_first_record_or_of_two_in_a_row_is_noticed() {
+    let source = Source::start(1, "etcd");
+    let writer = source.writer(QUICK, SNAPSHOT);
+    let folder = format!("archive/_cluster/etcd/{}", timeline_of(&source));
+    let records = || {
+        let named = |path: std::path::PathBuf| Some((RecordName::parse(path.file_name()?.to_str()?)?, path));
+        Vec::from_iter(source.files(&folder).into_iter().filter_map(named))
+    };
+    for count in 2..=4 {
+        source.kvctl(&format!("role add role-{count}"), 0, "");
+        source.wait_until("the role is archived", || records().len() == count);
+    }
+    source.stop(writer);
+    let [(_, first), (name, second), (_, third), _] = <[_; 4]>::try_from(records()).expect("four records");
+
+    fs::rename(&first, source.path("away")).expect("it exists");
+    source.kvctl("archive verify archive", 1, "has lost a record");
+    fs::rename(source.path("away"), first).expect("it exists");
+
+    let flags = format!("--id 1 --peers 127.0.0.1:{} --to-time {}", free_port(), name.time);
+    assert!(!assert_exit(source.restore_node(&flags), 0, "1 roles").contains("has lost"));
+    for path in [second, third] {
+        fs::remove_file(path).expect("it exists");
+    }
+    assert_exit(source.restore_node(&flags), 0, "warning: the archive has lost the users and settings");
 }
 
 #[test]

@@ -162,9 +162,12 @@ impl Verifier {
         from: Time,
     ) -> Result<(), Failure> {
         let objects = ClusterObjects::list(store, &timeline.keyspace, timeline.id).await?;
-        if let Some(lost) =
-            objects.records.first().and_then(|it| objects.lost_after(&Markers::default(), it.time.max(from)))
-        {
+        let mut lost =
+            objects.records.first().and_then(|it| objects.lost_after(&Markers::default(), it.time.max(from)));
+        if lost.is_none() && objects.lost_first(timeline).is_some() {
+            lost = objects.lost_first(&Timeline::list(store, &timeline.keyspace, timeline.id).await?);
+        }
+        if let Some(lost) = lost {
             self.report(
                 "gap",
                 &store.url_of(&objects.folder),

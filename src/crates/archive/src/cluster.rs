@@ -80,7 +80,7 @@ impl ClusterPoint {
             if let (Some(revision), Some(time)) = (target.to_revision, time) {
                 point.warnings.extend(unknown_time(history, revision, time));
             }
-            point.complete(&Search { store, markers, time }, omissions).await?;
+            point.complete(&Search { store, markers, time }, history, omissions).await?;
         } else {
             point.warnings.push(format!(
                 "keyspace {keyspace} becomes etcd. Unless it has a user root, access control is off"
@@ -89,9 +89,15 @@ impl ClusterPoint {
         Ok(point)
     }
 
-    async fn complete(&mut self, search: &Search<'_>, omissions: &Omissions) -> Result<(), ArchiveError> {
+    async fn complete(
+        &mut self,
+        search: &Search<'_>,
+        history: &History,
+        omissions: &Omissions,
+    ) -> Result<(), ArchiveError> {
         let (store, time) = (search.store, search.time.unwrap_or(END));
         let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
+        self.warnings.extend(search.uncertain_record(&objects, history, self.etcd.revision));
         let Some(name) = objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)? else {
             self.warnings.push(NO_RECORD.into());
             return Ok(());
@@ -105,13 +111,40 @@ impl ClusterPoint {
             )));
         }
         self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
+        self.add_keyspaces(search, name, &record, omissions).await?;
+        if !omissions.without_native_keys {
+            // A backup from the future may be older than all others.
+            self.native = objects.native_at(time.min(self.time.max(Time::now()))).cloned();
+            if self.native.is_none() {
+                return Err(ArchiveError::NoPoint(format!(
+                    "{} has no backup of the native keys: pass --without-native-keys",
+                    store.url_of(&objects.folder)
+                )));
+            }
+        }
+        let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
+        if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
+            let text = "if the archived cluster still runs, only --to-time selects one point on all hosts";
+            self.warnings.push(text.into());
+        }
+        self.record = Some(record);
+        Ok(())
+    }
+
+    async fn add_keyspaces(
+        &mut self,
+        search: &Search<'_>,
+        name: RecordName,
+        record: &Record,
+        omissions: &Omissions,
+    ) -> Result<(), ArchiveError> {
         if let Some(unknown) = omissions.without_keyspace.iter().find(|it| !record.served.contains_key(*it)) {
             let text = format!("--without-keyspace {unknown}: the cluster had no such created keyspace then");
             return Err(ArchiveError::NoPoint(text));
         }
         let (mut unarchived, mut refused, mut reason) = (Vec::new(), Vec::new(), None);
         for keyspace in record.served.keys().filter(|it| !omissions.without_keyspace.contains(it)) {
-            match search.point_of(&record, keyspace, self.time).await {
+            match search.point_of(record, keyspace, self.time).await {
                 Ok(Some(point)) => {
                     self.warnings.extend(point.warning.iter().map(|it| format!("keyspace {keyspace}: {it}")));
                     self.keyspaces.push(point);
@@ -119,7 +152,10 @@ impl ClusterPoint {
                 Ok(None) if !name.has_all_keyspaces => unarchived.push(keyspace.clone()),
                 Ok(None) => {
                     refused.push(keyspace.as_str());
-                    reason.get_or_insert(format!("{} has no objects of this time", store.url_of(keyspace)));
+                    reason.get_or_insert(format!(
+                        "{} has no objects of this time",
+                        search.store.url_of(keyspace)
+                    ));
                 }
                 Err(ArchiveError::NoPoint(text)) => {
                     refused.push(keyspace);
@@ -141,22 +177,6 @@ impl ClusterPoint {
             self.warnings
                 .push(format!("the archiver ran without --all-keyspaces, so these are missing: {names}"));
         }
-        if !omissions.without_native_keys {
-            // A backup from the future may be older than all others.
-            self.native = objects.native_at(time.min(self.time.max(Time::now()))).cloned();
-            if self.native.is_none() {
-                return Err(ArchiveError::NoPoint(format!(
-                    "{} has no backup of the native keys: pass --without-native-keys",
-                    store.url_of(&objects.folder)
-                )));
-            }
-        }
-        let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
-        if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
-            let text = "if the archived cluster still runs, only --to-time selects one point on all hosts";
-            self.warnings.push(text.into());
-        }
-        self.record = Some(record);
         Ok(())
     }
 }
@@ -189,6 +209,19 @@ impl Search<'_> {
         // The listings of a thousand keyspaces would take gigabytes.
         point.timeline.events.retain(|it, _| it.last > point.snapshot.revision && it.first <= point.revision);
         Ok(Some(point))
+    }
+
+    /// A warning if the next record is lost, because that hides the loss of earlier ones.
+    fn uncertain_record(&self, objects: &ClusterObjects, history: &History, revision: u64) -> Option<String> {
+        let lost = objects.lost_next(&self.markers, self.time?)?;
+        // The records after a held span have expired.
+        let span = history.dated.spans().into_iter().find(|it| it.end.revision >= revision)?;
+        (lost <= span.end.time).then(|| {
+            format!(
+                "the archive has lost the users and settings of {lost}, and perhaps earlier changes. Check \
+                 the users, the keyspaces and access control of the result"
+            )
+        })
     }
 
     /// A warning if a writer stopped before the point, and the next record has other settings.

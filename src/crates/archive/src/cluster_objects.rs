@@ -19,7 +19,7 @@ use crate::name::TimelineId;
 use crate::record::{BYTES_MAX, Record};
 use crate::store::Store;
 use crate::time::Time;
-use crate::timeline::timelines_in;
+use crate::timeline::{Timeline, timelines_in};
 
 /// The longest time for which a session is assumed to store events without a mark.
 const UNMARKED_MAX: Duration = Duration::from_secs(60);
@@ -160,6 +160,21 @@ impl ClusterObjects {
         let named =
             self.records.iter().map(|it| it.previous).chain(markers.of(self.timeline).map(|it| it.record));
         named.filter(|it| *it > time && !listed.contains(it)).min()
+    }
+
+    /// The time of a lost record that follows a time before any listed one. Only that record named its own
+    /// predecessor, which may be lost too.
+    pub(crate) fn lost_next(&self, markers: &Markers, time: Time) -> Option<Time> {
+        let next = self.records.iter().map(|it| it.time).find(|it| *it > time);
+        self.lost_after(markers, time).filter(|lost| next.is_none_or(|next| *lost < next))
+    }
+
+    /// The time of a lost record before the first listed one, if the last span needs it. The timeline must be
+    /// listed after the records, because a snapshot expires before its record.
+    #[must_use]
+    pub fn lost_first(&self, timeline: &Timeline) -> Option<Time> {
+        let (first, start) = (self.records.first()?, timeline.spans().last()?.start);
+        (first.time > start.time && first.previous > Time::default()).then_some(first.previous)
     }
 
     /// Reads and verifies a listed record.

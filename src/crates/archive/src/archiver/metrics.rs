@@ -65,7 +65,7 @@ fn text_of(archiver: &Archiver) -> String {
         ("restorable_age_seconds", "Highest age of a keyspace's newest restorable point.", age),
         ("keyspaces", "Keyspaces that are archived.", sources.len() as f64),
         ("retention_seconds", "The stored retention. 0: nothing expires.", retention),
-        ("gaps_total", "Times that events were lost.", counters.gaps.get() as f64),
+        ("gaps_total", "Times that events or settings were lost.", counters.gaps.get() as f64),
         ("failures_total", "Failed attempts, which are repeated.", counters.failures.get() as f64),
         ("snapshots_total", "Stored snapshots.", counters.snapshots.get() as f64),
         ("uploaded_bytes_total", "Bytes of stored objects.", counters.uploaded_bytes.get() as f64),

@@ -6,11 +6,12 @@ use std::time::Duration;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Clerk;
 use distribkv_state::engine::backup::{BackupError, BackupReader};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::end::End;
 use super::session::Session;
 use crate::cluster_objects::{ClusterObjects, native_path};
+use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::timeline::CLOCK_ERROR_MAX;
 use crate::upload::{Upload, expected_backup_bytes};
@@ -30,11 +31,21 @@ pub async fn keep_backing_up(session: &Session<'_>) -> Result<Infallible, End> {
                 retries.succeeded();
                 session.has_native.set(true);
                 session.notify();
-                sleep(remaining.min(session.archiver.list_interval())).await;
+                let is_lost = session.wait_until(|| !session.has_native.get());
+                let _ = timeout(remaining.min(session.archiver.list_interval()), is_lost).await;
             }
             Err(End::Failed(fault)) => retries.after(fault).await?,
             Err(end) => return Err(end),
         }
+    }
+}
+
+/// Asks for a listing if the newest backup is gone. The heartbeat reports a store that fails.
+pub async fn find(session: &Session<'_>) {
+    let Some(path) = session.native_path.borrow().clone() else { return };
+    if let Err(ArchiveError::NotFound(_)) = session.archiver.store.stat(&path).await {
+        session.has_native.set(false);
+        session.notify();
     }
 }
 
@@ -53,6 +64,7 @@ async fn take_if_due(session: &Session<'_>, is_requested: bool) -> Result<Durati
     let objects = ClusterObjects::list(&archiver.store, DEFAULT_NAME, session.timeline).await?;
     let now = archiver.now();
     let last = objects.native.values().rfind(|it| it.time.since(now) <= CLOCK_ERROR_MAX);
+    session.native_path.replace(last.map(|it| it.path.clone()));
     if let Some(last) = last {
         if !is_requested && now.since(last.time) < interval {
             return Ok(interval - now.since(last.time));
@@ -72,6 +84,7 @@ async fn take_if_due(session: &Session<'_>, is_requested: bool) -> Result<Durati
     }
     session.current().await?;
     upload.finish().await?;
+    session.native_path.replace(Some(path));
     archiver.counters.uploaded_bytes.update(|it| it + bytes);
     archiver.log(format_args!("stored a backup of the native keys, {bytes} bytes"));
     Ok(interval)

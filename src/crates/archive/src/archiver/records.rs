@@ -20,6 +20,8 @@ pub struct Records {
     known: Option<(u64, u128)>,
     waiting: VecDeque<(RecordName, Bytes)>,
     stored: Time,
+    /// The last stored record, unless it was found missing.
+    current: Option<RecordName>,
 }
 
 impl Records {
@@ -55,7 +57,23 @@ impl Records {
     }
 
     pub fn note_stored(&mut self) {
-        self.stored = self.waiting.pop_front().map_or(self.stored, |(name, _)| name.time);
+        if let Some((name, _)) = self.waiting.pop_front() {
+            self.stored = name.time;
+            self.current = Some(name);
+        }
+    }
+
+    pub fn current(&self) -> Option<RecordName> {
+        self.current
+    }
+
+    /// Renews a missing record. Returns false if it is no longer the current one.
+    pub fn note_missing(&mut self, name: RecordName) -> bool {
+        let was_current = self.current.take_if(|it| *it == name).is_some();
+        if was_current {
+            self.renew();
+        }
+        was_current
     }
 
     /// The time of the last stored record.

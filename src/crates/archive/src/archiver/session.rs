@@ -13,6 +13,8 @@ use super::batch::Batch;
 use super::end::End;
 use super::records::Records;
 use super::shared::{Archiver, Followed, Retries};
+use crate::cluster_objects::{ClusterObjects, folder_of};
+use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::{Mark, TimelineId};
@@ -40,6 +42,8 @@ pub struct Session<'a> {
     pub is_base_checked: Cell<bool>,
     /// Whether the archive has a backup of the native keys.
     pub has_native: Cell<bool>,
+    /// The path of the newest one.
+    pub native_path: RefCell<Option<String>>,
     /// The bytes of the events since then.
     pub event_bytes: Cell<u64>,
     /// The watch has repeated the last known revision without a mismatch.
@@ -69,6 +73,7 @@ impl<'a> Session<'a> {
             records: RefCell::default(),
             is_base_checked: Cell::default(),
             has_native: Cell::default(),
+            native_path: RefCell::default(),
             is_trusted: Cell::default(),
             removals: archiver.removals.get(),
             awaited,
@@ -150,6 +155,24 @@ impl<'a> Session<'a> {
             self.queue(record, certain.unwrap_or_else(|| self.archiver.now()))?;
         }
         Ok(certain)
+    }
+
+    /// Lets the next mark store the settings again if their record is gone. The heartbeat reports a store
+    /// that fails.
+    pub async fn find_record(&self) {
+        let Some(name) = self.records.borrow().current() else { return };
+        let (store, keyspace) = (&self.archiver.store, &self.source.name);
+        let found = store.stat(&format!("{}/{name}", folder_of(keyspace, self.timeline))).await;
+        if !matches!(found, Err(ArchiveError::NotFound(_))) {
+            return;
+        }
+        // It may have expired after a later record of another writer.
+        let listed = ClusterObjects::list(store, keyspace, self.timeline).await;
+        let is_replaced = listed.is_ok_and(|it| it.records.last().is_some_and(|last| last.time >= name.time));
+        if self.records.borrow_mut().note_missing(name) && !is_replaced {
+            self.archiver.counters.gaps.update(|it| it + 1);
+            self.source.log("gap: the users and settings were removed from the archive; storing them again");
+        }
     }
 
     /// Records the current revision, and returns it. Calls must not overlap.

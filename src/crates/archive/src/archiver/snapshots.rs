@@ -32,11 +32,13 @@ pub async fn keep_taking(session: &Session<'_>, mut is_requested: bool) -> Resul
     let mut retries = session.retries("the snapshot", RETRY_DELAY_MAX);
     let (mut listed_at, mut found_at) = (Instant::now(), Instant::now());
     while !session.is_closing.get() {
-        // The keyspaces take turns, so that all together send one request in an interval.
+        // The keyspaces take turns, so that the requests of an interval do not grow with their number.
         let keyspaces = session.archiver.sources.borrow().len() as u32;
         if found_at.elapsed() >= session.archiver.config.interval.saturating_mul(keyspaces) {
             found_at = Instant::now();
             find_base(session).await;
+            session.find_record().await;
+            native::find(session).await;
         }
         if !session.is_base_checked.get() || listed_at.elapsed() >= session.archiver.list_interval() {
             listed_at = Instant::now();

@@ -215,8 +215,10 @@ async fn catch_up(session: &Session<'_>) {
     // The received events do not wait for a cluster that is down.
     session.awaited.update(|it| it.max(session.batch.borrow().last()));
     session.notify();
+    session.find_record().await;
     if let Ok(revision) = session.mark().await {
         find_base(session).await;
+        native::find(session).await;
         let has_base = || session.base.get().is_some() && session.is_base_checked.get();
         session
             .wait_until(|| {
