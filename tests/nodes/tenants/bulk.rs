@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::footprint::status_of;
+use crate::long_calls::in_time;
 use crate::processes::etcd::{self, assert_fails, delete_prefix, prefix, put, put_op, txn_of, wait_until};
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port, new_dir};
 
@@ -180,4 +181,28 @@ async fn leases_count_towards_the_quota_and_the_memory() {
     KvClient::new(large).put(leased).await.expect("its other calls work");
     let request = pb::LeaseGrantRequest { id: 0, ttl: 60 };
     etcd::leases(cluster.node(1)).lease_grant(request).await.expect("a neighbour has room");
+}
+
+#[tokio::test]
+async fn puts_that_keep_a_large_value_stay_near_the_quota() {
+    let (cluster, _settings) = node_with(128 << 20).await;
+    let tenant = create(&cluster, "small", "1MiB").await;
+    KvClient::new(tenant.clone()).put(put("k", vec![7; 200_000])).await.expect("it fits");
+    let keeping = pb::PutRequest { ignore_value: true, ..put("k", "") };
+    let mut calls = JoinSet::new();
+    for _ in 0..100 {
+        let (mut kv, plain) = (KvClient::new(tenant.clone()), keeping.clone());
+        calls.spawn(async move { kv.put(plain).await.map(drop) });
+        let (mut kv, nested) = (KvClient::new(tenant.clone()), txn_of(vec![put_op(keeping.clone())], 1));
+        calls.spawn(async move { kv.txn(nested).await.map(drop) });
+    }
+    let outcomes = in_time("the puts", calls.join_all()).await;
+    let status = MaintenanceClient::new(tenant).status(pb::StatusRequest {}).await.expect("the node answers");
+    let bytes = status.into_inner().db_size_in_use;
+    assert!(bytes < 2 << 20, "the keyspace has {bytes} bytes");
+    // On a slow host, the calls at the end of the queue time out.
+    for refusal in outcomes.into_iter().filter_map(Result::err) {
+        assert!(refusal.code() == Code::Unavailable || refusal.message().contains("space"), "{refusal}");
+    }
+    assert!(bytes > 400_000, "no put has succeeded");
 }

@@ -17,7 +17,7 @@ use super::auth_error::{of_access, of_stream};
 use super::convert::signed;
 use super::method::{ElectionCall, EtcdMethod};
 use super::options::EtcdOptions;
-use super::{auth_leases, error};
+use super::{auth_leases, error, kept_values};
 use crate::Edge;
 use crate::access::{Caller, Freshness, wait_for_policy};
 use crate::budget::{Budget, Reservation};
@@ -232,8 +232,11 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if !self.edge.keyspace().is_extended() {
             check_for_earlier_versions(&command)?;
         }
-        self.check_quota(&command).await?;
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
+        if let Some(quota) = self.edge.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
+            return Ok(Box::pin(kept_values::change(self.edge, quota, command, writable, self.due())).await);
+        }
+        self.check_quota(&command).await?;
         Ok(self.edge.keyspace().change_within(command, writable, self.due()).await)
     }
 

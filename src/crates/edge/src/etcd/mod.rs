@@ -8,6 +8,7 @@
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
 //! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
 //! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of its size |
+//! | `kept_values` | the turns of puts with `ignore_value` under a quota |
 //! | `lease`, `keep_alive` | leases |
 //! | `watch`, `refused_watch` | watches; their streams without a valid login |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
@@ -34,6 +35,7 @@ mod pages;
 mod lists;
 mod range_stream;
 mod quota;
+mod kept_values;
 pub(super) mod served_keyspace;
 pub(super) mod lease;
 mod keep_alive;

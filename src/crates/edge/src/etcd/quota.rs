@@ -57,6 +57,11 @@ impl Usage {
         self.disk_quota.get()
     }
 
+    /// Raises the estimate. A write is refused only after a read of the size, so this may be too much.
+    pub(super) fn add(&self, bytes: u64) {
+        self.bytes.update(|before| before + bytes);
+    }
+
     /// Counts a command that adds data, or refuses it.
     pub(super) async fn admit<E: Env, S: Store>(
         &self,
@@ -98,7 +103,7 @@ impl Usage {
                 return Err(KeyspaceError::Refused(Refusal::NoSpace));
             }
         }
-        self.bytes.set(self.bytes.get() + added);
+        self.add(added);
         Ok(())
     }
 }

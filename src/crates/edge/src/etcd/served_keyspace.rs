@@ -7,6 +7,7 @@ use std::sync::Arc;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 
+use super::kept_values;
 use super::lock_waiter::RecentGrants;
 use super::quota::Usage;
 use super::request::SHORT_ANSWER_BYTES;
@@ -47,6 +48,7 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     /// memory, so each kind is limited to answers of a quarter of the core's bytes in flight.
     pub(super) read_turns: [tokio::sync::Semaphore; 2],
     pub(super) usage: Usage,
+    pub(super) kept_values: kept_values::Turns,
     pub(super) recent_grants: RecentGrants,
 }
 
@@ -101,6 +103,7 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             connections,
             calls,
             usage,
+            kept_values: kept_values::Turns::default(),
             recent_grants,
         }
     }
