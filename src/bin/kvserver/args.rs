@@ -9,7 +9,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv::host::start::directory::Directory;
 use distribkv::host::start::plan::place;
-use distribkv::host::start::settings::row::{Kind, Row};
+use distribkv::host::start::settings::row::Kind;
 use distribkv::host::start::settings::table::SECTIONS;
 use distribkv::host::start::settings::{Given, Sources, variables};
 use distribkv::host::start::setup::{Config, Setup};
@@ -107,26 +107,29 @@ pub enum Command {
 
 /// The flags of a node, of which the help lists this number of sections. `split_flags` takes their values.
 fn node_flags(sections: usize) -> Vec<Arg> {
-    let flag = |at: usize, heading, row: &Row| {
-        let default = row.field.map(|field| (field.value)(&Settings::default()));
-        let default =
-            default.filter(|it| (it.is_string() || it.as_u64() > Some(0)) && !row.help.contains("[default"));
-        let default =
-            default.map(|it| format!(" [default: {}]", it.to_string().trim_matches('"'))).unwrap_or_default();
-        let flag =
-            Arg::new(row.flag).long(row.flag).help(format!("{}{default}", row.help)).help_heading(heading);
-        let flag = flag.value_name(row.value_name).hide(at >= sections || row.help.is_empty());
-        match row.kind {
-            Kind::Switch if row.flag == "no-pin" => flag.value_name(None).action(ArgAction::SetTrue),
-            Kind::Switch => flag.num_args(0..=1).require_equals(true),
-            _ => flag,
+    let (mut flags, defaults) = (Vec::new(), Settings::default());
+    for (at, (heading, rows)) in SECTIONS.into_iter().enumerate() {
+        for row in rows.iter().filter(|row| !row.flag.is_empty()) {
+            let mut help = row.help.to_owned();
+            if let Some(value) = defaults.value(row.key).filter(|it| it.is_string() || it.as_u64() > Some(0))
+            {
+                help += &format!(" [default: {}]", value.to_string().trim_matches('"'));
+            }
+            let flag = Arg::new(row.flag).long(row.flag).help(help).help_heading(heading);
+            let flag = flag.hide(at >= sections || row.help.is_empty());
+            flags.push(match row.kind {
+                Kind::Switch("") => flag.action(ArgAction::SetTrue),
+                Kind::Switch(name) => flag.value_name(name).num_args(0..=1).require_equals(true),
+                Kind::Text(it)
+                | Kind::List(it)
+                | Kind::Number(it)
+                | Kind::Interval(it)
+                | Kind::Member(it) => flag.value_name(it),
+                Kind::Quota | Kind::Secret | Kind::Unsupported(..) => flag.value_name("SIZE"),
+            });
         }
-    };
-    let rows = SECTIONS
-        .into_iter()
-        .enumerate()
-        .flat_map(|(at, (heading, rows))| rows.iter().map(move |row| (at, heading, row)));
-    rows.filter(|(.., row)| !row.flag.is_empty()).map(|(at, heading, row)| flag(at, heading, row)).collect()
+    }
+    flags
 }
 
 /// The flags of `kvserver restore`.

@@ -12,7 +12,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::open::NodeConfig;
 use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, Network, ServerOptions, Starting};
-use distribkv::host::start::settings::{Sources, row};
+use distribkv::host::start::settings::{Sources, number};
 use distribkv::host::start::setup::Setup;
 use distribkv::tune::connections_per_core;
 use distribkv_base::input::address::host_and_port;
@@ -241,7 +241,7 @@ fn busy_poll_limit(settings: &Settings, cpu_quota_milli: Option<u64>) -> Duratio
 
 /// Makes this process exit with its parent, if `--die-with-parent` is given.
 pub fn follow_parent(sources: &Sources) -> Result<(), Exit> {
-    let Some(parent) = sources.parsed("die-with-parent", row::number).map_err(Exit::Usage)? else {
+    let Some(parent) = sources.parsed("die-with-parent", number).map_err(Exit::Usage)? else {
         return Ok(());
     };
     process::die_with_parent(parent)

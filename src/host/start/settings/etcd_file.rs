@@ -86,15 +86,16 @@ fn flag_of_path(path: &str) -> String {
 fn of_entry(flag: &str, name: String, value: &Yaml) -> Result<Option<Given>, String> {
     let (row, place) = (etcd_row(flag), Place::Yaml(name));
     let kind = row.map(|row| row.kind);
-    let number = yaml::whole_number(value)
-        .filter(|_| matches!(kind, Some(Kind::Number | Kind::Interval | Kind::Unsupported(..))));
+    let number = yaml::whole_number(value).filter(|_| {
+        matches!(kind, Some(Kind::Number(_) | Kind::Interval(_) | Kind::Quota | Kind::Unsupported(..)))
+    });
     let text = match number.as_ref().unwrap_or(value) {
         // The file has durations in nanoseconds.
         Yaml::Integer(nanos) if flag.ends_with("watch-progress-notify-interval") => {
             Some(if *nanos == 0 { String::new() } else { format!("{}ms", nanos / 1_000_000) })
         }
         // etcd reads YAML 1.1, which has more booleans.
-        Yaml::String(text) if kind == Some(Kind::Switch) => Some(match &*text.to_lowercase() {
+        Yaml::String(text) if matches!(kind, Some(Kind::Switch(_))) => Some(match &*text.to_lowercase() {
             "y" | "yes" | "on" => "true".into(),
             "n" | "no" | "off" => "false".into(),
             _ => text.clone(),

@@ -5,7 +5,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
 use std::rc::Rc;
 
-use distribkv_shard::config::Settings;
+use toml::Value;
 
 use super::row::{Kind, Row};
 use super::table::{etcd_row, is_ignored, rows};
@@ -21,30 +21,19 @@ pub struct Given {
 /// The source of a setting, with its name there.
 #[derive(Clone)]
 pub(super) enum Place {
-    Profile(Rc<TomlFile>),
     Variable(String),
     Yaml(String),
-    Config(Rc<TomlFile>),
     Flag(String),
-}
-
-pub(super) struct TomlFile {
-    /// The flag that names it, and its value.
-    pub name: String,
-    pub text: String,
-    pub settings: Settings,
+    /// The file of `--profile` or `--config` with its text, and the value there.
+    Toml(Rc<(String, String)>, Value),
 }
 
 impl Place {
     pub fn name(&self) -> &str {
         match self {
             Self::Flag(name) | Self::Variable(name) | Self::Yaml(name) => name,
-            Self::Profile(file) | Self::Config(file) => &file.name,
+            Self::Toml(file, _) => &file.0,
         }
-    }
-
-    pub fn toml(&self) -> Option<&TomlFile> {
-        if let Self::Profile(file) | Self::Config(file) = self { Some(file) } else { None }
     }
 }
 
@@ -53,7 +42,7 @@ impl fmt::Display for Place {
         match self {
             Self::Variable(name) => write!(f, "variable {name}"),
             Self::Yaml(name) => write!(f, "{name} in --config-file"),
-            Self::Flag(_) | Self::Profile(_) | Self::Config(_) => f.write_str(self.name()),
+            Self::Flag(_) | Self::Toml(..) => f.write_str(self.name()),
         }
     }
 }
@@ -81,19 +70,40 @@ impl Given {
         matches!(self.place, Place::Yaml(_))
     }
 
-    /// Stores the value in its field, if it has one.
-    pub(super) fn apply(&self, settings: &mut Settings) -> Result<(), String> {
-        match (self.row.and_then(|row| row.field), self.place.toml()) {
-            (None, _) => {}
-            (Some(field), Some(file)) => (field.copy)(settings, &file.settings),
-            (Some(field), None) => (field.parse)(settings, &self.value).map_err(|it| self.fault(it))?,
-        }
-        Ok(())
+    pub(super) fn has_field(&self) -> bool {
+        self.row.is_some_and(|row| !row.key.is_empty())
     }
 
-    pub(super) fn fault(&self, reason: impl fmt::Display) -> String {
-        format!("{}: {reason}", self.place)
+    /// The value for its field.
+    pub(super) fn typed(&self) -> Result<Value, String> {
+        let (Some(row), Some(text)) = (self.row, self.value.to_str()) else {
+            return Ok(self.value.as_bytes().to_vec().into());
+        };
+        Ok(match (&self.place, row.kind, text.parse::<i64>()) {
+            (Place::Toml(_, value), ..) => value.clone(),
+            (_, Kind::Switch(_), _) => (switch(&self.value)? != row.flag.starts_with("no-")).into(),
+            (_, Kind::Quota, Ok(number)) => number.max(0).into(),
+            (_, Kind::Number(_) | Kind::Interval(_), Ok(number)) => number.into(),
+            // The reader of addresses splits them, and keeps the text as written.
+            (_, Kind::List(_), _) if row.flag == "peers" => vec![text].into(),
+            (_, Kind::List(_), _) => Vec::from_iter(text.split(',')).into(),
+            _ => text.into(),
+        })
     }
+}
+
+/// A boolean of Go.
+pub(super) fn switch(text: &OsStr) -> Result<bool, String> {
+    match text.to_str() {
+        Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
+        Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
+        _ => Err(format!("{text:?} is neither true nor false")),
+    }
+}
+
+/// A whole number that fits its type.
+pub fn number<T: std::str::FromStr<Err: fmt::Display>>(text: &OsStr) -> Result<T, String> {
+    text.to_string_lossy().parse().map_err(|error| format!("invalid value {text:?}: {error}"))
 }
 
 /// Removes the settings from a command line. The rest is for the parser of the program, which also reports a
@@ -110,12 +120,12 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
             continue;
         }
         // No argument of a node is positional. So a word that is no flag is a value.
-        let is_of_etcd = row.is_none_or(|row| row.field.is_none() && !row.etcd.is_empty());
-        let takes_next = is_of_etcd || kind != Some(Kind::Switch);
+        let is_of_etcd = row.is_none_or(|row| row.key.is_empty() && !row.etcd.is_empty());
+        let takes_next = is_of_etcd || !matches!(kind, Some(Kind::Switch(_)));
         let value = value.map(Into::into).or_else(|| args.next_if(|it| takes_next && flag_of(it).is_none()));
         let value = match (value, kind) {
             (Some(value), _) => value,
-            (None, None | Some(Kind::Switch | Kind::Unsupported(..))) => "true".into(),
+            (None, None | Some(Kind::Switch(_) | Kind::Unsupported(..))) => "true".into(),
             (None, _) if is_of_etcd => OsString::new(),
             (None, _) => {
                 rest.extend(row.map(|row| format!("--{}", row.flag).into()));
@@ -124,7 +134,7 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
         };
         let mut given = Given { row, value, place: Place::Flag(format!("--{name}")) };
         let is_continued = |it: &Given| row.is_some_and(|row| it.is(row.flag)) && !it.value.is_empty();
-        if kind == Some(Kind::List)
+        if matches!(kind, Some(Kind::List(_)))
             && !given.value.is_empty()
             && let Some(at) = flags.iter().position(is_continued)
         {

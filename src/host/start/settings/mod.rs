@@ -33,7 +33,7 @@ mod sources;
 pub mod table;
 mod yaml;
 
-pub use given::{Given, split_flags, variables};
+pub use given::{Given, number, split_flags, variables};
 pub use sources::Sources;
 
 /// The upper limit of `--max-request-bytes`.
@@ -47,8 +47,9 @@ impl Sources {
     /// settings, because they may be those of an etcd beside it. Only this case reads a directory.
     #[must_use]
     pub fn has_member_variables(&self) -> bool {
-        let is_of_member =
-            |it: &Given| it.is_variable() && (it.kind() == Some(Kind::Member) || it.is("data-dir"));
+        let is_of_member = |it: &Given| {
+            it.is_variable() && (matches!(it.kind(), Some(Kind::Member(_))) || it.is("data-dir"))
+        };
         let is_bare = |dir: PathBuf| {
             has_identity(&dir) && Directory::peek(&dir, None).node().is_none_or(Stored::is_bare)
         };
@@ -69,15 +70,15 @@ impl Sources {
         if !is_joiner && (names_cluster(&own) || !(prefers_etcd || self.names_member())) {
             self.set_has_peers()?;
         }
-        let is_forced = self.parsed("force-new-cluster", row::switch)? == Some(true);
+        let is_forced = self.parsed("force-new-cluster", given::switch)? == Some(true);
         if is_forced && (self.get("recover").is_some() || join.is_some()) {
             return Err("--force-new-cluster leaves the cluster: remove it, or --recover and --join".into());
         }
         let token_notice = self.translate_token()?;
-        let mut settings = self.settings(|_| true)?;
+        let mut settings = sources::merge(self.applying())?;
         let mut notices = self.notices(&settings);
         notices.extend(token_notice);
-        let nodes = self.parsed("nodes-on-host", row::number::<NonZeroU64>)?;
+        let nodes = self.parsed("nodes-on-host", number::<NonZeroU64>)?;
         if let Some(nodes) = nodes.filter(|_| settings.node.memory_bytes == 0) {
             settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
@@ -104,23 +105,12 @@ impl Sources {
 
     /// Whether a flag or etcd's file describes a member.
     fn names_member(&self) -> bool {
-        self.all.iter().any(|it| !it.is_variable() && it.kind() == Some(Kind::Member))
+        self.all.iter().any(|it| !it.is_variable() && matches!(it.kind(), Some(Kind::Member(_))))
     }
 
     /// The settings without etcd's variables and file.
     fn own_settings(&self) -> Result<Settings, String> {
-        self.settings(|it| !it.is_variable() && !it.is_of_yaml())
-    }
-
-    fn settings(&self, counts: impl Fn(&Given) -> bool) -> Result<Settings, String> {
-        let mut settings = Settings::default();
-        self.applying().filter(|it| counts(it)).try_for_each(|given| given.apply(&mut settings))?;
-        let written = self.get("peers").and_then(|given| match given.place.toml() {
-            Some(file) => file.settings.node.peers_as_written.clone(),
-            None => Some(given.value.to_string_lossy().into_owned()),
-        });
-        settings.node.peers_as_written = written.filter(|it| *it != settings.cluster.peers.join(","));
-        Ok(settings)
+        sources::merge(self.applying().filter(|it| !it.is_variable() && !it.is_of_yaml()))
     }
 
     /// Adds etcd's default directory, and adjusts the values that only a node with `--peers` refuses.
@@ -153,17 +143,16 @@ impl Sources {
     fn validate(&self, settings: &Settings) -> Result<(), String> {
         let Err(invalid) = settings.validate() else { return Ok(()) };
         let Invalid { setting, reason } = &invalid;
-        let is_named = |row: &Row| {
-            setting.strip_prefix("--") == Some(row.flag) || row.name().strip_prefix("node.") == Some(setting)
-        };
+        let is_named =
+            |row: &Row| *setting == format!("--{}", row.flag) || row.key == format!("node.{setting}");
         // Users have no file of a built-in profile.
-        let is_built_in = PROFILE_NAMES.contains(&&*self.text("profile").unwrap_or(self.profile_name()));
+        let is_file =
+            |name: &str| !name.strip_prefix("--profile ").is_some_and(|it| PROFILE_NAMES.contains(&it));
         Err(match self.applying().rfind(|it| it.row.is_some_and(is_named)).map(|it| &it.place) {
-            None | Some(Place::Flag(_)) => invalid.to_string(),
-            Some(Place::Profile(_)) if is_built_in => invalid.to_string(),
-            Some(Place::Profile(file) | Place::Config(file)) => {
-                invalid.located(&[(file.name.clone(), file.text.clone())]).to_string()
+            Some(Place::Toml(file, _)) if is_file(&file.0) => {
+                invalid.located(&[(**file).clone()]).to_string()
             }
+            None | Some(Place::Flag(_) | Place::Toml(..)) => invalid.to_string(),
             Some(place) => format!("{setting} ({place}): {reason}"),
         })
     }
@@ -183,25 +172,20 @@ impl Sources {
     /// A line for each field and each other given setting: its name, its value in `used`, and its source.
     #[must_use]
     pub fn describe(&self, used: &Settings) -> Vec<String> {
-        let merged = self.settings(|_| true).unwrap_or_default();
+        let merged = sources::merge(self.applying()).unwrap_or_default();
         let mut lines = Vec::new();
         for row in table::rows() {
-            let given = self.applying().rfind(|it| it.row.is_some_and(|it| it.name() == row.name()));
-            let value = match (row.field, given) {
-                (Some(field), _) => (field.value)(used).to_string(),
-                (None, None) => continue,
-                (None, Some(_)) if matches!(row.kind, Kind::Secret | Kind::Unsupported(..)) => {
-                    "(hidden)".into()
-                }
-                (None, Some(given)) => format!("{:?}", given.value),
+            let given =
+                self.applying().rfind(|it| it.row.is_some_and(|it| (it.key, it.flag) == (row.key, row.flag)));
+            let (name, value) = match (used.value(row.key), given, row.kind) {
+                (Some(value), ..) => (row.key, value.to_string()),
+                (None, None, _) => continue,
+                (None, _, Kind::Secret | Kind::Unsupported(..)) => (row.flag, "(hidden)".into()),
+                (None, Some(given), _) => (row.flag, format!("{:?}", given.value)),
             };
-            let is_derived = row.field.is_some_and(|field| (field.value)(used) != (field.value)(&merged));
-            let source = match given {
-                Some(given) if is_derived => format!("derived from {}", given.place),
-                Some(given) => given.place.to_string(),
-                None => if is_derived { "derived" } else { "default" }.into(),
-            };
-            lines.push(format!("{} = {value}  # {source}", row.name()));
+            let source = given.map_or("default".into(), |given| given.place.to_string());
+            let is_same = used.value(row.key) == merged.value(row.key);
+            lines.push(format!("{name} = {value}  # {}", if is_same { &source } else { "derived" }));
         }
         lines
     }

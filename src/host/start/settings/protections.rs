@@ -29,7 +29,7 @@ const PEER_URLS: [&str; 3] = ["listen-peer-urls", "initial-advertise-peer-urls",
 impl Sources {
     /// Checks the merged settings against each given one.
     pub fn check_protections(&self, Setup { settings, listeners, .. }: &Setup) -> Result<(), String> {
-        let weakened = self.all.iter().find(|given| given.is_of_yaml() && is_weakened(given, settings));
+        let weakened = self.all.iter().find(|given| given.is_of_yaml() && self.is_weakened(given));
         let weakened = weakened.map(|given| format!("another setting overrides {}", given.place));
         if let Some(conflict) = weakened.or_else(|| self.plain_listener()) {
             return Err(format!("{conflict}: {ADVICE}"));
@@ -98,7 +98,8 @@ impl Sources {
             return Ok(());
         }
         let name = self.of_yaml("name").map_or(NAME_DEFAULT.into(), |given| given.value.to_string_lossy());
-        let dir = self.of_yaml("data-dir").map_or_else(|| format!("{name}.etcd").into(), path_of);
+        let dir =
+            self.of_yaml("data-dir").map_or_else(|| format!("{name}.etcd").into(), |it| expanded(&it.value));
         let store = Directory::store_in(&dir, true);
         let has_data = !is_same_file(&store, &used.store)
             && match Directory::peek(&store, None).content {
@@ -121,35 +122,33 @@ impl Sources {
             None => Ok(()),
         }
     }
-}
 
-/// Whether the merged settings relax a check that `given` asks for.
-fn is_weakened(given: &Given, merged: &Settings) -> bool {
-    let Some((field, protects)) = given.row.and_then(|row| Some((row.field?, row.protects))) else {
-        return false;
-    };
-    let mut asked = merged.clone();
-    given.apply(&mut asked).expect("the merge has parsed it");
-    let (asked, used) = ((field.value)(&asked), (field.value)(merged));
-    let names = |list: &serde_json::Value| {
-        Vec::from_iter(
-            list.as_array().into_iter().flatten().filter_map(|it| Some(it.as_str()?.trim().to_owned())),
-        )
-    };
-    match protects {
-        _ if asked == used => false,
-        Protects::No | Protects::Yes => false,
-        Protects::SameFile => used.as_str().is_none_or(|used| !is_same_file(used.as_ref(), &path_of(given))),
-        Protects::StaysOn => asked == true,
-        Protects::NoMoreNames => {
-            names(&used).is_empty() || names(&used).iter().any(|it| !names(&asked).contains(it))
+    /// Whether a later source relaxes a check that `asked` asks for.
+    fn is_weakened(&self, asked: &Given) -> bool {
+        let Some((row, used)) = asked.row.and_then(|row| Some((row, self.get(row.flag)?))) else {
+            return false;
+        };
+        let [asked, used] = [asked, used].map(|given| given.typed().unwrap_or(false.into()));
+        let names = |list: &toml::Value| {
+            Vec::from_iter(
+                list.as_array().into_iter().flatten().filter_map(|it| Some(it.as_str()?.trim().to_owned())),
+            )
+        };
+        match (row.protects, asked.as_str().zip(used.as_str())) {
+            _ if asked == used => false,
+            (Protects::No | Protects::Yes, _) => false,
+            (Protects::SameFile, paths) => {
+                paths.is_none_or(|(one, other)| !is_same_file(&expanded(one), &expanded(other)))
+            }
+            (Protects::StaysOn, _) => asked == true.into(),
+            (Protects::NoMoreNames, _) => names(&used).iter().any(|it| !names(&asked).contains(it)),
+            (Protects::NoLower, versions) => versions.is_none_or(|(asked, used)| used < asked),
         }
-        Protects::NoLower => used.as_str() < asked.as_str(),
     }
 }
 
-fn path_of(given: &Given) -> PathBuf {
-    path::expand((&given.value).into()).unwrap_or_else(|_| (&given.value).into())
+fn expanded(path: impl Into<PathBuf> + Copy) -> PathBuf {
+    path::expand(path.into()).unwrap_or_else(|_| path.into())
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {

@@ -16,8 +16,8 @@ use distribkv_base::input::{duration, path, text};
 use distribkv_shard::config::{PROFILE_NAMES, Settings, built_in_profile};
 
 use super::etcd_file;
-use super::given::{Given, Place, TomlFile};
-use super::row::{Kind, Protects, Scope};
+use super::given::{Given, Place};
+use super::row::{Kind, Protects};
 use super::table::{etcd_row, rows};
 
 const PROFILE_DEFAULT: &str = "balanced";
@@ -36,12 +36,11 @@ impl Sources {
         let mut all = [variables, flags].concat();
         // Templates write the settings that are not in use with an empty value. An empty list of members
         // stays, so that it founds no cluster.
-        let may_be_unset = |it: &Given| match it.row {
-            Some(row) if row.field.is_some() => {
-                !row.etcd.is_empty() && matches!(row.kind, Kind::Text | Kind::List) && !it.is("log-level")
-            }
-            Some(row) => !row.etcd.is_empty() && !it.is("initial-cluster"),
-            None => true,
+        let may_be_unset = |it: &Given| {
+            let is_text = matches!(it.kind(), Some(Kind::Text(_) | Kind::List(_))) && !it.is("log-level");
+            it.row.is_none_or(|row| !row.etcd.is_empty())
+                && (is_text || !it.has_field())
+                && !it.is("initial-cluster")
         };
         let empty: Vec<_> = all.extract_if(.., |it| it.value.is_empty() && may_be_unset(it)).collect();
         if let Some(given) = empty.iter().find(|it| it.is("name") || it.is("initial-cluster-state")) {
@@ -64,13 +63,13 @@ impl Sources {
             None => read(profile)
                 .map_err(|error| format!("{name}: {error}; use {} or a file", PROFILE_NAMES.join(", ")))?,
         };
-        let mut all = of_toml(name, text, Place::Profile)?;
+        let mut all = of_toml(name, text)?;
         if let Some(Given { value, .. }) = self.get("config") {
             let name = format!("--config {}", value.display());
             let text = read(value).map_err(|error| format!("{name}: {error}"))?;
-            let config = of_toml(name, text, Place::Config)?;
+            let config = of_toml(name, text)?;
             all.retain(|lower| {
-                config.iter().all(|it| it.row.map(|it| it.name()) != lower.row.map(|it| it.name()))
+                config.iter().all(|it| it.row.map(|row| row.key) != lower.row.map(|row| row.key))
             });
             all.extend(config);
         }
@@ -89,8 +88,7 @@ impl Sources {
     pub(super) fn set_has_peers(&mut self) -> Result<(), String> {
         self.has_peers = true;
         // Only etcd's URLs show whether an empty `--cert-file` is meant, or an unset variable of a script.
-        let is_needed = |it: &&Given| it.row.is_some_and(|row| row.field.is_some()) || it.is("config-file");
-        if let Some(given) = self.empty.iter().find(is_needed) {
+        if let Some(given) = self.empty.iter().find(|it| it.has_field() || it.is("config-file")) {
             return Err(format!("{} is empty: it needs a value", given.place));
         }
         match self.get("config-file").filter(|given| given.is_variable()) {
@@ -128,9 +126,7 @@ impl Sources {
     }
 
     pub(super) fn applies(&self, given: &Given) -> bool {
-        given
-            .row
-            .is_some_and(|row| !(self.has_peers && given.is_variable() && row.scope == Scope::EtcdMembers))
+        given.row.is_some_and(|row| row.is_for_all_nodes || !self.has_peers || !given.is_variable())
     }
 
     pub(super) fn get(&self, flag: &str) -> Option<&Given> {
@@ -142,15 +138,14 @@ impl Sources {
     }
 
     /// The value of a setting without a field.
-    ///
-    /// # Errors
-    /// The reason of the parser, with the source.
     pub fn parsed<T>(
         &self,
         flag: &str,
         parse: impl FnOnce(&OsStr) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
-        self.get(flag).map(|given| parse(&given.value).map_err(|reason| given.fault(reason))).transpose()
+        self.get(flag)
+            .map(|it| parse(&it.value).map_err(|reason| format!("{}: {reason}", it.place)))
+            .transpose()
     }
 
     /// The name of the profile. For a file, this is the file name without its directories.
@@ -186,8 +181,7 @@ impl Sources {
             notices.push(format!("ignoring these {kind}: {}", names.join(", ")));
         }
         for given in self.applying().filter(|it| it.is_variable() || it.is_of_yaml()) {
-            let mut changed = merged.clone();
-            if given.apply(&mut changed).is_ok() && changed != *merged {
+            if merge(self.applying().chain([given])).is_ok_and(|changed| changed != *merged) {
                 notices.push(format!("ignoring the {}: a flag or a file sets another value", given.place));
             }
         }
@@ -195,36 +189,48 @@ impl Sources {
     }
 }
 
+/// The fields with these values. A later one overrides an earlier one.
+pub(super) fn merge<'a>(all: impl Iterator<Item = &'a Given>) -> Result<Settings, String> {
+    let (mut tables, mut settings) = (toml::toml! { [cluster] [node] }, Settings::default());
+    for given in all {
+        let Some((table, key)) = given.row.and_then(|row| row.key.split_once('.')) else { continue };
+        // All values of flags and variables are strings.
+        let fault = |reason: String| format!("{}: {}", given.place, reason.replace("type: string", "value"));
+        tables[table].as_table_mut().expect("a table").insert(key.into(), given.typed().map_err(fault)?);
+        settings = Settings::of_table(tables.clone()).map_err(|invalid| fault(invalid.reason))?;
+    }
+    Ok(settings)
+}
+
 /// The settings of a TOML file.
-fn of_toml(name: String, text: String, place: fn(Rc<TomlFile>) -> Place) -> Result<Vec<Given>, String> {
-    let layers = [(name, text)];
-    let settings = Settings::of_layers(&layers).map_err(|invalid| invalid.to_string())?;
-    let [(name, text)] = layers;
-    let tables: toml::Table = text.parse().expect("it was just parsed");
-    let place = place(Rc::new(TomlFile { name, text, settings }));
-    let is_set = |(table, key)| tables.get(table).is_some_and(|table| table.get(key).is_some());
-    let set = rows().filter(|row| row.name().split_once('.').is_some_and(is_set));
-    Ok(set.map(|row| Given { row: Some(row), value: "".into(), place: place.clone() }).collect())
+fn of_toml(name: String, text: String) -> Result<Vec<Given>, String> {
+    let file = Rc::new((name, text));
+    // Its errors have the position in the file.
+    Settings::of_layers(std::slice::from_ref(&*file)).map_err(|invalid| invalid.to_string())?;
+    let tables: toml::Table = file.1.parse().expect("it was just parsed");
+    let given = rows().filter_map(|row| {
+        let value = row.key.split_once('.').and_then(|(table, key)| tables.get(table)?.get(key))?;
+        Some(Given { row: Some(row), value: "".into(), place: Place::Toml(Rc::clone(&file), value.clone()) })
+    });
+    Ok(given.collect())
 }
 
 fn is_zero_interval(given: &Given) -> bool {
-    given.kind() == Some(Kind::Interval)
+    matches!(given.kind(), Some(Kind::Interval(_)))
         && duration::parse(&given.value.to_string_lossy()).is_ok_and(|time| time.is_zero())
 }
 
 const CONFIG_RANK: u8 = 3;
 
 fn rank(given: &Given) -> u8 {
-    let protecting = given.row.filter(|row| row.protects != Protects::No).and_then(|row| row.field);
-    if let Some((field, file)) = protecting.zip(given.place.toml()) {
-        let is_default = (field.value)(&file.settings) == (field.value)(&Settings::default());
-        return if is_default { 0 } else { CONFIG_RANK };
-    }
-    match given.place {
-        Place::Profile(_) => 0,
+    let protects = given.row.is_some_and(|row| row.protects != Protects::No);
+    let is_off = |it: &toml::Value| it.as_bool() == Some(false) || it.as_array().is_some_and(Vec::is_empty);
+    match &given.place {
+        Place::Toml(_, value) if protects && is_off(value) => 0,
+        Place::Toml(file, _) if !protects && file.0.starts_with("--profile") => 0,
         Place::Variable(_) => 1,
         Place::Yaml(_) => 2,
-        Place::Config(_) => CONFIG_RANK,
+        Place::Toml(..) => CONFIG_RANK,
         Place::Flag(_) => 4,
     }
 }

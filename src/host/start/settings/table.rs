@@ -1,13 +1,17 @@
 //! Every setting of `kvserver`, and of etcd 3.4 to 3.7. A new setting takes one row here, and its field in
 //! [`distribkv_shard::config`].
 
-#![allow(clippy::useless_conversion, reason = "one macro serves fields with and without `Option`")]
-
-use distribkv_shard::config::{CompactionMode, Io, LogFormat};
-
-use super::row::Kind::{Member, Number, Secret, Switch, Text, Unsupported};
+use super::row::Kind::{self, Interval, List, Member, Number, Quota, Secret, Switch, Text, Unsupported};
 use super::row::Protects::{NoLower, NoMoreNames, SameFile, StaysOn, Yes};
-use super::row::*;
+use super::row::{Row, flag, key, shared};
+
+const TEXT: Kind = Text("TEXT");
+const PATH: Kind = Text("PATH");
+const NAMES: Kind = List("NAME,...");
+const N: Kind = Number("N");
+const SIZE: Kind = Number("SIZE");
+const BOOL: Kind = Switch("BOOL");
+const DISCOVERY: Kind = Unsupported(&[], "each node would found a cluster of its own; use --initial-cluster");
 
 /// The rows under their headings in the help. `restore` and `tune` list only the first section.
 pub const SECTIONS: [(&str, &[Row]); 4] = [
@@ -34,196 +38,158 @@ pub(super) fn is_ignored(name: &str) -> bool {
 
 #[rustfmt::skip]
 const NODE: &[Row] = &[
-    field!(node.id, COUNT).flag("id", "Id of this node: its position in --peers, from 1"),
-    field!(cluster.peers, ADDRESSES)
-        .flag("peers", "Addresses of all nodes, in the order of their ids. IPv6 needs brackets: [::1]:10001"),
-    field!(node.data_dir, PATH).shared("data-dir", "Data directory [default: ./data/node-ID]").protects(Yes),
-    Row::new("FILE", Text).flag("config", "Settings file in TOML: see tuning/settings.md. Flags override it"),
-    Row::new("NAME|FILE", Text)
-        .flag("profile", "Set of defaults: balanced, low-latency, throughput, dev, or a settings file \
-         [default: balanced]"),
-    field!(cluster.name, TEXT).flag("cluster-name", "Name that distinguishes this cluster from others"),
-    field!(cluster.shards, COUNT)
-        .flag("shards", "Number of shards (Raft groups), fixed when the cluster is created"),
-    field!(node.cores, TEXT)
-        .flag("cores", "CPUs to run on: auto (all that the process may use), a number of them, or a list \
-         such as 0,2,4-7"),
-    field!(node.memory_bytes, SIZE)
-        .flag("memory-bytes", "Memory of this node, such as 2GiB [default: that of the host or the \
-         container]"),
+    flag("id", N, "Id of this node: its position in --peers, from 1").sets("node.id"),
+    flag("peers", List("HOST:PORT,..."), "Addresses of all nodes, in the order of their ids. IPv6 needs \
+        brackets: [::1]:10001").sets("cluster.peers"),
+    shared("data-dir", PATH, "Data directory [default: ./data/node-ID]").sets("node.data_dir").protects(Yes),
+    flag("config", Text("FILE"), "Settings file in TOML: see tuning/settings.md. Flags override it"),
+    flag("profile", Text("NAME|FILE"), "Set of defaults: balanced, low-latency, throughput, dev, or a \
+        settings file [default: balanced]"),
+    flag("cluster-name", TEXT, "Name that distinguishes this cluster from others").sets("cluster.name"),
+    flag("shards", N, "Number of shards (Raft groups), fixed when the cluster is created")
+        .sets("cluster.shards"),
+    flag("cores", TEXT, "CPUs to run on: auto (all that the process may use), a number of them, or a list \
+        such as 0,2,4-7").sets("node.cores"),
+    flag("memory-bytes", SIZE, "Memory of this node, such as 2GiB [default: that of the host or the \
+        container]").sets("node.memory_bytes"),
 ];
 
 #[rustfmt::skip]
 const FURTHER: &[Row] = &[
-    Row::new("HOST:PORT,...", Text)
-        .flag("join", "Join a running cluster through one of these members, after `kvctl member add`. Give \
-         the address that was added with --initial-advertise-peer-urls, and a name with --name: see \
-         tuning/members.md"),
-    Row::new("ID", Switch)
-        .flag("recover", "Recover this node under its id, because its data directory is lost for good. The \
-         lost directory must never be used again. It is needed for one start, and a restored cluster needs \
-         its id: see tuning/recovery.md"),
-    Row::new("FILE", Text)
-        .flag("reset-root-password", "Set the lost password of the user root to the first line of this file. \
-         Needed for one start"),
-    field!(node.listen, ADDRESS)
-        .flag("listen", "Address to listen on for clients and peers [default: this node's address in \
-         --peers]"),
-    field!(node.pin, NEGATED).flag("no-pin", "Do not pin executor threads to CPUs"),
-    field!(node.io, choice::<Io>("auto|io_uring|epoll")).flag("io", "Kernel interface for files and sockets"),
-    field!(node.segment_bytes, SIZE).flag("segment-bytes", "Size of a log segment"),
-    field!(cluster.election_timeout_ms, MILLIS)
-        .flag("election-timeout-ms", "Election timeout, or a duration such as 1s").etcd("election-timeout"),
-    field!(cluster.heartbeat_ms, MILLIS)
-        .flag("heartbeat-ms", "Time between two heartbeats of a leader").etcd("heartbeat-interval"),
-    field!(node.auto_compaction_mode, choice::<CompactionMode>("periodic|revision"))
-        .shared("auto-compaction-mode", "Unit of --auto-compaction-retention"),
-    field!(node.auto_compaction_retention, TEXT)
-        .shared("auto-compaction-retention", "History that the etcd keyspace keeps: hours, a duration or \
-         revisions. With 0 only clients compact"),
-    field!(node.max_request_bytes, SIZE)
-        .shared("max-request-bytes", "Largest write request of the etcd API, at most 10MiB"),
-    field!(node.max_txn_ops, COUNT)
-        .shared("max-txn-ops", "Most conditions of an etcd Txn, and most operations in each branch"),
-    field!(node.quota_backend_bytes, QUOTA)
-        .shared("quota-backend-bytes", "Size of a keyspace at which writes raise a NOSPACE alarm [default: \
-         no quota]"),
-    field!(node.watch_progress_notify_interval_ms, interval(MILLIS))
-        .shared("watch-progress-notify-interval", "Time between two progress notifications of an idle \
-         watcher"),
-    field!(node.auth_token_ttl_s, interval(SECONDS))
-        .shared("auth-token-ttl", "Time after which an unused token expires").on_all_nodes(),
-    field!(node.enable_grpc_gateway, SWITCH)
-        .shared("enable-grpc-gateway", "Serve the etcd API as JSON under /v3 [default: true]"),
-    field!(node.keyspace_port_offset, OFFSET)
-        .flag("keyspace-port-offset", "Add this number to the port of each keyspace, if several nodes share \
-         a host"),
-    field!(node.log_format, choice::<LogFormat>("text|json")).shared("log-format", "Log format"),
-    field!(node.log_level, TEXT)
-        .shared("log-level", "error, warn, info, debug, trace, or a filter such as \
-         info,distribkv::shard=debug"),
+    flag("join", Text("HOST:PORT,..."), "Join a running cluster through one of these members, after `kvctl \
+        member add`. Give the address that was added with --initial-advertise-peer-urls, and a name with \
+        --name: see tuning/members.md"),
+    flag("recover", Switch("ID"), "Recover this node under its id, because its data directory is lost for \
+        good. The lost directory must never be used again. It is needed for one start, and a restored \
+        cluster needs its id: see tuning/recovery.md"),
+    flag("reset-root-password", Text("FILE"), "Set the lost password of the user root to the first line of \
+        this file. Needed for one start"),
+    flag("listen", Text("HOST:PORT"), "Address to listen on for clients and peers [default: this node's \
+        address in --peers]").sets("node.listen"),
+    flag("no-pin", Switch(""), "Do not pin executor threads to CPUs").sets("node.pin"),
+    flag("io", Text("auto|io_uring|epoll"), "Kernel interface for files and sockets").sets("node.io"),
+    flag("segment-bytes", SIZE, "Size of a log segment").sets("node.segment_bytes"),
+    flag("election-timeout-ms", Number("MS"), "Election timeout, or a duration such as 1s")
+        .sets("cluster.election_timeout_ms").etcd("election-timeout"),
+    flag("heartbeat-ms", Number("MS"), "Time between two heartbeats of a leader")
+        .sets("cluster.heartbeat_ms").etcd("heartbeat-interval"),
+    shared("auto-compaction-mode", Text("periodic|revision"), "Unit of --auto-compaction-retention")
+        .sets("node.auto_compaction_mode"),
+    shared("auto-compaction-retention", TEXT, "History that the etcd keyspace keeps: hours, a duration or \
+        revisions. With 0 only clients compact").sets("node.auto_compaction_retention"),
+    shared("max-request-bytes", SIZE, "Largest write request of the etcd API, at most 10MiB")
+        .sets("node.max_request_bytes"),
+    shared("max-txn-ops", N, "Most conditions of an etcd Txn, and most operations in each branch")
+        .sets("node.max_txn_ops"),
+    shared("quota-backend-bytes", Quota, "Size of a keyspace at which writes raise a NOSPACE alarm [default: \
+        no quota]").sets("node.quota_backend_bytes"),
+    shared("watch-progress-notify-interval", Interval("MS"), "Time between two progress notifications of an \
+        idle watcher").sets("node.watch_progress_notify_interval_ms"),
+    shared("auth-token-ttl", Interval("S"), "Time after which an unused token expires")
+        .sets("node.auth_token_ttl_s").on_all_nodes(),
+    shared("enable-grpc-gateway", BOOL, "Serve the etcd API as JSON under /v3 [default: true]")
+        .sets("node.enable_grpc_gateway"),
+    flag("keyspace-port-offset", N, "Add this number to the port of each keyspace, if several nodes share a \
+        host").sets("node.keyspace_port_offset"),
+    shared("log-format", Text("text|json"), "Log format").sets("node.log_format"),
+    shared("log-level", TEXT, "error, warn, info, debug, trace, or a filter such as \
+        info,distribkv::shard=debug").sets("node.log_level"),
     // `kvserver local` and the tests set these.
-    Row::new("PID", Number).flag("die-with-parent", ""),
-    Row::new("N", Number).flag("nodes-on-host", ""),
+    flag("die-with-parent", Number("PID"), ""),
+    flag("nodes-on-host", N, ""),
     #[cfg(debug_assertions)]
-    Row::new("NAME", Text).flag("planted-bug", ""),
+    flag("planted-bug", Text("NAME"), ""),
     // Only TOML files have these.
-    field!(cluster.lease_reads, SWITCH),
-    field!(node.segment_bytes_min, SIZE),
-    field!(node.batch_bytes_max, SIZE),
-    field!(node.snapshot_bytes_max, SIZE),
-    field!(node.snapshot_bytes_min, SIZE),
-    field!(node.join_bytes_per_s, SIZE),
-    field!(node.block_cache_bytes, SIZE),
-    field!(node.heap_ready_bytes, SIZE),
-    field!(node.disk_reserve_bytes, SIZE),
-    field!(node.scrub_bytes_per_s, SIZE),
-    field!(node.log_segments_max, COUNT),
-    field!(node.snapshots_at_once_max, COUNT),
-    field!(node.fetches_at_once_max, COUNT),
-    field!(node.snapshot_keep_entries, COUNT),
-    field!(node.calls_max, COUNT),
-    field!(node.batch_delay_us, MICROS),
-    field!(node.spin_us, MICROS),
-    field!(node.snapshot_interval_s, SECONDS),
-    field!(node.scrub_interval_s, SECONDS),
+    key("cluster.lease_reads"), key("node.segment_bytes_min"), key("node.batch_bytes_max"),
+    key("node.snapshot_bytes_max"), key("node.snapshot_bytes_min"), key("node.join_bytes_per_s"),
+    key("node.block_cache_bytes"), key("node.heap_ready_bytes"), key("node.disk_reserve_bytes"),
+    key("node.scrub_bytes_per_s"), key("node.log_segments_max"), key("node.snapshots_at_once_max"),
+    key("node.fetches_at_once_max"), key("node.snapshot_keep_entries"), key("node.calls_max"),
+    key("node.batch_delay_us"), key("node.spin_us"), key("node.snapshot_interval_s"),
+    key("node.scrub_interval_s"),
 ];
 
 #[rustfmt::skip]
 const TLS: &[Row] = &[
-    field!(node.cert_file, PATH).protects(Yes).on_all_nodes()
-        .shared("cert-file", "Certificate for clients (PEM), followed by its intermediate CAs. Clients must \
-         then use TLS. All TLS files are reloaded when they change"),
-    field!(node.key_file, PATH).protects(Yes).on_all_nodes()
-        .shared("key-file", "Private key of --cert-file (PEM, not encrypted)"),
-    field!(node.trusted_ca_file, PATH).protects(SameFile).on_all_nodes()
-        .shared("trusted-ca-file", "Accept only clients with a certificate of one of these CAs (PEM)"),
-    field!(node.client_cert_auth, SWITCH).protects(StaysOn).on_all_nodes()
-        .shared("client-cert-auth", "Use the common name of a client's certificate as its user name. Needs \
-         --trusted-ca-file"),
-    field!(node.client_cert_allowed_cn, NAMES).protects(NoMoreNames)
-        .shared("client-cert-allowed-cn", "Accept only clients with one of these common names"),
-    field!(node.client_cert_allowed_hostname, NAMES).protects(NoMoreNames).on_all_nodes()
-        .shared("client-cert-allowed-hostname", "Accept only clients with a certificate for one of these \
-         hosts"),
-    field!(node.client_crl_file, PATH).protects(SameFile).on_all_nodes()
-        .shared("client-crl-file", "Refuse the client certificates in this revocation list (DER or PEM)"),
-    field!(node.auto_tls, SWITCH).protects(Yes).on_all_nodes()
-        .shared("auto-tls", "Without --cert-file: generate a certificate in DATA_DIR/fixtures/client"),
-    field!(node.peer_cert_file, PATH).protects(Yes).on_all_nodes()
-        .shared("peer-cert-file", "Certificate for the links between nodes (PEM), valid as server and as \
-         client for this node's host in --peers. All nodes must then use TLS; see --peer-tls-optional"),
-    field!(node.peer_key_file, PATH).protects(Yes).on_all_nodes()
-        .shared("peer-key-file", "Private key of --peer-cert-file (PEM, not encrypted)"),
-    field!(node.peer_trusted_ca_file, PATH).protects(SameFile).on_all_nodes()
-        .shared("peer-trusted-ca-file", "The CAs of the other nodes' certificates (PEM)"),
-    field!(node.peer_client_cert_auth, SWITCH).protects(Yes).on_all_nodes()
-        .shared("peer-client-cert-auth", "Require a certificate from other nodes. --peer-trusted-ca-file \
-         implies it"),
-    field!(node.peer_cert_allowed_cn, NAMES).protects(NoMoreNames).on_all_nodes()
-        .shared("peer-cert-allowed-cn", "Accept only other nodes with one of these common names"),
-    field!(node.peer_cert_allowed_hostname, NAMES).protects(NoMoreNames).on_all_nodes()
-        .shared("peer-cert-allowed-hostname", "Accept only other nodes with a certificate for one of these \
-         hosts"),
-    field!(node.peer_crl_file, PATH).protects(SameFile).on_all_nodes()
-        .shared("peer-crl-file", "Refuse the peer certificates in this revocation list (DER or PEM)"),
-    field!(node.peer_client_cert_file, PATH).protects(Yes)
-        .shared("peer-client-cert-file", "Certificate for outgoing links, in place of --peer-cert-file. All \
-         nodes need one"),
-    field!(node.peer_client_key_file, PATH).protects(Yes)
-        .shared("peer-client-key-file", "Private key of --peer-client-cert-file"),
-    field!(node.peer_auto_tls, SWITCH).protects(Yes).on_all_nodes()
-        .shared("peer-auto-tls", "Without --peer-cert-file: encrypt links with a generated certificate. \
-         Peers are not verified"),
-    field!(node.peer_tls_optional, SWITCH).protects(Yes)
-        .flag("peer-tls-optional", "Use plain text with nodes that have no --peer-cert-file. To turn on TLS \
-         between nodes, restart them one by one with the peer files and this flag, then again without it. \
-         Only then are links protected"),
-    field!(node.cipher_suites, NAMES).protects(NoMoreNames).on_all_nodes()
-        .shared("cipher-suites", "Allow only these cipher suites of TLS 1.2, as far as they are supported"),
-    field!(node.tls_min_version, TEXT).protects(NoLower).on_all_nodes()
-        .shared("tls-min-version", "Lowest version for clients and peers: TLS1.2, the default, or TLS1.3"),
-    field!(node.tls_max_version, TEXT).protects(Yes)
-        .shared("tls-max-version", "Highest version for clients and peers: TLS1.2, or TLS1.3, the default"),
+    shared("cert-file", PATH, "Certificate for clients (PEM), followed by its intermediate CAs. Clients must \
+        then use TLS. All TLS files are reloaded when they change")
+        .sets("node.cert_file").protects(Yes).on_all_nodes(),
+    shared("key-file", PATH, "Private key of --cert-file (PEM, not encrypted)")
+        .sets("node.key_file").protects(Yes).on_all_nodes(),
+    shared("trusted-ca-file", PATH, "Accept only clients with a certificate of one of these CAs (PEM)")
+        .sets("node.trusted_ca_file").protects(SameFile).on_all_nodes(),
+    shared("client-cert-auth", BOOL, "Use the common name of a client's certificate as its user name. Needs \
+        --trusted-ca-file").sets("node.client_cert_auth").protects(StaysOn).on_all_nodes(),
+    shared("client-cert-allowed-cn", NAMES, "Accept only clients with one of these common names")
+        .sets("node.client_cert_allowed_cn").protects(NoMoreNames),
+    shared("client-cert-allowed-hostname", NAMES, "Accept only clients with a certificate for one of these \
+        hosts").sets("node.client_cert_allowed_hostname").protects(NoMoreNames).on_all_nodes(),
+    shared("client-crl-file", PATH, "Refuse the client certificates in this revocation list (DER or PEM)")
+        .sets("node.client_crl_file").protects(SameFile).on_all_nodes(),
+    shared("auto-tls", BOOL, "Without --cert-file: generate a certificate in DATA_DIR/fixtures/client")
+        .sets("node.auto_tls").protects(Yes).on_all_nodes(),
+    shared("peer-cert-file", PATH, "Certificate for the links between nodes (PEM), valid as server and as \
+        client for this node's host in --peers. All nodes must then use TLS; see --peer-tls-optional")
+        .sets("node.peer_cert_file").protects(Yes).on_all_nodes(),
+    shared("peer-key-file", PATH, "Private key of --peer-cert-file (PEM, not encrypted)")
+        .sets("node.peer_key_file").protects(Yes).on_all_nodes(),
+    shared("peer-trusted-ca-file", PATH, "The CAs of the other nodes' certificates (PEM)")
+        .sets("node.peer_trusted_ca_file").protects(SameFile).on_all_nodes(),
+    shared("peer-client-cert-auth", BOOL, "Require a certificate from other nodes. --peer-trusted-ca-file \
+        implies it").sets("node.peer_client_cert_auth").protects(Yes).on_all_nodes(),
+    shared("peer-cert-allowed-cn", NAMES, "Accept only other nodes with one of these common names")
+        .sets("node.peer_cert_allowed_cn").protects(NoMoreNames).on_all_nodes(),
+    shared("peer-cert-allowed-hostname", NAMES, "Accept only other nodes with a certificate for one of these \
+        hosts").sets("node.peer_cert_allowed_hostname").protects(NoMoreNames).on_all_nodes(),
+    shared("peer-crl-file", PATH, "Refuse the peer certificates in this revocation list (DER or PEM)")
+        .sets("node.peer_crl_file").protects(SameFile).on_all_nodes(),
+    shared("peer-client-cert-file", PATH, "Certificate for outgoing links, in place of --peer-cert-file. All \
+        nodes need one").sets("node.peer_client_cert_file").protects(Yes),
+    shared("peer-client-key-file", PATH, "Private key of --peer-client-cert-file")
+        .sets("node.peer_client_key_file").protects(Yes),
+    shared("peer-auto-tls", BOOL, "Without --peer-cert-file: encrypt links with a generated certificate. \
+        Peers are not verified").sets("node.peer_auto_tls").protects(Yes).on_all_nodes(),
+    flag("peer-tls-optional", BOOL, "Use plain text with nodes that have no --peer-cert-file. To turn on TLS \
+        between nodes, restart them one by one with the peer files and this flag, then again without it. \
+        Only then are links protected").sets("node.peer_tls_optional").protects(Yes),
+    shared("cipher-suites", NAMES, "Allow only these cipher suites of TLS 1.2, as far as they are \
+        supported").sets("node.cipher_suites").protects(NoMoreNames).on_all_nodes(),
+    shared("tls-min-version", TEXT, "Lowest version for clients and peers: TLS1.2, the default, or TLS1.3")
+        .sets("node.tls_min_version").protects(NoLower).on_all_nodes(),
+    shared("tls-max-version", TEXT, "Highest version for clients and peers: TLS1.2, or TLS1.3, the default")
+        .sets("node.tls_max_version").protects(Yes),
 ];
 
 #[rustfmt::skip]
 const ETCD: &[Row] = &[
-    Row::new("NAME", Member).shared("name", "Name of this member [default: default]"),
-    Row::new("URLS", Member)
-        .shared("listen-client-urls", "Listeners for clients [default: http://localhost:2379]"),
-    Row::new("URLS", Member).shared("advertise-client-urls", "Client URLs in the member list"),
-    Row::new("URLS", Member)
-        .shared("listen-peer-urls", "Listeners for other members [default: http://localhost:2380]"),
-    Row::new("URLS", Member)
-        .shared("initial-advertise-peer-urls", "URLs at which other members reach this one"),
-    Row::new("URLS", Member).shared("listen-client-http-urls", "Listeners for JSON and the status page"),
-    Row::new("URLS", Member).shared("listen-metrics-urls", "Listeners for metrics and probes"),
-    Row::new("NAME=URL,...", Member).shared("initial-cluster", "All members, for an empty data directory"),
-    Row::new("new|existing", Member)
-        .shared("initial-cluster-state", "Whether an empty directory founds a cluster or joins one [default: \
-         new]"),
-    Row::new("TOKEN", Member).shared("initial-cluster-token", "As --cluster-name [default: etcd-cluster]"),
-    Row::new("FILE", Member).shared("config-file", "Settings of etcd in YAML").on_all_nodes(),
-    Row::new("BOOL", Switch).shared("force-new-cluster", "Continue alone with the data of this member"),
-    Row::new("", Secret).shared("root-password", "").on_all_nodes(),
-    Row::new("", Text).shared("root-password-file", "").on_all_nodes(),
-    Row::new("", Secret).shared("auth-token", ""),
-    Row::new("", Unsupported(&[], "use --trusted-ca-file")).shared("ca-file", "").on_all_nodes(),
-    Row::new("", Unsupported(&[], "use --peer-trusted-ca-file")).shared("peer-ca-file", "").on_all_nodes(),
-    Row::new("", Unsupported(&["*"], "a node does not check the Host header; use TLS"))
-        .shared("host-whitelist", "").on_all_nodes(),
-    Row::new("", Unsupported(&["4", "5", "6", "7", "8", "9", "10"], "the cost is always 10"))
-        .shared("bcrypt-cost", ""),
-    Row::new("", Unsupported(&["off"], "a node is no proxy, and would found a cluster")).shared("proxy", ""),
-    DISCOVERY.shared("discovery", ""),
-    DISCOVERY.shared("discovery-srv", ""),
-    DISCOVERY.shared("discovery-endpoints", ""),
-    DISCOVERY.shared("discovery-token", ""),
+    shared("name", Member("NAME"), "Name of this member [default: default]"),
+    shared("listen-client-urls", Member("URLS"), "Listeners for clients [default: http://localhost:2379]"),
+    shared("advertise-client-urls", Member("URLS"), "Client URLs in the member list"),
+    shared("listen-peer-urls", Member("URLS"), "Listeners for other members [default: \
+        http://localhost:2380]"),
+    shared("initial-advertise-peer-urls", Member("URLS"), "URLs at which other members reach this one"),
+    shared("listen-client-http-urls", Member("URLS"), "Listeners for JSON and the status page"),
+    shared("listen-metrics-urls", Member("URLS"), "Listeners for metrics and probes"),
+    shared("initial-cluster", Member("NAME=URL,..."), "All members, for an empty data directory"),
+    shared("initial-cluster-state", Member("new|existing"), "Whether an empty directory founds a cluster or \
+        joins one [default: new]"),
+    shared("initial-cluster-token", Member("TOKEN"), "As --cluster-name [default: etcd-cluster]"),
+    shared("config-file", Member("FILE"), "Settings of etcd in YAML").on_all_nodes(),
+    shared("force-new-cluster", BOOL, "Continue alone with the data of this member"),
+    shared("root-password", Secret, "").on_all_nodes(),
+    shared("root-password-file", Text(""), "").on_all_nodes(),
+    shared("auth-token", Secret, ""),
+    shared("ca-file", Unsupported(&[], "use --trusted-ca-file"), "").on_all_nodes(),
+    shared("peer-ca-file", Unsupported(&[], "use --peer-trusted-ca-file"), "").on_all_nodes(),
+    shared("host-whitelist", Unsupported(&["*"], "a node does not check the Host header; use TLS"), "")
+        .on_all_nodes(),
+    shared("bcrypt-cost", Unsupported(&["4", "5", "6", "7", "8", "9", "10"], "the cost is always 10"), ""),
+    shared("proxy", Unsupported(&["off"], "a node is no proxy, and would found a cluster"), ""),
+    shared("discovery", DISCOVERY, ""),
+    shared("discovery-srv", DISCOVERY, ""),
+    shared("discovery-endpoints", DISCOVERY, ""),
+    shared("discovery-token", DISCOVERY, ""),
 ];
-
-const DISCOVERY: Row =
-    Row::new("", Unsupported(&[], "each node would found a cluster of its own; use --initial-cluster"));
 
 /// The settings of etcd that have no meaning here, or that ask for no more than a node does.
 const IGNORED: &str = "\

@@ -37,7 +37,7 @@ fn every_field_has_one_row() {
         let error = toml::from_str::<Settings>(&format!("{table}.unknown = 0")).expect_err("an unknown key");
         keys.extend(error.message().split('`').skip(3).step_by(2).map(|key| format!("{table}.{key}")));
     }
-    let mut rows: Vec<_> = table::rows().filter_map(|row| Some(row.field?.key)).collect();
+    let mut rows: Vec<_> = table::rows().map(|row| row.key).filter(|key| !key.is_empty()).collect();
     keys.sort();
     rows.sort_unstable();
     assert_eq!(keys, rows);

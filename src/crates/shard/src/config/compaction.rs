@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use distribkv_base::input::duration;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 /// The unit of `auto_compaction_retention`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionMode {
     /// A duration. A number without a unit counts hours.
@@ -39,14 +39,6 @@ impl CompactionMode {
         }
         Ok((!period.is_zero()).then_some(Retention::Period(period)))
     }
-}
-
-/// Reads a retention that is written as a number or as a string.
-pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Ok(match toml::Value::deserialize(deserializer)? {
-        toml::Value::String(text) => text,
-        other => other.to_string(),
-    })
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ pub enum Io {
     Auto,
     /// io_uring, or no start.
     #[value(alias = "io-uring")]
+    #[serde(alias = "io-uring")]
     IoUring,
     /// epoll, and threads for files.
     Epoll,

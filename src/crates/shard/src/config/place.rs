@@ -1,6 +1,7 @@
 //! Errors in settings files: the line, the column and the key, and for an unknown key the nearest known one.
 
 use serde::Deserialize;
+use strsim::levenshtein;
 use toml::de::{DeTable, Error};
 
 use super::{Cluster, Node};
@@ -8,13 +9,18 @@ use super::{Cluster, Node};
 /// Describes an error of the parser or of a value.
 pub(super) fn describe(text: &str, error: &Error) -> String {
     let at = error.span().map_or(0, |span| span.start);
-    let message = error.message().replace("expected u64", "expected a whole number");
-    let message = message.replace("expected u32", "expected a whole number");
-    let reason = unknown_key(&message).unwrap_or(message);
+    let reason = reason(error);
     match key_at(text, at) {
         Some(key) => format!("{}: {key}: {reason}", position(text, at)),
         None => format!("{}: {reason}", position(text, at)),
     }
+}
+
+/// The message of an error, without the words of Rust.
+pub(super) fn reason(error: &Error) -> String {
+    let whole = |text: String, name| text.replace(&format!("expected {name}"), "expected a whole number");
+    let message = ["u64", "u32", "u16"].into_iter().fold(error.message().to_owned(), whole);
+    unknown_key(&message).unwrap_or(message)
 }
 
 /// The position and the key of a setting, if the file has it. The setting has the name of its flag or its
@@ -67,8 +73,8 @@ fn unknown_key(message: &str) -> Option<String> {
     if let Some((table, _)) = tables.iter().find(|(_, keys)| keys.contains(unknown)) {
         return Some(format!("this key belongs in the table [{table}]"));
     }
-    let nearest = known.iter().min_by_key(|key| distance(unknown, key));
-    let nearest = nearest.filter(|key| distance(unknown, key) <= 1 + unknown.len() / 4);
+    let nearest = known.iter().min_by_key(|key| levenshtein(unknown, key));
+    let nearest = nearest.filter(|key| levenshtein(unknown, key) <= 1 + unknown.len() / 4);
     Some(match nearest {
         Some(key) => format!("unknown key; did you mean {key}?"),
         None => format!("unknown key; known are {}", known.join(", ")),
@@ -84,21 +90,6 @@ fn known_keys<T: for<'de> Deserialize<'de>>() -> Vec<String> {
 /// The names between backquotes.
 fn quoted(message: &str) -> Vec<String> {
     message.split('`').skip(1).step_by(2).map(str::to_owned).collect()
-}
-
-/// The edit distance: how many characters must be inserted, removed or replaced.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (i, from) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, to) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(from != *to);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]

@@ -1,21 +1,33 @@
 //! Deserializers for settings that can be written in several forms.
 
+use std::ffi::OsString;
 use std::fmt;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use distribkv_base::input::duration::{Unit, parse_whole};
 use distribkv_base::input::{address, path, size};
-use serde::de::{Error, SeqAccess, Unexpected, Visitor};
+use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use toml::Value;
 
 /// One address.
 pub(super) fn address<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     address::parse(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
 }
 
-/// A path that may begin with `~`.
+/// A path that may begin with `~`: a text, or its bytes if it is not UTF-8.
 pub(super) fn path<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
-    path::expand(PathBuf::deserialize(from)?).map(Some).map_err(D::Error::custom)
+    let path = match Value::deserialize(from)? {
+        bytes @ Value::Array(_) => bytes.try_into().map(|bytes| OsString::from_vec(bytes).into()),
+        text => text.try_into(),
+    };
+    path::expand(path.map_err(|error| D::Error::custom(error.message()))?).map(Some).map_err(D::Error::custom)
+}
+
+/// A text that may be written as a number.
+pub(super) fn text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Value::deserialize(from).map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into))
 }
 
 /// An array of addresses, or one text with commas between them.
@@ -54,54 +66,30 @@ impl<'de> Deserialize<'de> for Item {
     }
 }
 
-/// A number of microseconds, or a text such as `"1ms"`.
 pub(super) fn micros<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Amount::Time(Unit::Micros))
+    time(from, Unit::Micros)
 }
 
-/// A number of milliseconds, or a text such as `"1s"`.
 pub(super) fn millis<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Amount::Time(Unit::Millis))
+    time(from, Unit::Millis)
 }
 
-/// A number of seconds, or a text such as `"1m30s"`.
 pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Amount::Time(Unit::Seconds))
+    time(from, Unit::Seconds)
+}
+
+/// A number of this unit, or a text such as `"1m30s"`.
+fn time<'de, D: Deserializer<'de>>(from: D, unit: Unit) -> Result<u64, D::Error> {
+    let invalid =
+        |it| format!("invalid value {it}: expected a number of {unit}, or a duration such as \"5s\"");
+    let time = match Value::deserialize(from)? {
+        Value::String(text) => parse_whole(&text, unit),
+        other => other.clone().try_into().map_err(|_| invalid(other)),
+    };
+    time.map_err(D::Error::custom)
 }
 
 /// A number of bytes, or a text such as `"2GiB"`.
 pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    from.deserialize_any(Amount::Bytes)
-}
-
-/// A whole number of a unit, which a text may replace by its own.
-enum Amount {
-    Bytes,
-    Time(Unit),
-}
-
-impl Visitor<'_> for Amount {
-    type Value = u64;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Bytes => f.write_str("a number of bytes, or a size such as \"2GiB\""),
-            Self::Time(unit) => write!(f, "a number of {unit}, or a duration such as \"5s\""),
-        }
-    }
-
-    fn visit_i64<E: Error>(self, count: i64) -> Result<u64, E> {
-        u64::try_from(count).map_err(|_| E::invalid_value(Unexpected::Signed(count), &self))
-    }
-
-    fn visit_u64<E: Error>(self, count: u64) -> Result<u64, E> {
-        Ok(count)
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
-        match self {
-            Self::Bytes => size::parse(text).map_err(E::custom),
-            Self::Time(unit) => parse_whole(text, unit).map_err(E::custom),
-        }
-    }
+    size::parse(&text(from)?).map_err(D::Error::custom)
 }
