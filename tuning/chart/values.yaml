@@ -72,6 +72,8 @@ readinessProbe: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 3}
 
 podDisruptionBudget:
   enabled: true
+# A rollout stops a member only while all others are ready. It needs rights for the whole cluster: see README.md.
+rolloutGuard: true
 
 antiAffinity:
   # With false, pods share a host if there are too few hosts.

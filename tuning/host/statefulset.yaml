@@ -3,7 +3,9 @@
 #   1. Build the image with Containerfile, push it to your registry, and enter its name below.
 #   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. It allows io_uring.
 #      Or set seccompProfile below to {type: RuntimeDefault}: the nodes then use epoll.
-#   3. kubectl apply -f statefulset.yaml
+#   3. kubectl apply -f rollout-guard.yaml
+#      Without it, a change of this file while a pod is not ready can stop a member that the quorum needs.
+#   4. kubectl apply -f statefulset.yaml
 #
 # This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members.md.
 # Connections are plain text. Add the flags of tuning/tls.md before clients use the cluster.

@@ -76,3 +76,8 @@ class ControllerManager(Server):
         self.command = [str(CONDA_BIN / "kube-controller-manager"), f"--kubeconfig={api.kubeconfig}"]
         self.command += ["--secure-port=0", f"--flex-volume-plugin-dir={directory / 'plugins'}"]
         self.command += ["--leader-elect", *LEADER_ELECTION]
+
+    def launch_with_accounts(self) -> None:
+        """Each controller calls the API server as a user of its own, as with kubeadm."""
+        self.command.append("--use-service-account-credentials")
+        self.launch()

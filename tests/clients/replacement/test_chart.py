@@ -60,7 +60,7 @@ def api(directory):
 def release(kvserver, api, directory):
     kubelet = Kubelet(api, NAMESPACE, kvserver.program.resolve())
     with ControllerManager(directory, api) as controllers, kubelet:
-        controllers.launch()
+        controllers.launch_with_accounts()
         yield Release(kubelet)
 
 
@@ -281,6 +281,7 @@ def test_defaults_then_io_uring(release, api):
     budget = ["poddisruptionbudget", "distribkv", f"--namespace={NAMESPACE}"]
     wait_for("one allowed disruption", lambda: api.read(*budget)["status"]["disruptionsAllowed"] == 1)
 
+    release.follow("Upgrade")
     release.follow("io_uring")
     assert first.exit_codes == [0]
     assert_one_cluster(release, 3)
