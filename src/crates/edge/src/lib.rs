@@ -133,6 +133,8 @@ struct EdgeInner<E: Env, S: Store> {
     tls: RefCell<NodeTls>,
     connections: Cell<usize>,
     connection_ended: Signal,
+    /// One reference for each accepted socket that is no admitted link, plus this one.
+    sockets: Rc<()>,
     input_buffers: connection::input_buffers::InputBuffers,
     refusals: Refusals,
     audit: Rc<audit::Limiter>,
@@ -186,6 +188,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             tls: RefCell::default(),
             connections: Cell::new(0),
             connection_ended: Signal::default(),
+            sockets: Rc::default(),
             input_buffers: connection::input_buffers::InputBuffers::default(),
             refusals: Refusals::default(),
             audit: Rc::default(),

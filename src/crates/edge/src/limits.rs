@@ -145,6 +145,32 @@ impl EdgeLimits {
         http_idle_timeout: Duration::from_secs(120),
     };
 
+    /// The defaults for this number of connections. The other limits on sockets shrink with it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_connections(connections_max: usize) -> Self {
+        let http_connections_max = (connections_max / 32).clamp(8, Self::DEFAULT.http_connections_max);
+        Self {
+            connections_max,
+            http_connections_max: http_connections_max.min(connections_max),
+            handshakes_max: (connections_max / 4).clamp(1, Self::DEFAULT.handshakes_max),
+            ..Self::DEFAULT
+        }
+    }
+
+    /// The accepted sockets of one core in any state, apart from admitted links. Further connections wait in
+    /// the kernel's backlog.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn sockets_max(&self) -> usize {
+        self.connections_max.saturating_add(self.http_connections_max).saturating_add(self.spare_sockets())
+    }
+
+    /// The sockets that remain for handshakes and refusals when clients have taken all connections.
+    pub(crate) const fn spare_sockets(&self) -> usize {
+        self.handshakes_max.div_ceil(4)
+    }
+
     /// Whether the limits are compatible with each other.
     #[must_use]
     pub const fn is_consistent(&self) -> bool {

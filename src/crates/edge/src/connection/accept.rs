@@ -14,6 +14,8 @@
 //! - The address stays bound from the check that it is free until the node listens on it.
 //! - Connections that have not identified themselves have their own limit and timeout, so they never keep
 //!   others out. Only the time that the node waits for a connection counts against it.
+//! - A core has at most `sockets_max` accepted sockets besides its links, so clients cannot take the file
+//!   descriptors of the node.
 //!
 //! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
 
@@ -32,9 +34,9 @@ use distribkv_env::socket::{Listener, Socket};
 use futures_lite::future::or;
 
 use super::handshakes::{Fit, Handshake, Handshakes};
-use super::port::{Entrance, Port};
+use super::port::{Entrance, Port, Role};
 use super::protocol::Protocol;
-use super::transport::TcpIo;
+use super::transport::{Accepted, TcpIo};
 use crate::store::Store;
 use crate::{ClientInfo, Edge};
 
@@ -66,6 +68,9 @@ const BIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// The pause after a failed accept, mostly for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The pause while the core has no socket left.
+const SOCKET_PAUSE: Duration = Duration::from_millis(10);
 
 /// Why an address cannot be listened on.
 // `r#source` is no `Error::source`: the message already contains the cause.
@@ -220,7 +225,7 @@ impl<E: Env, S: Store> Edge<E, S> {
                 self.env().sleep(ACCEPT_PAUSE).await;
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
-                self.make_room(handshakes, has_guarantee).await;
+                self.make_room(handshakes, entrance, has_guarantee).await;
                 match listener.accept() {
                     Ok(accepted) => {
                         self.start_handshake(accepted, entrance, handshakes, Rc::clone(&own), on_peer.clone())
@@ -239,10 +244,18 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Waits until another connection fits.
-    async fn make_room(&self, handshakes: &Handshakes, has_guarantee: impl Fn() -> bool) {
-        while !has_guarantee() {
+    async fn make_room(&self, handshakes: &Handshakes, entrance: Entrance, has_guarantee: impl Fn() -> bool) {
+        loop {
             let free = self.limits().connections_max.saturating_sub(self.connections());
-            match handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now()) {
+            let fit = if !self.has_socket_for(entrance) {
+                handshakes.evict_silent(self.env().now());
+                Fit::No { retry_after: SOCKET_PAUSE }
+            } else if has_guarantee() {
+                Fit::Yes
+            } else {
+                handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now())
+            };
+            match fit {
                 Fit::Yes => return,
                 // The ports of keyspaces share the signal, which wakes only one of them.
                 Fit::No { retry_after } => {
@@ -250,6 +263,17 @@ impl<E: Env, S: Store> Edge<E, S> {
                 }
             }
         }
+    }
+
+    /// Created keyspaces leave sockets to the other clients, and those to the ports for peers and probes.
+    fn has_socket_for(&self, entrance: Entrance) -> bool {
+        let spare = self.limits().spare_sockets();
+        let left_free = match entrance.port.role {
+            _ if entrance.keyspace.is_some() => spare / 2,
+            Role::All | Role::Clients | Role::Http => spare / 4,
+            Role::Metrics | Role::Peers => 0,
+        };
+        Rc::strong_count(&self.inner.sockets) - 1 + left_free < self.limits().sockets_max()
     }
 
     /// Starts a task that identifies a new connection and serves it.
@@ -262,11 +286,12 @@ impl<E: Env, S: Store> Edge<E, S> {
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
+        let accepted = Accepted { from, _place: Rc::clone(&self.inner.sockets) };
         self.env().spawn(async move {
             // The client of a Unix socket is on this host.
             let nodelay = from.map_or(Ok(()), |_| stream.set_nodelay());
             let from = from.map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip().to_canonical());
-            let mut io = TcpIo::new(stream);
+            let mut io = TcpIo::accepted(stream, accepted);
             let identified = match nodelay {
                 Ok(()) => edge.identify(&mut io, from, entrance, &handshake).await,
                 Err(_) => None,

@@ -89,6 +89,16 @@ impl Handshakes {
         }
     }
 
+    /// Evicts all silent connections, because the core has no socket left.
+    pub(crate) fn evict_silent(&self, now: Instant) {
+        for stage in [Stage::Unidentified, Stage::Tls] {
+            let mut waiting = self.in_stage(stage).borrow_mut();
+            while let Some(oldest) = waiting.first_entry().filter(|it| now.since(it.key().0) >= GRACE) {
+                oldest.remove().raise();
+            }
+        }
+    }
+
     /// Adds a connection, until the result is dropped.
     pub(crate) fn begin(self: &Rc<Self>, now: Instant) -> Handshake {
         self.last.set(self.last.get() + 1);

@@ -8,8 +8,10 @@
 //! Without TLS there is no buffer: the stream waits for readiness, and reads into the caller's memory.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use distribkv_client::tls::{Session, Stream};
@@ -25,13 +27,33 @@ pub struct TcpIo {
     /// Bytes that [`Self::peek`] has taken from the stream and no read has taken yet.
     peeked: Vec<u8>,
     offers_http1: bool,
+    accepted: Option<Accepted>,
+}
+
+/// The origin of an accepted connection. Until it is dropped, the connection counts against
+/// [`EdgeLimits::sockets_max`](crate::EdgeLimits::sockets_max).
+#[doc(hidden)]
+pub struct Accepted {
+    /// `None`: it uses a Unix socket.
+    pub from: Option<SocketAddr>,
+    pub(super) _place: Rc<()>,
 }
 
 impl TcpIo {
     /// Wraps a connection: a `TcpStream` of the standard library or of glommio.
     #[must_use]
     pub fn new(stream: impl Into<Socket>) -> Self {
-        Self { stream: Stream::plain(stream.into()), peeked: Vec::new(), offers_http1: false }
+        Self { stream: Stream::plain(stream.into()), peeked: Vec::new(), offers_http1: false, accepted: None }
+    }
+
+    pub(super) fn accepted(stream: Socket, accepted: Accepted) -> Self {
+        Self { accepted: Some(accepted), ..Self::new(stream) }
+    }
+
+    /// Lets a link stop counting as a client's socket once it is admitted.
+    #[doc(hidden)]
+    pub fn take_accepted(&mut self) -> Option<Accepted> {
+        self.accepted.take()
     }
 
     /// Continues with TLS, after a handshake on this connection.

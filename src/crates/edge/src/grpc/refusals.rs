@@ -157,7 +157,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         frame::write_settings(&[], &mut out);
         frame::write_go_away(0, code, reason.as_bytes(), &mut out);
         let go_aways = &self.inner.refusals.go_aways;
-        if go_aways.get() >= GO_AWAYS_MAX {
+        if go_aways.get() >= GO_AWAYS_MAX.min(self.limits().spare_sockets().div_ceil(4)) {
             // Neither call waits. Unread bytes would turn the close into a reset.
             let _ = poll_once(io.write_all(&out)).await;
             let _ = poll_once(io.read_exact(&mut vec![0; READ_BYTES])).await;
