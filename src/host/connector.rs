@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::net::ToSocketAddrs as _;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::task::{Poll, ready};
@@ -41,19 +41,33 @@ impl Connector {
     /// Opens a connection, including its TLS handshake. If TLS is optional and the other node answers that it
     /// has none, a second connection uses plain text. The caller limits the time.
     pub(super) async fn connect(&self, address: &str) -> io::Result<TcpIo> {
+        self.connect_with(address, async |address: &str| self.connect_tcp(address).await).await
+    }
+
+    /// Like [`Self::connect`], on the TCP connections of the caller.
+    pub(super) async fn connect_with(
+        &self,
+        address: &str,
+        connect_tcp: impl AsyncFn(&str) -> io::Result<TcpIo>,
+    ) -> io::Result<TcpIo> {
         let address = &self.pending.borrow().as_ref().map_or(address, |(pending, _)| pending).to_owned();
-        let mut io = self.connect_tcp(address).await?;
+        let mut io = connect_tcp(address).await?;
         match self.tls.connect_to_peer(&mut io, address).await {
             Ok(Some(session)) => io.encrypt(session),
             Ok(None) => {}
-            Err(error) if self.tls.allows_plain_text_after(&error) => io = self.connect_tcp(address).await?,
+            Err(error) if self.tls.allows_plain_text_after(&error) => io = connect_tcp(address).await?,
             Err(error) => return Err(error),
         }
         Ok(io)
     }
 
+    /// Opens a TCP connection without a resolver, beside the pending attempt.
+    pub(super) async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpIo> {
+        connect_to(address, self.timeout).await
+    }
+
     /// Waits for the pending attempt, or for a new one.
-    async fn connect_tcp(&self, address: &str) -> io::Result<TcpIo> {
+    pub(super) async fn connect_tcp(&self, address: &str) -> io::Result<TcpIo> {
         poll_fn(|context| {
             let mut pending = self.pending.borrow_mut();
             let (_, attempt) = pending.get_or_insert_with(|| {
@@ -76,15 +90,18 @@ async fn connect_to_any(name: String, timeout: Duration) -> io::Result<TcpIo> {
         None => name.to_socket_addrs(),
     };
     for address in blocking(resolve).await? {
-        match Socket::connect(address, timeout).await {
-            Ok(stream) => {
-                stream.set_nodelay()?;
-                // By default, the kernel takes minutes to detect that a peer has disappeared.
-                os_net::set_user_timeout(stream.as_raw_fd(), timeout)?;
-                return Ok(TcpIo::new(stream));
-            }
+        match connect_to(address, timeout).await {
+            Ok(io) => return Ok(io),
             Err(error) => last = error,
         }
     }
     Err(last)
+}
+
+async fn connect_to(address: SocketAddr, timeout: Duration) -> io::Result<TcpIo> {
+    let stream = Socket::connect(address, timeout).await?;
+    stream.set_nodelay()?;
+    // By default, the kernel takes minutes to detect that a peer has disappeared.
+    os_net::set_user_timeout(stream.as_raw_fd(), timeout)?;
+    Ok(TcpIo::new(stream))
 }

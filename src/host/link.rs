@@ -42,6 +42,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::host::frame;
 use crate::host::handshake::{self, Answer, Opening, invalid};
+use crate::host::sources::Sources;
 
 /// The first and the longest delay before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -132,6 +133,8 @@ pub struct Links<E: Env> {
     pub(super) invite: Option<Rc<dyn Fn() -> Invitation>>,
     /// Receives the address of a node that has moved.
     pub(super) on_move: Rc<dyn Fn(Hello, String)>,
+    /// Where the links of the other nodes come from.
+    pub(super) sources: Sources,
     /// The number of incoming connections in the handshake.
     handshakes: Rc<Cell<usize>>,
 }
@@ -148,6 +151,7 @@ impl<E: Env> Links<E> {
             on_report: Rc::new(drop),
             invite: None,
             on_move: Rc::new(|_, _| ()),
+            sources: Sources::default(),
             handshakes: Rc::default(),
         }
     }
@@ -189,6 +193,7 @@ impl<E: Env> Clone for Links<E> {
             on_report: Rc::clone(&self.on_report),
             invite: self.invite.clone(),
             on_move: Rc::clone(&self.on_move),
+            sources: self.sources.clone(),
             handshakes: Rc::clone(&self.handshakes),
         }
     }
@@ -256,8 +261,15 @@ pub async fn keep_outgoing<E: Env, IO: AsyncRead + AsyncWrite + Unpin + 'static>
             }
         }
         let jitter = Duration::from_micros(links.env.random() % 20_000);
-        while_dropping(&links, to, &waiting, links.env.sleep(backoff + jitter)).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        let waited = async {
+            links.env.sleep(backoff + jitter).await;
+            (backoff * 2).min(BACKOFF_MAX)
+        };
+        let peer_has_connected = async {
+            links.sources.changed(&links.env, to).await;
+            BACKOFF_MIN
+        };
+        backoff = while_dropping(&links, to, &waiting, or(waited, peer_has_connected)).await;
     }
 }
 

@@ -21,6 +21,7 @@ use crate::host::mesh::Question;
 use crate::host::monitor::Monitor;
 use crate::host::moves::Moves;
 use crate::host::node::NodeCore;
+use crate::host::sources::{Dialer, Path};
 use crate::host::traffic::Metered;
 
 /// Election timeouts without a leader after which the members may be outdated. A start takes fewer.
@@ -110,8 +111,17 @@ impl OutgoingLinks {
         // After each failure, the next of the member's addresses is tried.
         let failures = Cell::new(0usize);
         let connector = Connector::new(links.election * 3, tls.clone());
+        let dialer = Dialer::new(links.env.clone(), connector, links.sources.clone(), to);
         let on_news = |news| {
-            let has_failed = news != LinkStatus::Up && !connector.is_pending();
+            if let Some(Path::Source(source)) = dialer.finish(news == LinkStatus::Up) {
+                if news != LinkStatus::Up {
+                    return;
+                }
+                if node.core == CoreId(0) {
+                    tracing::info!(peer = %to, %source, "linked to the source: the name failed or is slow");
+                }
+            }
+            let has_failed = news != LinkStatus::Up && !dialer.is_pending();
             failures.set(failures.get().wrapping_add(has_failed.into()));
             let is_member = !node.runner.members().has_removed(node.identity.node);
             if news == LinkStatus::Up && node.core == CoreId(0) && is_member {
@@ -125,7 +135,7 @@ impl OutgoingLinks {
         let connect = async || {
             let all = self.addresses(to);
             let address = all.get(failures.get() % all.len().max(1)).ok_or(io::ErrorKind::NotFound)?;
-            Ok(Metered::new(links.env.clone(), connector.connect(address).await?, Rc::clone(&traffic)))
+            Ok(Metered::new(links.env.clone(), dialer.connect(address).await?, Rc::clone(&traffic)))
         };
         let on_welcome = async |by| node.mesh.ask(Question::Welcomed(by)).await;
         link::keep_outgoing(links.clone(), outgoing, connect, on_welcome, on_news).await;
