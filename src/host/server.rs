@@ -50,6 +50,7 @@ use crate::host::node::NodeCore;
 use crate::host::open::{self, NodeConfig};
 use crate::host::outgoing::OutgoingLinks;
 use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
+use crate::host::sources::Sources;
 use crate::host::store::{NodeFacts, NodeStore};
 use crate::host::traffic::{LinkTraffic, Metered};
 
@@ -120,6 +121,7 @@ struct Shared {
     own: Advertised,
     contacts: Vec<String>,
     moves: Moves,
+    sources: Sources,
     results: mpsc::Sender<CoreResult>,
 }
 
@@ -177,6 +179,7 @@ pub fn run_on(
         own,
         contacts,
         moves: Moves::default(),
+        sources: Sources::default(),
         results: sender,
     });
     let threads = start_cores(&shared, placements, listeners, stop_signal)?;
@@ -391,10 +394,8 @@ impl ServingCore {
         let connections_max = self.shared.options.connections_max;
         let settings = &self.shared.node.settings;
         let progress_notify_interval = Duration::from_millis(settings.node.watch_progress_notify_interval_ms);
-        // Both limits shrink if file descriptors are scarce.
-        let http_connections_max = (connections_max / 32).clamp(8, EdgeLimits::DEFAULT.http_connections_max);
         let options = EdgeOptions {
-            limits: EdgeLimits { connections_max, http_connections_max, ..EdgeLimits::DEFAULT },
+            limits: EdgeLimits::for_connections(connections_max),
             kv_limits: kv::Limits::DEFAULT,
             etcd: EtcdOptions {
                 request_bytes_max: settings.node.max_request_bytes as usize,
@@ -448,6 +449,7 @@ impl ServingCore {
         let election = Duration::from_millis(cluster.election_timeout_ms);
         let mut links = Links::new(self.env.clone(), self.node.runner.clone(), election);
         links.settings = Some(PeerSettings::of(cluster));
+        links.sources = self.shared.sources.clone();
         let monitor = self.monitor.clone();
         links.on_report = Rc::new(move |report| monitor.receive(report));
         let (config, node) = (Arc::clone(&self.shared.node), self.node.clone());
@@ -480,16 +482,19 @@ impl ServingCore {
     /// Returns the handler of connections that do not start with the HTTP/2 preface: links of other nodes.
     fn peer_handler(&self) -> impl Fn(TcpIo) + Clone + 'static + use<> {
         let (links, mesh, monitor) = (self.links(), self.node.mesh.clone(), self.monitor.clone());
-        move |stream| {
+        move |mut stream: TcpIo| {
             let (links, mesh, monitor) = (links.clone(), mesh.clone(), monitor.clone());
             let env = links.env.clone();
             env.spawn(async move {
                 let (incoming, traffic) = (mesh.incoming(), LinkTraffic::default());
+                let (accepted, source) = (Cell::new(stream.take_accepted()), Cell::new(None));
                 let stream = Metered::new(links.env.clone(), stream, Rc::clone(&traffic));
                 let judge = async |hello: Hello| {
                     let verdict = mesh.ask(Question::Admit(hello, incoming.place)).await;
                     if let Some(Verdict::Welcome(_)) = verdict {
                         traffic.get_or_init(|| monitor.traffic(hello.node));
+                        let from = accepted.take().and_then(|accepted| accepted.from);
+                        source.set(from.map(|from| links.sources.record(hello.node, from)));
                     }
                     verdict
                 };
