@@ -6,7 +6,7 @@ use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured, State};
 use super::memory::{cores_with_lanes, memory_bytes_max};
-use super::open_files::limit_for;
+use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
 use super::units::bytes_text;
 
@@ -127,12 +127,8 @@ fn locked_memory(host: &Host) -> Finding {
 
 fn open_files(host: &Host, settings: &Settings) -> Finding {
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
-    let lanes = cores_with_lanes(settings, cores);
-    let of_lanes = settings.node.log_segments_max.saturating_mul(lanes);
-    let own = 64 + of_lanes + 32 * cores + 4 * u64::from(settings.cluster.shards);
-    // With many shards or cores, the node's own files exceed its reserve.
-    let files_for = |connections| limit_for(connections, cores).max(own + connections);
-    let wanted = files_for(CONNECTIONS_WANTED);
+    let files = OpenFiles::new(settings, cores);
+    let (own, wanted) = (files.own, files.limit_for(CONNECTIONS_WANTED));
     let state = match host.open_files_max {
         files if files < own => State::Needed,
         files if files < wanted => State::Better,
@@ -142,7 +138,7 @@ fn open_files(host: &Host, settings: &Settings) -> Finding {
     let wanted = format!("{wanted} for {CONNECTIONS_WANTED} connections ({own} without clients)");
     let mut finding = Finding::of("open files", state, found, &wanted)
         .or_change("ulimit -n, LimitNOFILE=1048576, or limits.d (see tuning/host)");
-    finding.at_start = host.open_files_max < files_for(CONNECTIONS_AT_START);
+    finding.at_start = host.open_files_max < files.limit_for(CONNECTIONS_AT_START);
     finding
 }
 

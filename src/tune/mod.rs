@@ -31,5 +31,5 @@ pub use disk::{Cell, Disk};
 pub use facts::Host;
 pub use finding::{Finding, Measured, State};
 pub use memory::memory_bytes_max;
-pub use open_files::connections_per_core;
+pub use open_files::OpenFiles;
 pub use pace::Pace;

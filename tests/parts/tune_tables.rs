@@ -8,9 +8,7 @@ use std::path::PathBuf;
 use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Style};
-use distribkv::tune::{
-    Cell, Disk, Measured, Pace, State, advise, connections_per_core, findings, matters_at_start,
-};
+use distribkv::tune::{Cell, Disk, Measured, OpenFiles, Pace, State, advise, findings, matters_at_start};
 use distribkv_shard::config::Settings;
 
 /// A suitable host with a fast disk.
@@ -233,11 +231,28 @@ fn the_advised_limit_on_open_files_admits_10000_connections() {
         };
         let wanted = finding(0).wanted;
         let limit = wanted.split(' ').next().and_then(|word| word.parse().ok()).expect("a number");
-        assert!((10_500..10_700).contains(&(connections_per_core(limit, cores) * cores)), "{wanted}");
+        let per_core = OpenFiles::new(&Settings::default(), cores).connections_per_core(limit);
+        assert!((10_500..10_700).contains(&(per_core * cores)), "{wanted}");
         assert_eq!((finding(limit - 1).state, finding(limit).state), (State::Better, State::Ok));
-        assert!(finding(1400).at_start, "the node accepts only 888 connections");
-        assert!(!finding(4096).at_start);
+        assert!(finding(1400).at_start, "the node accepts fewer than 1,000 connections");
+        assert_eq!(finding(4096).at_start, cores == 64);
     }
+}
+
+#[test]
+fn clients_and_keyspaces_leave_the_files_of_each_core() {
+    for cores in [1, 2, 7, 16, 64] {
+        let files = OpenFiles::new(&Settings::default(), cores);
+        for limit in [1024, 4096, 20_000, 1_048_576].into_iter().filter(|limit| *limit > 50 * cores) {
+            let limits =
+                distribkv_edge::EdgeLimits::for_connections(files.connections_per_core(limit) as usize);
+            let of_cores = (limits.sockets_max() as u64 + 32) * cores;
+            assert!(of_cores + 4 * files.keyspaces(limit) + 64 < limit, "{cores} cores, {limit} files");
+        }
+    }
+    let small = OpenFiles::new(&Settings::default(), 2);
+    assert_eq!([1024, 17_024].map(|limit| small.keyspaces(limit)), [64, 1000]);
+    assert_eq!([2, 1024, 20_000].map(|limit| small.connections_per_core(limit)), [1, 233, 7116]);
 }
 
 #[test]

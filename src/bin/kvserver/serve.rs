@@ -14,7 +14,7 @@ use distribkv::host::readiness::Announcement;
 use distribkv::host::server::{self, Network, ServerOptions, Starting};
 use distribkv::host::start::settings::{Sources, number};
 use distribkv::host::start::setup::Setup;
-use distribkv::tune::connections_per_core;
+use distribkv::tune::OpenFiles;
 use distribkv_base::input::address::host_and_port;
 use distribkv_base::input::{path, text};
 use distribkv_base::planted::Planted;
@@ -111,9 +111,11 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
     heap::trim_when_due(&settings);
+    let files = OpenFiles::new(&settings, cores.into());
+    let by_files = files.connections_per_core(open_files_max);
     let options = ServerOptions {
         profile,
-        connections_max: connections_max(open_files_max, settings.memory_bytes(cgroup::memory_bytes), cores),
+        connections_max: connections_max(by_files, settings.memory_bytes(cgroup::memory_bytes), cores),
         tls,
         spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
         new_root_password,
@@ -125,7 +127,8 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     heap::limit_growth(&node.settings, node.budget.clone());
     node.recovery = recovery;
     node.planted = planted;
-    node.keyspaces_max = keyspaces_max(open_files_max);
+    node.keyspaces_max =
+        Some(files.keyspaces(open_files_max) as usize).filter(|it| *it < KEYSPACES_MAX as usize);
     node.first_root_password = first_root_password;
     let network = Network { listeners, members: Members::new(members), own, contacts };
     server::run_on(node, options, placements, network, stop_signal)?;
@@ -180,19 +183,8 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
         .map(drop)
 }
 
-/// The created keyspaces that fit into the file descriptors which connections cannot take. `None`: all.
-fn keyspaces_max(open_files_max: u64) -> Option<usize> {
-    /// The descriptors of a node without keyspaces, and those of a small keyspace with a port.
-    const OF_NODE: u64 = 256;
-    const OF_KEYSPACE: u64 = 4;
-    let reserved = open_files_max - connections_per_core(open_files_max, 1);
-    let fitting = reserved.saturating_sub(OF_NODE) / OF_KEYSPACE;
-    (fitting < u64::from(KEYSPACES_MAX)).then_some(fitting as usize)
-}
-
 /// The limit on connections of one core, so that memory and file descriptors remain for the node itself.
-fn connections_max(open_files_max: u64, memory_bytes: u64, cores: u32) -> usize {
-    let by_files = connections_per_core(open_files_max, cores.into());
+fn connections_max(by_files: u64, memory_bytes: u64, cores: u32) -> usize {
     let by_memory = memory_bytes / MEMORY_BYTES_PER_CONNECTION / u64::from(cores);
     let limit = by_files.clamp(1, by_memory.max(EdgeLimits::DEFAULT.connections_max as u64));
     usize::try_from(limit).unwrap_or(usize::MAX)
@@ -269,10 +261,7 @@ mod tests {
     fn memory_and_file_descriptors_limit_the_connections() {
         assert_eq!(connections_max(1_048_576, 256 << 20, 4), EdgeLimits::DEFAULT.connections_max);
         assert_eq!(connections_max(1_048_576, 4 << 30, 4), 16_384);
-        assert_eq!(connections_max(20_000, 4 << 30, 2), 7500);
-        assert_eq!(connections_max(1024, 4 << 30, 2), 256);
-        assert_eq!(connections_max(256, 4 << 30, 1), 64);
-        assert_eq!(connections_max(2, 4 << 30, 8), 1);
+        assert_eq!(connections_max(7500, 4 << 30, 2), 7500);
     }
 
     #[test]
