@@ -1,15 +1,21 @@
 //! A file whose requests go through io_uring.
+//!
+//! Invariant: no request goes to glommio's polled ring. glommio sends it all reads and writes of a disk with
+//! poll queues (`io/dma_file.rs:225` in glommio-ng 0.12.0), and has no option against that. On Linux 6.1 a
+//! polled request that is larger than the disk's limit never completes, and its executor spins.
 
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::{AsFd as _, AsRawFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::{fs, io};
 
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
+use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::{Span, flags_of, open_buffered};
 use crate::executor::cause;
+use crate::os::disk;
 use crate::pool::blocking;
 use crate::requests::uncancelled;
 use crate::{OpenMode, busy_poll};
@@ -18,13 +24,9 @@ pub(super) struct UringFile(Rc<DmaFile>);
 
 impl UringFile {
     pub(super) async fn open(path: PathBuf, mode: OpenMode) -> io::Result<Self> {
-        // glommio looks the path up once more after it has opened the file, and panics if the file was
-        // removed meanwhile. The name of an open descriptor stays.
-        let first = blocking(move || open_first(&path, mode)).await?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(mode != OpenMode::Read).custom_flags(flags_of(mode));
-        let opened = options.dma_open(format!("/proc/self/fd/{}", first.as_raw_fd())).await;
-        Ok(Self(Rc::new(opened.map_err(cause)?)))
+        let (first, is_polled) = blocking(move || open_first(&path, mode)).await?;
+        let file = if is_polled { adopt(&first).await? } else { reopen(&first, mode).await? };
+        Ok(Self(Rc::new(file)))
     }
 
     async fn request<T: 'static>(
@@ -77,16 +79,91 @@ impl UringFile {
     }
 }
 
-/// Opens or creates a file, and finds out whether glommio can read the properties of its disk: it panics if
-/// there are some that it may not read.
-fn open_first(path: &Path, mode: OpenMode) -> io::Result<fs::File> {
+/// Opens an open file again with glommio. That looks the path up once more afterwards, and panics if the file
+/// was removed meanwhile. The name of an open descriptor stays.
+async fn reopen(file: &impl AsRawFd, mode: OpenMode) -> io::Result<DmaFile> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(mode != OpenMode::Read).custom_flags(flags_of(mode));
+    options.dma_open(format!("/proc/self/fd/{}", file.as_raw_fd())).await.map_err(cause)
+}
+
+/// Gives glommio a file without showing it the disk. glommio chooses the ring when it opens a file, and uses
+/// only the descriptor afterwards. So it opens a pipe, which has no disk, and the file then takes its place.
+async fn adopt(file: &fs::File) -> io::Result<DmaFile> {
+    // This call cannot change `O_DSYNC`.
+    fcntl_setfl(file, OFlags::DIRECT)?;
+    // Opening one end of a pipe waits unless the other is open.
+    let (reader, _writer) = io::pipe()?;
+    let adopted = reopen(&reader, OpenMode::Read).await?;
+    disk::redirect(adopted.as_fd(), file)?;
+    Ok(adopted)
+}
+
+/// Opens or creates a file, and returns whether its disk has poll queues. Fails if glommio may not read the
+/// properties of the disk, because it would panic.
+fn open_first(path: &Path, mode: OpenMode) -> io::Result<(fs::File, bool)> {
     let file = open_buffered(path, mode)?;
     let device = file.metadata()?.dev();
     let disk = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
     match fs::canonicalize(&disk) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(io::Error::new(error.kind(), format!("{disk} of {}: {error}", path.display())))
+        Ok(dir) => Ok((file, has_poll_queues(&dir))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((file, false)),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{disk} of {}: {error}", path.display()))),
+    }
+}
+
+/// Reads the directory of a block device in sysfs. The queue of a partition is in that of its disk.
+fn has_poll_queues(device: &Path) -> bool {
+    let value = device.ancestors().take(2).find_map(|dir| fs::read_to_string(dir.join("queue/io_poll")).ok());
+    value.is_some_and(|value| value.trim() != "0")
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::fcntl_getfl;
+    use rustix::io::{FdFlags, fcntl_getfd};
+
+    use super::*;
+    use crate::BLOCK_BYTES;
+    use crate::backend::{self, Backend};
+    use crate::executor::{CorePlacement, ExecutorOptions, start_on};
+
+    #[test]
+    fn a_partition_has_the_poll_queues_of_its_disk() {
+        let disk = tempfile::tempdir().expect("a temporary directory");
+        let (partition, queue) = (disk.path().join("nvme0n1p1"), disk.path().join("queue"));
+        fs::create_dir(&queue).expect("it is new");
+        assert!(!has_poll_queues(&partition));
+        for (value, expected) in [("0\n", false), ("1\n", true)] {
+            fs::write(queue.join("io_poll"), value).expect("it is writable");
+            assert_eq!((has_poll_queues(disk.path()), has_poll_queues(&partition)), (expected, expected));
         }
-        _ => Ok(file),
+    }
+
+    #[test]
+    fn an_adopted_file_is_direct_and_durable() {
+        let test = async || -> io::Result<()> {
+            let dir = tempfile::tempdir()?;
+            let path = dir.path().join("log");
+            let file = UringFile(Rc::new(adopt(&open_buffered(&path, OpenMode::CreateDurable)?).await?));
+            let flags = fcntl_getfl(&*file.0)?.bits().cast_signed();
+            assert_eq!(flags & (libc::O_DIRECT | libc::O_DSYNC), libc::O_DIRECT | libc::O_DSYNC);
+            assert_eq!(fcntl_getfd(&*file.0)?, FdFlags::CLOEXEC);
+
+            file.allocate(2 * BLOCK_BYTES as u64).await?;
+            let mut block = glommio::allocate_dma_buffer(BLOCK_BYTES);
+            block.as_bytes_mut().fill(7);
+            assert_eq!(file.write(Rc::new(block), BLOCK_BYTES as u64).await?, BLOCK_BYTES);
+            assert_eq!(file.len().await?, 2 * BLOCK_BYTES as u64);
+            assert_eq!(file.read(Span::around(BLOCK_BYTES as u64 - 1, 2), Vec::new()).await?, [0, 7]);
+            file.close().await?;
+            assert_eq!(fs::read(&path)?.last(), Some(&7));
+            Ok(())
+        };
+        for backend in backend::available().into_iter().filter(|backend| *backend == Backend::IoUring) {
+            let core =
+                start_on(Some(backend), ExecutorOptions::new("env-test", CorePlacement::Anywhere), test);
+            core.expect("it is available").join().expect("the test did not panic").expect("its IO worked");
+        }
     }
 }
