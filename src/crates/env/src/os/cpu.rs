@@ -84,9 +84,11 @@ pub fn lower_priority() {
 ///
 /// The kernel's error. Every process may lower its priority.
 pub fn run_last() -> io::Result<()> {
-    let priority = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the kernel reads the struct, which lives through the call; 0 is this thread.
-    let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const priority) };
+    // A direct call, because musl's `sched_setscheduler` always fails, and its `sched_param` has more fields.
+    let priority: libc::c_int = 0;
+    // SAFETY: the kernel's `sched_param` is this one integer, which lives through the call; 0 is this thread.
+    let result =
+        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -133,9 +135,9 @@ mod tests {
         let policy = std::thread::spawn(|| {
             run_last().expect("every process may");
             // SAFETY: it has no pointers; 0 is this thread.
-            unsafe { libc::sched_getscheduler(0) }
+            unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0) }
         });
-        assert_eq!(policy.join().expect("it ends"), libc::SCHED_IDLE);
+        assert_eq!(policy.join().expect("it ends"), libc::c_long::from(libc::SCHED_IDLE));
     }
 
     #[test]

@@ -27,7 +27,8 @@ impl LocalTime {
     #[must_use]
     pub fn at(moment: SystemTime) -> Self {
         let seconds = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let seconds = libc::time_t::try_from(seconds).unwrap_or(libc::time_t::MAX);
+        // A `SystemTime` holds a `time_t`. libc deprecates that name with musl.
+        let seconds = seconds.try_into().unwrap_or_default();
         let mut parts = MaybeUninit::<libc::tm>::zeroed();
         // SAFETY: both point to values of ours; all-zero bytes are a valid `tm`, so it is one whether or not
         // the call fills it in.
