@@ -97,10 +97,7 @@ impl ExecutorOptions {
 
     fn build_on_rings(&self) -> Result<LocalExecutor, ExecutorError> {
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
-        if version.first_chunk().is_some_and(|version| *version < RING_KERNEL_MIN) {
-            return Err(ExecutorError::IoUringDenied(format!("Linux {} is older than 5.12", release.trim())));
-        }
+        check_kernel(release.trim())?;
         if let Some(limit) = lockable_bytes().ok().filter(|limit| *limit < LOCKED_LIMIT_MIN) {
             return Err(ExecutorError::LockableMemory { limit });
         }
@@ -111,6 +108,23 @@ impl ExecutorOptions {
             .io_memory(IO_MEMORY_BYTES)
             .ring_depth(RING_DEPTH);
         on_small_pages(|| builder.make()).map_err(|error| ExecutorError::of_io(cause(error)))
+    }
+}
+
+fn check_kernel(release: &str) -> Result<(), ExecutorError> {
+    let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+    if version.first_chunk().is_some_and(|version| *version < RING_KERNEL_MIN) {
+        let text = format!("Linux {release} is older than 5.12; install a newer kernel");
+        return Err(ExecutorError::IoUringDenied(text));
+    }
+    Ok(())
+}
+
+/// How to allow io_uring. `disabled` is the value of the sysctl, which most kernels before 6.6 lack.
+fn remedy_for_denial(disabled: Option<&str>) -> &'static str {
+    match disabled.map(str::trim) {
+        None | Some("0") => "allow it in the seccomp profile or security policy, on a kernel that has it",
+        Some(_) => "allow it with `sysctl kernel.io_uring_disabled=0`",
     }
 }
 
@@ -208,8 +222,8 @@ fn schedule(task: impl Future<Output = ()> + 'static) {
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutorError {
     /// The kernel does not support io_uring, or does not permit this process to use it. The text contains
-    /// the reason.
-    #[error("io_uring is denied: {0}; allow it (sysctl kernel.io_uring_disabled=0, seccomp)")]
+    /// the reason and its remedy.
+    #[error("io_uring is denied: {0}")]
     IoUringDenied(String),
     #[error(
         "too little lockable memory: {limit} bytes for all processes of this user, each core needs \
@@ -232,10 +246,15 @@ impl ExecutorError {
                 Ok(limit) if limit < u64::MAX => Self::LockableMemory { limit },
                 _ => Self::Io(error),
             },
-            Some(libc::EPERM | libc::EACCES | libc::ENOSYS) => Self::IoUringDenied(error.to_string()),
-            _ if error.kind() == io::ErrorKind::Unsupported => Self::IoUringDenied(error.to_string()),
+            Some(libc::EPERM | libc::EACCES | libc::ENOSYS) => Self::denied(&error),
+            _ if error.kind() == io::ErrorKind::Unsupported => Self::denied(&error),
             _ => Self::Io(error),
         }
+    }
+
+    fn denied(error: &io::Error) -> Self {
+        let disabled = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok();
+        Self::IoUringDenied(format!("{error}; {}", remedy_for_denial(disabled.as_deref())))
     }
 }
 
@@ -314,6 +333,18 @@ mod tests {
         results.dedup();
         assert_eq!(results.len(), 1, "the backends differ");
         results.remove(0)
+    }
+
+    #[test]
+    fn a_denial_names_the_sysctl_only_if_that_is_its_cause() {
+        let old = check_kernel("5.10.0-33-cloud-amd64").expect_err("it is too old").to_string();
+        assert!(old.contains("newer kernel") && !old.contains("sysctl"), "{old}");
+        assert!(check_kernel("5.12.0").is_ok() && check_kernel("").is_ok());
+        let names_sysctl = |disabled| remedy_for_denial(disabled).contains("kernel.io_uring_disabled");
+        assert_eq!(
+            [None, Some("0\n"), Some("1\n"), Some("2\n")].map(names_sysctl),
+            [false, false, true, true]
+        );
     }
 
     #[test]
