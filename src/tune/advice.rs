@@ -135,6 +135,12 @@ fn node_memory(host: &Host, settings: &Settings) -> u64 {
     settings.memory_bytes(|| host.memory.limit()).min(host.memory.limit())
 }
 
+/// Whether no host gets a recommendation with less memory for changes and caches than these settings have.
+pub(super) fn is_memory_minimal(settings: &Settings) -> bool {
+    let node = &settings.node;
+    node.snapshot_bytes_max <= CHANGES_BYTES_MIN && node.nominal_cache_bytes() <= CACHE_BYTES_MIN
+}
+
 /// The memory for the changes of the shards and for the block caches.
 fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option<&Disk>) -> (Choice, Choice) {
     let limit = node_memory(host, settings);

@@ -2,6 +2,7 @@
 
 use distribkv_shard::config::{Cores, Io, Settings};
 
+use super::advice::is_memory_minimal;
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured, State};
@@ -50,6 +51,7 @@ pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Fi
         direct_io(host),
         free_space(host, settings),
     ];
+    found.extend(iowait(host, settings));
     if let Some(facts) = &host.device {
         found.extend(device(facts, measured.disk.as_ref()));
     }
@@ -111,6 +113,17 @@ fn io_uring(host: &Host, settings: &Settings) -> Finding {
         ),
     };
     Finding::of("io_uring", state, found, "works").or_change(change)
+}
+
+/// The kernel counts a thread that sleeps in io_uring as waiting for IO, and glommio cannot pass
+/// `IORING_ENTER_NO_IOWAIT`. That is no fault of the host, so the finding only explains it.
+fn iowait(host: &Host, settings: &Settings) -> Option<Finding> {
+    let requirements = [kernel(host), io_uring(host, settings), locked_memory(host)];
+    if requirements.iter().any(|finding| finding.state == State::Needed) {
+        return None;
+    }
+    let found = "with io_uring, a node's idle CPUs count as iowait";
+    Some(Finding::of("iowait", State::Ok, found.into(), "alerts on disk latency, not on iowait"))
 }
 
 fn locked_memory(host: &Host) -> Finding {
@@ -205,6 +218,12 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
         Some(limit) if limit < memory.total => (" by cgroup", limit),
         Some(_) | None => ("", memory.total),
     };
+    let change = if is_memory_minimal(settings) {
+        "add memory, or use fewer --cores: snapshot_bytes_max and block_cache_bytes are at their minimum"
+    } else {
+        "add memory, or lower snapshot_bytes_max and block_cache_bytes to the values that `kvserver tune` \
+         recommends. --config overrides a profile"
+    };
     let state = if most > limit {
         State::Needed
     } else if most > limit - limit / 8 || most > memory.available {
@@ -214,12 +233,7 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
     };
     let found = format!("{}{by}, {} available", bytes_text(limit), bytes_text(memory.available));
     let wanted = format!("{} for these settings", bytes_text(most));
-    Finding::of("memory", state, found, &wanted)
-        .or_change(
-            "add memory, or lower snapshot_bytes_max and block_cache_bytes: `kvserver tune --write \
-             FILE` chooses values",
-        )
-        .logged_at_start()
+    Finding::of("memory", state, found, &wanted).or_change(change).logged_at_start()
 }
 
 fn swap(host: &Host) -> Finding {

@@ -9,7 +9,7 @@ use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Cell, Disk, Measured, OpenFiles, Pace, State, advise, findings, matters_at_start};
-use distribkv_shard::config::Settings;
+use distribkv_shard::config::{Io, Settings};
 
 /// A suitable host with a fast disk.
 fn good_host() -> Host {
@@ -210,6 +210,28 @@ fn a_cgroup_of_512_mib() {
     let with_profile = findings(&host, &settings, &Measured::default());
     let memory = with_profile.iter().find(|finding| finding.what == "memory").expect("the memory is checked");
     assert_eq!(memory.state, State::Ok, "the recommended profile must fit: {memory:?}");
+}
+
+#[test]
+fn a_host_that_no_profile_fits_is_not_advised_to_write_one() {
+    let host = Host { memory: Memory { cgroup_max: Some(256 << 20), ..good_host().memory }, ..good_host() };
+    let profile = page::profile_text(&advise(&host, &Settings::default(), None), "a test");
+    let settings = Settings::of_layers(&[("profile".to_owned(), profile)]).expect("the profile is valid");
+    let found = findings(&host, &settings, &Measured::default());
+    let memory = found.iter().find(|finding| finding.what == "memory").expect("the memory is checked");
+    assert!(memory.state == State::Needed && !memory.change.contains("kvserver tune"), "{memory:?}");
+}
+
+#[test]
+fn iowait_is_explained_only_if_the_node_uses_io_uring() {
+    let explains = |host: &Host, settings: &Settings| {
+        findings(host, settings, &Measured::default()).iter().any(|finding| finding.what == "iowait")
+    };
+    let mut settings = Settings::default();
+    assert!(explains(&good_host(), &settings));
+    assert!(!explains(&Host { kernel: "5.10.0-33-amd64".into(), ..good_host() }, &settings));
+    settings.node.io = Io::Epoll;
+    assert!(!explains(&good_host(), &settings));
 }
 
 #[test]

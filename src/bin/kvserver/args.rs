@@ -361,6 +361,11 @@ impl NodeArgs {
         sources.merge(self.is_named_etcd || sources.has_member_variables()).map(|config| (sources, config))
     }
 
+    /// The value of a flag, as a path.
+    pub fn path(&self, flag: &str) -> Option<PathBuf> {
+        path::expand(self.flags.iter().rev().find_map(|given| given.value_of(flag))?.into()).ok()
+    }
+
     /// The settings of a node that is not started.
     pub fn settings(&self) -> Result<Settings, String> {
         setup_of(&self.merge()?.1).map(|setup| setup.settings).map_err(|exit| exit.to_string())

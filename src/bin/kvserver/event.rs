@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::Sources;
 use distribkv::host::start::setup::Config;
-use distribkv_base::input::path;
 use distribkv_env::backend::Backend;
 use distribkv_shard::config::{Io, LogFormat};
 use serde::de::IgnoredAny;
@@ -55,9 +54,9 @@ pub fn settings_of(args: &NodeArgs) -> Result<(Sources, Config), Exit> {
 }
 
 fn format_of(args: &NodeArgs) -> LogFormat {
-    let flag = |name| args.flags.iter().rev().find_map(|given| given.value_of(name));
-    let of_flag = flag("log-format").map(|it| if it == "json" { LogFormat::Json } else { LogFormat::Text });
-    let of_file = |name| format_of_file(&path::expand(flag(name)?.into()).ok()?);
+    let of_flag = args.flags.iter().rev().find_map(|given| given.value_of("log-format"));
+    let of_flag = of_flag.map(|it| if it == "json" { LogFormat::Json } else { LogFormat::Text });
+    let of_file = |flag| format_of_file(&args.path(flag)?);
     of_flag.or_else(|| of_file("config")).or_else(|| of_file("profile")).unwrap_or(LogFormat::Text)
 }
 

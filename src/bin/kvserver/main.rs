@@ -60,7 +60,7 @@ fn main() {
         Some(Command::Restore(args)) => report_result(restore::run(&args)),
         Some(Command::Verify(args)) => inspect::verify(&args).unwrap_or_else(report),
         Some(Command::Dump(args)) => report_result(inspect::dump(&args)),
-        Some(Command::Tune(args)) => report_result(tune::run(&args)),
+        Some(Command::Tune(args)) => report_result(tune::run(*args)),
         None if cli.dry_run => report_result(start::dry_run(&cli.node)),
         None => report_result(start::run(&cli.node)),
     };

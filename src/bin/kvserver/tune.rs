@@ -15,6 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
+use distribkv::host::start::settings::split_flags;
 use distribkv::tune::advice::disk_words;
 use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
@@ -22,14 +23,14 @@ use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, 
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
 
-use crate::args::TuneArgs;
+use crate::args::{NodeArgs, TuneArgs};
 use crate::placement::cores_of;
 
 /// The exit code after a signal.
 const INTERRUPTED: i32 = 130;
 
 /// Runs the command. A requirement that the host does not meet is an error.
-pub fn run(args: &TuneArgs) -> Result<(), Exit> {
+pub fn run(mut args: TuneArgs) -> Result<(), Exit> {
     let settings = args.node.settings().map_err(Exit::Usage)?;
     if let Some(file) = args.write.as_deref().filter(|file| file.exists() && !args.force) {
         return Err(Exit::Usage(format!(
@@ -41,11 +42,16 @@ pub fn run(args: &TuneArgs) -> Result<(), Exit> {
         return Err(Exit::Usage(format!("--write {}: the directory does not exist", file.display())));
     }
     let host = gather::host(&settings)?;
-    let measured = if args.check { Measured::default() } else { measure(args, &host)? };
-    let found = findings(&host, &settings, &measured);
+    let measured = if args.check { Measured::default() } else { measure(&args, &host)? };
     let choices = advise(&host, &settings, measured.disk.as_ref());
     let written = args.write.as_ref().map(|file| write_profile(file, &choices, &host, args.force));
     let written = written.transpose();
+    let file = args.write.as_deref().filter(|_| written.is_ok());
+    // The node will start with the written profile, so the host has to suit that one.
+    let found = match file.and_then(|file| settings_with_profile(&mut args.node, file)) {
+        Some(tuned) => findings(&gather::host(&tuned)?, &tuned, &measured),
+        None => findings(&host, &settings, &measured),
+    };
     let text = if args.json {
         json::report(&host, &measured, &found, &choices)
     } else {
@@ -56,7 +62,6 @@ pub fn run(args: &TuneArgs) -> Result<(), Exit> {
             text += &disk_text(&host, disk, &settings, style);
         }
         if !args.check || args.write.is_some() {
-            let file = args.write.as_deref().filter(|_| written.is_ok());
             text += &advice_text(&choices, file, style);
         }
         text
@@ -65,6 +70,17 @@ pub fn run(args: &TuneArgs) -> Result<(), Exit> {
     written?;
     let needed = found.iter().filter(|finding| finding.state == State::Needed).count();
     if needed > 0 { Err(Exit::Unfit { needed }) } else { Ok(()) }
+}
+
+/// The settings of the node with another profile. `None` if a source is a pipe or a terminal, which cannot be
+/// read again, or if the profile conflicts with another source.
+fn settings_with_profile(node: &mut NodeArgs, profile: &Path) -> Option<Settings> {
+    if !profile.is_file() || !node.path("config").is_none_or(|file| file.is_file()) {
+        return None;
+    }
+    // A relative path could be the name of a built-in profile.
+    node.flags.extend(split_flags(vec!["--profile".into(), std::path::absolute(profile).ok()?.into()]).1);
+    node.settings().ok()
 }
 
 /// Logs warnings about the host when a node starts. The checks run on a separate thread, so that a slow file

@@ -64,6 +64,29 @@ fn the_page_cache_of_a_cgroup_is_available_memory() {
     assert!(available.and_then(|mib| mib.parse::<f64>().ok()) > Some(64.0), "{found}");
 }
 
+#[test]
+fn a_small_host_is_judged_by_the_profile_that_is_written_for_it() {
+    let Some(cgroup) = Cgroup::or_skip(Limit::MemoryBytes, 512 << 20) else { return };
+    let dir = new_dir();
+    let lacks_memory = |write: bool, settings: &str| {
+        let config = dir.path().join("cluster.toml");
+        fs::write(&config, format!("[cluster]\npeers = [\"a:1\"]\n[node]\nid = 1\n{settings}"))
+            .expect("writable");
+        let mut command = check(dir.path());
+        command.args(["--cores", "1", "--config"]).arg(config);
+        if write {
+            command.args(["--force", "--write"]).arg(dir.path().join("profile.toml"));
+        }
+        let ran = cgroup.enclose(&command).output().expect("the program was built with the test");
+        let report: Value = serde_json::from_slice(&ran.stdout).expect("the output is valid JSON");
+        let findings = report["findings"].as_array().expect("a list");
+        findings.iter().any(|finding| finding["what"] == "memory" && finding["state"] == "needed")
+    };
+    assert!(lacks_memory(false, ""));
+    assert!(!lacks_memory(true, ""));
+    assert!(lacks_memory(true, "block_cache_bytes = 1_000_000_000"), "--config overrides the profile");
+}
+
 #[tokio::test]
 async fn the_check_and_the_start_name_a_file_system_that_cannot_hold_a_log() {
     // Before Linux 6.19, no ext4 has such sectors.
