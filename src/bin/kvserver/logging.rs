@@ -1,8 +1,13 @@
-//! Sets up the log, which goes to standard error: its level and its format.
+//! Sets up the log, which goes to standard error: its level, its format, and its priorities in the journal.
+
+use std::io::{self, Write};
 
 use distribkv::host::exit::Exit;
+use distribkv_env::journal::{Priority, is_journal};
 use distribkv_shard::config::{LogFormat, Settings};
+use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 
 use crate::output;
 
@@ -26,12 +31,52 @@ pub fn start(settings: &Settings) -> Result<(), Exit> {
     let failed = |reason: String| Exit::Usage(format!("--log-level {text:?}: {reason}"));
     let filter = EnvFilter::try_new(directives(text).map_err(failed)?);
     let filter = filter.map_err(|error| failed(error.to_string()))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(output::stderr);
+    let stderr = Stderr { is_journal: is_journal(io::stderr()), priority: Priority::Info };
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
     match settings.node.log_format {
         LogFormat::Text => builder.with_ansi(false).init(),
         LogFormat::Json => builder.json().init(),
     }
     Ok(())
+}
+
+/// The writer of the log. Each call of `write` has one whole entry.
+#[derive(Clone, Copy)]
+struct Stderr {
+    is_journal: bool,
+    priority: Priority,
+}
+
+impl MakeWriter<'_> for Stderr {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        *self
+    }
+
+    fn make_writer_for(&self, entry: &Metadata<'_>) -> Self {
+        let priority = match *entry.level() {
+            Level::ERROR => Priority::Error,
+            Level::WARN => Priority::Warning,
+            Level::INFO => Priority::Info,
+            _ => Priority::Debug,
+        };
+        Self { priority, ..*self }
+    }
+}
+
+impl Write for Stderr {
+    fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
+        if !self.is_journal {
+            return output::stderr().write(entry);
+        }
+        output::stderr().write_all(self.priority.prefix_lines(&String::from_utf8_lossy(entry)).as_bytes())?;
+        Ok(entry.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Translates the value of `--log-level` into directives of [`EnvFilter`]. Unknown levels are errors:

@@ -15,8 +15,8 @@
 //! - The clock also counts the time in which the host is suspended. To a node that is the same as a process
 //!   that was stopped: the time jumps, and all sleeps that are overdue end.
 //!
-//! Only this crate uses glommio. `requests.rs` and `timers.rs` describe the faults that it avoids. The crate
-//! also has the [`metrics`] of a node.
+//! Only this crate uses glommio. `requests.rs`, `timers.rs` and `file/uring.rs` describe the faults that it
+//! avoids. The crate also has the [`metrics`] of a node.
 
 use std::future::Future;
 use std::io;
@@ -33,6 +33,7 @@ pub mod stages;
 pub mod ring;
 pub mod backend;
 pub mod copies;
+pub mod journal;
 mod epoll;
 mod file;
 mod pool;
