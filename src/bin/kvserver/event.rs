@@ -16,6 +16,7 @@ use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::Sources;
 use distribkv::host::start::setup::Config;
 use distribkv_env::backend::Backend;
+use distribkv_env::journal::Priority;
 use distribkv_shard::config::{Io, LogFormat};
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -115,8 +116,17 @@ impl<'a> Event<'a> {
     }
 }
 
+/// The alternate form, `{:#}`, has the priority for systemd's journal.
 impl fmt::Display for Event<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.alternate() {
+            let priority = match self.level {
+                "ERROR" => Priority::Error,
+                "WARN" => Priority::Warning,
+                _ => Priority::Info,
+            };
+            return f.write_str(&priority.prefix_lines(&self.to_string()));
+        }
         if is_json() { f.write_str(&self.json()) } else { f.write_str(self.text) }
     }
 }

@@ -12,9 +12,12 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use distribkv_env::journal::is_journal;
 
 use crate::event::Event;
 
@@ -64,6 +67,7 @@ pub struct Output {
 
 struct Shared {
     name: &'static str,
+    is_journal: bool,
     state: Mutex<State>,
     /// Notified when a line is appended or written.
     changed: Condvar,
@@ -83,11 +87,12 @@ struct State {
 }
 
 impl Output {
-    fn new<W: Write + Send + 'static>(
+    fn new<W: Write + AsFd + Send + 'static>(
         name: &'static str,
         open: impl Fn() -> W + Send + Sync + 'static,
     ) -> Self {
-        let shared = Arc::new(Shared { name, state: Mutex::default(), changed: Condvar::new() });
+        let is_journal = is_journal(open());
+        let shared = Arc::new(Shared { name, is_journal, state: Mutex::default(), changed: Condvar::new() });
         let (writer, open) = (Arc::clone(&shared), Arc::new(open));
         let target = Arc::clone(&open);
         let started =
@@ -97,12 +102,12 @@ impl Output {
     }
 
     pub fn line(&self, line: impl Display) {
-        self.append(format!("{line}\n").into_bytes(), BYTES_MAX);
+        self.append(self.shared.format(line), BYTES_MAX);
     }
 
     /// Prints a line even if the buffer is full: the reason of an exit must not be dropped.
     pub fn last_line(&self, line: impl Display) {
-        self.append(format!("{line}\n").into_bytes(), usize::MAX);
+        self.append(self.shared.format(line), usize::MAX);
     }
 
     fn append(&self, line: Vec<u8>, bytes_max: usize) {
@@ -155,12 +160,17 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// An [`Event`] gets its priority in the journal.
+    fn format(&self, line: impl Display) -> Vec<u8> {
+        if self.is_journal { format!("{line:#}\n") } else { format!("{line}\n") }.into_bytes()
+    }
+
     fn report_dropped(&self, state: &mut State) {
         let dropped = std::mem::take(&mut state.dropped);
         if dropped > 0 {
             let text = format!("kvserver: dropped {dropped} lines: {} was not read in time", self.name);
             let line = Event::warn("dropped", &text).with("lines", dropped);
-            state.push(format!("{line}\n").into_bytes());
+            state.push(self.format(line));
         }
     }
 
