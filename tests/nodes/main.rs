@@ -35,6 +35,7 @@ mod health_tools;
 mod help;
 mod http2;
 mod instances;
+mod journal;
 mod json_lines;
 mod keyspace_storage;
 mod keyspace_clerk;

@@ -39,16 +39,17 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
+use distribkv_env::journal::Priority;
 
 use crate::args::Args;
-use crate::output::note;
+use crate::output::note_with;
 
 fn main() -> ExitCode {
     let args = Args::from_arg_matches(&args::parser().get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            note(format_args!("cannot start the event loop: {error}"));
+            note_with(Priority::Error, format_args!("cannot start the event loop: {error}"));
             return ExitCode::from(failure::UNAVAILABLE);
         }
     };
@@ -59,7 +60,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if let Some(line) = failure.line() {
-                note(line);
+                note_with(Priority::Error, line);
             }
             ExitCode::from(failure.code())
         }

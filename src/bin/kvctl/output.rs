@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_client::wire::health::health_check_response::ServingStatus;
 use distribkv_client::wire::v1;
 use distribkv_client::{Cause, Error, NodeHealth, NodeSnapshot, NodeStatus};
+use distribkv_env::journal::{Priority, is_journal};
 use serde_json::{Map, Value, json};
 
 use crate::failure::Failure;
@@ -37,7 +38,13 @@ fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Prints a line with the program's name on standard error.
 pub fn note(text: impl std::fmt::Display) {
-    print_to_stderr(&format!("kvctl: {text}\n"));
+    note_with(Priority::Info, text);
+}
+
+/// Like [`note`], with this priority if standard error is systemd's journal.
+pub fn note_with(priority: Priority, text: impl std::fmt::Display) {
+    let line = format!("kvctl: {text}\n");
+    print_to_stderr(&if is_journal(io::stderr()) { priority.prefix_lines(&line) } else { line });
 }
 
 /// Ignores a failure: it cannot be reported, and must change neither the command nor its exit status.

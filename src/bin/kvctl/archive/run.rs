@@ -11,6 +11,7 @@ use distribkv_archive::time::Time;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::ListKeyspacesRequest;
 use distribkv_client::{Error, Options, Security};
+use distribkv_env::journal::Priority;
 use distribkv_env::os::process::raise_open_files;
 use tokio::net::TcpListener;
 use tokio::task::LocalSet;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::args::RunArgs;
 use crate::failure::Failure;
 use crate::keyspaces::Admin;
-use crate::output::note;
+use crate::output::{note, note_with};
 use crate::signals::Signals;
 
 /// The time for the last uploads. Kubernetes kills a container after 30 s.
@@ -36,6 +37,10 @@ pub struct Cluster {
 
 fn log(text: impl Display) {
     note(format_args!("{} {text}", Time::now()));
+}
+
+fn warn(text: impl Display) {
+    note_with(Priority::Warning, format_args!("{} {text}", Time::now()));
 }
 
 pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
@@ -58,6 +63,7 @@ pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
         snapshot_now: args.snapshot_now,
         data_timeout: cluster.data_timeout,
         log: |text| log(text),
+        warn: |text| warn(text),
     };
     let name = config.keyspace().to_owned();
     cluster.check(&name, args.all_keyspaces).await?;
@@ -97,7 +103,7 @@ impl Cluster {
         }
         self.admin.clerk.keyspace().get("\0").await.map_err(Failure::Cluster)?;
         if !wants_all && name == DEFAULT_NAME && self.all_names().await.is_ok_and(|all| all.len() > 1) {
-            log("warning: only the keyspace etcd is archived; --all-keyspaces includes the created ones");
+            warn("warning: only the keyspace etcd is archived; --all-keyspaces includes the created ones");
         }
         Ok(())
     }

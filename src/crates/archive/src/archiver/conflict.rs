@@ -20,7 +20,7 @@ pub async fn record_conflict(session: &Session<'_>, end: &End) {
             .put(&conflict_path(session), format!("{failure}\n").into())
             .await
     {
-        session.source.log(error);
+        session.source.warn(error);
     }
 }
 

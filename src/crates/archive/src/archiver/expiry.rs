@@ -45,7 +45,7 @@ pub async fn agree_on_retention(archiver: &Archiver) -> Result<Retentions, Archi
     archiver.retention.set(retentions.of(name));
     match retentions.of(name) {
         None => archiver
-            .log("warning: nothing expires, because the archive has no retention yet: pass --retention"),
+            .warn("warning: nothing expires, because the archive has no retention yet: pass --retention"),
         Some(retention) if known != Some(retention) => {
             let earlier =
                 before.filter(|it| *it != retention).map(|it| format!(" in place of {}", text_of(it)));

@@ -24,7 +24,7 @@ pub async fn keep_beating(archiver: &Archiver) -> Infallible {
 pub async fn beat(archiver: &Archiver) -> Result<(), ArchiveError> {
     let mut previous = archiver.marker.lock().await;
     if create_if_missing(archiver).await? {
-        archiver.log("gap: the archive was removed, so it begins again");
+        archiver.warn("gap: the archive was removed, so it begins again");
         archiver.counters.gaps.update(|it| it + 1);
         archiver.removals.update(|it| it + 1);
     }

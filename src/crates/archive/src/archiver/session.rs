@@ -193,7 +193,7 @@ impl<'a> Session<'a> {
         let Some(open) = self.open_settings.take() else { return Ok(()) };
         let mut record = Record { version: open.version + 1, ..Record::clone(&open) };
         record.policy.mode = Mode::On;
-        self.source.log("access control is on now: restart the archiver as a user with the role root");
+        self.source.warn("access control is on now: restart the archiver as a user with the role root");
         self.queue(record, self.archiver.now())
     }
 

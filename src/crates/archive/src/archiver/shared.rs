@@ -48,6 +48,8 @@ pub struct Config {
     /// The longest time for which a node may send no data of a snapshot.
     pub data_timeout: Duration,
     pub log: fn(&dyn Display),
+    /// Logs a line that needs an operator's attention.
+    pub warn: fn(&dyn Display),
 }
 
 pub struct Archiver {
@@ -108,6 +110,7 @@ pub struct Followed {
     /// The stopped writer has left all acknowledged writes restorable, after this number of removals.
     pub completed_after: Cell<Option<u64>>,
     log: fn(&dyn Display),
+    warn: fn(&dyn Display),
 }
 
 impl Config {
@@ -157,6 +160,10 @@ impl Archiver {
         (self.config.log)(&text);
     }
 
+    pub fn warn(&self, text: impl Display) {
+        (self.config.warn)(&text);
+    }
+
     pub fn list_interval(&self) -> Duration {
         self.retention.get().or(self.config.retention).map_or(LIST_INTERVAL, |it| LIST_INTERVAL.min(it / 4))
     }
@@ -187,7 +194,7 @@ impl Archiver {
         let now = self.clock.borrow_mut().now(reading);
         let differs = now.since(reading.host).max(reading.host.since(now)) > TOLERANCE;
         match (self.is_clock_reported.replace(differs), differs) {
-            (false, true) => self.log(format_args!(
+            (false, true) => self.warn(format_args!(
                 "warning: the clock of this host has jumped, or differs from those of the store and the \
                  cluster; the archive's time is {now}"
             )),
@@ -236,7 +243,7 @@ impl Archiver {
         let on_time = |time| self.clock.borrow_mut().observe(Witness::Node, time, asked, self.reading());
         let record = self.settings.read(on_time).await?;
         match (self.has_settings.replace(record.is_some()), record.is_some()) {
-            (true, false) => self.log(
+            (true, false) => self.warn(
                 "warning: until a node has version 0.3, only snapshots have the users, and the archive gets \
                  no settings and no native keys",
             ),
@@ -258,11 +265,16 @@ impl Followed {
             stop: SetOnce::new(),
             completed_after: Cell::default(),
             log: archiver.config.log,
+            warn: archiver.config.warn,
         })
     }
 
     pub fn log(&self, text: impl Display) {
         (self.log)(&format_args!("keyspace {}: {text}", self.name));
+    }
+
+    pub fn warn(&self, text: impl Display) {
+        (self.warn)(&format_args!("keyspace {}: {text}", self.name));
     }
 
     /// Reads the timeline and the revision linearizably.
@@ -307,7 +319,7 @@ impl Retries<'_> {
         self.archiver.counters.failures.update(|it| it + 1);
         if self.reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             self.reported_at = Some(Instant::now());
-            self.archiver.log(format_args!("{} failed, and is retried: {failure}", self.task));
+            self.archiver.warn(format_args!("{} failed, and is retried: {failure}", self.task));
         }
     }
 

@@ -97,7 +97,7 @@ async fn check_base(session: &Session<'_>) -> Result<(), ArchiveError> {
             archiver.counters.gaps.update(|it| it + 1);
             session
                 .source
-                .log("gap: objects were removed from the archive, or never stored; taking a snapshot");
+                .warn("gap: objects were removed from the archive, or never stored; taking a snapshot");
         }
     }
     Ok(())

@@ -106,7 +106,7 @@ async fn start<'a>(
         } else {
             "an object is damaged"
         };
-        source.log(format_args!(
+        source.warn(format_args!(
             "gap: cannot continue the events after revision {last}, because {cause}; taking a snapshot"
         ));
         archiver.counters.gaps.update(|it| it + 1);
@@ -131,7 +131,7 @@ async fn tail_of(
     let base = stored.snapshots.last_key_value().map(|(mark, bytes)| (*mark, *bytes));
     source.restorable.update(|it| it.min(if base.is_some() { end.time } else { dated.started() }));
     if end.time.since(now) > TOLERANCE {
-        source.log(format_args!(
+        source.warn(format_args!(
             "warning: the archive ends in the future, at {}, so a clock is or was wrong. Until then, select \
              new writes with --to-revision",
             end.time
@@ -164,12 +164,12 @@ async fn overlap_of(
             visited.ok().map(|()| Overlap::Known(fingerprint))
         }
         Err(error @ ArchiveError::Object { damage: Damage::Invalid(_) | Damage::Field(_), .. }) => {
-            source.log(error);
+            source.warn(error);
             None
         }
         // The last events of an idle keyspace never expire, so they may have a key that was replaced.
         Err(ArchiveError::Settings(text)) if text.contains(" is encrypted") => {
-            source.log(format_args!("warning: {text}"));
+            source.warn(format_args!("warning: {text}"));
             Some(Overlap::Wanted)
         }
         Err(error) => return Err(error),
