@@ -78,6 +78,20 @@ def test_etcd_refuses_a_restored_directory(kvserver, directory):
         assert node.gateway.pairs() == pairs
 
 
+@pytest.mark.parametrize("lost", ["cluster.toml founding-a", "cluster.toml founding-b"])
+def test_a_converted_directory_needs_one_copy_of_its_founding(kvserver, directory, lost):
+    """The flags of the node do not name the cluster that the conversion has founded."""
+    with Single("source", ETCD, directory) as source, Single("node", kvserver, directory) as node:
+        pairs = fill(source)
+        node.restore(source.save())
+        node.start()
+        node.stop()
+        for name in lost.split():
+            (node.data / "member" / name).unlink(missing_ok=True)
+        node.start()
+        assert node.gateway.pairs() == pairs
+
+
 def test_etcd_refuses_a_directory_with_native_settings(kvserver, directory):
     """`EARLIER_KVSERVER` creates the directory, if that is set."""
     current = str(kvserver.program.resolve())
