@@ -49,7 +49,8 @@ pub fn founded(dir: &Path) -> Option<(Cluster, NodeId)> {
 /// Both copies of the identity or of the catalog are lost, or have an unknown format.
 #[doc(hidden)]
 pub fn stored_members(dir: &Path) -> Result<Option<(Catalog, NodeId)>, Exit> {
-    Ok(read(dir)?.and_then(|node| Some((node.catalog?, node.identity.node))))
+    let Some(node) = read(dir)? else { return Ok(None) };
+    node.lost_catalog.map_or(Ok(node.catalog.map(|it| (it, node.identity.node))), |lost| Err(lost.into()))
 }
 
 /// Replaces the reason why a directory was not opened, if the directory was created with other cluster

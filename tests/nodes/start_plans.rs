@@ -111,6 +111,7 @@ async fn a_refused_start_changes_nothing() {
     for (flags, code, word) in [
         ("--cert-file /nowhere.crt --key-file /nowhere.key", 2, "/nowhere"),
         ("--peer-auto-tls --cert-file /nowhere.crt --key-file /nowhere.key", 2, "/nowhere"),
+        ("--auto-tls --trusted-ca-file /nowhere.crt", 2, "/nowhere"),
         (&*listen, 11, "in use"),
     ] {
         for more in ["--force-new-cluster".to_owned(), format!("--data-dir={}/new", cluster.dir().display())]
@@ -124,6 +125,27 @@ async fn a_refused_start_changes_nothing() {
     cluster.start_all().await;
     let read = cluster.node(1).kv().get(get("k")).await.expect("it is served").into_inner().kv;
     assert_eq!(read.map(|kv| kv.value), Some("v".into()));
+}
+
+#[tokio::test]
+async fn a_flag_without_its_value_takes_no_later_word() {
+    for flags in ["--trusted-ca-file --no-pin ca.pem", "--client-crl-file --auto-tls", "--data-dir -no-pin d"]
+    {
+        let exit = run(kvserver(&format!("--dry-run {flags}"))).await;
+        assert_eq!(exit.code, Some(2), "{flags}: {}", exit.output);
+    }
+}
+
+#[tokio::test]
+async fn a_unix_socket_may_be_in_the_new_data_directory() {
+    let cluster = Cluster::new(1, &[]);
+    let flags = format!(
+        "--id 1 --peers {} --data-dir new --listen-client-urls unix://new/s",
+        cluster.node(1).address
+    );
+    let mut command = kvserver(&flags);
+    command.current_dir(cluster.dir());
+    start_and_stop(command).await;
 }
 
 #[tokio::test]
@@ -160,7 +182,7 @@ async fn a_dry_run_prints_the_plan_and_each_source_but_no_secret() {
     assert!(!first.output.contains("unguessable") && !cluster.node(1).data_dir.exists(), "{}", first.output);
     cluster.start_all().await;
     dry_run(&cluster, "").await.assert_prints(&["plan: open "]);
-    dry_run(&cluster, "--force-new-cluster").await.assert_prints(&["plan: restore the node in "]);
+    dry_run(&cluster, "--force-new-cluster").await.assert_prints(&["plan: restore "]);
     let refused = dry_run(&cluster, "--shards 16").await;
     assert!(refused.code == Some(15) && refused.output.contains("--shards was 8"), "{}", refused.output);
     assert!(!cluster.node(1).data_dir.join("forced").exists());

@@ -106,3 +106,13 @@ fn a_lost_founding_is_named_as_damage_if_the_settings_lack_it() {
     };
     assert!(refusal.code == 17 && refusal.text.contains("founding-a and founding-b"), "{refusal:?}");
 }
+
+#[test]
+fn a_survivor_needs_no_list_of_members() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for name in ["identity-a", "identity-b"] {
+        fs::copy(fixture("b-with-catalog/member").join(name), dir.path().join(name)).expect("it is writable");
+    }
+    assert_eq!(outcome_of(dir.path(), "b"), "exit 17");
+    assert!(matches!(plan_of(dir.path(), "b-forced"), Some(Plan { step: Step::Restore, .. })));
+}

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::SourceDirectory;
-use distribkv::host::start::answers::Source;
-use distribkv::host::start::directory::failure;
+use distribkv::host::start::directory::{Content, Convertible, failure};
 use distribkv::host::start::setup::Setup;
 use distribkv::host::start::{founding, replacement};
 use distribkv_archive::source::Image;
@@ -20,15 +19,15 @@ use crate::restore_history::History;
 use crate::restore_source::read_etcd;
 
 /// Replaces the content of a locked store by a node of the cluster in `setup`. Blocks.
-pub fn restore(setup: &Setup, source: Source, is_forced: bool) -> Result<(), Exit> {
+pub fn restore(setup: &Setup, content: &Content, is_forced: bool) -> Result<(), Exit> {
     let (store, mut settings) = (&setup.settings.data_dir(), setup.settings.clone());
     let (failed, name) = (failure(store), setup.own.name.as_deref().unwrap_or_default());
     let dir = replacement::begin(store).map_err(failed)?;
     settings.node.data_dir = Some(dir.clone());
-    let restored = match source {
-        Source::Etcdutl => convert(store, &settings, name, HashCheck::OfEntries),
-        Source::Snapshot => convert(store, &settings, name, HashCheck::Required),
-        Source::Survivor => force(store, &settings, name),
+    let restored = match content {
+        Content::Etcd(_, Some(Convertible::Snapshot)) => convert(store, &settings, name, HashCheck::Required),
+        Content::Etcd(..) => convert(store, &settings, name, HashCheck::OfEntries),
+        _ => force(store, &settings, name),
     };
     // The error of the restore is the one to report.
     restored.inspect_err(|_| drop(replacement::abandon(store)))?;

@@ -1,5 +1,6 @@
 //! Binds the listeners of a node.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
 use distribkv::host::exit::Exit;
@@ -12,24 +13,27 @@ use distribkv_edge::connection::port::{Port, Role};
 /// The listeners of all cores.
 pub struct Bound {
     cores: usize,
-    listeners: Vec<(Port, Listeners)>,
+    /// By their positions in the settings.
+    listeners: BTreeMap<usize, (Port, Listeners)>,
 }
 
 impl Bound {
     pub fn new(cores: usize) -> Self {
-        Self { cores, listeners: Vec::new() }
+        Self { cores, listeners: BTreeMap::new() }
     }
 
-    /// Binds all of them, at the first call.
-    pub fn bind(&mut self, setup: &Setup) -> Result<(), Exit> {
+    /// Binds those that are not bound yet. A Unix socket is a file, which may be in the new data directory.
+    pub fn bind(&mut self, setup: &Setup, may_create_files: bool) -> Result<(), Exit> {
         // `0.0.0.0` stays with IPv4 if another listener has its port on IPv6.
         let has_v6 = |port| {
             let is_v6 = |address: &str| address.starts_with('[') && address.ends_with(&format!(":{port}"));
             setup.listeners.iter().any(|(place, _)| place.address().is_some_and(is_v6))
         };
-        for (place, port) in &setup.listeners[self.listeners.len()..] {
-            self.listeners
-                .push((*port, listen(place, self.cores, |it| port.role != Role::All && !has_v6(it))?));
+        for (at, (place, port)) in setup.listeners.iter().enumerate() {
+            if !self.listeners.contains_key(&at) && (may_create_files || place.address().is_some()) {
+                let bound = listen(place, self.cores, |it| port.role != Role::All && !has_v6(it))?;
+                self.listeners.insert(at, (*port, bound));
+            }
         }
         Ok(())
     }
@@ -37,7 +41,7 @@ impl Bound {
     /// Returns the listeners. The port that the kernel chose for clients replaces port 0 in the advertised
     /// URLs.
     pub fn advertise(self, setup: &mut Setup) -> Vec<(Port, Listeners)> {
-        let mut for_clients = self.listeners.iter().take_while(|(port, _)| port.role == Role::Clients);
+        let mut for_clients = self.listeners.values().take_while(|(port, _)| port.role == Role::Clients);
         if let Some(address) = for_clients.find_map(|(_, listeners)| listeners.addresses.first()) {
             if setup
                 .listeners
@@ -54,7 +58,7 @@ impl Bound {
                 }
             }
         }
-        self.listeners
+        self.listeners.into_values().collect()
     }
 }
 

@@ -11,7 +11,7 @@ use distribkv::host::join::Contacts;
 use distribkv::host::open::{NodeConfig, create_joined};
 use distribkv::host::readiness::Announcement;
 use distribkv::host::start::answers::{Answers, Step};
-use distribkv::host::start::directory::{Directory, Lock, failure};
+use distribkv::host::start::directory::{Directory, Lock, check_writable, failure};
 use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::settings::Sources;
 use distribkv::host::start::setup::{Config, Setup};
@@ -25,7 +25,8 @@ use crate::event::{self, Event};
 use crate::listeners::Bound;
 use crate::placement::{cores_of, placements};
 use crate::serve::{self, Options};
-use crate::{executor, heap, in_place, logging, output, tls};
+use crate::tls::{self, Generated};
+use crate::{executor, heap, in_place, logging, output};
 
 /// The pause between two questions to the members.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,33 +52,32 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
     sources.check_directory(&directory).map_err(Exit::Usage)?;
     log(directory.forced_notice(&config).as_slice());
     loop {
-        let first = plan_locally(&config, &directory);
-        let (Plan { step, setup }, tls) = match first.step {
-            Step::Refuse(refusal) => return Err(refusal.into()),
-            Step::Resume => (first, NodeTls::default()),
-            _ => {
-                let given = tls::load_given(&first.setup, &directory)?;
-                // A node with data may have to find out whether the original of its directory still listens.
-                if !(matches!(first.step, Step::Ask(_)) && directory.node().is_some()) {
-                    bound.bind(&first.setup)?;
-                }
-                let tls = tls::generate(&first.setup, &directory, &mut lock)?.unwrap_or(given);
-                (ask(first, &config, &directory, &tls, true)?, tls)
-            }
-        };
-        if let Step::Refuse(refusal) = step {
-            return Err(refusal.into());
+        let (mut plan, mut tls) = check(&config, &directory)?;
+        // A node with data may have to find out whether the original of its directory still listens.
+        if directory.node().is_none() {
+            bound.bind(&plan.setup, false)?;
         }
-        bound.bind(&setup)?;
+        if matches!(plan.step, Step::Ask(_) | Step::Wait(_)) {
+            if tls::generate(&plan.setup, Generated::ForPeers, &mut lock)? {
+                tls = tls::load(&plan.setup, &directory, Generated::ForPeers)?;
+            }
+            plan = ask(&config, &directory, &tls, true)?;
+        }
+        let Plan { step, setup } = plan;
+        bound.bind(&setup, false)?;
         lock.claim()?;
+        bound.bind(&setup, true)?;
         match step {
             Step::Resume => replacement::finish(&store).map_err(failure(&store))?,
-            Step::Restore(source) => in_place::restore(&setup, source, config.is_forced)?,
+            Step::Restore => in_place::restore(&setup, &directory.content, config.is_forced)?,
             Step::Discard => {
                 tracing::info!("discarding the files of a start that was never admitted");
                 replacement::discard(&store).map_err(failure(&store))?;
             }
             step => {
+                if tls::generate(&setup, Generated::All, &mut lock)? {
+                    tls = tls::load(&setup, &directory, Generated::All)?;
+                }
                 let mut has_members = directory.node().is_some_and(|node| node.catalog.is_some());
                 if let Step::Join(invitation) = step {
                     has_members = invitation.catalog.is_activated();
@@ -105,22 +105,19 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     logging::start(&config.setup.settings)?;
     let directory = Arc::new(Directory::peek(&Directory::store_of(&config), sources.wal_dir()));
     let config = Arc::new(config);
-    let mut plan = plan_locally(&config, &directory);
-    let check = |first: Plan| {
+    let checked = || {
         placements(&config.setup.settings)?;
+        check_writable(&directory.store)?;
         sources.check_directory(&directory).map_err(Exit::Usage)?;
-        if matches!(first.step, Step::Refuse(_) | Step::Resume) {
-            return Ok(first);
-        }
-        tls::load_given(&first.setup, &directory)?;
+        let (plan, _) = check(&config, &directory)?;
         // Without its generated certificate, the node cannot ask.
-        match tls::load_for_peers(&first.setup, &directory) {
-            Ok(tls) => ask(first, &config, &directory, &tls, false),
-            Err(_) => Ok(first),
+        match (&plan.step, tls::load(&plan.setup, &directory, Generated::ForPeers)) {
+            (Step::Ask(_), Ok(tls)) => ask(&config, &directory, &tls, false),
+            _ => Ok(plan),
         }
     };
-    let setup = plan.setup.clone();
-    plan = check(plan).unwrap_or_else(|exit| Plan { step: exit.into(), setup });
+    let plan = checked()
+        .unwrap_or_else(|exit| Plan { step: exit.into(), ..plan(&config, &directory, &Answers::default()) });
     for line in sources.describe(&plan.setup.settings) {
         output::stdout().last_line(Event::info("setting", &line));
     }
@@ -146,15 +143,25 @@ fn log(warnings: &[String]) {
     }
 }
 
-/// The plan without the answers of other nodes. Blocks.
-fn plan_locally(config: &Config, directory: &Directory) -> Plan {
-    plan_with(config, directory, &mut Answers::default())
+/// The plan without the answers of other nodes, and its given certificates.
+fn check(config: &Config, directory: &Directory) -> Result<(Plan, NodeTls), Exit> {
+    let plan = plan_with(config, directory, &mut Answers::default())?;
+    // The address of the node is not known before an interrupted restore is complete.
+    let tls = match plan.step {
+        Step::Resume => NodeTls::default(),
+        _ => tls::load(&plan.setup, directory, Generated::None)?,
+    };
+    Ok((plan, tls))
 }
 
-fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> Plan {
+/// Resolves the names that a plan needs, and returns a refusal as the error. Blocks.
+fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> Result<Plan, Exit> {
     loop {
-        let plan = plan(config, directory, answers);
-        let Step::Resolve(addresses) = plan.step else { return plan };
+        let addresses = match plan(config, directory, answers) {
+            Plan { step: Step::Resolve(addresses), .. } => addresses,
+            Plan { step: Step::Refuse(refusal), .. } => return Err(refusal.into()),
+            plan => return Ok(plan),
+        };
         for address in addresses {
             let resolved = address.to_socket_addrs().into_iter().flatten().map(|it| it.to_string()).collect();
             answers.resolved.insert(address, resolved);
@@ -162,24 +169,20 @@ fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> P
     }
 }
 
-/// Asks other nodes, if the first plan needs them, until the plan has another step. Blocks.
+/// Asks other nodes until the plan has another step. Blocks.
 fn ask(
-    first: Plan,
     config: &Arc<Config>,
     directory: &Arc<Directory>,
     tls: &NodeTls,
     may_wait: bool,
 ) -> Result<Plan, Exit> {
-    if !matches!(first.step, Step::Ask(_) | Step::Wait(_)) {
-        return Ok(first);
-    }
     let (config, directory, tls) = (Arc::clone(config), Arc::clone(directory), tls.clone());
     executor::run("kv-join", async move |env| {
         let mut answers = Answers::default();
         answers.patience = if may_wait { PATIENCE } else { 0 };
         loop {
             // The resolver may block, because this executor has no other task.
-            let plan = plan_with(&config, &directory, &mut answers);
+            let plan = plan_with(&config, &directory, &mut answers)?;
             match plan.step {
                 Step::Ask(addresses) => {
                     for address in addresses {

@@ -17,29 +17,20 @@ use distribkv_shard::members::{Member, address_of};
 /// The validity of a generated certificate.
 const VALID_DAYS: i64 = 3650;
 
-/// Loads the certificates that the node does not generate.
-pub fn load_given(setup: &Setup, directory: &Directory) -> Result<NodeTls, Exit> {
-    let mut node = without_generated_for_clients(setup);
-    if node.peer_auto_tls {
-        [node.peer_cert_file, node.peer_key_file, node.peer_trusted_ca_file] = [None, None, None];
-    }
-    load(node, setup, directory)
-}
-
-/// Loads the certificates that a question to other nodes needs.
-pub fn load_for_peers(setup: &Setup, directory: &Directory) -> Result<NodeTls, Exit> {
-    load(without_generated_for_clients(setup), setup, directory)
-}
-
-fn without_generated_for_clients(setup: &Setup) -> Node {
-    let node = setup.settings.node.clone();
-    if node.auto_tls { Node { cert_file: None, key_file: None, trusted_ca_file: None, ..node } } else { node }
+/// The generated certificates that are needed. The given ones always are.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub enum Generated {
+    None,
+    /// For a question to other nodes.
+    ForPeers,
+    All,
 }
 
 /// Creates the certificates of `--auto-tls` and `--peer-auto-tls`, unless an earlier start has left valid
-/// ones. Loads all certificates, if the node has such a flag.
-pub fn generate(setup: &Setup, directory: &Directory, lock: &mut Lock) -> Result<Option<NodeTls>, Exit> {
+/// ones. Returns whether the node needs one.
+pub fn generate(setup: &Setup, needed: Generated, lock: &mut Lock) -> Result<bool, Exit> {
     let node = &setup.settings.node;
+    let for_clients = node.auto_tls && needed == Generated::All;
     let advertised = setup.own.client_urls.iter().flatten().filter_map(|url| address_of(url));
     let listened = setup.listeners.iter().filter_map(|(place, _)| place.address().map(Into::into));
     let addresses: Vec<_> = advertised.chain(listened).chain([setup.own.address.clone()]).collect();
@@ -48,7 +39,7 @@ pub fn generate(setup: &Setup, directory: &Directory, lock: &mut Lock) -> Result
     hosts.sort_unstable();
     hosts.dedup();
     for side in [
-        (node.auto_tls, &node.cert_file, &node.key_file),
+        (for_clients, &node.cert_file, &node.key_file),
         (node.peer_auto_tls, &node.peer_cert_file, &node.peer_key_file),
     ] {
         let (true, Some(cert), Some(key)) = side else { continue };
@@ -64,7 +55,7 @@ pub fn generate(setup: &Setup, directory: &Directory, lock: &mut Lock) -> Result
                 .map_err(|source| Exit::Io { what: format!("creating {}", cert.display()), source })?;
         }
     }
-    (node.auto_tls || node.peer_auto_tls).then(|| load(node.clone(), setup, directory)).transpose()
+    Ok(for_clients || node.peer_auto_tls)
 }
 
 /// The allowed versions and cipher suites, and the listed suites that are not used.
@@ -78,7 +69,18 @@ fn protocols(node: &Node) -> Result<(Protocols, Vec<String>), Exit> {
     Ok((protocols, suites))
 }
 
-fn load(node: Node, setup: &Setup, directory: &Directory) -> Result<NodeTls, Exit> {
+pub fn load(setup: &Setup, directory: &Directory, needed: Generated) -> Result<NodeTls, Exit> {
+    let mut node = setup.settings.node.clone();
+    if node.auto_tls && needed < Generated::All {
+        [node.cert_file, node.key_file] = [None, None];
+        if let ca @ Some(_) = node.trusted_ca_file.take() {
+            ClientTls::load(Files { ca, ..Files::default() })
+                .map_err(|error| Exit::Usage(error.to_string()))?;
+        }
+    }
+    if node.peer_auto_tls && needed < Generated::ForPeers {
+        [node.peer_cert_file, node.peer_key_file, node.peer_trusted_ca_file] = [None, None, None];
+    }
     let (protocols, _) = protocols(&node)?;
     let catalog = directory.node().and_then(|stored| stored.catalog.as_ref());
     let restrictions = Restrictions {

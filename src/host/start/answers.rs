@@ -22,7 +22,7 @@ pub enum Step {
     /// Create a store for a member of this cluster, and serve.
     Join(Box<Invitation>),
     /// Replace the content of the store, and plan again.
-    Restore(Source),
+    Restore,
     /// Complete an interrupted replacement, and plan again.
     Resume,
     /// Remove the files of a start that was never admitted, and plan again.
@@ -34,17 +34,6 @@ pub enum Step {
     /// Wait for this reason, and plan again with new answers.
     Wait(String),
     Refuse(Refusal),
-}
-
-/// The old content of a store that is restored in place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// The database of `etcdutl snapshot restore`.
-    Etcdutl,
-    /// A saved snapshot of etcd.
-    Snapshot,
-    /// The node itself, which continues alone.
-    Survivor,
 }
 
 impl From<Exit> for Step {

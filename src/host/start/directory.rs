@@ -11,6 +11,8 @@ use distribkv_archive::source::BackupFile as _;
 use distribkv_edge::etcd_snapshot::{LOG_START_BYTES, RestoredLog};
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR, data_dir_of};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
+use rustix::fs::{Access, AtFlags};
+use rustix::io::Errno;
 
 use super::replacement::{self, FORCED, is_state};
 use super::setup::Config;
@@ -126,7 +128,7 @@ impl Lock {
     pub fn open(store: &Path) -> Result<Self, Exit> {
         let mut lock = Self { store: store.into(), file: None };
         match File::options().write(true).open(store.join(LOCK_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(lock),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => check_writable(store).map(|()| lock),
             opened => lock.take(opened).map(|()| lock),
         }
     }
@@ -153,6 +155,16 @@ impl Lock {
             Err(_) => return Err(Exit::DirectoryInUse(self.store.clone())),
         }
         Ok(())
+    }
+}
+
+/// Checks that this process may write to a store, or create it.
+pub fn check_writable(store: &Path) -> Result<(), Exit> {
+    let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(".".as_ref());
+    match rustix::fs::accessat(rustix::fs::CWD, existing, Access::WRITE_OK, AtFlags::EACCESS) {
+        Err(errno @ (Errno::ACCESS | Errno::ROFS)) => Err(failure(store)(errno.into())),
+        // A seccomp filter may deny the question itself.
+        _ => Ok(()),
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) fn has_foreign_file(store: &Path) -> bool {
 }
 
 fn replace(store: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, fresh) = (store.join(name), store.join(format!("{name}.new")));
+    let (path, fresh) = (store.join(name), store.join("founding.new"));
     if fs::read(&path).is_ok_and(|found| found == bytes) {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use distribkv_base::input::address::are_same;
 use distribkv_log::{Disagreement, OpenError};
 use distribkv_shard::members::{Catalog, Member, address_of};
 
-use super::answers::{Answers, Source, Step};
+use super::answers::{Answers, Step};
 use super::directory::{Content, Convertible, Directory};
 use super::founders::Known;
 use super::owner::Owner;
@@ -51,7 +51,7 @@ pub fn plan(config: &Config, directory: &Directory, answers: &Answers) -> Plan {
 pub fn place(config: &Config, directory: &Directory) -> Result<Setup, Exit> {
     let known = match &directory.content {
         Content::Empty => Known::Nothing,
-        Content::Node(node) if node.catalog.is_none() && !is_forced_now(config, directory) => {
+        Content::Node(node) if !node.identity.has_members() && !is_forced_now(config, directory) => {
             // A node that joins discards the files of a refused start.
             let is_binding = !(config.setup.origin == Origin::Existing && node.is_unused);
             node.founded().map_or(Known::Nothing, |(cluster, id)| Known::Founded { cluster, id, is_binding })
@@ -85,16 +85,14 @@ fn decide(
     match &directory.content {
         Content::Interrupted => Ok(Step::Resume),
         Content::Etcd(_, Some(Convertible::RestoredByEtcdutl(_))) if may_convert => {
-            restore(config, directory, setup).map(|()| Step::Restore(Source::Etcdutl))
+            restore(config, directory, setup)
         }
         Content::Etcd(_, Some(Convertible::Snapshot)) if may_convert && config.is_forced => {
-            restore(config, directory, setup).map(|()| Step::Restore(Source::Snapshot))
+            restore(config, directory, setup)
         }
         Content::Etcd(refusal, _) | Content::Unusable(refusal) => Ok(Step::Refuse(refusal.clone())),
-        Content::Node(_) if is_forced_now(config, directory) => {
-            restore(config, directory, setup).map(|()| Step::Restore(Source::Survivor))
-        }
-        Content::Node(node) => open(directory, node, answers, setup),
+        Content::Node(_) if is_forced_now(config, directory) => restore(config, directory, setup),
+        Content::Node(node) => open(config, directory, node, answers, setup),
         Content::Empty => {
             check_contacts(setup, true)?;
             if setup.origin.joins() {
@@ -128,7 +126,7 @@ fn check_contacts(setup: &Setup, is_empty: bool) -> Result<(), Exit> {
 }
 
 /// Sets the new cluster of a restore in place. As in etcd, a restored directory names its members.
-fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<(), Step> {
+fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<Step, Step> {
     let (store, node) = (directory.store.display(), directory.node());
     let usage = |text: String| Step::from(Exit::Usage(text));
     if setup.recovery.is_some() {
@@ -140,7 +138,11 @@ fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<
     }
     if setup.origin == Origin::Peers {
         let text = "--force-new-cluster leaves only this node: use --id 1 and only its address in --peers";
-        return if setup.settings.cluster.peers.len() == 1 { Ok(()) } else { Err(usage(text.into())) };
+        return if setup.settings.cluster.peers.len() == 1 {
+            Ok(Step::Restore)
+        } else {
+            Err(usage(text.into()))
+        };
     }
     let settings = &mut setup.settings;
     let stored = node.and_then(|node| Some(node.members()?.node(node.identity.node)?.address()));
@@ -164,10 +166,19 @@ fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<
     // The checks of the start that follows.
     let known = Known::Founded { cluster: &settings.cluster, id: NodeId(settings.node.id), is_binding: true };
     setup.own = place_with(config, directory, known)?.own;
-    Ok(())
+    Ok(Step::Restore)
 }
 
-fn open(directory: &Directory, node: &Stored, answers: &Answers, setup: &mut Setup) -> Result<Step, Step> {
+fn open(
+    config: &Config,
+    directory: &Directory,
+    node: &Stored,
+    answers: &Answers,
+    setup: &mut Setup,
+) -> Result<Step, Step> {
+    if let Some(refusal) = &node.lost_catalog {
+        return Ok(Step::Refuse(refusal.clone()));
+    }
     let id = node.identity.node;
     match node.catalog.as_ref().map(|catalog| catalog.member(id)) {
         None => check_contacts(setup, false)?,
@@ -177,6 +188,7 @@ fn open(directory: &Directory, node: &Stored, answers: &Answers, setup: &mut Set
     if let Some(catalog) = node.members() {
         let owner = Owner { id, catalog };
         if setup.origin.joins() && node.is_unused && owner.is_outdated(setup, answers)? {
+            check_contacts(&place_with(config, directory, Known::Nothing)?, true)?;
             return Ok(Step::Discard);
         }
         owner.check(setup, answers)?;
@@ -286,9 +298,8 @@ impl fmt::Display for Plan {
             Step::Open => write!(f, "open {store} as node {id} at {}", self.setup.own.address),
             Step::Recover => write!(f, "recover node {id} in {store} from the other nodes"),
             Step::Join(it) => write!(f, "join cluster {} as node {id} in {store}", it.catalog.cluster()),
-            Step::Restore(source) => {
-                let from = if *source == Source::Survivor { "the node" } else { "etcd's database" };
-                write!(f, "restore {from} in {store} as node {id} of a new cluster of {founders}")
+            Step::Restore => {
+                write!(f, "restore {store} in place, as node {id} of a new cluster of {founders}")
             }
             Step::Resume => write!(f, "resume the interrupted restore in {store}"),
             Step::Discard => {

@@ -52,6 +52,8 @@ pub struct Stored {
     pub is_founding_damaged: bool,
     /// Set once the members or the keyspaces have changed.
     pub catalog: Option<Catalog>,
+    /// Set if it should have a catalog, but that cannot be read. Only `--force-new-cluster` needs none.
+    pub lost_catalog: Option<Refusal>,
     /// Set if a peer has refused the directory as an old copy.
     pub superseded: Option<Superseded>,
     /// Whether it holds no data: it never could vote or acknowledge, and was not restored.
@@ -73,11 +75,8 @@ impl Stored {
             return Ok(None);
         }
         let identity = identity_of(store, &copies)?;
-        let is_copy_unused = |copy: &CopyFound| match copy {
-            CopyFound::Whole { payload, .. } => {
-                matches!(identity::decode(payload, store), Ok(Some(it)) if is_unused(&it))
-            }
-            _ => false,
+        let is_copy_unused = |copy: &CopyFound| {
+            copy.payload().and_then(|it| identity::decode(it, store).ok()?).is_some_and(|it| is_unused(&it))
         };
         // An interrupted discard leaves only the second copy.
         let [first, second] = &copies.copies;
@@ -91,9 +90,20 @@ impl Stored {
         let is_founding_damaged = !mirrored.are_missing() && mirrored.newest().is_none();
         let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
         let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
-        let catalog =
-            identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members))).transpose()?;
-        Ok(Some(Self { identity, founding, is_founding_damaged, catalog, superseded, is_unused }))
+        let catalog = identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members)));
+        let (catalog, lost_catalog) = match catalog.transpose() {
+            Ok(catalog) => (catalog, None),
+            Err(exit) => (None, Some(exit.into())),
+        };
+        Ok(Some(Self {
+            identity,
+            founding,
+            is_founding_damaged,
+            catalog,
+            lost_catalog,
+            superseded,
+            is_unused,
+        }))
     }
 
     /// The cluster and the id of a founder.

@@ -111,6 +111,7 @@ pub fn number<T: std::str::FromStr<Err: fmt::Display>>(text: &OsStr) -> Result<T
 #[must_use]
 pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
     let (mut rest, mut flags, mut args) = (Vec::new(), Vec::<Given>::new(), args.into_iter().peekable());
+    let mut incomplete = None;
     while let Some(arg) = args.next() {
         let (name, value) = flag_of(&arg).unwrap_or_default();
         let row = etcd_row(name).or_else(|| rows().find(|row| !name.is_empty() && row.flag == name));
@@ -128,7 +129,7 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
             (None, None | Some(Kind::Switch(_) | Kind::Unsupported(..))) => "true".into(),
             (None, _) if is_of_etcd => OsString::new(),
             (None, _) => {
-                rest.extend(row.map(|row| format!("--{}", row.flag).into()));
+                incomplete = incomplete.or(row);
                 continue;
             }
         };
@@ -144,6 +145,8 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
         }
         flags.push(given);
     }
+    // At the end, no other word can become its value.
+    rest.extend(incomplete.map(|row| format!("--{}", row.flag).into()));
     (rest, flags)
 }
 

@@ -101,11 +101,12 @@ impl Sources {
         let dir =
             self.of_yaml("data-dir").map_or_else(|| format!("{name}.etcd").into(), |it| expanded(&it.value));
         let store = Directory::store_in(&dir, true);
+        let is_new = !has_identity(&used.store) && !matches!(used.content, Content::Interrupted);
         let has_data = !is_same_file(&store, &used.store)
             && match Directory::peek(&store, None).content {
                 Content::Empty => false,
                 // After a move to another directory, that of etcd is kept for the way back.
-                Content::Etcd(..) => used.node().is_none(),
+                Content::Etcd(..) => is_new,
                 Content::Node(_) | Content::Interrupted => true,
                 Content::Unusable(_) => has_identity(&store),
             };
@@ -117,7 +118,7 @@ impl Sources {
             ));
         }
         let mut pairs = FOUNDING.into_iter().filter_map(|name| self.of_yaml(name).zip(self.get(name)));
-        match pairs.find(|(of_file, other)| of_file.value != other.value && used.node().is_none()) {
+        match pairs.find(|(of_file, other)| of_file.value != other.value && is_new) {
             Some((of_file, other)) => Err(format!("{} overrides {}: {ADVICE}", other.place, of_file.place)),
             None => Ok(()),
         }

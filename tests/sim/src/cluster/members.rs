@@ -143,7 +143,7 @@ impl Cluster {
                 }
                 Step::Refuse(refusal) => return Err(self.check_refusal(node, &directory, refusal)),
                 Step::Discard => return Err(Exit::removed(node)),
-                Step::Restore(_) | Step::Resume => unreachable!("no simulated node is restored in place"),
+                Step::Restore | Step::Resume => unreachable!("no simulated node is restored in place"),
                 Step::Found | Step::Open | Step::Recover | Step::Join(_) => {
                     let owner = NodeId(planned.settings.node.id);
                     if owner != node {
