@@ -22,7 +22,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 
 
 class SecureNode(Node):
-    """It has a listener of each role, and open files for 64 connections."""
+    """It has a listener of each role, and open files for about 30 connections."""
 
     def __init__(self, kvserver, directory):
         super().__init__(kvserver, Path(tempfile.mkdtemp(dir=directory)))

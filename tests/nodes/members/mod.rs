@@ -8,4 +8,5 @@ mod health;
 mod journey;
 pub mod keyspace_load;
 mod mistakes;
+mod stale_names;
 mod strays;
