@@ -1,8 +1,8 @@
 # Lets a rollout stop a member only while all other members are ready. Kubernetes itself does not wait for pods with
 # lower numbers if podManagementPolicy is Parallel, and a rollout ignores the disruption budget.
 #
-# It needs Kubernetes 1.30, and covers statefulset.yaml and the Helm chart in all namespaces. Apply it once, and keep it:
-# after a deletion, a new policy may have no effect until the API servers restart.
+# It needs Kubernetes 1.30, and covers statefulset.yaml and the Helm chart in all namespaces. Apply it once, and keep
+# it: after a deletion, a new policy may have no effect until the API servers restart.
 
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
