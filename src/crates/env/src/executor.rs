@@ -141,7 +141,10 @@ impl Executor {
             Self::Uring(executor) => {
                 let (_running, mut timers) = (Running::begin(), Timers::default());
                 Some(executor.run(async move {
-                    schedule(sleeps.run_timer(move |due, now, context| timers.wake_by(due, now, context)));
+                    // This call runs the task at once. glommio may park before any later turn, and only a
+                    // timer of this task ends that: see `timers`.
+                    let timer = sleeps.run_timer(move |due, now, context| timers.wake_by(due, now, context));
+                    glommio::spawn_local(timer).detach();
                     task.await
                 }))
             }
