@@ -119,15 +119,14 @@ impl<'a> Event<'a> {
 /// The alternate form, `{:#}`, has the priority for systemd's journal.
 impl fmt::Display for Event<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.alternate() {
-            let priority = match self.level {
-                "ERROR" => Priority::Error,
-                "WARN" => Priority::Warning,
-                _ => Priority::Info,
-            };
-            return f.write_str(&priority.prefix_lines(&self.to_string()));
-        }
-        if is_json() { f.write_str(&self.json()) } else { f.write_str(self.text) }
+        let line = if is_json() { &self.json() } else { self.text };
+        let priority = match self.level {
+            _ if !f.alternate() => return f.write_str(line),
+            "ERROR" => Priority::Error,
+            "WARN" => Priority::Warning,
+            _ => Priority::Info,
+        };
+        f.write_str(&priority.prefix_lines(line))
     }
 }
 
