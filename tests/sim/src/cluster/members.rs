@@ -124,8 +124,11 @@ impl Cluster {
         let (store, mut answers) = (self.data_dir(node), Answers::default());
         let directory =
             Directory::of_files(&store, &DiskFiles::new(self.machine(node).disk(), store.clone()));
-        let config = Config { setup: self.setup(node, env, &directory), ..Config::default() };
+        let mut config = Config { setup: self.setup(node, env, &directory), ..Config::default() };
         loop {
+            if config.setup.origin == Origin::Join {
+                self.update_addresses(node, &directory, &mut config.setup);
+            }
             let Plan { step, setup } = plan(&config, &directory, &answers);
             let mut planned = NodeConfig::new(setup.settings, self.inner.config.cores);
             planned.recovery = setup.recovery;
@@ -172,17 +175,26 @@ impl Cluster {
         let lost = LostDirectory { at: RecoveredAt(1 + self.inner.world.time().0 / 1000), cluster: None };
         let (mut settings, address) = (self.settings(node), self.address(node));
         settings.node.listen = Some(address.clone());
-        let others =
-            self.machines().into_iter().filter(|other| *other != node && (joins || other.0 <= founders));
+        let others = (1..=founders).map(NodeId).filter(|other| *other != node);
         Setup {
             settings,
             origin: if joins { Origin::Join } else { Origin::Peers },
             own: Advertised { name: joins.then(|| format!("node-{node}")), address, client_urls: None },
-            contacts: others
-                .map(|other| if joins { self.address(other) } else { first_address(other) })
-                .collect(),
+            contacts: others.map(first_address).collect(),
             recovery: self.node(node).is_directory_lost.take().then_some(lost),
             ..Setup::default()
+        }
+    }
+
+    /// The operator of a joining node follows moves and mistyped updates: `--join` names the current
+    /// addresses of the others, and an empty directory gets the listed one.
+    fn update_addresses(&self, node: NodeId, directory: &Directory, setup: &mut Setup) {
+        let others = self.machines().into_iter().filter(|other| *other != node);
+        setup.contacts = others.map(|other| self.address(other)).collect();
+        if let Some(listed) = self.catalog().and_then(|it| Some(it.member(node)?.address()))
+            && directory.node().is_none()
+        {
+            setup.own.address = listed;
         }
     }
 

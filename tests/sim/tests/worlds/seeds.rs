@@ -17,7 +17,7 @@ const MEMBER_SEEDS: u64 = 36;
 const MISTAKE_SEEDS: u64 = 15;
 
 /// 2051: the hello of a recovered stray was queued behind the first catalog.
-const MISTAKE_REGRESSIONS: [u64; 1] = [2051];
+const MISTAKE_REGRESSIONS: [u64; 2] = [2051, 7_100_019];
 
 /// The number of runs with many clients. Each takes as long as about twenty others.
 const CROWDED_SEEDS: u64 = 24;
