@@ -18,21 +18,21 @@ def commands_of(manual: str, heading: str) -> list[str]:
 class Cluster:
     def __init__(self, guest: Guest) -> None:
         self.guest = guest
-        self.exports = ""
         # The results of the manual's commands, by command.
         self.results: dict[str, Result] = {}
 
     def install(self, manual: str) -> None:
         """Follows the manual. A test checks the results, so that a failed step does not stop the others."""
         self.prepare_host()
+        exports = ""
         for command in commands_of(manual, "Install as a service"):
             if command.startswith("export "):
-                self.exports += f"{command}; "
+                exports += f"{command}; "
                 continue
             if command == "kvctl status":
                 self.start()
                 command = f"until {command} --timeout 60s | grep -c ' ok$' | grep -x 3; do sleep 2; done"
-            self.results[command] = self.guest.attempt(f"cd /mnt; {self.exports}{command}")
+            self.results[command] = self.guest.attempt(f"cd /mnt; {exports}{command}")
             if command.endswith(" /etc/distribkv/cluster.toml"):
                 self.guest.run(f"sed -i '/^shards/a {CLUSTER_SETTINGS}' /etc/distribkv/cluster.toml")
 
@@ -57,6 +57,3 @@ class Cluster:
 
     def property(self, name: str, unit: str = UNIT) -> str:
         return self.guest.run(f"systemctl show --value -p {name} {unit}")
-
-    def kvctl(self, arguments: str) -> str:
-        return self.guest.run(f"{self.exports}kvctl --timeout 120s {arguments}")
