@@ -21,10 +21,12 @@ pub use crate::host::start::{directory::has_identity, founding::write};
 /// Writes the settings that the cluster id is made of, and the guard against etcd, if the directory does not
 /// have them yet. A running node needs neither, so a failure is only logged.
 pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
-    let guard = etcd_guard::write(etcd_guard::data_dir_of(dir));
     for (what, written) in [
-        ("member/snap/db, which keeps etcd out of this directory", guard),
         ("the file with the cluster settings", write(dir, cluster)),
+        (
+            "member/snap/db, which keeps etcd out of this directory",
+            etcd_guard::write(etcd_guard::data_dir_of(dir)),
+        ),
     ] {
         if let Err(error) = written {
             tracing::warn!(dir = %dir.display(), %error, "cannot write {what}: the next start tries again");

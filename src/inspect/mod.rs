@@ -25,6 +25,7 @@
 
 pub mod files;
 pub mod finding;
+pub(crate) mod founding;
 mod groups;
 mod instance;
 mod lane;

@@ -21,6 +21,7 @@ use distribkv_shard::route::place::GroupKind;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
+use super::founding;
 use super::groups::StoredGroups;
 use super::instance::check_instance;
 use super::lane::{LaneLog, read_log};
@@ -130,10 +131,8 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let identity = read_identity(files, &names, &mut report);
     report.findings.extend(check_starts(files, identity.as_ref()));
     check_instance(files, identity.as_ref(), &mut report.findings);
-    // Earlier versions write no such file.
-    let founding = MirroredCopies::read(files, "", MirroredKind::Founding);
-    if !founding.are_missing() {
-        founding.findings_of_replaceable(&mut report.findings);
+    if let Some(identity) = &identity {
+        founding::read(files, identity, &mut report.findings);
     }
     let members = identity.as_ref().and_then(|identity| check_members(files, identity, &mut report.findings));
     let groups = identity.as_ref().map(|identity| StoredGroups::new(identity, members.as_ref()));

@@ -46,8 +46,12 @@ async fn a_settings_file_in_the_data_directory_is_never_replaced() {
     let file = dir.join("cluster.toml");
     let flags = format!("--config {} --data-dir {} --id 1", file.display(), dir.display());
     start_and_stop(kvserver(&format!("--id 1 --peers {address} --data-dir {}", dir.display()))).await;
-    // An operator may also extend the node's own file.
-    let text = fs::read_to_string(&file).expect("the node has written it") + "[node]\nauto_tls = true\n";
+    // An operator may also change or extend the node's own file.
+    let own = fs::read_to_string(&file).expect("the node has written it");
+    fs::write(&file, own.replace("default", "other")).expect("it is writable");
+    start_and_stop(kvserver(&format!("{flags} --cluster-name default"))).await;
+    assert_eq!(fs::read_to_string(&file).expect("it is still there"), own.replace("default", "other"));
+    let text = own + "[node]\nauto_tls = true\n";
     fs::write(&file, &text).expect("it is writable");
     for more in ["", "--force-new-cluster"] {
         start_and_stop(kvserver(&format!("{flags} {more}"))).await;
@@ -181,7 +185,7 @@ async fn a_dry_run_prints_the_plan_and_each_source_but_no_secret() {
     ]);
     assert!(!first.output.contains("unguessable") && !cluster.node(1).data_dir.exists(), "{}", first.output);
     cluster.start_all().await;
-    dry_run(&cluster, "").await.assert_prints(&["plan: open "]);
+    dry_run(&cluster, "--listen 0.0.0.0:1").await.assert_prints(&["plan: open ", "warning: serving clients"]);
     dry_run(&cluster, "--force-new-cluster").await.assert_prints(&["plan: restore "]);
     let refused = dry_run(&cluster, "--shards 16").await;
     assert!(refused.code == Some(15) && refused.output.contains("--shards was 8"), "{}", refused.output);

@@ -10,13 +10,15 @@ use distribkv::host::start::directory::Directory;
 use distribkv::host::start::founding::origin_of;
 use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::settings::{Sources, split_flags, variables};
+use distribkv::inspect::{DirFiles, Severity, verify};
 use distribkv_log::{LostDirectory, RecoveredAt};
 
 const SETTINGS: &str = include_str!("../fixtures/starts/settings.txt");
 const OUTCOMES: &str = include_str!("../fixtures/starts/outcomes.txt");
 
 /// A directory that no start can use is now refused first. The release blamed the settings, or waited.
-const REFUSED_FIRST: [(&str, &str, &str); 3] = [
+const REFUSED_FIRST: [(&str, &str, &str); 4] = [
+    ("b-without-settings", "join join-moved a b-token b-alone b-existing-alone unlisted", "exit 17"),
     ("identity-damaged", "second-forced unlisted", "exit 17"),
     ("identity-lost", "join join-moved b-existing b-existing-alone unlisted", "exit 17"),
     ("two-stores", "a", "exit 15"),
@@ -99,8 +101,12 @@ fn a_lost_founding_is_named_as_damage_if_the_settings_lack_it() {
     for name in ["identity-a", "identity-b"] {
         fs::copy(source.join(name), store.join(name)).expect("it is writable");
     }
-    assert_eq!(outcome_of(dir.path(), "b"), "exit 15");
-    fs::write(store.join("founding-a"), "damaged").expect("it is writable");
+    fs::create_dir(store.join("snap")).expect("it is writable");
+    let findings = verify(&DirFiles::new(&store)).expect("it is readable").findings;
+    assert!(
+        findings.iter().any(|it| it.file == "founding-a" && it.severity == Severity::Fatal),
+        "{findings:?}"
+    );
     let Some(Plan { step: Step::Refuse(refusal), .. }) = plan_of(dir.path(), "b") else {
         panic!("no refusal")
     };

@@ -82,7 +82,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "distribkv::inspect",
         "raft log env state::engine state::kv state::mvcc state::machine shard::route \
-         shard::members",
+         shard::config shard::members",
     ),
     (
         "distribkv::host",

@@ -207,13 +207,11 @@ checksum, sequence and hash chain of every batch, the entries of every shard, an
 digest of every table. Prints one line per finding, and a summary.
 
 Exit codes:
-  0   clean; the traces of a crash (a torn tail, files that no manifest lists) and non-zero padding of
-      batches, which is never read, are reported as notes
+  0   clean; notes report the traces of a crash, and padding of batches that is not zero
   1   a file could not be read
   2   invalid flags
-  3   damaged but repairable, from the other copy of a manifest or identity or from the other nodes
-  4   fatal: both copies of a manifest or identity are lost, the format is unknown, or a damaged node has no
-      other nodes to repair it
+  3   damaged but repairable, from the other copy of a file or from the other nodes
+  4   fatal: both copies of a file are lost, the format is unknown, or no other node can repair it
   10  data directory in use";
 
 /// The flags of `kvserver verify`.

@@ -106,7 +106,9 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     let shards = settings.cluster.shards;
     let groups: Vec<_> = additional_groups(shards).into_iter().filter_map(|id| legend(id, shards)).collect();
     tracing::info!("{}", groups.join(", "));
-    warn_about_risks(&settings, &bound, &addresses, has_members);
+    for risk in risks(&settings, &bound, has_members) {
+        tracing::warn!("{risk}");
+    }
     tune::warn_at_start(&settings);
     heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
@@ -136,25 +138,25 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     Ok(())
 }
 
-fn warn_about_risks(settings: &Settings, bound: &[(SocketAddr, Port)], addresses: &str, has_members: bool) {
+/// The warnings for a node that listens on these addresses.
+pub fn risks(settings: &Settings, bound: &[(SocketAddr, Port)], has_members: bool) -> Vec<String> {
+    let mut risks = tls::warnings(settings, bound, has_members);
     let for_peers = bound.iter().filter(|(_, port)| matches!(port.role, Role::All | Role::Peers));
-    if is_unreachable(settings, &for_peers.map(|(address, _)| *address).collect::<Vec<_>>()) {
-        tracing::warn!(
-            %addresses,
-            "other hosts cannot reach this node: its name resolves to a loopback address (check /etc/hosts); \
-             listen on a network address, or on all addresses with --listen 0.0.0.0:PORT or \
-             --listen-peer-urls"
-        );
-    }
-    for warning in tls::warnings(settings, bound, has_members) {
-        tracing::warn!("{warning}");
+    let for_peers: Vec<_> = for_peers.map(|(address, _)| *address).collect();
+    if is_unreachable(settings, &for_peers) {
+        risks.push(format!(
+            "other hosts cannot reach this node at {for_peers:?}: its name resolves to a loopback address \
+             (check /etc/hosts); listen on a network address, or on all addresses with --listen \
+             0.0.0.0:PORT or --listen-peer-urls"
+        ));
     }
     if settings.cluster.lease_reads {
-        tracing::warn!(
-            "lease_reads is on: a paused virtual machine may not count the pause, and its node can then \
-             return overwritten values; turn it off if machines are paused, snapshotted or migrated"
-        );
+        let text = "lease_reads is on: a paused virtual machine may not count the pause, and its node can \
+                    then return overwritten values; turn it off if machines are paused, snapshotted or \
+                    migrated";
+        risks.push(text.into());
     }
+    risks
 }
 
 /// Prints that the node is ready, or why it is not, on standard output. Tells systemd too, if that waits.

@@ -78,7 +78,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                 if tls::generate(&setup, Generated::All, &mut lock)? {
                     tls = tls::load(&setup, &directory, Generated::All)?;
                 }
-                let mut has_members = directory.node().is_some_and(|node| node.catalog.is_some());
+                let mut has_members = directory.has_catalog();
                 if let Step::Join(invitation) = step {
                     has_members = invitation.catalog.is_activated();
                     join(&setup, *invitation)?;
@@ -121,7 +121,13 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     for line in sources.describe(&plan.setup.settings) {
         output::stdout().last_line(Event::info("setting", &line));
     }
-    for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&config)) {
+    let mut addresses = Vec::new();
+    for (place, port) in &plan.setup.listeners {
+        let resolved = place.address().and_then(|it| it.to_socket_addrs().ok()).into_iter().flatten();
+        addresses.extend(resolved.map(|address| (address, *port)));
+    }
+    let risks = serve::risks(&plan.setup.settings, &addresses, directory.has_catalog());
+    for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&config)).chain(&risks) {
         output::stdout().last_line(Event::warn("warning", &format!("warning: {warning}")));
     }
     output::stdout().last_line(Event::info("plan", &format!("plan: {plan}")));

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 
 use distribkv_archive::source::BackupFile as _;
 use distribkv_edge::etcd_snapshot::{LOG_START_BYTES, RestoredLog};
+use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR, data_dir_of};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
-use rustix::fs::{Access, AtFlags};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::replacement::{self, FORCED, is_state};
@@ -112,6 +113,11 @@ impl Directory {
     }
 
     #[must_use]
+    pub fn has_catalog(&self) -> bool {
+        self.node().is_some_and(|node| node.catalog.is_some())
+    }
+
+    #[must_use]
     pub fn node(&self) -> Option<&Stored> {
         if let Content::Node(node) = &self.content { Some(node) } else { None }
     }
@@ -126,9 +132,10 @@ pub struct Lock {
 impl Lock {
     /// Locks a store in which a node has run. It creates nothing.
     pub fn open(store: &Path) -> Result<Self, Exit> {
+        check_writable(store)?;
         let mut lock = Self { store: store.into(), file: None };
         match File::options().write(true).open(store.join(LOCK_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => check_writable(store).map(|()| lock),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(lock),
             opened => lock.take(opened).map(|()| lock),
         }
     }
@@ -158,14 +165,21 @@ impl Lock {
     }
 }
 
-/// Checks that this process may write to a store, or create it.
+/// Checks that this process may create a store, or write to it, its lock and its lanes.
 pub fn check_writable(store: &Path) -> Result<(), Exit> {
     let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(".".as_ref());
-    match rustix::fs::accessat(rustix::fs::CWD, existing, Access::WRITE_OK, AtFlags::EACCESS) {
-        Err(errno @ (Errno::ACCESS | Errno::ROFS)) => Err(failure(store)(errno.into())),
-        // A seccomp filter may deny the question itself.
-        _ => Ok(()),
+    let entries = fs::read_dir(store).into_iter().flatten().flatten();
+    let lanes = entries.filter(|it| it.file_name().to_string_lossy().starts_with(LANE_DIR_PREFIX));
+    for path in lanes.map(|lane| lane.path()).chain([existing.into(), store.join(LOCK_FILE)]) {
+        // Other errors prove nothing: a seccomp filter may deny the question itself.
+        if let Err(errno @ (Errno::ACCESS | Errno::ROFS)) =
+            accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS)
+        {
+            let what = format!("data directory {}: writing to {}", store.display(), path.display());
+            return Err(Exit::Io { what, source: errno.into() });
+        }
     }
+    Ok(())
 }
 
 /// The exit for an I/O error in a directory.

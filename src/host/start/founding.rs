@@ -13,10 +13,10 @@
 //!
 //! Invariants:
 //! - A copy counts only if it hashes to the origin in the identity.
-//! - Each start rewrites the copies that are missing or differ, after it has opened the identity. A founder
+//! - Each start rewrites the mirrored copies that differ, after it has opened the identity. A founder
 //!   that recovers with `--join` writes them first, because its flags lack the peers.
-//! - A `cluster.toml` that no node has written is never replaced, moved or removed: it may be the operator's
-//!   `--config`.
+//! - `cluster.toml` may be the operator's `--config`, so it is written only if it is missing. A discard or a
+//!   restore in place removes it only if it has exactly the form above.
 //!
 //! All functions block, and need the lock of the directory.
 
@@ -27,12 +27,10 @@ use std::path::Path;
 use distribkv_base::ids::ClusterId;
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::{CLUSTER_FILE, Identity};
-use distribkv_shard::config::{Cluster, Settings};
+use distribkv_shard::config::Cluster;
 
 use crate::host::open::stable_hash;
-
-/// The most bytes that are read of `cluster.toml`.
-pub(super) const BYTES_MAX: usize = 64 << 10;
+use crate::inspect::founding::decode;
 
 /// Durably writes the copies that the store does not have yet.
 pub fn write(store: &Path, cluster: &Cluster) -> io::Result<()> {
@@ -41,7 +39,8 @@ pub fn write(store: &Path, cluster: &Cluster) -> io::Result<()> {
     for name in MirroredKind::Founding.names() {
         replace(store, name, &copy)?;
     }
-    if has_foreign_file(store) { Ok(()) } else { replace(store, CLUSTER_FILE, text.as_bytes()) }
+    let exists = store.join(CLUSTER_FILE).symlink_metadata().is_ok();
+    if exists { Ok(()) } else { replace(store, CLUSTER_FILE, text.as_bytes()) }
 }
 
 /// Whether the store has a `cluster.toml` that is not exactly one of a node.
@@ -74,11 +73,6 @@ fn encode(cluster: &Cluster) -> String {
          # to explain why a start with other settings is refused. Editing it has no effect.\n\
          [cluster]\n{table}"
     )
-}
-
-pub(super) fn decode(bytes: &[u8]) -> Option<Cluster> {
-    let text = String::from_utf8(bytes.into()).ok()?;
-    Some(Settings::of_layers(&[(CLUSTER_FILE.into(), text)]).ok()?.cluster)
 }
 
 /// The id of a cluster with these settings, unless it was restored.
@@ -144,9 +138,9 @@ fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
         return differences(&default, asked);
     }
     format!(
-        "--cluster-name or --peers has changed, now {} and {}. The old values are not known, because only \
-         earlier versions have started this node: cluster id {} is a hash of them, the new ones have {}. The \
-         other nodes of the cluster still have them",
+        "--cluster-name or --peers has changed, now {} and {}. This directory has no record of the old \
+         values: cluster id {} is a hash of them, the new ones have {}. The other nodes of the cluster \
+         still have them",
         asked.name,
         asked.peers.join(","),
         kept.origin,

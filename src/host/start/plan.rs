@@ -80,7 +80,7 @@ fn decide(
     answers: &Answers,
     setup: &mut Setup,
 ) -> Result<Step, Step> {
-    *setup = place(config, directory).map_err(|exit| blame_damage(directory, exit))?;
+    *setup = place(config, directory).map_err(|exit| blame_damage(config, directory, exit))?;
     let may_convert = setup.origin != Origin::Peers;
     match &directory.content {
         Content::Interrupted => Ok(Step::Resume),
@@ -196,7 +196,7 @@ fn open(
     } else if setup.origin != Origin::Join {
         setup.contacts.clear();
     }
-    check_identity(directory, node, setup).map_err(|exit| blame_damage(directory, exit))?;
+    check_identity(directory, node, setup).map_err(|exit| blame_damage(config, directory, exit))?;
     Ok(if setup.recovery.is_some() && !node.identity.entitled { Step::Recover } else { Step::Open })
 }
 
@@ -275,14 +275,15 @@ fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result
 }
 
 /// Replaces a refusal of settings that an intact directory would have completed.
-fn blame_damage(directory: &Directory, exit: Exit) -> Exit {
-    let is_lost = |node: &Stored| node.is_founding_damaged && node.members().is_none();
-    if !directory.node().is_some_and(is_lost) || ![2, 15].contains(&exit.code()) {
+fn blame_damage(Config { setup, .. }: &Config, directory: &Directory, exit: Exit) -> Exit {
+    let is_needed =
+        setup.origin != Origin::Peers && setup.recovery.is_none() && [2, 15].contains(&exit.code());
+    if !(is_needed && directory.node().is_some_and(|node| node.is_founding_lost)) {
         return exit;
     }
     let text = format!(
-        "data directory {}: founding-a and founding-b are damaged. Copy them from another member, or start \
-         with the settings that founded the cluster. Without them: {exit}",
+        "data directory {}: founding-a and founding-b are missing or damaged. Copy them from another member, \
+         or start with the settings that founded the cluster. Without them: {exit}",
         directory.store.display()
     );
     Exit::Message { code: 17, text }

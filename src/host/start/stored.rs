@@ -7,14 +7,14 @@ use distribkv_base::ids::NodeId;
 use distribkv_log::metadata::identity::{self, Identity};
 use distribkv_log::metadata::mirrored_file::{FORMAT, MirroredKind};
 use distribkv_log::metadata::starts::{Starts, Superseded};
-use distribkv_log::{CLUSTER_FILE, Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
+use distribkv_log::{Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::Catalog;
 
-use super::founding;
 use super::setup::ADDRESS_DEFAULT;
 use crate::host::exit::Exit;
 use crate::inspect::Files;
+use crate::inspect::founding::{self, Founding};
 use crate::inspect::mirrored_file::{CopyFound, MirroredCopies};
 
 /// An [`Exit`] that can be copied, and sent to another thread.
@@ -48,8 +48,8 @@ pub struct Stored {
     pub identity: Identity,
     /// The settings that the origin is a hash of. `None`: they are lost, or only version 0.1 has run here.
     pub founding: Option<Cluster>,
-    /// Whether the file with these settings exists, but neither copy is intact.
-    pub is_founding_damaged: bool,
+    /// Whether they are lost although the node may need them.
+    pub is_founding_lost: bool,
     /// Set once the members or the keyspaces have changed.
     pub catalog: Option<Catalog>,
     /// Set if it should have a catalog, but that cannot be read. Only `--force-new-cluster` needs none.
@@ -82,12 +82,10 @@ impl Stored {
         let [first, second] = &copies.copies;
         let is_unused =
             is_copy_unused(second) && (is_copy_unused(first) || (!has_lanes && first.payload().is_none()));
-        let mirrored = read(MirroredKind::Founding);
-        let decode =
-            |bytes: &[u8]| founding::decode(bytes).filter(|it| founding::origin_of(it) == identity.origin);
-        let founding = mirrored.copies.iter().find_map(|copy| decode(copy.payload()?));
-        let founding = founding.or_else(|| decode(&files.read(CLUSTER_FILE, 0, founding::BYTES_MAX).ok()?));
-        let is_founding_damaged = !mirrored.are_missing() && mirrored.newest().is_none();
+        let (founding, is_founding_lost) = match founding::read(files, &identity, &mut Vec::new()) {
+            Founding::Known(cluster) => (Some(cluster), false),
+            other => (None, matches!(other, Founding::Lost)),
+        };
         let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
         let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
         let catalog = identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members)));
@@ -95,15 +93,7 @@ impl Stored {
             Ok(catalog) => (catalog, None),
             Err(exit) => (None, Some(exit.into())),
         };
-        Ok(Some(Self {
-            identity,
-            founding,
-            is_founding_damaged,
-            catalog,
-            lost_catalog,
-            superseded,
-            is_unused,
-        }))
+        Ok(Some(Self { identity, founding, is_founding_lost, catalog, lost_catalog, superseded, is_unused }))
     }
 
     /// The cluster and the id of a founder.

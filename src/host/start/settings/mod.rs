@@ -152,7 +152,8 @@ impl Sources {
             Some(Place::Toml(file, _)) if is_file(&file.0) => {
                 invalid.located(&[(**file).clone()]).to_string()
             }
-            None | Some(Place::Flag(_) | Place::Toml(..)) => invalid.to_string(),
+            None | Some(Place::Toml(..)) => invalid.to_string(),
+            Some(Place::Flag(flag)) => format!("{flag}: {reason}"),
             Some(place) => format!("{setting} ({place}): {reason}"),
         })
     }

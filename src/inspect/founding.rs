@@ -1,0 +1,48 @@
+//! Reads and verifies the settings that founded the cluster of a node: see `host::start::founding`.
+
+use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::{CLUSTER_FILE, Identity};
+use distribkv_shard::config::{Cluster, Settings};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::files::Files;
+use super::finding::Finding;
+use super::mirrored_file::MirroredCopies;
+
+/// The most bytes that are read of `cluster.toml`.
+const BYTES_MAX: usize = 64 << 10;
+
+#[derive(Debug)]
+pub enum Founding {
+    Known(Cluster),
+    /// No copy has it, and the flags of the node may not name it.
+    Lost,
+    /// The flags or the catalog have it.
+    Unrecorded,
+}
+
+pub(crate) fn decode(bytes: &[u8]) -> Option<Cluster> {
+    let text = String::from_utf8(bytes.into()).ok()?;
+    Some(Settings::of_layers(&[(CLUSTER_FILE.into(), text)]).ok()?.cluster)
+}
+
+/// Finds a copy that hashes to the origin of the identity, and adds the problems of the mirrored file.
+pub(crate) fn read(files: &impl Files, identity: &Identity, findings: &mut Vec<Finding>) -> Founding {
+    let copies = MirroredCopies::read(files, "", MirroredKind::Founding);
+    let own = |bytes: &[u8]| decode(bytes).filter(|it| xxh3_64(it.origin().as_bytes()) == identity.origin.0);
+    let mirrored = copies.copies.iter().find_map(|copy| own(copy.payload()?));
+    // Only a store with etcd's settings has this folder. Those of a conversion do not name its cluster.
+    let is_needed = || !identity.has_members() && files.list("snap").is_ok();
+    let founding = match mirrored.or_else(|| own(&files.read(CLUSTER_FILE, 0, BYTES_MAX).ok()?)) {
+        Some(cluster) => Founding::Known(cluster),
+        None if is_needed() => Founding::Lost,
+        None => Founding::Unrecorded,
+    };
+    match founding {
+        Founding::Lost => copies.findings(findings),
+        // Earlier versions write no such file.
+        _ if copies.are_missing() => {}
+        _ => copies.findings_of_replaceable(findings),
+    }
+    founding
+}
