@@ -20,8 +20,8 @@ POLICY_SECONDS = 3
 
 
 class StatefulSet:
-    def __init__(self, api):
-        self.api = api
+    def __init__(self, server):
+        self.api = server
 
     def kubectl(self, *arguments):
         return self.api.kubectl(f"--namespace={NAMESPACE}", *arguments)
