@@ -17,23 +17,16 @@ use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, obeying
 /// The size of the first segment after a start.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
-/// Waits for a condition that no process reports in its output.
-async fn wait_until(error: &str, holds: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < WAIT_MAX, "{error}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
 #[tokio::test]
 async fn a_node_stopped_before_it_is_ready_exits_with_0() {
     let cluster = Cluster::new(3, &[]);
     let node = cluster.node(1);
-    // While the node waits for its address. The lock file shows that signals are already handled.
+    // While the node waits for its address. Its first warning shows that signals are already handled.
     let holder = TcpListener::bind(&node.address).expect("the port is free");
-    let mut process = Process::start(cluster.command(1));
-    wait_until("the data directory is not locked", || node.data_dir.join("LOCK").exists()).await;
+    let mut command = cluster.command(1);
+    command.arg("--snapshot-count=1");
+    let mut process = Process::start(command);
+    process.wait_for_line("ignoring these settings").await;
     process.signal("TERM");
     let exit = process.wait_for_exit().await;
     assert_eq!(exit.code, Some(0), "{}", exit.output);
