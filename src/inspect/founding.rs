@@ -31,8 +31,8 @@ pub(crate) fn read(files: &impl Files, identity: &Identity, findings: &mut Vec<F
     let copies = MirroredCopies::read(files, "", MirroredKind::Founding);
     let own = |bytes: &[u8]| decode(bytes).filter(|it| xxh3_64(it.origin().as_bytes()) == identity.origin.0);
     let mirrored = copies.copies.iter().find_map(|copy| own(copy.payload()?));
-    // Only a store with etcd's settings has this folder. Those of a conversion do not name its cluster.
-    let is_needed = || !identity.has_members() && files.list("snap").is_ok();
+    // Only a store with etcd's settings has this file. Those of a conversion do not name its cluster.
+    let is_needed = || !identity.has_members() && files.len("snap/db").is_ok();
     let founding = match mirrored.or_else(|| own(&files.read(CLUSTER_FILE, 0, BYTES_MAX).ok()?)) {
         Some(cluster) => Founding::Known(cluster),
         None if is_needed() => Founding::Lost,

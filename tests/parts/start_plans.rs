@@ -97,11 +97,10 @@ fn every_plan_has_the_recorded_exit_code_or_cluster() {
 fn a_lost_founding_is_named_as_damage_if_the_settings_lack_it() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (source, store) = (fixture("converted/member"), dir.path().join("member"));
-    fs::create_dir(&store).expect("it is writable");
-    for name in ["identity-a", "identity-b"] {
+    fs::create_dir_all(store.join("snap")).expect("it is writable");
+    for name in ["identity-a", "identity-b", "snap/db"] {
         fs::copy(source.join(name), store.join(name)).expect("it is writable");
     }
-    fs::create_dir(store.join("snap")).expect("it is writable");
     let findings = verify(&DirFiles::new(&store)).expect("it is readable").findings;
     assert!(
         findings.iter().any(|it| it.file == "founding-a" && it.severity == Severity::Fatal),
