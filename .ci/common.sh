@@ -109,6 +109,7 @@ install_test_tools() {
   need perl perl-base
   need curl curl
   need openssl openssl
+  need strace strace
   need npm npm
   need_python
   need_unpacked promtool prometheus

@@ -4,7 +4,7 @@
 //! host denies these, an executor falls back to epoll: see [`crate::backend`].
 //!
 //! Invariants:
-//! - [`start_executor`] returns once the executor exists: an error is known before any part of the node acts.
+//! - [`start_executor`] returns once the executor runs: an error is known before any part of the node acts.
 //! - An executor locks at most [`LOCKED_BYTES_PER_CORE`], so that the usual limit of 8 MiB for all processes
 //!   of a user is enough for some thirty executors.
 //! - A panic in a task ends the executor.
@@ -12,9 +12,10 @@
 //! How many executors there are and what runs on them is decided elsewhere.
 
 use std::cell::Cell;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -24,7 +25,7 @@ use crate::backend::{self, Backend};
 use crate::os::ring_memory::on_small_pages;
 use crate::os::{cpu, process, uring};
 use crate::sleeps::Sleeps;
-use crate::timers::Timers;
+use crate::timers::{PARK_MAX, Timers};
 use crate::{busy_poll, epoll};
 
 /// The memory that an executor locks: its rings, 24 to 28 KiB each on Linux 6.18, and its registered buffers,
@@ -134,6 +135,15 @@ enum Executor {
 }
 
 impl Executor {
+    /// A waker with which another thread can end a park before the first turn, when no timer is set yet.
+    fn waker(&self) -> Waker {
+        let Self::Uring(executor) = self else { return Waker::noop().clone() };
+        let (sender, receiver) = mpsc::channel();
+        // Waking a task that has ended still wakes its executor.
+        executor.spawn(poll_fn(move |context| Poll::Ready(sender.send(context.waker().clone())))).detach();
+        receiver.try_recv().expect("glommio runs this task at once")
+    }
+
     /// Runs a task to its end, and the timers meanwhile. `None`: a task has panicked.
     fn run<T: 'static>(self, task: Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
         let sleeps = Sleeps::of_thread();
@@ -299,8 +309,9 @@ pub fn start_on<T: Send + 'static, F: Future<Output = T> + 'static>(
         .name(options.name.clone())
         .spawn(move || match options.build(backend) {
             Ok(executor) => {
-                started.send(Ok(())).ok();
+                started.send(Ok(executor.waker())).ok();
                 executor.run(Box::pin(async move {
+                    drop(started);
                     if !options.spin.is_zero() {
                         schedule(busy_poll::run(options.spin));
                     }
@@ -313,11 +324,13 @@ pub fn start_on<T: Send + 'static, F: Future<Output = T> + 'static>(
             }
         })
         .map_err(ExecutorError::Io)?;
-    match standing.recv() {
-        Ok(Ok(())) => Ok(CoreThread { thread }),
-        Ok(Err(error)) => Err(error),
-        Err(_) => Err(ExecutorError::Io(io::Error::other("the executor's thread ended while it started"))),
+    let ended = |_| ExecutorError::Io(io::Error::other("the executor's thread ended while it started"));
+    let waker = standing.recv().map_err(ended)??;
+    // The first turn closes the channel.
+    while matches!(standing.recv_timeout(PARK_MAX), Err(RecvTimeoutError::Timeout)) {
+        waker.wake_by_ref();
     }
+    Ok(CoreThread { thread })
 }
 
 #[cfg(test)]
@@ -384,6 +397,28 @@ mod tests {
             order
         });
         assert_eq!(order, Some(vec!["caller", "caller, still", "task"]));
+    }
+
+    /// strace delays one of the first system calls of an executor for longer than glommio's preemption timer.
+    #[test]
+    fn an_executor_starts_although_its_thread_stalls() {
+        use std::process::Command;
+        if !Command::new("strace").args(["-o/dev/null", "true"]).status().is_ok_and(|it| it.success()) {
+            return eprintln!("SKIPPED, strace is missing or denied");
+        }
+        for call in 1..=6 {
+            let output = Command::new("timeout")
+                .args(["30", "strace", "-f", "-o/dev/null", "--trace=io_uring_enter"])
+                .arg(format!("--inject=io_uring_enter:delay_exit=150000:when={call}"))
+                .arg(std::env::current_exe().expect("this program"))
+                .arg("a_spawned_task_runs_after_its_caller")
+                .output()
+                .expect("timeout runs");
+            assert!(
+                String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+                "call {call}: {output:?}"
+            );
+        }
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::Instant;
 /// the poll for completions and the first task of a turn, it takes the turn for an idle one
 /// (`executor/mod.rs:1455` and `1617`). The next timer or completion then continues those tasks, so there is
 /// always a next timer, even when the first one has fired and the task that would set another is one of them.
-const PARK_MAX: Duration = Duration::from_millis(200);
+pub(super) const PARK_MAX: Duration = Duration::from_millis(200);
 
 /// From this number of timers on, a new one expires in at most half the time that is left of the next one. It
 /// may wake the executor too early, which then sets another.
