@@ -39,8 +39,8 @@ pub(super) struct OutgoingLinks {
 }
 
 impl OutgoingLinks {
-    /// Opens and closes links as the members change. Core 0 also tells TLS which hosts are nodes: the members
-    /// and the `contacts`.
+    /// Opens and closes links as the members change. Core 0 also gives TLS the hosts of the members and
+    /// the `contacts`.
     pub(super) async fn run(self, contacts: Vec<String>) {
         let runner = &self.node.runner;
         if self.node.core == CoreId(0) && self.tls.is_for_peers() {
@@ -67,7 +67,7 @@ impl OutgoingLinks {
         }
     }
 
-    /// Tells TLS when this node has been without a leader for so long that it may have missed new members.
+    /// Notifies TLS when this node has been without a leader for so long that it may have missed new members.
     async fn watch_leader(self) {
         let (runner, mut timeouts) = (&self.node.runner, 0_u32);
         loop {
