@@ -165,3 +165,18 @@ fn a_public_key_encrypts_both_kinds_of_backup_at_every_target() {
     }
     verify(&command("backup - --timeout 30s").output().expect("kvctl was built").stdout);
 }
+
+#[test]
+fn an_archiver_without_a_key_ends_when_its_archive_gets_one() {
+    let mut source = Source::start(1, "app");
+    fs::write(source.path("key"), new_key_file().0).expect("a file");
+    let plain = source.writer("--interval 200ms", "archiving to");
+    source.write(5);
+    source.archived();
+    let encrypting = source.writer("--interval 200ms --encryption-key-file key", "archiving to");
+    assert_exit(source.exit_of(plain), 2, "restart it with that key");
+    let revision = source.write(5);
+    source.stop(encrypting);
+    source.kvctl("archive verify archive --encryption-key-file key", 0, "ok");
+    source.restore("--encryption-key-file key", 0, &revision.to_string());
+}

@@ -31,6 +31,8 @@ pub enum Fault {
     RecordsWaiting,
     #[error("another cluster has answered; if that continues, correct --endpoints and restart the archiver")]
     TwoClusters,
+    #[error("the archive has a key now, and this run does not encrypt: restart it with that key")]
+    KeyAdded,
 }
 
 impl Fault {
@@ -44,7 +46,7 @@ impl Fault {
     /// Whether only an operator can end it.
     #[must_use]
     pub fn is_final(&self) -> bool {
-        matches!(self, Self::OtherHistory(..) | Self::NoSnapshotRevision)
+        matches!(self, Self::OtherHistory(..) | Self::NoSnapshotRevision | Self::KeyAdded)
     }
 }
 

@@ -67,10 +67,9 @@ pub async fn create_if_missing(archiver: &Archiver) -> Result<bool, ArchiveError
 
 /// # Errors
 /// A later run has given the archive a key, and this one has none.
-pub async fn check_key(archiver: &Archiver) -> Result<(), ArchiveError> {
+pub async fn check_key(archiver: &Archiver) -> Result<(), Fault> {
     if archiver.store.key().is_none() && exists(archiver.store.stat(KEY_CHECK).await)? {
-        let text = "the archive has a key now, and this run does not encrypt: restart it with that key";
-        return Err(ArchiveError::Settings(text.into()));
+        return Err(Fault::KeyAdded);
     }
     Ok(())
 }

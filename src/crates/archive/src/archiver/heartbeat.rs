@@ -1,27 +1,28 @@
 //! Replaces the marker of this run in every interval, and checks that the archive still exists.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::header::{check_key, create_if_missing};
 use super::shared::Archiver;
-use crate::error::ArchiveError;
+use crate::fault::Fault;
 use crate::marker;
 
-pub async fn keep_beating(archiver: &Archiver) -> Infallible {
+/// Returns when the archive has a key that this run lacks.
+pub async fn keep_beating(archiver: &Archiver) {
     let mut retries = archiver.retries("writing the marker".into(), Duration::ZERO);
     loop {
         sleep(archiver.config.interval).await;
         match beat(archiver).await {
             Ok(()) => retries.succeeded(),
-            Err(error) => retries.report(&error.into()),
+            Err(Fault::KeyAdded) => return,
+            Err(fault) => retries.report(&fault),
         }
     }
 }
 
-pub async fn beat(archiver: &Archiver) -> Result<(), ArchiveError> {
+pub async fn beat(archiver: &Archiver) -> Result<(), Fault> {
     let mut previous = archiver.marker.lock().await;
     if create_if_missing(archiver).await? {
         archiver.warn("gap: the archive was removed, so it begins again");

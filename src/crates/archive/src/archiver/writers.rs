@@ -24,7 +24,7 @@ pub struct Writers<L> {
     archiver: Rc<Archiver>,
     list: L,
     tasks: JoinSet<Result<(), Fault>>,
-    heartbeat: JoinSet<Infallible>,
+    heartbeat: JoinSet<()>,
 }
 
 impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
@@ -69,7 +69,7 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
         Ok(())
     }
 
-    /// Follows the list of keyspaces, until a writer fails for good.
+    /// Follows the list of keyspaces, until a writer fails for good or the archive gets a key.
     pub async fn supervise(&mut self) -> Result<Infallible, Fault> {
         let archiver = Rc::clone(&self.archiver);
         let mut retries = archiver.retries("listing the keyspaces".into(), Duration::ZERO);
@@ -79,8 +79,9 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
                 let _ = timeout(interval, archiver.settings.changed.notified()).await;
                 None
             };
-            if let Some(ended) = or(self.tasks.join_next(), due).await {
-                ended.expect("a writer does not panic")?;
+            let key_added = async { Some(self.heartbeat.join_next().await?.map(|()| Err(Fault::KeyAdded))) };
+            if let Some(ended) = or(key_added, or(self.tasks.join_next(), due)).await {
+                ended.expect("a task does not panic")?;
             }
             match (self.list)().await {
                 Ok(names) => {
@@ -101,6 +102,11 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
     /// # Errors
     /// The archive may lack an acknowledged write.
     pub async fn stop(&mut self) -> Result<(), Fault> {
+        if self.heartbeat.is_empty() {
+            // The last changes would be plain.
+            self.tasks.shutdown().await;
+            return Err(Fault::KeyAdded);
+        }
         let archiver = Rc::clone(&self.archiver);
         // A keyspace may have been created or deleted since the last list.
         let listed = timeout(LIST_INTERVAL, (self.list)()).await.ok().and_then(Result::ok);
