@@ -2,6 +2,7 @@
 //! needed.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use distribkv_base::ids::{CoreId, Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::Planted;
 use distribkv_env::{Env as _, OpenMode};
+use distribkv_log::format::batch::SegmentId;
 use distribkv_log::format::segment::segment_name;
 use distribkv_log::{Append, Lane, LaneConfig, OnDamage, Space, TableRef, TableSet, table_name};
 use distribkv_raft::{Entry, HardState};
@@ -141,22 +143,28 @@ fn fast_appends_do_not_wait_for_the_next_segment() {
 }
 
 #[test]
-fn closing_a_lane_removes_an_unfinished_spare_segment() {
-    let machine = run(|env, _| async move {
-        let lane = open(&env, 16 << 20).await;
-        let running = lane.clone().run();
-        env.spawn({
-            let env = env.clone();
-            async move {
-                env.sleep(Duration::from_millis(50)).await;
-                lane.close();
-            }
+fn a_lane_that_closes_at_any_time_leaves_no_segment_outside_its_manifest() {
+    let mut counts = BTreeSet::new();
+    for step in 0..240 {
+        let segments = Rc::new(Cell::new(0));
+        let in_use = Rc::clone(&segments);
+        let machine = run(|env, _| async move {
+            let lane = open(&env, 2 << 20).await;
+            let closing = lane.clone();
+            env.clone().spawn(async move {
+                env.sleep(Duration::from_micros(step * DISK_US / 2)).await;
+                closing.close();
+            });
+            lane.clone().run().await;
+            in_use.set(lane.status().segments);
         });
-        running.await;
-    });
-    let names = machine.disk().names(Path::new(DIR)).expect("the lane exists");
-    let segments: Vec<_> = names.into_iter().filter(|name| name.starts_with("seg-")).collect();
-    assert_eq!(segments, [segment_name(distribkv_log::format::batch::SegmentId(1))]);
+        let names = machine.disk().names(Path::new(DIR)).expect("the lane exists");
+        let files: Vec<_> = names.into_iter().filter(|name| name.starts_with("seg-")).collect();
+        let expected: Vec<_> = (1..=segments.get() as u64).map(SegmentId).map(segment_name).collect();
+        assert_eq!(files, expected, "closed at step {step}");
+        counts.insert(files.len());
+    }
+    assert_eq!(counts, [1, 2].into(), "the steps must span the whole preallocation");
 }
 
 /// A mostly idle shard needs only its hard state from the oldest segment. The lane writes this hard state

@@ -287,8 +287,7 @@ impl<E: Env> Maintenance<E> {
                 return self.remove(&shared.path(old)).await;
             }
             let made = self.recycle(old, place, bytes).await?;
-            self.enter(made);
-            return Ok(());
+            return self.enter(made).await;
         }
         let preallocation =
             Preallocation::begin(&shared.env, &shared.dir, place, shared.spare_bytes()).await?;
@@ -309,8 +308,7 @@ impl<E: Env> Maintenance<E> {
         let (mut preallocation, _) = self.preallocation.take().expect("preallocation has begun");
         if preallocation.is_complete() {
             let made = preallocation.finish(&self.shared.dir).await?;
-            self.enter(made);
-            return Ok(());
+            return self.enter(made).await;
         }
         let env = &self.shared.env;
         let began = env.now();
@@ -322,8 +320,14 @@ impl<E: Env> Maintenance<E> {
         Ok(())
     }
 
-    /// Adds a segment to the manifest, together with all segment ends that are known by now.
-    fn enter(&mut self, made: ActiveSegment<E>) {
+    /// Adds a segment to the manifest, together with all segment ends that are known by now. If the lane has
+    /// ended meanwhile, no manifest will name the file, so it is removed.
+    async fn enter(&mut self, made: ActiveSegment<E>) -> Result<(), LogFailure> {
+        if self.is_over() {
+            // If this fails, the next start removes the file.
+            let _ = self.shared.env.remove(&self.shared.path(made.place().segment)).await;
+            return Ok(());
+        }
         for (id, end) in self.shared.segments.borrow().own_ends() {
             self.file.manifest.record_end(id, end);
         }
@@ -331,6 +335,7 @@ impl<E: Env> Maintenance<E> {
         self.file.manifest.enter(SegmentMeta { id, salt, bytes: made.bytes(), end: None });
         self.made = Some(made);
         self.is_changed = true;
+        Ok(())
     }
 
     /// Turns a released file into a new segment. If there is no space for that now, the file is removed.
