@@ -28,7 +28,7 @@ pub struct LaneConfig {
     pub batch_delay: Duration,
     /// Maximum bytes queued and in flight, at least `batch_bytes_max`.
     pub queue_bytes_max: usize,
-    /// Idle time after which the last batch is sealed.
+    /// Idle time after which the last batch is sealed. Frequent seals are delayed by up to 250 ms.
     pub seal_after: Duration,
     /// What recovery does about damage.
     pub damage: OnDamage,

@@ -29,6 +29,13 @@ use crate::read::index::Notes;
 /// A batch with fewer entries does not make the next one wait for more appends.
 const GROUP_ENTRIES_MIN: u64 = 8;
 
+/// The mean time between two seals of an open lane. A seal and its reach mark are two durable writes, so a
+/// seal after each append of a light load would triple the writes.
+const SEAL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The seals that may follow each other faster, after a quiet time.
+const SEAL_BURST_MAX: u32 = 8;
+
 /// The writer's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -69,6 +76,8 @@ pub(crate) struct GroupCommit {
     /// The last durable batch.
     last: Mark,
     is_sealed: bool,
+    /// The time at which all seals so far are paid for, at one in each [`SEAL_INTERVAL`].
+    seals_paid_at: Instant,
     /// When the last batch became durable.
     written_at: Instant,
     /// Whether the last batch held enough entries for the next one to wait for more.
@@ -89,6 +98,7 @@ impl GroupCommit {
             queue: Queue::default(),
             last,
             is_sealed,
+            seals_paid_at: now,
             written_at: now,
             was_grouped: false,
             in_flight_since: None,
@@ -157,11 +167,13 @@ impl GroupCommit {
         if config.planted.is(PlantedBug::NeverSealed) {
             self.is_sealed = true;
         }
-        let idle = now.since(self.written_at);
+        let until_idle = config.seal_after.saturating_sub(now.since(self.written_at));
+        let until_paid = self.seals_paid_at.since(now).saturating_sub(SEAL_INTERVAL * (SEAL_BURST_MAX - 1));
+        let wait = until_idle.max(until_paid);
         match (self.is_sealed, is_closing) {
             (true, true) => Step::End,
             (true, false) => Step::Wait,
-            (false, false) if idle < config.seal_after => Step::WaitFor(config.seal_after - idle),
+            (false, false) if !wait.is_zero() => Step::WaitFor(wait),
             (false, _) => Step::Write(Plan::EMPTY),
         }
     }
@@ -205,6 +217,9 @@ impl GroupCommit {
     ) {
         self.last = batch.mark;
         self.is_sealed = batch.is_seal;
+        if batch.is_seal {
+            self.seals_paid_at = self.seals_paid_at.max(now) + SEAL_INTERVAL;
+        }
         self.written_at = now;
         let stats = &mut self.stats;
         stats.batches += 1;
@@ -316,5 +331,25 @@ mod tests {
         assert_eq!(write(&mut commit, at(50), &mut completions), Vec::<u64>::new());
         assert_eq!(commit.next_step(at(50), &config(), false), Step::Wait);
         assert_eq!(commit.next_step(at(50), &config(), true), Step::End);
+    }
+
+    #[test]
+    fn a_light_load_gets_few_seals_and_its_last_batch_gets_one() {
+        let (mut commit, mut completions) =
+            (GroupCommit::new(Mark::default(), true, at(0)), Completions::default());
+        let mut seals = Vec::new();
+        for millis in 0..11_000 {
+            if millis % 60 == 0 && millis < 10_000 {
+                enqueue(&mut commit, millis, 1, at(millis));
+            }
+            let Step::Write(plan) = commit.next_step(at(millis), &config(), false) else { continue };
+            write(&mut commit, at(millis), &mut completions);
+            if plan == Plan::EMPTY {
+                seals.push(millis);
+            }
+        }
+        assert_eq!(seals[..3], [50, 110, 170], "the first seals are not delayed");
+        assert!((40..=49).contains(&seals.len()), "{seals:?}");
+        assert!((9960..=9960 + 250).contains(&seals[seals.len() - 1]), "{seals:?}");
     }
 }
