@@ -272,14 +272,17 @@ impl Raft {
     /// have no effect, so a driver may sleep and deliver them afterwards.
     #[must_use]
     pub fn ticks_until_due(&self) -> u32 {
-        let is_settled = self.recovery.standing() == Standing::Whole && self.writes.is_idle();
-        match &self.role {
-            _ if !is_settled => 1,
+        let until_role_acts = match &self.role {
+            _ if self.recovery.standing() != Standing::Whole => 1,
             RoleState::Leader(own) => own.ticks_until_due(&self.config, self.now_tick, self.commit),
             RoleState::Follower { .. } | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.timer.ticks_until_due(&self.config)
             }
-        }
+        };
+        let Some(age) = self.writes.oldest_age(self.now_tick) else { return until_role_acts };
+        let age = u32::try_from(age).unwrap_or(u32::MAX);
+        let until_disk_stalls = self.config.election_ticks.saturating_sub(age) + 1;
+        until_role_acts.min(until_disk_stalls)
     }
 
     /// Handles a message. It may be outdated, duplicated or invalid.

@@ -166,6 +166,15 @@ impl Calls {
         self.count
     }
 
+    /// The earliest time at which [`Self::tick`] is needed. A call that is not sent needs every tick.
+    pub(crate) fn due_at(&self, now: Instant) -> Instant {
+        match self.count {
+            0 => Instant::MAX,
+            count if count > self.sent.len() => now,
+            _ => self.attention_at,
+        }
+    }
+
     /// Opens a stream of ordered calls, and returns its number.
     pub(crate) fn open_stream(&mut self) -> u64 {
         self.streams.open()

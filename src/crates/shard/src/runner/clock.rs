@@ -18,8 +18,8 @@
 //!   arrived would seem silent for as long as the core slept.
 //! - Ticks from the due one on are counted after the queued events. So a process that was suspended reads
 //!   the messages of its peers before it considers them silent.
-//! - Every tick is due while a call, a write, a transfer or a repair is in progress, a table waits for a
-//!   permit, or a disk is short of space.
+//! - Every tick is due while a call waits to be sent, a transfer or a repair is in progress, a table waits
+//!   for a permit, or a disk is short of space. A sent call or a write needs a tick only when it is late.
 //!
 //! The runner drives this clock. The replicas and the calls define what a tick does.
 
@@ -67,6 +67,11 @@ impl Clock {
         let ticks = until.0.saturating_sub(self.counted_to.0) / tick;
         self.counted_to.0 += ticks * tick;
         ticks
+    }
+
+    /// The ticks that are not counted yet, up to the first one at or after a time.
+    pub(super) fn ticks_until(&self, time: Instant) -> u32 {
+        time.0.saturating_sub(self.counted_to.0).div_ceil(micros(self.tick)).try_into().unwrap_or(u32::MAX)
     }
 
     /// The most ticks of one sleep.

@@ -237,15 +237,15 @@ impl<E: Env> Core<E> {
     }
 
     /// The ticks until the next one that can have an effect.
-    pub(super) fn ticks_until_due(&self, level: Level) -> u32 {
+    pub(super) fn ticks_until_due(&self, level: Level, now: Instant) -> u32 {
         let is_short =
             level != Level::Enough || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
-        let waits = self.routes.calls().len() > 0 || self.config.permits.snapshots.are_awaited();
-        if waits || self.is_draining || is_short {
+        if self.config.permits.snapshots.are_awaited() || self.is_draining || is_short {
             return 1;
         }
         // Never more ticks than may be counted at once.
-        let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max()).max(1);
+        let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max());
+        let max = max.min(self.clock.ticks_until(self.routes.calls().due_at(now))).max(1);
         if self.is_entitled { self.shards.ticks_until_due().min(max) } else { max }
     }
 

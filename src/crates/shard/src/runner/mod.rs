@@ -501,7 +501,7 @@ impl<E: Env> Runner<E> {
         drop(core);
         out.reads.into_iter().for_each(|read| self.read_log(read));
         self.storage.turn(out.storage, now, random);
-        let ticks = self.core.borrow().ticks_until_due(self.storage.space().level);
+        let ticks = self.core.borrow().ticks_until_due(self.storage.space().level, now);
         self.core.borrow_mut().clock.plan(ticks, now);
         if resumes {
             self.env.spawn(self.clone().resume());
