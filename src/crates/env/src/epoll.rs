@@ -2,7 +2,7 @@
 //!
 //! - Tasks have no budget. With one, a socket or a channel that is ready could return `Pending`.
 //! - A panic in a task ends the executor.
-//! - tokio's timers round up to a millisecond, and merges pause for 20 µs. So sleeps use a timerfd.
+//! - Sleeps use a [timerfd](crate::timers).
 
 use std::future::Future;
 use std::io;
@@ -11,16 +11,13 @@ use std::panic::AssertUnwindSafe;
 use std::task::{Context, Poll};
 
 use futures_lite::FutureExt as _;
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::task::coop::unconstrained;
 
-use crate::Instant;
 use crate::pool::Pool;
 use crate::signal::Signal;
+use crate::{Instant, timers};
 
 thread_local! {
     static PANICKED: Signal = Signal::default();
@@ -71,24 +68,18 @@ pub(super) struct Timer {
 
 impl Timer {
     fn new() -> io::Result<Self> {
-        let file = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        Ok(Self {
-            file: crate::os::net::register(file).map_err(|(_, error)| error)?,
-            expires_at: Instant::MAX,
-        })
+        let file = crate::os::net::register(timers::create()?).map_err(|(_, error)| error)?;
+        Ok(Self { file, expires_at: Instant::MAX })
     }
 
     /// Makes sure that the task is woken at `due` or before. `due` is after `now`.
     pub(super) fn wake_by(&mut self, due: Instant, now: Instant, context: &mut Context<'_>) {
-        // Setting the timer resets its count, so it is never read.
         while let Poll::Ready(Ok(mut expired)) = self.file.poll_read_ready(context) {
             expired.clear_ready();
             self.expires_at = Instant::MAX;
         }
         if due < self.expires_at {
-            let it_value = Timespec::try_from(due.since(now)).expect("2^64 microseconds fit");
-            let once = Itimerspec { it_interval: Timespec::default(), it_value };
-            timerfd_settime(&self.file, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
+            timers::set(&self.file, due, now);
             self.expires_at = due;
         }
     }

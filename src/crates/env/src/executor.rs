@@ -86,7 +86,9 @@ impl ExecutorOptions {
         if backend != Some(Backend::Epoll) {
             match self.build_on_rings() {
                 Err(error) if backend.is_none() => backend::fall_back(error.to_string()),
-                built => return built.map(|built| Executor::Uring(Box::new(built))),
+                built => {
+                    return Ok(Executor::Uring(Box::new(built?), Timers::new().map_err(ExecutorError::Io)?));
+                }
             }
         }
         // Tables are locked in memory as far as the limit allows.
@@ -130,14 +132,14 @@ fn remedy_for_denial(disabled: Option<&str>) -> &'static str {
 }
 
 enum Executor {
-    Uring(Box<LocalExecutor>),
+    Uring(Box<LocalExecutor>, Timers),
     Epoll(epoll::Executor, epoll::Timer),
 }
 
 impl Executor {
     /// A waker with which another thread can end a park before the first turn, when no timer is set yet.
     fn waker(&self) -> Waker {
-        let Self::Uring(executor) = self else { return Waker::noop().clone() };
+        let Self::Uring(executor, _) = self else { return Waker::noop().clone() };
         let (sender, receiver) = mpsc::channel();
         // Waking a task that has ended still wakes its executor.
         executor.spawn(poll_fn(move |context| Poll::Ready(sender.send(context.waker().clone())))).detach();
@@ -148,12 +150,13 @@ impl Executor {
     fn run<T: 'static>(self, task: Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
         let sleeps = Sleeps::of_thread();
         match self {
-            Self::Uring(executor) => {
-                let (_running, mut timers) = (Running::begin(), Timers::default());
+            Self::Uring(executor, mut timers) => {
+                let _running = Running::begin();
                 Some(executor.run(async move {
-                    // This call runs the task at once. glommio may park before any later turn, and only a
-                    // timer of this task ends that: see `timers`.
-                    let timer = sleeps.run_timer(move |due, now, context| timers.wake_by(due, now, context));
+                    // These calls run their tasks at once. glommio may park before any later turn, and only a
+                    // timer ends that: see `timers`.
+                    timers.start(&sleeps.changed);
+                    let timer = sleeps.run_timer(move |due, now, _| timers.expire_by(due, now));
                     glommio::spawn_local(timer).detach();
                     task.await
                 }))

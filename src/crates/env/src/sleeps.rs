@@ -1,7 +1,6 @@
 //! The sleeps of one executor: which task waits for which point in time.
 //!
-//! All sleeps share the timers of the backend, which wake one task for the earliest of them.
-//! [`crate::timers`] explains why a sleep has no timer of its own.
+//! All sleeps share the [timers](crate::timers) of the backend, which wake one task for the earliest of them.
 //!
 //! Invariant: a pending sleep has one entry, however often it is polled; a dropped sleep has none.
 
@@ -25,8 +24,7 @@ static ORIGIN: OnceLock<u64> = OnceLock::new();
 /// The monotonic clock of this process.
 ///
 /// It is `CLOCK_BOOTTIME`. `CLOCK_MONOTONIC` stands still while the host is suspended, so a leader would
-/// trust its lease after the other nodes have elected a new one. glommio's timers do run on that clock: a
-/// sleep that became due in a suspend ends with the next of them.
+/// trust its lease after the other nodes have elected a new one.
 pub(super) fn now() -> Instant {
     let origin = *ORIGIN.get_or_init(micros_since_boot);
     Instant(micros_since_boot().saturating_sub(origin))
@@ -42,8 +40,8 @@ fn micros_since_boot() -> u64 {
 pub(super) struct Sleeps {
     pending: RefCell<BTreeMap<(Instant, u64), Waker>>,
     next_number: Cell<u64>,
-    /// Raised when a sleep becomes the earliest one.
-    earliest_changed: Signal,
+    /// Raised when a sleep becomes the earliest one, or a timer of io_uring has expired.
+    pub(super) changed: Signal,
 }
 
 impl Sleeps {
@@ -70,7 +68,7 @@ impl Sleeps {
     ) {
         poll_fn(|context| {
             // Clears the signal, and waits for the next one.
-            while pin!(self.earliest_changed.wait()).poll(context).is_ready() {}
+            while pin!(self.changed.wait()).poll(context).is_ready() {}
             let now = now();
             self.wake_due(now);
             let earliest = self.pending.borrow().first_key_value().map_or(Instant::MAX, |((due, _), _)| *due);
@@ -119,7 +117,7 @@ impl Future for Sleep {
             None => {
                 pending.insert(key, context.waker().clone());
                 if pending.first_key_value().is_some_and(|(first, _)| *first == key) {
-                    self.sleeps.earliest_changed.raise();
+                    self.sleeps.changed.raise();
                 }
             }
         }

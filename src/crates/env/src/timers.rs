@@ -1,28 +1,27 @@
-//! The timers that an executor has registered with glommio.
+//! The timers of an executor, which are timerfds on both backends.
 //!
-//! glommio cannot be relied on to remove a timer. The lines are those of glommio-ng 0.12.0:
+//! tokio's timers round up to a millisecond, and merges pause for 20 µs. glommio's timers have these
+//! drawbacks, with the lines of glommio-ng 0.12.0:
 //!
-//! - It numbers timers with 64 bits, but removes them by the lower 32 (`timer/reactor_adapter.rs:62` and
-//!   `69`). After 2^32 timers, which a loaded core reaches within days, a dropped timer stays until it
-//!   expires.
-//! - A timer registers itself again with every poll (`timer/timer_impl.rs:170`).
-//! - With more than 256 timers it changes to a wheel for good (`timer/staged_wheel.rs:126`), which first
-//!   steps through every millisecond since the start of the executor (`timer/timing_wheel.rs:227`). That
-//!   stops the core for seconds, and from then on timers expire up to a millisecond early.
+//! - A pending one is submitted before each sleep of the executor, and cancelled after it
+//!   (`sys/uring.rs:2042` and `2075`). A timerfd stays armed.
+//! - They are numbered with 64 bits, but removed by the lower 32 (`timer/reactor_adapter.rs:62` and `69`).
+//! - With more than 256 of them, a wheel first steps through every millisecond since the start of the
+//!   executor (`timer/timing_wheel.rs:227`), which stops the core for seconds.
 //!
-//! Invariants:
-//! - A timer is polled once, and kept until it has expired.
-//! - There are at most [`TIMERS_MAX`] of them.
-//! - An executor never sleeps longer than [`PARK_MAX`], even if no task sleeps.
+//! Invariant: an executor on io_uring never sleeps longer than [`PARK_MAX`], even if no task sleeps.
 
-use std::future::Future as _;
-use std::pin::Pin;
-use std::task::Context;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
-use glommio::timer::Timer;
+use glommio::io::PollableFd;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+};
 
 use crate::Instant;
+use crate::signal::Signal;
 
 /// The longest time between two turns of an executor.
 ///
@@ -32,64 +31,80 @@ use crate::Instant;
 /// always a next timer, even when the first one has fired and the task that would set another is one of them.
 pub(super) const PARK_MAX: Duration = Duration::from_millis(200);
 
-/// From this number of timers on, a new one expires in at most half the time that is left of the next one. It
-/// may wake the executor too early, which then sets another.
-const EXACT_TIMERS_MAX: usize = 32;
-
-/// The most timers: the time of [`PARK_MAX`] can be halved only so often before no microsecond is left.
-const TIMERS_MAX: usize = EXACT_TIMERS_MAX + PARK_MAX.as_micros().ilog2() as usize + 1;
-
-/// The timers of one task that have not expired, the earliest last.
-#[derive(Default)]
-pub(super) struct Timers(Vec<(Instant, Timer)>);
-
-impl Timers {
-    /// Makes sure that the task is woken at `due` or before.
-    pub(super) fn wake_by(&mut self, due: Instant, now: Instant, context: &mut Context<'_>) {
-        while self.0.pop_if(|(at, _)| *at <= now).is_some() {}
-        let due = due.min(now + PARK_MAX);
-        let next = self.0.last().map_or(Instant::MAX, |(at, _)| *at);
-        if due < next {
-            let at = if self.0.len() < EXACT_TIMERS_MAX { due } else { due.min(now + next.since(now) / 2) };
-            self.0.push(start(at, now, context));
-        }
-        if let [(only, _)] = self.0[..] {
-            self.0.insert(0, start(only + PARK_MAX, now, context));
-        }
-        assert!(self.0.len() <= TIMERS_MAX, "{} timers are pending", self.0.len());
-    }
+/// Creates a timer that is not set.
+pub(super) fn create() -> io::Result<OwnedFd> {
+    Ok(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?)
 }
 
-/// Registers a timer, or wakes the task if the time has come.
-fn start(at: Instant, now: Instant, context: &mut Context<'_>) -> (Instant, Timer) {
-    let mut timer = Timer::new(at.since(now));
-    if Pin::new(&mut timer).poll(context).is_ready() {
-        context.waker().wake_by_ref();
+/// Sets a timer to `due`, which is after `now`. That also resets its count, so it is never read.
+pub(super) fn set(timer: impl AsFd, due: Instant, now: Instant) {
+    let it_value = Timespec::try_from(due.since(now)).expect("2^64 microseconds fit");
+    let once = Itimerspec { it_interval: Timespec::default(), it_value };
+    timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
+}
+
+/// The timers of an executor on io_uring, each with the time of its expiry.
+pub(super) struct Timers {
+    next: (OwnedFd, Instant),
+    /// It expires only if glommio parks after the other one has expired.
+    spare: (OwnedFd, Instant),
+}
+
+impl Timers {
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self { next: (create()?, Instant(0)), spare: (create()?, Instant(0)) })
     }
-    (at, timer)
+
+    /// Starts the tasks that raise a signal after each expiry. They make their first requests within this
+    /// call, and `self` has to live as long as the executor runs.
+    pub(super) fn start(&self, expired: &Signal) {
+        for (timer, _) in [&self.next, &self.spare] {
+            let timer = PollableFd::new(timer.as_raw_fd()).expect("a glommio executor runs this task");
+            let expired = expired.clone();
+            let wait = async move {
+                loop {
+                    // After an error, the signal is raised too early, which is harmless.
+                    let _ = timer.readable().await;
+                    expired.raise();
+                }
+            };
+            glommio::spawn_local(wait).detach();
+        }
+    }
+
+    /// Makes sure that a timer expires at `due` or before. `due` is after `now`.
+    pub(super) fn expire_by(&mut self, due: Instant, now: Instant) {
+        let due = due.min(now + PARK_MAX);
+        if self.next.1 <= now || due < self.next.1 {
+            set(&self.next.0, due, now);
+            self.next.1 = due;
+        }
+        if self.spare.1 < self.next.1 + PARK_MAX / 4 {
+            self.spare.1 = self.next.1 + PARK_MAX;
+            set(&self.spare.0, self.spare.1, now);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::task::Waker;
+    use rustix::time::timerfd_gettime;
 
     use super::*;
 
     #[test]
-    fn ever_earlier_times_need_few_timers_and_none_is_late() {
-        if let Err(error) = crate::os::uring::probe() {
-            return eprintln!("SKIPPED, no io_uring: {error}");
+    fn no_timer_is_late_and_another_always_follows() {
+        let mut timers = Timers::new().expect("there are free descriptors");
+        let mut random = 1_u64;
+        for now in (0..3_000_000).step_by(700).map(Instant) {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let due = Instant(now.0 + 1 + (random >> 44));
+            timers.expire_by(due, now);
+            let (next, spare) = (timers.next.1, timers.spare.1);
+            assert!(now < next && next <= due && next <= now + PARK_MAX, "{now:?} {due:?} {next:?}");
+            assert!(next < spare && spare <= now + 2 * PARK_MAX, "{now:?} {next:?} {spare:?}");
         }
-        glommio::LocalExecutor::default().run(async {
-            let (mut timers, mut context) = (Timers::default(), Context::from_waker(Waker::noop()));
-            for due in (1..300_000).rev().map(Instant) {
-                timers.wake_by(due, Instant(0), &mut context);
-                let [.., (second, _), (first, _)] = timers.0[..] else { panic!("there is no next timer") };
-                assert!(first <= due && first < second && second <= first + PARK_MAX, "{first:?} {second:?}");
-            }
-            assert!((EXACT_TIMERS_MAX..=TIMERS_MAX).contains(&timers.0.len()));
-            timers.wake_by(Instant::MAX, Instant(1 << 40), &mut context);
-            assert_eq!(timers.0.len(), 2, "after a jump of the clock all timers are new");
-        });
+        let left = timerfd_gettime(&timers.next.0).expect("it is a timer").it_value;
+        assert!(Duration::try_from(left).is_ok_and(|left| left <= PARK_MAX), "{left:?}");
     }
 }
