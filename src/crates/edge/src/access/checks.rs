@@ -97,6 +97,17 @@ impl Access {
         }
     }
 
+    /// Whether a read may [run beside its check](super::read_with_check). A caller without the permission
+    /// causes no work.
+    pub(crate) fn may_read_early(
+        &self,
+        caller: &Caller,
+        consistency: Consistency,
+        requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+    ) -> bool {
+        consistency == Consistency::Linearizable && self.check(caller, requirement).is_ok()
+    }
+
     /// The freshness for [`Self::check_request`].
     pub(crate) fn freshness_of(&self, caller: &Caller, request: &Request) -> Freshness {
         let Request::Query { query, consistency } = request else { return Freshness::Confirmed };

@@ -3,7 +3,8 @@
 //! A change of the policy succeeds without a node that is paused or cut off, and no clock can show that node
 //! that it missed one: a virtual machine pauses together with its clocks. So a write or a linearizable read
 //! waits for a linearizable read of the policy, and is checked afterwards. One task of the core reads for all
-//! waiting requests, so the cost is latency and not throughput.
+//! waiting requests, so the cost is latency and not throughput. A read has no effect, so it may run
+//! [during that wait](read_with_check), and only its result waits for the check.
 //!
 //! The same holds for the catalog, which gives ports and names their meaning. It is read at the same time, if
 //! the keyspace of a waiting request depends on it. Such a request waits even while access control is off.
@@ -11,6 +12,7 @@
 //! Invariant: a read confirms them only for the requests that arrived before it began.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use super::methods::Requirement;
 use super::node::NodeAccess;
 use super::store::PolicyStore;
 use crate::Edge;
+use crate::budget::Reservation;
 use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::method::{Method, ShardCall, Unary};
 use crate::members::{CatalogStore, MemberError};
@@ -124,6 +127,32 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
         return Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown)));
     }
     Ok(())
+}
+
+/// Runs a read that the node's present policy permits, while `check` waits for a fresh policy and checks it.
+/// So the rounds of both groups overlap. No result is returned unless the check has passed, not even an error.
+///
+/// A result that waits for the check needs memory. If `hold` has none, the read is repeated afterwards.
+pub(crate) async fn read_with_check<T, Error, Read: Future<Output = Result<T, Error>>>(
+    check: impl Future<Output = Result<(), Error>>,
+    read: impl Fn() -> Read,
+    hold: impl FnOnce(&T) -> Option<Reservation>,
+) -> Result<T, Error> {
+    let (mut check, mut reading) = (pin!(check), pin!(read()));
+    let checked = async { check.as_mut().await.map(|()| None) };
+    let Some(result) = or(checked, async { Ok(Some(reading.as_mut().await)) }).await? else {
+        return reading.await;
+    };
+    let held = match result {
+        Ok(answer) => hold(&answer).map(|memory| (Ok(answer), Some(memory))),
+        Err(error) => Some((Err(error), None)),
+    };
+    check.await?;
+    if let Some((result, _memory)) = held {
+        return result;
+    }
+    reading.set(read());
+    reading.await
 }
 
 /// The freshness of the catalog for the first calls of a connection. `None`: this call needs no such wait.
@@ -296,5 +325,50 @@ fn release_due(waiters: &mut Vec<Waiter>, node: &NodeAccess, now: Instant) {
             (false, false) => Err(AccessError::UnknownPolicy),
         };
         waiter.sender.send(outcome);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use super::*;
+    use crate::budget::CoreBudget;
+
+    type Answer = Result<u32, &'static str>;
+
+    /// Runs a check and a read that take these numbers of turns. The nth read returns n. Also returns the
+    /// number of reads that began before the check ended.
+    fn run(check: (u32, Result<(), &'static str>), read: (u32, Answer), has_memory: bool) -> (Answer, u32) {
+        let (reads, early, budget) = (Cell::new(0), Cell::new(0), CoreBudget::new(100).connection(100));
+        let wait = async |turns| {
+            for _ in 0..turns {
+                yield_now().await;
+            }
+        };
+        let checking = async {
+            wait(check.0).await;
+            early.set(reads.get());
+            check.1
+        };
+        let reading = || async {
+            reads.update(|reads| reads + 1);
+            wait(read.0).await;
+            read.1.map(|_| reads.get())
+        };
+        let hold = |_: &u32| has_memory.then(|| budget.force_reserve(1));
+        (block_on(read_with_check(checking, reading, hold)), early.get())
+    }
+
+    #[test]
+    fn a_read_overlaps_its_check_and_reveals_nothing_without_it() {
+        for (check, read) in [(1, 3), (3, 1), (2, 2)] {
+            assert_eq!(run((check, Ok(())), (read, Ok(0)), true), (Ok(1), 1));
+            assert_eq!(run((check, Ok(())), (read, Err("compacted")), true), (Err("compacted"), 1));
+            assert_eq!(run((check, Err("denied")), (read, Ok(0)), true).0, Err("denied"));
+            assert_eq!(run((check, Err("denied")), (read, Ok(0)), false).0, Err("denied"));
+            assert_eq!(run((check, Err("denied")), (read, Err("compacted")), true).0, Err("denied"));
+        }
+        assert_eq!(run((3, Ok(())), (1, Ok(0)), false), (Ok(2), 1), "without memory it reads again");
     }
 }

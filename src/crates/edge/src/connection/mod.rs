@@ -410,7 +410,8 @@ where
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),
         };
-        let Some((accepted, active)) = self.calls.begin(&self.edge, accepted, active, context) else {
+        let Some((accepted, active)) = self.calls.begin(&self.edge, &self.budget, accepted, active, context)
+        else {
             return;
         };
         let (edge, budget) = (self.edge.clone(), self.budget.clone());

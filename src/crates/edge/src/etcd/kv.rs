@@ -4,6 +4,7 @@ use bytes::Bytes;
 use distribkv_client::wire::etcdserverpb::{ResponseHeader, response_op};
 use distribkv_env::Env;
 use distribkv_env::stages::Stage;
+use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Answer, Command, Query, Refusal, Sort};
 
 use super::call::{Call, Response, encode};
@@ -11,9 +12,11 @@ use super::lists::{self, KvResponse};
 use super::method::KvCall;
 use super::request::{self, KvRequest};
 use super::{convert, error, large_reads};
+use crate::access::read_with_check;
+use crate::budget::Reservation;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::{KeyspaceError, Served};
 use crate::store::Store;
 
 /// Larger answers are encoded on another thread, because they would block the executor for milliseconds.
@@ -27,37 +30,62 @@ pub(super) async fn answer<E: Env, S: Store>(
     let (env, stages) = (call.edge.env(), call.edge.store().stages());
     let (request, _reserved) =
         stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
-    let (served, reserved) = match request {
-        KvRequest::Change(command) => {
-            let deleted = if let Command::DeleteRange(it) = &command { Some(it.keys.clone()) } else { None };
-            let served = match (call.try_change(command).await?, deleted) {
-                (Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })), Some(keys)) => {
-                    return Box::pin(lists::delete(call, keys)).await;
-                }
-                (outcome, _) => outcome.map_err(|error| call.status_of(&error))?,
-            };
-            let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
-            (served, reserved)
-        }
+    match request {
+        KvRequest::Change(command) => change(call, command).await,
         KvRequest::Read(query, consistency) => {
-            call.authorize_query(&query, consistency).await?;
-            if let Query::Range { range, .. } = &query
-                && !range.keys.end.is_empty()
-                && range.sort == Sort::default()
-            {
-                return Box::pin(lists::range(call, range.clone(), consistency)).await;
+            let (access, check) = (call.edge.access(), call.authorize_query(&query, consistency));
+            let has_wait = !access.is_off() || call.edge.depends_on_catalog();
+            if has_wait && access.may_read_early(&call.caller, consistency, |rights| rights.query(&query)) {
+                let hold = |answer: &KvResponse| call.budget.try_reserve_spare(answer.unreserved_bytes());
+                return Box::pin(read_with_check(check, || read(call, &query, consistency), hold)).await;
             }
-            match call.read_long(query.clone(), consistency).await {
-                Ok(served) => (served, None),
-                Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
-                    let (served, reserved) =
-                        Box::pin(large_reads::repeat(call, query, consistency, bytes)).await?;
-                    (served, Some(reserved))
-                }
-                Err(error) => return Err(call.status_of(&error)),
-            }
+            check.await?;
+            read(call, &query, consistency).await
         }
+    }
+}
+
+async fn change<E: Env, S: Store>(call: &Call<'_, E, S>, command: Command) -> Result<KvResponse, Status> {
+    let deleted = if let Command::DeleteRange(it) = &command { Some(it.keys.clone()) } else { None };
+    let served = match (call.try_change(command).await?, deleted) {
+        (Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })), Some(keys)) => {
+            return Box::pin(lists::delete(call, keys)).await;
+        }
+        (outcome, _) => outcome.map_err(|error| call.status_of(&error))?,
     };
+    let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
+    respond(call, served, reserved).await
+}
+
+async fn read<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    query: &Query,
+    consistency: Consistency,
+) -> Result<KvResponse, Status> {
+    if let Query::Range { range, .. } = query
+        && !range.keys.end.is_empty()
+        && range.sort == Sort::default()
+    {
+        return Box::pin(lists::range(call, range.clone(), consistency)).await;
+    }
+    let (served, reserved) = match call.read_long(query.clone(), consistency).await {
+        Ok(served) => (served, None),
+        Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
+            let (served, reserved) =
+                Box::pin(large_reads::repeat(call, query.clone(), consistency, bytes)).await?;
+            (served, Some(reserved))
+        }
+        Err(error) => return Err(call.status_of(&error)),
+    };
+    respond(call, served, reserved).await
+}
+
+async fn respond<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    served: Served<Answer>,
+    reserved: Option<Reservation>,
+) -> Result<KvResponse, Status> {
+    let (env, stages) = (call.edge.env(), call.edge.store().stages());
     let (header, weight) = (call.header(&served), served.value.weight());
     let encoding = move || encode_answer(served.value, header);
     let (frame, mut reserved) = match reserved {

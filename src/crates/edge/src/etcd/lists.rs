@@ -39,6 +39,16 @@ pub(super) enum KvResponse {
     List(Box<List>),
 }
 
+impl KvResponse {
+    /// Its memory that no reservation covers.
+    pub(super) fn unreserved_bytes(&self) -> usize {
+        match self {
+            Self::Whole(Response { frame, reserved: None }) => frame.len(),
+            Self::Whole(_) | Self::List(_) => 0,
+        }
+    }
+}
+
 /// A message whose keys are sent in parts.
 #[derive(Default)]
 pub(super) struct List {

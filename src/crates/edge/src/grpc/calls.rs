@@ -56,6 +56,7 @@ impl<E: Env, S: Store> Calls<E, S> {
     pub(crate) fn begin(
         &mut self,
         edge: &Edge<E, S>,
+        budget: &Budget,
         opened: Opened,
         active: ActiveStream<E>,
         context: &mut Context<'_>,
@@ -79,7 +80,7 @@ impl<E: Env, S: Store> Calls<E, S> {
             Poll::Pending => return Some((Opened::Admitted(accepted), active)),
         };
         let deadline = edge.deadline(accepted.deadline);
-        match service::send_to_shard(edge, &accepted.caller, call, message, deadline) {
+        match service::send_to_shard(edge, budget, &accepted.caller, call, message, deadline) {
             Ok((pending, reserved)) => {
                 let reply = accepted.reply;
                 self.waiting.push(Waiting { call, pending, reply, deadline, active, _reserved: reserved });

@@ -16,7 +16,7 @@ use futures_lite::future::or;
 use prost::Message;
 
 use crate::Edge;
-use crate::access::{Caller, wait_for_policy};
+use crate::access::{Caller, read_with_check, wait_for_policy};
 use crate::budget::{Budget, Reservation};
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
@@ -51,7 +51,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
 ) -> Result<Bytes, Status> {
     match method {
         Unary::Shard(call) => {
-            let (pending, _reserved) = send_to_shard(edge, caller, call, message, deadline)?;
+            let (pending, _reserved) = send_to_shard(edge, budget, caller, call, message, deadline)?;
             let mut outcome = pending.answer.await;
             if let Ok(Answered { body: Body::Command(kv::Answer::SessionOpened { session, .. }), .. }) =
                 &mut outcome
@@ -129,6 +129,7 @@ pub(super) struct Read {
 /// flight until the reservation is dropped.
 pub(super) fn send_to_shard<E: Env, S: Store>(
     edge: &Edge<E, S>,
+    budget: &Budget,
     caller: &Caller,
     call: ShardCall,
     message: RawMessage,
@@ -139,7 +140,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         || edge.env().now(),
         || decode_request(edge, call, message),
     );
-    let (ShardRequest { shard, mut request }, reserved) = decoded?;
+    let (ShardRequest { shard, request }, reserved) = decoded?;
     let read = match &request {
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })
@@ -149,14 +150,40 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
     let answer = if edge.access().is_off() && !edge.depends_on_catalog() {
         Answering::Sent(edge.store().call(shard, request, deadline))
     } else {
-        let (edge, caller) = (edge.clone(), caller.clone());
+        let (edge, budget, caller) = (edge.clone(), budget.clone(), caller.clone());
         Answering::Checked(Box::pin(async move {
-            wait_for_policy(&edge, edge.access().freshness_of(&caller, &request), deadline).await?;
-            edge.access().check_request(&caller, &mut request)?;
-            edge.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
+            call_checked(&edge, &budget, &caller, ShardRequest { shard, request }, deadline).await
         }))
     };
     Ok((PendingCall { answer, read }, reserved))
+}
+
+/// Calls a shard, if a fresh policy permits that.
+async fn call_checked<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    ShardRequest { shard, mut request }: ShardRequest,
+    deadline: Instant,
+) -> Result<Answered, Status> {
+    let access = edge.access();
+    let fresh = wait_for_policy(edge, access.freshness_of(caller, &request), deadline);
+    let send = |request| async move {
+        edge.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
+    };
+    if let Request::Query { query, consistency } = &request
+        && access.may_read_early(caller, *consistency, |rights| rights.native_query(query))
+    {
+        let check = async {
+            fresh.await?;
+            Ok(access.check(caller, |rights| rights.native_query(query))?)
+        };
+        let hold = |answered: &Answered| budget.try_reserve_spare(answered.weight());
+        return read_with_check(check, || send(request.clone()), hold).await;
+    }
+    fresh.await?;
+    access.check_request(caller, &mut request)?;
+    send(request).await
 }
 
 /// Decodes and validates a message.
