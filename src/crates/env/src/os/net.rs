@@ -73,6 +73,12 @@ pub fn adopt(stream: TcpStream) -> glommio::net::TcpStream {
     unsafe { glommio::net::TcpStream::from_raw_fd(stream.into_raw_fd()) }
 }
 
+/// The reverse of [`adopt`].
+pub(crate) fn release(stream: glommio::net::TcpStream) -> TcpStream {
+    // SAFETY: the descriptor is a socket that `stream` alone owned and gives up here.
+    unsafe { TcpStream::from_raw_fd(stream.into_raw_fd()) }
+}
+
 /// Sends as many bytes as the socket has room for, and returns their number.
 pub fn send(socket: RawFd, bytes: &[u8]) -> io::Result<usize> {
     let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;

@@ -5,7 +5,7 @@
 //! arrive between the two steps.
 
 use std::io;
-use std::net::{Shutdown, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -80,12 +80,5 @@ impl Registered {
             }
             readiness.clear_ready();
         }
-    }
-}
-
-impl Drop for Registered {
-    fn drop(&mut self) {
-        // An error means that the connection has ended already.
-        let _ = self.socket().shutdown(Shutdown::Both);
     }
 }

@@ -1,7 +1,7 @@
 //! The connections and listeners of an executor, on either [backend](crate::backend).
 //!
 //! Invariants:
-//! - A dropped socket is shut down, which the peer notices at once.
+//! - A dropped socket is shut down, which the peer notices at once, unless another executor has taken it.
 //! - A write calls the kernel first, and waits only if the socket has no room.
 
 use std::io;
@@ -27,7 +27,10 @@ mod epoll;
 mod uring;
 
 /// A TCP connection of the executor on this thread. It has no buffer.
-pub struct Socket(Connection);
+pub struct Socket {
+    connection: Connection,
+    is_handed_over: bool,
+}
 
 enum Connection {
     Uring(UringSocket),
@@ -37,42 +40,66 @@ enum Connection {
 impl Socket {
     /// Connects to an address, or fails after `timeout`.
     pub async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
-        Ok(Self(match Backend::of_thread() {
+        let connection = match Backend::of_thread() {
             Backend::IoUring => Connection::Uring(UringSocket::connect(address, timeout).await?),
             Backend::Epoll => Connection::Epoll(Registered::connect(address, timeout).await?),
-        }))
+        };
+        Ok(Self { connection, is_handed_over: false })
     }
 
     /// Turns Nagle's algorithm off.
     pub fn set_nodelay(&self) -> io::Result<()> {
-        match &self.0 {
-            Connection::Uring(socket) => socket.set_nodelay(),
-            Connection::Epoll(socket) => socket.socket().set_tcp_nodelay(true),
+        self.socket().set_tcp_nodelay(true)
+    }
+
+    /// Returns the connection for another executor. The caller must drop this socket without using it again.
+    ///
+    /// `None`: the last read or write still waits for the socket, or the process has no free descriptor.
+    pub fn hand_over(&mut self) -> Option<net::TcpStream> {
+        if matches!(&self.connection, Connection::Uring(socket) if socket.has_request()) {
+            return None;
+        }
+        let copy = self.socket().try_clone().ok()?;
+        self.is_handed_over = true;
+        Some(copy.into())
+    }
+
+    fn socket(&self) -> SockRef<'_> {
+        match &self.connection {
+            Connection::Uring(socket) => socket.socket(),
+            Connection::Epoll(socket) => socket.socket(),
+        }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if !self.is_handed_over {
+            // An error means that the connection has ended already, and its requests with it.
+            let _ = self.socket().shutdown(Shutdown::Both);
         }
     }
 }
 
 impl From<glommio::net::TcpStream> for Socket {
     fn from(stream: glommio::net::TcpStream) -> Self {
-        Self(Connection::Uring(stream.into()))
+        os::net::release(stream).into()
     }
 }
 
 impl From<net::TcpStream> for Socket {
     fn from(stream: net::TcpStream) -> Self {
-        match Backend::of_thread() {
-            Backend::IoUring => os::net::adopt(stream).into(),
-            Backend::Epoll => Self(Connection::Epoll(Registered::new(stream.into()))),
-        }
+        let connection = match Backend::of_thread() {
+            Backend::IoUring => Connection::Uring(UringSocket::new(stream.into())),
+            Backend::Epoll => Connection::Epoll(Registered::new(stream.into())),
+        };
+        Self { connection, is_handed_over: false }
     }
 }
 
 impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {
-        match &self.0 {
-            Connection::Uring(socket) => socket.as_raw_fd(),
-            Connection::Epoll(socket) => socket.socket().as_raw_fd(),
-        }
+        self.socket().as_raw_fd()
     }
 }
 
@@ -82,8 +109,8 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.0 {
-            Connection::Uring(socket) => Pin::new(socket).poll_read(context, buf),
+        match &mut self.connection {
+            Connection::Uring(socket) => socket.poll_read(context, buf),
             Connection::Epoll(socket) => socket.poll_read(context, buf),
         }
     }
@@ -93,7 +120,7 @@ impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match os::net::send(self.as_raw_fd(), buf) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                match &self.0 {
+                match &self.connection {
                     Connection::Uring(socket) => socket.wake_when_writable(context.waker()),
                     Connection::Epoll(socket) => socket.wake_when_writable(context)?,
                 }
@@ -108,10 +135,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &self.0 {
-            Connection::Uring(socket) => socket.shut_down(Shutdown::Write),
-            Connection::Epoll(socket) => Poll::Ready(socket.socket().shutdown(Shutdown::Write)),
-        }
+        Poll::Ready(self.socket().shutdown(Shutdown::Write))
     }
 }
 

@@ -3,122 +3,113 @@
 //! A socket asks io_uring only when it will be ready, and then calls the kernel itself. No such request is
 //! ever cancelled; `crate::requests` has the reason. The lines are those of glommio-ng 0.12.0.
 //!
+//! glommio's own stream does not fit. Its write drops a request if a later attempt finds room first
+//! (`net/stream.rs:564`). Its read makes the next request in advance (`net/stream.rs:489`), so the socket could
+//! never move to another executor.
+//!
 //! Invariants:
-//! - A dropped socket is shut down. The peer notices that at once, and the socket's requests complete.
-//! - The descriptor stays open until they have completed, which takes a few turns of the executor.
+//! - A request is pending only after a read or a write has returned `Pending`.
+//! - The descriptor stays open until its requests have completed. A shutdown completes them.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
-use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsRawFd, RawFd};
-use std::pin::Pin;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_lite::future::poll_fn;
-use futures_lite::io::AsyncRead as _;
 use glommio::io::PollableFd;
 use glommio::net::TcpStream;
-use tokio::io::{AsyncRead, ReadBuf};
+use socket2::SockRef;
+use tokio::io::ReadBuf;
 
-use crate::executor::{cause, spawn, spawn_if_running};
+use crate::executor::{cause, spawn};
+use crate::os;
 use crate::requests::uncancelled;
-
-/// The most bytes that one call reads into uninitialized memory, which has to be zeroed first.
-const ZEROED_BYTES_MAX: usize = 16 << 10;
 
 /// A TCP connection of the executor on this thread. It has no buffer.
 pub(super) struct UringSocket {
     shared: Rc<Shared>,
+    /// The last read has emptied the socket, which saves the next call.
+    is_drained: bool,
 }
 
 /// The part of a connection that lives until its last request has completed.
 struct Shared {
-    /// Only for reading. It holds one request while it waits for data (`net/stream.rs:376`, `489` and `501`).
-    stream: RefCell<TcpStream>,
-    /// The task to wake when a write finds room again. `Some` while a request waits for that.
-    writer: Cell<Option<Waker>>,
+    socket: PollableFd<OwnedFd>,
+    /// For each [`Direction`], the task to wake. `Some` while a request is pending.
+    waiting: [Cell<Option<Waker>>; 2],
+}
+
+#[derive(Clone, Copy)]
+enum Direction {
+    Read,
+    Write,
 }
 
 impl UringSocket {
-    /// Connects to an address, or fails after `timeout`.
-    pub(super) async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
-        let connect = async move { TcpStream::connect_timeout(address, timeout).await.map(Self::from) };
-        uncancelled(connect).await.map_err(cause)
+    pub(super) fn new(socket: OwnedFd) -> Self {
+        let shared = Rc::new(Shared { socket: pollable(socket), waiting: Default::default() });
+        Self { shared, is_drained: false }
     }
 
-    /// Turns Nagle's algorithm off.
-    pub(super) fn set_nodelay(&self) -> io::Result<()> {
-        self.shared.stream.borrow().set_nodelay(true).map_err(cause)
+    /// Connects to an address, or fails after `timeout`.
+    pub(super) async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        // The new stream has a request, but drops it before it reaches the kernel (`sys/uring.rs:682`).
+        let connect = async move { TcpStream::connect_timeout(address, timeout).await.map(os::net::release) };
+        Ok(Self::new(uncancelled(connect).await.map_err(cause)?.into()))
+    }
+
+    pub(super) fn socket(&self) -> SockRef<'_> {
+        self.shared.socket.get_ref().into()
+    }
+
+    pub(super) fn has_request(&self) -> bool {
+        Rc::strong_count(&self.shared) > 1
+    }
+
+    pub(super) fn poll_read(&mut self, context: &Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let is_waiting = self.shared.waiting[Direction::Read as usize].take().is_some();
+        if is_waiting {
+            self.shared.waiting[Direction::Read as usize].set(Some(context.waker().clone()));
+            return Poll::Pending;
+        }
+        if !std::mem::take(&mut self.is_drained) {
+            match os::net::receive(&self.socket(), buf) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                received => {
+                    // A closed socket stays ready.
+                    self.is_drained = received? > 0 && buf.remaining() > 0;
+                    return Poll::Ready(Ok(()));
+                }
+            }
+        }
+        self.wake_when_ready(Direction::Read, context.waker());
+        Poll::Pending
     }
 
     /// Wakes a task when the socket has room, or has failed.
-    ///
-    /// glommio's own write drops its request if a later attempt finds room first (`net/stream.rs:564`). The
-    /// request has a task to itself, because it keeps a waker for every poll (`sys/source.rs:325`).
     pub(super) fn wake_when_writable(&self, writer: &Waker) {
-        if self.shared.writer.replace(Some(writer.clone())).is_some() {
+        self.wake_when_ready(Direction::Write, writer);
+    }
+
+    /// The request has a task to itself, because it keeps a waker for every poll (`sys/source.rs:325`).
+    fn wake_when_ready(&self, direction: Direction, waker: &Waker) {
+        if self.shared.waiting[direction as usize].replace(Some(waker.clone())).is_some() {
             return;
         }
-        let (shared, socket) = (Rc::clone(&self.shared), pollable(self.as_raw_fd()));
+        let shared = Rc::clone(&self.shared);
         spawn(async move {
-            // The next write reports an error.
-            let _ = socket.writable().await;
-            if let Some(writer) = shared.writer.take() {
-                writer.wake();
+            // The next read or write reports an error.
+            let _ = match direction {
+                Direction::Read => shared.socket.readable().await,
+                Direction::Write => shared.socket.writable().await,
+            };
+            if let Some(waker) = shared.waiting[direction as usize].take() {
+                waker.wake();
             }
         });
-    }
-
-    pub(super) fn shut_down(&self, how: Shutdown) -> Poll<io::Result<()>> {
-        let mut context = Context::from_waker(Waker::noop());
-        self.shared.stream.borrow().poll_shutdown(&mut context, how).map_err(io::Error::from)
-    }
-}
-
-impl Shared {
-    fn poll_read(&self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buf)
-    }
-}
-
-impl From<TcpStream> for UringSocket {
-    fn from(stream: TcpStream) -> Self {
-        Self { shared: Rc::new(Shared { stream: RefCell::new(stream), writer: Cell::new(None) }) }
-    }
-}
-
-impl AsRawFd for UringSocket {
-    fn as_raw_fd(&self) -> RawFd {
-        self.shared.stream.borrow().as_raw_fd()
-    }
-}
-
-impl Drop for UringSocket {
-    fn drop(&mut self) {
-        // An error means that the connection has ended already, and its requests with it.
-        let _ = self.shut_down(Shutdown::Both);
-        let shared = Rc::clone(&self.shared);
-        // A read returns only after the pending request has completed (`net/stream.rs:480`), and a read of
-        // one byte makes no new request (`net/stream.rs:488`).
-        spawn_if_running(async move {
-            let _ = poll_fn(|context| shared.poll_read(context, &mut [0])).await;
-        });
-    }
-}
-
-impl AsyncRead for UringSocket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let initialized = buf.initialized().len() - buf.filled().len();
-        let room = buf.remaining().min(initialized.max(ZEROED_BYTES_MAX));
-        let read = ready!(self.shared.poll_read(context, buf.initialize_unfilled_to(room)))?;
-        buf.advance(read);
-        Poll::Ready(Ok(()))
     }
 }
 
