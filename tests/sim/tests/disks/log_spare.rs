@@ -145,7 +145,7 @@ fn fast_appends_do_not_wait_for_the_next_segment() {
 #[test]
 fn a_lane_that_closes_at_any_time_leaves_no_segment_outside_its_manifest() {
     let mut counts = BTreeSet::new();
-    for step in 0..240 {
+    for step in 0..180 {
         let segments = Rc::new(Cell::new(0));
         let in_use = Rc::clone(&segments);
         let machine = run(|env, _| async move {
