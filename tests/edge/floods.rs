@@ -282,13 +282,15 @@ fn wait_until_serving(edge: &TestEdge) {
     loop {
         let mut conn = Conn::connect(edge);
         conn.send([PREFACE, &settings(&[])].concat());
-        if conn.socket.read(&mut [0]).is_ok_and(|length| length == 1) {
-            break;
+        conn.expect_acks(1);
+        // A refused connection gets the server's settings too, but no acknowledgement.
+        while conn.settings_acks == 0 && conn.step().is_some() {}
+        if conn.settings_acks == 1 {
+            return conn.assert_serves(1);
         }
         assert!(started.elapsed() < WAIT_MAX, "closed connections are not released");
         std::thread::sleep(Duration::from_millis(5));
     }
-    assert_serves(edge);
 }
 
 #[test]
