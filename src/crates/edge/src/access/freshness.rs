@@ -130,7 +130,7 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
 }
 
 /// Runs a read that the node's present policy permits, while `check` waits for a fresh policy and checks it.
-/// So the rounds of both groups overlap. No result is returned unless the check has passed, not even an error.
+/// So the rounds of both groups overlap. Nothing is returned before the check has passed, not even an error.
 ///
 /// A result that waits for the check needs memory. If `hold` has none, the read is repeated afterwards.
 pub(crate) async fn read_with_check<T, Error, Read: Future<Output = Result<T, Error>>>(

@@ -4,8 +4,8 @@
 //! ever cancelled; `crate::requests` has the reason. The lines are those of glommio-ng 0.12.0.
 //!
 //! glommio's own stream does not fit. Its write drops a request if a later attempt finds room first
-//! (`net/stream.rs:564`). Its read makes the next request in advance (`net/stream.rs:489`), so the socket could
-//! never move to another executor.
+//! (`net/stream.rs:564`). Its read makes the next request in advance (`net/stream.rs:489`), so the socket
+//! could never move to another executor.
 //!
 //! Invariants:
 //! - A request is pending only after a read or a write has returned `Pending`.
