@@ -36,12 +36,28 @@ pub trait HeaderFields: Default {
 /// Decodes the header blocks of one connection, in order. The peer's dynamic table has the protocol's default
 /// size until the peer has acknowledged a smaller limit, or announces a larger size itself.
 #[derive(Debug)]
-pub struct Decoder<F: HeaderFields> {
-    table: Table<F>,
+pub struct Decoder<F: HeaderFields, Field = <F as HeaderFields>::Field> {
+    table: Table<F::Name, Field>,
     /// The limit that is announced to the peer.
     table_bytes_max: usize,
     /// The next header block has to begin with a new size of the table.
     expects_resize: bool,
+}
+
+impl<F: HeaderFields, Field> Decoder<F, Field> {
+    /// Converts the fields in the table, for example to a form that another thread can take.
+    pub fn map<Other>(self, convert: impl Fn(Field) -> Other) -> Decoder<F, Other> {
+        let Self { table: Table { entries, bytes, bytes_max, allowed }, table_bytes_max, expects_resize } =
+            self;
+        let convert = |Entry { name, name_bytes, value_bytes, field }| Entry {
+            name,
+            name_bytes,
+            value_bytes,
+            field: convert(field),
+        };
+        let table = Table { entries: entries.into_iter().map(convert).collect(), bytes, bytes_max, allowed };
+        Decoder { table, table_bytes_max, expects_resize }
+    }
 }
 
 impl<F: HeaderFields> Decoder<F> {
@@ -112,7 +128,7 @@ impl<F: HeaderFields> Decoder<F> {
     }
 
     /// Decodes a field with a literal value. The index of its name has `bits` bits.
-    fn literal<'a>(&self, bytes: &'a [u8], bits: u32) -> Result<(Entry<F>, &'a [u8]), ProtocolError> {
+    fn literal<'a>(&self, bytes: &'a [u8], bits: u32) -> Result<(EntryOf<F>, &'a [u8]), ProtocolError> {
         let (index, rest) = number(bytes, bits)?;
         let (name, name_bytes, rest) = match index {
             0 => {
@@ -139,14 +155,16 @@ fn static_field(index: usize) -> Result<(&'static str, &'static str), ProtocolEr
 
 /// A field in the dynamic table.
 #[derive(Debug)]
-struct Entry<F: HeaderFields> {
-    name: F::Name,
+struct Entry<Name, Field> {
+    name: Name,
     name_bytes: usize,
     value_bytes: usize,
-    field: F::Field,
+    field: Field,
 }
 
-impl<F: HeaderFields> Entry<F> {
+type EntryOf<F> = Entry<<F as HeaderFields>::Name, <F as HeaderFields>::Field>;
+
+impl<Name, Field> Entry<Name, Field> {
     fn bytes(&self) -> usize {
         ENTRY_BYTES + self.name_bytes + self.value_bytes
     }
@@ -154,8 +172,8 @@ impl<F: HeaderFields> Entry<F> {
 
 /// The dynamic table, with the newest entry first.
 #[derive(Debug)]
-struct Table<F: HeaderFields> {
-    entries: VecDeque<Entry<F>>,
+struct Table<Name, Field> {
+    entries: VecDeque<Entry<Name, Field>>,
     bytes: usize,
     /// The size limit that the peer uses.
     bytes_max: usize,
@@ -163,7 +181,7 @@ struct Table<F: HeaderFields> {
     allowed: usize,
 }
 
-impl<F: HeaderFields> Table<F> {
+impl<Name, Field> Table<Name, Field> {
     /// Limits the peer to this size. Returns whether its next block has to begin with a new size, because the
     /// table is larger (RFC 9113, section 4.3.1). The entries stay until then.
     fn limit(&mut self, bytes_max: usize) -> bool {
@@ -174,13 +192,13 @@ impl<F: HeaderFields> Table<F> {
         self.bytes > bytes_max
     }
 
-    fn get(&self, index: usize) -> Result<&Entry<F>, ProtocolError> {
+    fn get(&self, index: usize) -> Result<&Entry<Name, Field>, ProtocolError> {
         self.entries.get(index - DYNAMIC).ok_or(ProtocolError::Fields)
     }
 
     /// Adds an entry, and evicts the oldest ones if necessary. An entry that is larger than the table empties
     /// it and is not added.
-    fn insert(&mut self, entry: Entry<F>) {
+    fn insert(&mut self, entry: Entry<Name, Field>) {
         let bytes = entry.bytes();
         self.evict_to(self.bytes_max.saturating_sub(bytes));
         if bytes <= self.bytes_max {
