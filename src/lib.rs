@@ -90,7 +90,7 @@
 //! # The path of a Put
 //!
 //! ```text
-//! client ─ h2 ─► edge (the core that accepted the connection)
+//! client ─ h2 ─► edge (the core that has the connection)
 //!                  │ decode · check limits · slot → shard → node, core
 //!                  ├─ leader on this core ───────────────► runner
 //!                  ├─ leader on another core ────── mesh ► runner

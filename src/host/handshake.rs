@@ -19,8 +19,9 @@
 use std::io;
 use std::sync::Arc;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
+use distribkv_edge::connection::transport::TcpIo;
 use distribkv_shard::admission::{
     Greeting, HELLO_BYTES, Hello, Introduction, Invitation, LINK_FORMAT, Refusal, Rejection, VERDICT_BYTES,
     Verdict,
@@ -46,6 +47,23 @@ pub(super) enum Opening {
     Invitation,
     /// The sender runs at this address.
     Move(Hello, String),
+}
+
+/// The core that opens a link, if the first bytes of a connection name one. They remain unread.
+pub(super) async fn peek_core(stream: &mut TcpIo) -> Option<CoreId> {
+    let mut known = 0;
+    loop {
+        let bytes = stream.peek(known).await.ok().filter(|bytes| bytes.len() > known)?;
+        if let Some((magic, rest)) = bytes.split_first_chunk() {
+            if ![MAGIC, MAGIC_WITH_GREETING].contains(magic) {
+                return None;
+            }
+            if let Some(hello) = rest.first_chunk() {
+                return Some(Hello::decode(hello).core);
+            }
+        }
+        known = bytes.len();
+    }
 }
 
 impl Opening {

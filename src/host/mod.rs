@@ -8,8 +8,8 @@
 //! ```
 //!
 //! - [`frame`] encodes parcels for a link; [`link`] drives either end of a link over any byte stream.
-//!   `handshake` has its first bytes, and `outgoing` keeps one to each member. `moves` and `sources` find a
-//!   member at a new address.
+//!   `handshake` has its first bytes, `outgoing` keeps one to each member, and `incoming` serves theirs.
+//!   `moves` and `sources` find a member at a new address.
 //! - `join` asks other nodes for their members. `instance` creates or learns the instance of the cluster.
 //! - [`mesh`] connects the cores of a node.
 //! - [`peers`] tracks the links to the other nodes on core 0, and decides which changes are logged.
@@ -43,6 +43,7 @@ pub mod monitor;
 pub mod node;
 pub mod open;
 mod moves;
+mod incoming;
 mod outgoing;
 pub mod peers;
 pub mod readiness;

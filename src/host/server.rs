@@ -21,8 +21,8 @@ use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_client::tls::NodeTls;
 use distribkv_edge::access::{NodeAccess, create_root};
 use distribkv_edge::connection::accept::Listeners;
+use distribkv_edge::connection::moves::Passage;
 use distribkv_edge::connection::port::Port;
-use distribkv_edge::connection::transport::TcpIo;
 use distribkv_edge::members::{Controller, Members};
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientMemory, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
@@ -34,16 +34,17 @@ use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
-use distribkv_shard::admission::{Hello, PeerSettings, Verdict};
+use distribkv_shard::admission::PeerSettings;
 use distribkv_shard::members::Start;
 use distribkv_state::kv;
 
 use crate::host::access::PolicyPoller;
 use crate::host::cluster_file;
 use crate::host::exit::Exit;
+use crate::host::incoming::IncomingLinks;
 use crate::host::join::Contacts;
-use crate::host::link::{self, Links};
-use crate::host::mesh::{MeshEnds, Question, mesh};
+use crate::host::link::Links;
+use crate::host::mesh::{MeshEnds, mesh};
 use crate::host::monitor::Monitor;
 use crate::host::moves::{self, Moves};
 use crate::host::node::NodeCore;
@@ -52,7 +53,6 @@ use crate::host::outgoing::OutgoingLinks;
 use crate::host::readiness::{Announce, report_reading_log, report_ready_with};
 use crate::host::sources::Sources;
 use crate::host::store::{NodeFacts, NodeStore};
-use crate::host::traffic::{LinkTraffic, Metered};
 
 #[doc(hidden)]
 pub use crate::host::start::setup::Advertised;
@@ -110,6 +110,9 @@ pub struct Network {
 
 /// The listeners of one core.
 type CoreListeners = Vec<(Port, TcpListener)>;
+
+/// The ways in which connections reach one core.
+type CoreSockets = (CoreListeners, Passage);
 
 /// State that all cores share from the start.
 struct Shared {
@@ -223,7 +226,8 @@ fn start_cores(
     identity_receivers.reverse();
     let mut first = Some((identity_senders, stop_signal));
     let mut threads = Vec::new();
-    for ((placement, listeners), ends) in placements.into_iter().zip(listeners).zip(mesh(shared.node.cores)) {
+    let sockets = listeners.into_iter().zip(Passage::of_cores(placements.len()));
+    for ((placement, sockets), ends) in placements.into_iter().zip(sockets).zip(mesh(shared.node.cores)) {
         let name = format!("kv-core-{}", ends.core());
         let options = ExecutorOptions { spin: shared.options.spin, ..ExecutorOptions::new(&name, placement) };
         let shared = Arc::clone(shared);
@@ -231,7 +235,7 @@ fn start_cores(
             Some((identity_senders, stop_signal)) => StartRole::First(identity_senders, stop_signal),
             None => StartRole::Other(identity_receivers.pop().expect("one for each core but the first")),
         };
-        let started = start_executor(options, move || run_core(shared, role, listeners, ends));
+        let started = start_executor(options, move || run_core(shared, role, sockets, ends));
         threads.push(started.map_err(Exit::Executor)?);
     }
     Ok(threads)
@@ -245,8 +249,8 @@ enum StartRole {
     Other(mpsc::Receiver<Identity>),
 }
 
-async fn run_core(shared: Arc<Shared>, role: StartRole, listeners: CoreListeners, ends: MeshEnds) {
-    match serve_core(&shared, role, listeners, ends).await {
+async fn run_core(shared: Arc<Shared>, role: StartRole, sockets: CoreSockets, ends: MeshEnds) {
+    match serve_core(&shared, role, sockets, ends).await {
         // Without a receiver the process is already exiting.
         Ok(()) => drop(shared.results.send(Ok(()))),
         Err(exit) => shared.fail(&exit),
@@ -256,7 +260,7 @@ async fn run_core(shared: Arc<Shared>, role: StartRole, listeners: CoreListeners
 async fn serve_core(
     shared: &Arc<Shared>,
     role: StartRole,
-    listeners: CoreListeners,
+    sockets: CoreSockets,
     ends: MeshEnds,
 ) -> Result<(), Exit> {
     let env = RingEnv::new().map_err(|source| Exit::Io { what: "starting an executor".into(), source })?;
@@ -289,7 +293,7 @@ async fn serve_core(
     is_read.set(true);
     let monitor = Monitor::new(env.clone(), node.clone(), Arc::clone(&shared.node), started_at);
     let core = ServingCore { shared: Arc::clone(shared), env, node, monitor, started_at };
-    core.serve(stop_signal, listeners).await
+    core.serve(stop_signal, sockets).await
 }
 
 /// Opens the identity of the data directory, and writes the cluster settings to a readable file next to it.
@@ -332,7 +336,11 @@ struct ServingCore {
 
 impl ServingCore {
     /// Serves until the node ends. Core 0 receives the stop signal, and measures the memory for clients.
-    async fn serve(self, stop_signal: Option<Notification>, listeners: CoreListeners) -> Result<(), Exit> {
+    async fn serve(
+        self,
+        stop_signal: Option<Notification>,
+        (listeners, passage): CoreSockets,
+    ) -> Result<(), Exit> {
         let edge = self.new_edge();
         edge.set_tls(self.shared.options.tls.clone());
         edge.set_gateway(self.shared.node.settings.node.enable_grpc_gateway);
@@ -352,7 +360,9 @@ impl ServingCore {
             keyspaces_max: *keyspaces_max,
         };
         self.env.spawn(edge.clone().serve_keyspaces(ports));
-        let serve_peer = self.peer_handler();
+        let incoming =
+            IncomingLinks { node: self.node.clone(), links: self.links(), monitor: self.monitor.clone() };
+        let serve_peer = incoming.start(&edge, passage);
         for (port, listener) in listeners {
             let (edge, serve_peer) = (edge.clone(), serve_peer.clone());
             self.env.spawn(async move { edge.accept_on(listener, port, serve_peer).await });
@@ -477,33 +487,6 @@ impl ServingCore {
             moves: self.shared.moves.clone(),
         };
         self.env.spawn(links.run(contacts.clone()));
-    }
-
-    /// Returns the handler of connections that do not start with the HTTP/2 preface: links of other nodes.
-    fn peer_handler(&self) -> impl Fn(TcpIo) + Clone + 'static + use<> {
-        let (links, mesh, monitor) = (self.links(), self.node.mesh.clone(), self.monitor.clone());
-        move |mut stream: TcpIo| {
-            let (links, mesh, monitor) = (links.clone(), mesh.clone(), monitor.clone());
-            let env = links.env.clone();
-            env.spawn(async move {
-                let (incoming, traffic) = (mesh.incoming(), LinkTraffic::default());
-                let (accepted, source) = (Cell::new(stream.take_accepted()), Cell::new(None));
-                let stream = Metered::new(links.env.clone(), stream, Rc::clone(&traffic));
-                let judge = async |hello: Hello| {
-                    let verdict = mesh.ask(Question::Admit(hello, incoming.place)).await;
-                    if let Some(Verdict::Welcome(_)) = verdict {
-                        traffic.get_or_init(|| monitor.traffic(hello.node));
-                        let from = accepted.take().and_then(|accepted| accepted.from);
-                        source.set(from.map(|from| links.sources.record(hello.node, from)));
-                    }
-                    verdict
-                };
-                let served = link::serve_incoming(&links, stream, judge, &incoming.closed).await;
-                if let Err(end) = served {
-                    tracing::debug!(?end, "incoming link ended");
-                }
-            });
-        }
     }
 
     /// Core 0: announces when the node is ready.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use distribkv_base::ids::{ClusterId, Instance, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::input::address::parse_endpoints;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_edge::members::{Members, described};
@@ -185,6 +185,10 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn awaits_instance(&self) -> bool {
         self.runner.awaits_instance() && !self.planted().is(PlantedBug::HeaderBeforeInstance)
+    }
+
+    fn core_of(&self, group: ShardId) -> Option<CoreId> {
+        Some(self.runner.core_of(group))
     }
 
     fn is_core_of(&self, group: ShardId) -> bool {

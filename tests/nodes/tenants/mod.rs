@@ -5,6 +5,7 @@ mod bulk;
 mod commands;
 mod identities;
 mod isolation;
+mod moves;
 mod routing;
 mod secure_cluster;
 mod selection;

@@ -23,7 +23,7 @@
 //! | `snapshot_turns` | the order in which etcd snapshots run |
 //!
 //! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
-//! pools of memory.
+//! pools of memory. A connection can [move](connection::moves) to another core.
 //!
 //! Invariants:
 //! - A successful answer is sent after its effect. A failure states whether the outcome is known.
@@ -82,6 +82,7 @@ pub use tenants::KeyspacePorts;
 pub use memory::ClientMemory;
 
 use access::{Access, NodeAccess};
+use connection::placement::Placement;
 use connection::port::Role;
 use etcd::served_keyspace::ServedKeyspace;
 use grpc::long_calls::HalfClosed;
@@ -136,6 +137,7 @@ struct EdgeInner<E: Env, S: Store> {
     /// One reference for each accepted socket that is no admitted link, plus this one.
     sockets: Rc<()>,
     input_buffers: connection::input_buffers::InputBuffers,
+    moves: connection::moves::Moves,
     refusals: Refusals,
     audit: Rc<audit::Limiter>,
     counters: Rc<counters::CallCounters>,
@@ -190,6 +192,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             connection_ended: Signal::default(),
             sockets: Rc::default(),
             input_buffers: connection::input_buffers::InputBuffers::default(),
+            moves: connection::moves::Moves::default(),
             refusals: Refusals::default(),
             audit: Rc::default(),
             backups: Rc::new(()),
@@ -206,17 +209,23 @@ impl<E: Env, S: Store> Edge<E, S> {
     /// Serves one connection until it ends. If the core has too many connections or is shutting down, the
     /// client gets a GOAWAY with the reason.
     pub async fn serve_client<IO: AsyncRead + AsyncWrite + Unpin + 'static>(&self, io: IO, info: ClientInfo) {
-        self.serve_http2(io, info, Role::All, false).await;
+        if let Some((io, web, _slot)) = self.admit_http2(io, info, Role::All, false).await {
+            connection::serve(self, io, Rc::new(web), Placement::Fixed, None).await;
+        }
     }
 
-    /// Like [`Self::serve_client`], with the services of a listener's role. A client that may be a probe gets
+    /// Gives a connection the services of a listener's role, or refuses it. A client that may be a probe gets
     /// the pages even if the core has too many connections.
-    async fn serve_http2<IO>(&self, io: IO, info: ClientInfo, role: Role, may_be_probe: bool)
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + 'static,
-    {
+    async fn admit_http2<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
+        &self,
+        io: IO,
+        info: ClientInfo,
+        role: Role,
+        may_be_probe: bool,
+    ) -> Option<(IO, WebStreams, Option<ConnectionSlot<E, S>>)> {
         if self.closing().deadline().is_some() {
-            return self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
+            self.refuse_connection(io, Code::NoError, "the node is shutting down").await;
+            return None;
         }
         let slot = if role == Role::Metrics { None } else { self.take_slot() };
         let web = match slot {
@@ -225,10 +234,12 @@ impl<E: Env, S: Store> Edge<E, S> {
             None => Err(self.log_no_slot()),
         };
         match web {
-            Ok(web) => connection::serve(self, io, web).await,
-            Err(reason) => self.refuse_connection(io, Code::Calm, &reason).await,
+            Ok(web) => Some((io, web, slot)),
+            Err(reason) => {
+                self.refuse_connection(io, Code::Calm, &reason).await;
+                None
+            }
         }
-        drop(slot);
     }
 
     /// Shuts down: refuses new connections, sends GOAWAY to the clients, and lets the open streams finish.

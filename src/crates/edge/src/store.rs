@@ -83,6 +83,12 @@ pub trait Store: Clone + 'static {
         false
     }
 
+    /// The core that the replica of a group belongs on. `None`: the store has no cores.
+    #[doc(hidden)]
+    fn core_of(&self, _group: ShardId) -> Option<CoreId> {
+        None
+    }
+
     /// Whether the replica of a group belongs on this core.
     #[doc(hidden)]
     fn is_core_of(&self, _group: ShardId) -> bool {

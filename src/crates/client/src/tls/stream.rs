@@ -224,6 +224,18 @@ impl<IO> Stream<IO> {
         assert!(self.session.replace(session).is_none(), "a connection has one handshake");
     }
 
+    /// The underlying connection, and the state of TLS.
+    #[doc(hidden)]
+    pub fn into_parts(self) -> (IO, Option<Session>) {
+        (self.io, self.session)
+    }
+
+    /// The underlying connection. Reading or writing it breaks TLS.
+    #[doc(hidden)]
+    pub fn get_mut(&mut self) -> &mut IO {
+        &mut self.io
+    }
+
     /// The underlying connection.
     pub fn get_ref(&self) -> &IO {
         &self.io

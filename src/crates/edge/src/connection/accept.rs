@@ -286,7 +286,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) {
         let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
-        let accepted = Accepted { from, _place: Rc::clone(&self.inner.sockets) };
+        let accepted = Accepted { from, _place: Box::new(Rc::clone(&self.inner.sockets)) };
         self.env().spawn(async move {
             // The client of a Unix socket is on this host.
             let nodelay = from.map_or(Ok(()), |_| stream.set_nodelay());
@@ -305,8 +305,7 @@ impl<E: Env, S: Store> Edge<E, S> {
                     Box::pin(edge.serve_http_as(io, info, entrance.port.role)).await;
                 }
                 Protocol::Http2 | Protocol::Preamble => {
-                    let may_be_probe = io.offers_http1();
-                    edge.serve_http2(io, info, entrance.port.role, may_be_probe).await;
+                    edge.serve_movable(io, info, entrance.port.role).await
                 }
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),

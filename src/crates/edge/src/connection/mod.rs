@@ -1,5 +1,5 @@
-//! The task of one connection: socket, timers and shutdown. It runs on the core that accepted the
-//! connection.
+//! The task of one connection: socket, timers and shutdown. Between two calls it can pause, so that the
+//! connection [moves] to another core.
 //!
 //! ```text
 //! handshake ─► serving ──1──► shutdown ──2──► graceful close ──3──► closed
@@ -24,10 +24,14 @@
 pub mod accept;
 pub(crate) mod activity;
 mod backlog;
+mod buffered;
 pub(crate) mod client_info;
 pub(crate) mod graceful_close;
 pub(crate) mod handshakes;
 pub(crate) mod input_buffers;
+#[doc(hidden)]
+pub mod moves;
+pub(crate) mod placement;
 pub mod port;
 pub mod transport;
 pub(crate) mod negotiation;
@@ -38,13 +42,13 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use distribkv_base::http2::frame::Code;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Edge;
 use crate::access::Callers;
@@ -53,11 +57,13 @@ use crate::drain::{Drain, DrainBegun};
 use crate::grpc::calls::Calls;
 use crate::grpc::ends::{Inlet, Outlet};
 use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
-use crate::http2::{Channel, NewStream, Session};
+use crate::http2::{Channel, NewStream, PausedSession, Session};
 use crate::store::Store;
 use crate::web::http2::{WebStreams, is_web};
 use activity::{ActiveStream, Activity};
+use buffered::{Buffered, ReadOutcome};
 use graceful_close::close_gracefully;
+use placement::Placement;
 
 /// The buffer for discarded input during a graceful close.
 const DISCARD_BYTES: usize = 8 << 10;
@@ -66,23 +72,39 @@ const WARM_CONNECTIONS_MAX: usize = 256;
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;
 
-/// Serves a connection until it ends.
-pub(super) async fn serve<IO, E, S>(edge: &Edge<E, S>, io: IO, web: WebStreams)
+/// A connection between two calls, without its socket.
+pub(crate) struct Paused {
+    session: PausedSession,
+    /// The received bytes that the session has not seen.
+    input: Vec<u8>,
+}
+
+/// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
+pub(super) async fn serve<IO, E, S>(
+    edge: &Edge<E, S>,
+    io: IO,
+    web: Rc<WebStreams>,
+    placement: Placement,
+    paused: Option<Box<Paused>>,
+) -> Option<(IO, Box<Paused>)>
 where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
     E: Env,
     S: Store,
 {
-    let mut driver = Driver::new(edge.clone(), io, web);
+    let mut driver = Driver::new(edge.clone(), io, web, placement, paused);
     let end = poll_fn(|context| driver.poll(context)).await;
+    if matches!(end, End::Paused) {
+        return Some(driver.pause());
+    }
     // The remaining streams and their reservations are dropped here.
     let io = driver.into_io();
     // No flush follows the last answers of a lost connection.
     edge.inner.counters.settle_now();
-    match end {
-        End::Complete => close_gracefully(edge, io, vec![0; DISCARD_BYTES].into()).await,
-        End::Lost => {}
+    if matches!(end, End::Complete) {
+        close_gracefully(edge, io, vec![0; DISCARD_BYTES].into()).await;
     }
+    None
 }
 
 /// How a connection ended.
@@ -91,6 +113,8 @@ enum End {
     Complete,
     /// The client is gone or does not respond.
     Lost,
+    /// It has no stream, and continues on another core.
+    Paused,
 }
 
 enum Keepalive {
@@ -100,94 +124,6 @@ enum Keepalive {
     PingSent(Instant),
 }
 
-enum ReadOutcome {
-    Data,
-    /// The client has closed its side.
-    End,
-    /// Nothing was read, because the session does not accept more input at the moment.
-    Paused,
-}
-
-/// The socket with its input buffer.
-struct Transport<IO> {
-    io: IO,
-    /// The input buffer. The first `received` bytes are the beginning of a frame. Without any, the buffer is
-    /// released between turns.
-    input: Box<[u8]>,
-    received: usize,
-    /// The bytes of the session's output that are already written to the socket.
-    written: usize,
-    /// The last write found the socket's send buffer full.
-    is_full: bool,
-    /// There was activity since the last keepalive check: data arrived, or a full send buffer has room
-    /// again, because the client's host has acknowledged data.
-    was_active: bool,
-}
-
-impl<IO: AsyncRead + AsyncWrite + Unpin> Transport<IO> {
-    /// Reads from the socket once.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
-        assert!(self.received < self.input.len(), "the input buffer must have room for a whole frame");
-        let mut buffer = ReadBuf::new(&mut self.input[self.received..]);
-        ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer))?;
-        let read = buffer.filled().len();
-        self.received += read;
-        self.was_active |= read > 0;
-        Poll::Ready(Ok(if read == 0 { ReadOutcome::End } else { ReadOutcome::Data }))
-    }
-
-    /// Passes the received frames to the session, and records the time for it.
-    fn receive<E: Env, S: Store>(
-        &mut self,
-        edge: &Edge<E, S>,
-        session: &mut Session,
-        new_streams: &mut Vec<NewStream>,
-    ) {
-        if self.received == 0 {
-            return;
-        }
-        let (began, before) = (edge.env().now(), new_streams.len());
-        edge.inner.counters.note_read(began);
-        let taken = session.receive(&self.input[..self.received], new_streams);
-        self.input.copy_within(taken..self.received, 0);
-        self.received -= taken;
-        if taken > 0 {
-            edge.inner.counters.add_received(taken);
-            let took = edge.env().now().since(began);
-            edge.store().stages().add(Stage::Frames, took, (new_streams.len() - before) as u64);
-        }
-    }
-
-    /// Writes the session's output to the socket.
-    fn poll_flush(&mut self, session: &mut Session, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if session.output().is_empty() {
-            return if self.is_full { self.poll_flush_io(context) } else { Poll::Ready(Ok(())) };
-        }
-        while self.written < session.output().len() {
-            let taken = Pin::new(&mut self.io).poll_write(context, &session.output()[self.written..]);
-            let was_full = std::mem::replace(&mut self.is_full, taken.is_pending());
-            let written = ready!(taken)?;
-            if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            self.was_active |= was_full;
-            self.written += written;
-            session.record_written(written);
-        }
-        self.written = 0;
-        session.output_written();
-        self.poll_flush_io(context)
-    }
-
-    /// Writes the bytes that TLS has encrypted while the socket was full.
-    fn poll_flush_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.io).poll_flush(context);
-        let was_full = std::mem::replace(&mut self.is_full, flushed.is_pending());
-        self.was_active |= was_full && !self.is_full;
-        flushed
-    }
-}
-
 /// The state of the connection's task.
 struct Driver<IO, E: Env, S: Store> {
     edge: Edge<E, S>,
@@ -195,7 +131,7 @@ struct Driver<IO, E: Env, S: Store> {
     web: Rc<WebStreams>,
     /// The connection ends after its first requests.
     is_brief: bool,
-    transport: Transport<IO>,
+    transport: Buffered<IO>,
     channel: Channel,
     /// New streams that are not started yet. Empty between turns.
     new_streams: Vec<NewStream>,
@@ -214,6 +150,9 @@ struct Driver<IO, E: Env, S: Store> {
     final_go_away_due: Option<Instant>,
     /// The shutdown deadline of the core, or the end of a brief connection.
     drain_deadline: Option<Instant>,
+    placement: Placement,
+    /// Until this time, the connection holds its input back, so that its streams end and it can move.
+    moves_by: Option<Instant>,
 }
 
 impl<IO, E, S> Driver<IO, E, S>
@@ -222,28 +161,36 @@ where
     E: Env,
     S: Store,
 {
-    fn new(edge: Edge<E, S>, io: IO, web: WebStreams) -> Self {
+    fn new(
+        edge: Edge<E, S>,
+        io: IO,
+        web: Rc<WebStreams>,
+        placement: Placement,
+        paused: Option<Box<Paused>>,
+    ) -> Self {
         let limits = *edge.limits();
         let now = edge.env().now();
         let drain: &Drain = edge.closing();
         let budget = edge.served.budget.connection(limits.connection_bytes_max);
-        let mut session = Session::new(limits, budget.clone());
-        // With full initial windows, a few calls fill the connection's window before the server can throttle
-        // them. Such connections may together send a quarter of the core's bytes in flight.
-        let others = edge.connections().saturating_sub(1);
-        if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
-            session.reduce_initial_window();
-        }
+        let mut transport = Buffered::new(io);
+        let session = if let Some(paused) = paused {
+            transport.input = edge.inner.input_buffers.take(&limits);
+            transport.received = paused.input.len();
+            transport.input[..paused.input.len()].copy_from_slice(&paused.input);
+            paused.session.resume(budget.clone())
+        } else {
+            let mut session = Session::new(limits, budget.clone());
+            // With full initial windows, a few calls fill the connection's window before the server can
+            // throttle them. Such connections may together send a quarter of the core's bytes in flight.
+            let others = edge.connections().saturating_sub(1);
+            if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
+                session.reduce_initial_window();
+            }
+            session
+        };
         let is_brief = web.is_brief(&edge);
         Self {
-            transport: Transport {
-                io,
-                input: Box::default(),
-                received: 0,
-                written: 0,
-                is_full: false,
-                was_active: false,
-            },
+            transport,
             channel: Channel::new(session),
             new_streams: Vec::new(),
             calls: Calls::default(),
@@ -258,7 +205,9 @@ where
             final_go_away_due: None,
             drain_deadline: is_brief.then(|| now + 2 * limits.http_timeout),
             callers: Callers::new(web.client().clone()),
-            web: Rc::new(web),
+            web,
+            placement,
+            moves_by: None,
             is_brief,
             edge,
         }
@@ -266,6 +215,19 @@ where
 
     fn into_io(self) -> IO {
         self.transport.io
+    }
+
+    fn pause(self) -> (IO, Box<Paused>) {
+        let Buffered { io, input, received, .. } = self.transport;
+        let session =
+            self.channel.into_session().expect("`is_idle` has checked that no stream has it").pause();
+        (io, Box::new(Paused { session, input: input[..received].to_vec() }))
+    }
+
+    /// Whether nothing of a call is left on this core.
+    fn is_idle(&self) -> bool {
+        let has_streams = self.activity.idle_since().is_none() || self.channel.is_shared();
+        !has_streams && !self.transport.is_full && self.channel.session().can_pause()
     }
 
     /// Runs one turn. Ready when the connection has ended.
@@ -283,6 +245,7 @@ where
             Poll::Pending => self.poll_timers(context),
         };
         match polled {
+            Poll::Ready(End::Paused) => {}
             Poll::Ready(_) => self.channel.session().disconnect(),
             Poll::Pending => self.channel.set_asleep(context.waker()),
         }
@@ -333,6 +296,9 @@ where
                 }
                 Poll::Ready(Ok(())) => {}
             }
+            if self.moves_by.is_some() {
+                return if self.is_idle() { Poll::Ready(End::Paused) } else { Poll::Pending };
+            }
             match read {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Err(_) | Ok(ReadOutcome::End)) => return Poll::Ready(End::Lost),
@@ -363,13 +329,21 @@ where
 
     /// Reads once, and starts the stream of each new request.
     fn poll_requests(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
-        let mut session = self.channel.session();
+        if self.moves_by.is_some() {
+            return Poll::Ready(Ok(ReadOutcome::Paused));
+        }
         // Frames that were not accepted in an earlier turn.
-        self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
-        let read = match session.is_readable() {
+        self.transport.receive(&self.edge, &mut self.channel.session(), &mut self.new_streams);
+        let is_readable = self.channel.session().is_readable();
+        let read = match is_readable {
             true => self.transport.poll_read(context),
             false => Poll::Ready(Ok(ReadOutcome::Paused)),
         };
+        // Only directly after a read does no request wait for the socket.
+        if matches!(read, Poll::Ready(Ok(ReadOutcome::Data))) && self.begin_move() {
+            return read;
+        }
+        let mut session = self.channel.session();
         self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
         for _ in 0..session.take_refused() {
             self.edge.log_refusal("a client exceeds the announced limit of concurrent calls");
@@ -386,6 +360,21 @@ where
             self.edge.log_full_connection();
         }
         read
+    }
+
+    /// Returns whether the connection should move now, and holds its input back if so.
+    fn begin_move(&mut self) -> bool {
+        let may_move = !matches!(self.placement, Placement::Fixed)
+            && self.new_streams.is_empty()
+            && self.channel.session().can_pause_soon();
+        if may_move {
+            let is_idle = self.is_idle();
+            self.moves_by = self.placement.moves_by(self.edge.env(), is_idle);
+        }
+        if self.moves_by.is_some() {
+            self.set_timer(self.edge.env().now());
+        }
+        self.moves_by.is_some()
     }
 
     /// Starts a stream, either as a call of this task or as a separate task.
@@ -410,6 +399,9 @@ where
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),
         };
+        if accepted.is_for_etcd() {
+            self.placement.count_etcd_call();
+        }
         let Some((accepted, active)) = self.calls.begin(&self.edge, &self.budget, accepted, active, context)
         else {
             return;
@@ -471,6 +463,7 @@ where
                 return Poll::Ready(End::Lost);
             }
             self.close_if_idle(now);
+            self.moves_by.take_if(|due| *due <= now);
             self.set_timer(now);
             // New output is written in the next turn.
             context.waker().wake_by_ref();
@@ -534,7 +527,7 @@ where
         // A connection with streams is checked again when it could have been idle for long enough.
         let idle_due = self.idle_due().unwrap_or(now + self.edge.limits().idle_timeout);
         let idle_due = (session.has_client_settings() && !session.is_shutting_down()).then_some(idle_due);
-        let dues = [self.drain_deadline, self.final_go_away_due, idle_due];
+        let dues = [self.drain_deadline, self.final_go_away_due, idle_due, self.moves_by];
         let due = dues.into_iter().flatten().fold(keepalive_due, Instant::min);
         drop(session);
         let wait = due.since(now).max(Duration::from_millis(1));

@@ -7,11 +7,11 @@
 //!
 //! Without TLS there is no buffer: the stream waits for readiness, and reads into the caller's memory.
 
+use std::any::Any;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use distribkv_client::tls::{Session, Stream};
@@ -36,7 +36,24 @@ pub struct TcpIo {
 pub struct Accepted {
     /// `None`: it uses a Unix socket.
     pub from: Option<SocketAddr>,
-    pub(super) _place: Rc<()>,
+    pub(super) _place: Box<dyn Any>,
+}
+
+/// A connection on its way to another core.
+pub(super) struct MovingIo {
+    socket: TcpStream,
+    session: Option<Session>,
+    peeked: Vec<u8>,
+}
+
+impl From<MovingIo> for TcpIo {
+    fn from(MovingIo { socket, session, peeked }: MovingIo) -> Self {
+        let mut io = Self::new(socket);
+        if let Some(session) = session {
+            io.encrypt(session);
+        }
+        Self { peeked, ..io }
+    }
 }
 
 impl TcpIo {
@@ -48,6 +65,18 @@ impl TcpIo {
 
     pub(super) fn accepted(stream: Socket, accepted: Accepted) -> Self {
         Self { accepted: Some(accepted), ..Self::new(stream) }
+    }
+
+    pub(super) fn set_accepted(&mut self, accepted: Option<Accepted>) {
+        self.accepted = accepted;
+    }
+
+    /// Detaches the connection from this executor. It comes back unchanged if its socket
+    /// [cannot move now](Socket::hand_over).
+    pub(super) fn detach(mut self) -> Result<(MovingIo, Option<Accepted>), Box<Self>> {
+        let Some(socket) = self.stream.get_mut().hand_over() else { return Err(Box::new(self)) };
+        let (_, session) = self.stream.into_parts();
+        Ok((MovingIo { socket, session, peeked: self.peeked }, self.accepted))
     }
 
     /// Lets a link stop counting as a client's socket once it is admitted.

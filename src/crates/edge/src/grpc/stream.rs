@@ -59,6 +59,13 @@ pub(crate) enum Opened {
     Waiting(Box<Unchecked>),
 }
 
+impl Opened {
+    /// Whether it is an admitted call of the etcd API.
+    pub(crate) fn is_for_etcd(&self) -> bool {
+        matches!(self, Self::Admitted(Accepted { method: Method::Etcd(_), .. }))
+    }
+}
+
 /// A stream whose credentials are not checked yet. Its request is not read.
 pub(crate) struct Unchecked {
     method: Method,

@@ -43,6 +43,16 @@ impl Channel {
         self.inner.session.borrow_mut()
     }
 
+    /// Whether a stream still has one of its sides.
+    pub(crate) fn is_shared(&self) -> bool {
+        Rc::strong_count(&self.inner) > 1
+    }
+
+    /// Returns the session, unless it is shared.
+    pub(crate) fn into_session(self) -> Option<Session> {
+        Rc::into_inner(self.inner).map(|inner| inner.session.into_inner())
+    }
+
     /// Records that the connection's task goes to sleep.
     pub(crate) fn set_asleep(&self, waker: &Waker) {
         let mut task = self.inner.task.borrow_mut();

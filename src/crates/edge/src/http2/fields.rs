@@ -241,26 +241,56 @@ pub enum Name {
 }
 
 #[derive(Clone, Debug)]
-pub enum ParsedField {
+pub enum ParsedField<Text = Rc<str>> {
     Method { is_post: bool, name: &'static str },
-    Path(Rc<str>),
+    Path(Text),
     Scheme,
-    Authority(Rc<str>),
+    Authority(Text),
     ContentType { is_grpc: bool },
     ContentLength(u64),
-    Encoding(Rc<str>),
-    Timeout(Result<Duration, Rc<str>>),
+    Encoding(Text),
+    Timeout(Result<Duration, Text>),
     RequiresLeader,
     RequiresRootLogin,
-    Token(Rc<str>),
-    Authorization { whole: Rc<str>, token: Rc<str> },
-    WebToken(Rc<str>),
+    Token(Text),
+    Authorization { whole: Text, token: Text },
+    WebToken(Text),
     WebRequiresLeader,
     Origin,
     ExpectsContinue,
     Library(Library),
     Malformed,
     Ignored,
+}
+
+impl<Text: AsRef<str>> ParsedField<Text> {
+    /// The same field with copies of its texts.
+    pub(super) fn with_texts<Other: for<'a> From<&'a str>>(self) -> ParsedField<Other> {
+        let copy = |text: Text| Other::from(text.as_ref());
+        match self {
+            Self::Method { is_post, name } => ParsedField::Method { is_post, name },
+            Self::Path(text) => ParsedField::Path(copy(text)),
+            Self::Scheme => ParsedField::Scheme,
+            Self::Authority(text) => ParsedField::Authority(copy(text)),
+            Self::ContentType { is_grpc } => ParsedField::ContentType { is_grpc },
+            Self::ContentLength(length) => ParsedField::ContentLength(length),
+            Self::Encoding(text) => ParsedField::Encoding(copy(text)),
+            Self::Timeout(timeout) => ParsedField::Timeout(timeout.map_err(copy)),
+            Self::RequiresLeader => ParsedField::RequiresLeader,
+            Self::RequiresRootLogin => ParsedField::RequiresRootLogin,
+            Self::Token(text) => ParsedField::Token(copy(text)),
+            Self::Authorization { whole, token } => {
+                ParsedField::Authorization { whole: copy(whole), token: copy(token) }
+            }
+            Self::WebToken(text) => ParsedField::WebToken(copy(text)),
+            Self::WebRequiresLeader => ParsedField::WebRequiresLeader,
+            Self::Origin => ParsedField::Origin,
+            Self::ExpectsContinue => ParsedField::ExpectsContinue,
+            Self::Library(library) => ParsedField::Library(library),
+            Self::Malformed => ParsedField::Malformed,
+            Self::Ignored => ParsedField::Ignored,
+        }
+    }
 }
 
 impl ParsedField {

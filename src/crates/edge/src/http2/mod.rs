@@ -47,6 +47,7 @@ pub use answers::Field;
 pub use channel::{Body, Channel, Sender};
 pub use fields::RequestFields;
 pub(crate) use fields::{Library, parse_timeout};
+pub(crate) use session::PausedSession;
 pub use session::{NewStream, Session};
 pub use streams::Gone;
 

@@ -114,6 +114,17 @@ impl ReceiveWindow {
         }
     }
 
+    /// The bytes that the client may send.
+    pub(super) fn available(&self) -> u32 {
+        self.available
+    }
+
+    /// Continues a window of the same size that was at rest with these available bytes.
+    pub(super) fn resume(&mut self, available: u32) {
+        assert!(self.is_at_rest() && available <= self.window, "{available} bytes do not fit {self:?}");
+        (self.available, self.consumed) = (available, self.window - available);
+    }
+
     /// Whether no byte is unread and no extension is active.
     pub(super) fn is_at_rest(&self) -> bool {
         self.unread == 0 && self.extensions.is_empty() && self.available + self.consumed == self.window

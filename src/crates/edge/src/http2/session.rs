@@ -17,6 +17,8 @@
 //! - If a stream's task ends before both sides have completed the stream, the stream is reset, unless the
 //!   task has parked it.
 
+mod paused;
+
 use std::collections::BTreeSet;
 use std::task::{Context, Poll};
 
@@ -35,6 +37,7 @@ use super::stream_limit::StreamLimit;
 use super::streams::{Gone, Stream, Streams};
 use crate::budget::Budget;
 use crate::limits::EdgeLimits;
+pub(crate) use paused::PausedSession;
 
 /// The size limit of a header block, as a multiple of `header_list_bytes_max`. A client that exceeds only
 /// the latter gets a gRPC status, not a closed connection.

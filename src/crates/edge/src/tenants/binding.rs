@@ -20,6 +20,7 @@ use crate::drain::Drain;
 use crate::store::Store;
 
 /// The keyspace that a selection means in one catalog.
+#[derive(Clone)]
 pub(super) struct Selected {
     pub(super) name: String,
     /// `None`: it is `etcd`.
@@ -27,6 +28,9 @@ pub(super) struct Selected {
     pub(super) by: SelectedBy,
     pub(super) doubt: Doubt,
 }
+
+/// The settled binding of a connection that moves to another core, with the revision that it agrees with.
+pub(crate) struct Choice(Option<(Selection, Selected, u64)>);
 
 /// The selection of one connection.
 pub(crate) struct Binding {
@@ -108,6 +112,31 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
         self.inner.tenants.bindings.add(&binding);
         Self { binding: Some(binding), ..self }
+    }
+
+    /// The keyspace of this connection, for another core. `None`: it is in doubt, or lost.
+    pub(crate) fn choice(&self) -> Option<Choice> {
+        let is_firm = self.unsettled_doubt() == Doubt::None && !self.is_selection_outdated();
+        let bound =
+            self.binding.as_ref().map(|it| (it.selection.clone(), it.selected.clone(), it.compared.get()));
+        is_firm.then_some(Choice(bound))
+    }
+
+    /// The handle for a connection of another core. `None`: this core has another catalog, or shuts down.
+    pub(crate) fn chosen(&self, Choice(bound): Choice) -> Option<Self> {
+        let edge = match bound {
+            None => self.clone(),
+            Some((selection, selected, revision)) => {
+                let catalog = self.store().catalog();
+                let edge = self.select(&selected.name).filter(|_| catalog.revision == revision)?;
+                if edge.tenant().map(|_| edge.keyspace().group()) != selected.group {
+                    return None;
+                }
+                edge.bound(selection, selected, &catalog)
+            }
+        };
+        edge.settle_selection();
+        edge.closing().deadline().is_none().then_some(edge)
     }
 
     /// Begins when the core shuts down, or this connection loses its keyspace.

@@ -40,7 +40,7 @@ pub(crate) enum Doubt {
 }
 
 /// What a connection says about its keyspace.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Selection {
     /// The port of a keyspace that it has used, without the offset of the node.
     pub(crate) port: Option<u16>,

@@ -67,6 +67,10 @@ impl WebStreams {
         &self.client
     }
 
+    pub(crate) fn role(&self) -> Role {
+        self.role
+    }
+
     /// Whether a new connection has to end after its first requests, so that it keeps no probe out.
     pub(crate) fn is_brief<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> bool {
         self.slot.is_some() && !(self.role == Role::Metrics && edge.may_http_slot_idle())

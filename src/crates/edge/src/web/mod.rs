@@ -127,6 +127,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         inner.counters.measure(readings);
         self.measure_keyspaces(readings);
         inner.web.probes.measure(readings);
+        inner.moves.measure(readings);
         self.keyspace().measure(readings);
         let policy = self.access().node().policy();
         readings.add(Metric::EtcdAuthRevision, &[], policy.map_or(0, |stored| stored.policy.revision));

@@ -113,6 +113,12 @@ catalog! {
     Refusals: Counter distribkv_network_client_refusals_total();
     /// Times that a connection reached its limit of concurrent calls.
     FullConnections: Counter distribkv_network_client_call_limit_reached_total();
+    /// Connections of etcd clients that have moved to the core of their keyspace.
+    MovedConnections: Gauge distribkv_network_client_connections_moved();
+    /// Times that such a connection left that core, because it was busy.
+    ReturnedConnections: Counter distribkv_network_client_connections_returned_total();
+    /// Incoming links that moved to the core that matches their sender's.
+    MovedLinks: Counter distribkv_network_peer_links_moved_total();
     /// Bytes written to gRPC connections.
     SentBytes: Counter distribkv_network_client_grpc_sent_bytes_total();
     /// 1 if every core has a link to this node.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 /// A word of the kernel's CPU sets.
 type Word = libc::c_ulong;
@@ -19,6 +20,14 @@ type CpuSet = [Word; WORDS];
 /// The kernel's error, for example if the machine has more than 4096 CPUs.
 pub fn allowed() -> io::Result<Vec<usize>> {
     Ok(members(&current()?))
+}
+
+/// The time that this thread has run or waited for a CPU. `None`: the kernel does not count it.
+#[must_use]
+pub fn awake_time() -> Option<Duration> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut nanos = text.split(' ').map_while(|field| field.parse::<u64>().ok());
+    Some(Duration::from_nanos(nanos.next()? + nanos.next()?)).filter(|time| !time.is_zero())
 }
 
 fn current() -> io::Result<CpuSet> {

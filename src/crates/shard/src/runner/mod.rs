@@ -337,11 +337,18 @@ impl<E: Env> Runner<E> {
         answer.await.unwrap_or_default()
     }
 
+    /// The core that the replica of a group belongs on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn core_of(&self, group: ShardId) -> CoreId {
+        self.core.borrow().routes.core_of(group)
+    }
+
     /// Whether the replica of a group belongs on this core.
     #[doc(hidden)]
     #[must_use]
     pub fn is_core_of(&self, group: ShardId) -> bool {
-        self.core.borrow().routes.core_of(group) == self.config().core()
+        self.core_of(group) == self.config().core()
     }
 
     /// The status of this core.
@@ -546,7 +553,7 @@ impl<E: Env> Runner<E> {
 
     /// Passes a message to the core of a group, which may be this one.
     fn send_to_group(&self, group: ShardId, item: MeshItem) {
-        let to = self.core.borrow().routes.core_of(group);
+        let to = self.core_of(group);
         if to == self.config().core() { self.deliver_mesh(item) } else { self.send_mesh(to, item) }
     }
 

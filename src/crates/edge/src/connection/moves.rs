@@ -1,0 +1,220 @@
+//! Moves connections to the core that has their data. The kernel gives a new connection to any core, and each
+//! call or Raft message would then wake two. [`placement`](super::placement) decides when a client moves.
+//!
+//! ```text
+//!  link     accepting core ── after the hello ──► the core with the number of the sender's core
+//!  client   accepting core ── between calls ───► the core of its keyspace, as a guest
+//!                          ◄─ if that is busy ──
+//! ```
+//!
+//! Invariants:
+//! - The accepting core keeps the connection's places in its limits, so a guest can always return, and a
+//!   shutdown waits for it.
+//! - A move is invisible to the other side. A connection that cannot move stays.
+//! - A guest selects its keyspace again, and returns unless that results in the same one.
+
+use std::cell::{Cell, OnceCell};
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use distribkv_base::ids::CoreId;
+use distribkv_env::Env;
+use distribkv_env::metrics::{Metric, Readings};
+use tokio::sync::{mpsc, oneshot};
+
+use super::placement::{Load, Placement};
+use super::port::Role;
+use super::transport::{Accepted, MovingIo, TcpIo};
+use super::{Paused, serve};
+use crate::store::Store;
+use crate::tenants::binding::Choice;
+use crate::web::http2::WebStreams;
+use crate::{ClientInfo, Edge};
+
+/// The connections on their way to one core.
+const ARRIVALS_MAX: usize = 256;
+
+/// The guests of one core. A guest that opens a watch cannot leave any more, so they have to be few.
+const GUESTS_MAX: usize = 64;
+
+/// One core's end of the channels that carry connections between the cores of a node.
+pub struct Passage {
+    senders: Arc<[mpsc::Sender<Arrival>]>,
+    arrivals: mpsc::Receiver<Arrival>,
+}
+
+impl Passage {
+    /// The ends of all cores, in order.
+    #[must_use]
+    pub fn of_cores(cores: usize) -> Vec<Self> {
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| mpsc::channel(ARRIVALS_MAX)).unzip();
+        let senders: Arc<[_]> = senders.into();
+        receivers.into_iter().map(|arrivals| Self { senders: Arc::clone(&senders), arrivals }).collect()
+    }
+}
+
+/// The state of one core.
+#[derive(Default)]
+pub(crate) struct Moves {
+    senders: OnceCell<Arc<[mpsc::Sender<Arrival>]>>,
+    /// One reference for each guest, plus this one.
+    guests: Rc<()>,
+    load: Rc<Load>,
+    /// The links that have arrived, and the guests that have left a busy core.
+    links: Cell<u64>,
+    returns: Cell<u64>,
+}
+
+impl Moves {
+    pub(crate) fn measure(&self, readings: &mut Readings) {
+        readings.add(Metric::MovedConnections, &[], Rc::strong_count(&self.guests) as u64 - 1);
+        readings.add(Metric::ReturnedConnections, &[], self.returns.get());
+        readings.add(Metric::MovedLinks, &[], self.links.get());
+    }
+}
+
+enum Arrival {
+    /// Dropping `place` frees the socket's place on the accepting core.
+    Link {
+        io: Box<MovingIo>,
+        from: Option<SocketAddr>,
+        place: oneshot::Sender<()>,
+    },
+    Guest(Box<Guest>),
+}
+
+struct Guest {
+    connection: (MovingIo, Box<Paused>),
+    keyspace: Choice,
+    role: Role,
+    address: Option<IpAddr>,
+    common_name: Option<String>,
+    is_tls: bool,
+    /// It is dropped if the connection ends.
+    way_back: oneshot::Sender<(MovingIo, Box<Paused>)>,
+}
+
+impl<E: Env, S: Store> Edge<E, S> {
+    /// Lets connections move between this core and others, and serves those that arrive.
+    #[doc(hidden)]
+    pub fn open_passage(
+        &self,
+        Passage { senders, mut arrivals }: Passage,
+        on_link: impl Fn(TcpIo) + 'static,
+    ) {
+        assert!(self.inner.moves.senders.set(senders).is_ok(), "a core has one passage");
+        let edge = self.clone();
+        self.env().spawn(async move {
+            while let Some(arrival) = arrivals.recv().await {
+                match arrival {
+                    Arrival::Link { io, from, place } => {
+                        let mut io = TcpIo::from(*io);
+                        io.set_accepted(Some(Accepted { from, _place: Box::new(place) }));
+                        edge.inner.moves.links.update(|links| links + 1);
+                        on_link(io);
+                    }
+                    Arrival::Guest(guest) => edge.env().spawn(edge.clone().serve_guest(*guest)),
+                }
+            }
+        });
+    }
+
+    fn reserve_arrival(&self, core: CoreId) -> Option<mpsc::Permit<'_, Arrival>> {
+        self.inner.moves.senders.get()?.get(core.0 as usize)?.try_reserve().ok()
+    }
+
+    /// Moves a link to another core before its handshake. Returns it if it has to stay.
+    #[doc(hidden)]
+    pub async fn move_link(&self, io: TcpIo, to: CoreId) -> Option<TcpIo> {
+        let Some(arrival) = self.reserve_arrival(to) else { return Some(io) };
+        let (io, accepted) = match io.detach() {
+            Ok(detached) => detached,
+            Err(io) => return Some(*io),
+        };
+        let (place, freed) = oneshot::channel();
+        arrival.send(Arrival::Link {
+            io: Box::new(io),
+            from: accepted.as_ref().and_then(|it| it.from),
+            place,
+        });
+        // Nothing is ever sent.
+        let _ = freed.await;
+        drop(accepted);
+        None
+    }
+
+    /// Serves an accepted HTTP/2 connection until it ends, here or on the core of its keyspace.
+    pub(super) async fn serve_movable(&self, io: TcpIo, info: ClientInfo, role: Role) {
+        let may_be_probe = io.offers_http1();
+        let Some((mut io, web, _slot)) = self.admit_http2(io, info, role, may_be_probe).await else { return };
+        let (group, web) = (self.keyspace().group(), Rc::new(web));
+        let home = self.store().core_of(group).filter(|_| !self.store().is_core_of(group));
+        let mut placement = home.map_or(Placement::Fixed, |_| Placement::away(self.env().now()));
+        let mut resumed = None;
+        loop {
+            let Some((left, paused)) = serve(self, io, Rc::clone(&web), placement, resumed).await else {
+                return;
+            };
+            let home = home.expect("a fixed connection does not pause");
+            let Some((back, paused)) = Box::pin(self.visit(home, left, paused, &web)).await else { return };
+            (io, resumed, placement) = (back, Some(paused), Placement::returned(self.env().now()));
+        }
+    }
+
+    /// Sends a connection to another core. Returns it when it comes back, or at once if it cannot move.
+    async fn visit(
+        &self,
+        to: CoreId,
+        io: TcpIo,
+        paused: Box<Paused>,
+        web: &WebStreams,
+    ) -> Option<(TcpIo, Box<Paused>)> {
+        // That core may still read its log, and calls such as Status do not need it.
+        let is_running = self.store().serves(self.keyspace().group());
+        let (true, Some(arrival), Some(keyspace)) = (is_running, self.reserve_arrival(to), self.choice())
+        else {
+            return Some((io, paused));
+        };
+        let (io, accepted) = match io.detach() {
+            Ok(detached) => detached,
+            Err(io) => return Some((*io, paused)),
+        };
+        let (way_back, returned) = oneshot::channel();
+        let ClientInfo { address, common_name, is_tls } = web.client().clone();
+        let (connection, common_name) = ((io, paused), common_name.as_deref().map(str::to_owned));
+        let guest = Guest { connection, keyspace, role: web.role(), address, common_name, is_tls, way_back };
+        arrival.send(Arrival::Guest(Box::new(guest)));
+        let (io, paused) = returned.await.ok()?;
+        let mut io = TcpIo::from(io);
+        io.set_accepted(accepted);
+        Some((io, paused))
+    }
+
+    /// Serves a connection of another core until it ends or returns.
+    async fn serve_guest(self, guest: Guest) {
+        let Guest { mut connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
+        let Moves { guests, load, returns, .. } = &self.inner.moves;
+        let has_room = Rc::strong_count(guests) <= GUESTS_MAX && !load.is_busy(self.env());
+        if let Some(edge) = self.chosen(keyspace).filter(|_| has_room) {
+            let _place = Rc::clone(guests);
+            let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
+            let web = Rc::new(WebStreams::new(info, role));
+            let (mut io, mut paused) = (TcpIo::from(connection.0), connection.1);
+            let mut placement = Placement::guest(Rc::clone(load), self.env().now());
+            connection = loop {
+                let Some(left) = serve(&edge, io, Rc::clone(&web), placement, Some(paused)).await else {
+                    return;
+                };
+                match left.0.detach() {
+                    Ok((io, _)) => break (io, left.1),
+                    Err(stays) => (io, paused) = (*stays, left.1),
+                }
+                placement = Placement::detained(Rc::clone(load), self.env().now());
+            };
+            returns.update(|returns| returns + 1);
+        }
+        // If the accepting core has stopped, the connection is closed.
+        let _ = way_back.send(connection);
+    }
+}

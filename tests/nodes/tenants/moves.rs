@@ -1,0 +1,103 @@
+//! Connections and links move to the core that has their data.
+
+use std::cell::Cell;
+
+use distribkv::wire::etcdserverpb as pb;
+use futures_lite::future::{or, zip};
+use pb::kv_client::KvClient;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::secure_cluster::{Client, SecureCluster};
+use crate::processes::etcd::{get, prefix, put, put_op, wait_until};
+use crate::processes::{Cluster, web};
+
+const MOVED: &str = "distribkv_network_client_connections_moved";
+const RETURNED: &str = "distribkv_network_client_connections_returned_total";
+
+fn metric(cluster: &SecureCluster, name: &str) -> f64 {
+    web::sum(&cluster.root(1).get("/metrics").1, name)
+}
+
+async fn write_and_read(kv: &mut KvClient<Channel>, value: &str) {
+    kv.put(put("key", value)).await.expect("a move fails no call");
+    let read = kv.range(get("key")).await.expect("a move fails no call").into_inner();
+    assert_eq!(read.kvs[0].value, value);
+}
+
+/// Opens connections until one has moved. A core that waits for its CPU takes none.
+async fn guest(cluster: &SecureCluster, client: &Client) -> KvClient<Channel> {
+    wait_until("earlier guests are gone", async || metric(cluster, MOVED) == 0.0).await;
+    let mut kv = KvClient::new(client.channel());
+    wait_until("a connection moves", async || {
+        kv = KvClient::new(client.channel());
+        for number in 0..10 {
+            write_and_read(&mut kv, &number.to_string()).await;
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+        metric(cluster, MOVED) > 0.0
+    })
+    .await;
+    kv
+}
+
+#[tokio::test]
+async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core() {
+    let mut cluster = SecureCluster::start(1).await;
+    cluster.create("red").await;
+    for line in ["user add root --no-password", "user grant-role root root", "auth enable"] {
+        cluster.kvctl(line).await.assert_prints(&[]);
+    }
+    let (main, red) = (cluster.root(1), cluster.root(1).naming("red"));
+    let mut kv = guest(&cluster, &red).await;
+    // More than the windows of the connection, in both directions.
+    for letter in ["a", "b", "c", "d", "e", "f"] {
+        write_and_read(&mut kv, &letter.repeat(1 << 20)).await;
+    }
+    assert!(main.ask("Range", r#"{"key": 'key'}"#).await["kvs"].is_null(), "the calls went to `etcd`");
+    drop(kv);
+
+    let mut kv = guest(&cluster, &red).await;
+    cluster.kvctl("keyspace delete red --yes").await.assert_prints(&[]);
+    let refused = kv.put(put("key", "late")).await.expect_err("its keyspace is gone");
+    assert_ne!(refused.code(), Code::DeadlineExceeded, "{refused}");
+    assert!(main.ask("Range", r#"{"key": 'key'}"#).await["kvs"].is_null(), "the call went to `etcd`");
+
+    let mut filler = KvClient::new(main.channel());
+    for batch in 0..20 {
+        let success = (0..100).map(|number| put_op(put(&format!("list/{batch}/{number}"), "v"))).collect();
+        filler.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("the node is ready");
+    }
+    drop(filler);
+    let before = metric(&cluster, RETURNED);
+    let (mut kv, has_returned) = (guest(&cluster, &main).await, Cell::new(false));
+    let sort = async |mut kv: KvClient<Channel>| {
+        let sort_target = pb::range_request::SortTarget::Value.into();
+        while !has_returned.get() {
+            let sorted = kv.range(pb::RangeRequest { sort_target, limit: 1, ..prefix("list/") }).await;
+            assert_eq!(sorted.expect("a move fails no call").into_inner().count, 2000);
+        }
+    };
+    let returned = async {
+        wait_until("the connection returns", async || metric(&cluster, RETURNED) > before).await;
+        has_returned.set(true);
+        std::future::pending().await
+    };
+    or(zip(zip(sort(kv.clone()), sort(kv.clone())), sort(kv.clone())), returned).await;
+    write_and_read(&mut kv, "back").await;
+    drop(kv);
+
+    let _open = guest(&cluster, &main).await;
+    assert_eq!(cluster.0.terminate(1).await.code, Some(0));
+}
+
+#[tokio::test]
+async fn links_move_to_the_core_of_their_sender() {
+    let mut cluster = Cluster::new(2, &["--cores", "8", "--no-pin"]);
+    cluster.start_all().await;
+    // The kernel chooses the right core for all eight links once in 16 million runs.
+    let has_moved = |scrape: &str| web::sum(scrape, "distribkv_network_peer_links_moved_total") > 0.0;
+    web::wait_for(cluster.node(1), "/metrics", 200, has_moved).await;
+    let mut kv = KvClient::new(cluster.node(1).channel());
+    write_and_read(&mut kv, "replicated").await;
+}
