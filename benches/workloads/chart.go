@@ -45,14 +45,17 @@ func chartBars(lines []comparison) []bar {
 	var bars []bar
 	seen := map[string]bool{}
 	for _, c := range slices.Backward(lines) {
-		if seen[c.row.name] || c.row.cost == costNone || c.ours == nil || c.etcd == nil {
+		if seen[c.row.name] || c.against != etcdName || len(c.ours) == 0 {
+			continue
+		}
+		if c.row.cost == costNone || c.row.cost.isHigherBetter() {
 			continue
 		}
 		seen[c.row.name] = true
 		label := fmt.Sprintf("%s (%s)", c.row.titleAt(c.size), c.row.cost)
-		if ratio, ok := c.ratio(); ok {
-			bars = append(bars, bar{label, ratio, formatNumber(ratio)})
-		} else if c.ours.Failure != "" {
+		if ratios := c.ratios(); len(ratios) > 0 {
+			bars = append(bars, bar{label, median(ratios), formatNumber(median(ratios))})
+		} else if c.ours[0].Failure != "" {
 			bars = append(bars, bar{label, math.Inf(1), "failed"})
 		}
 	}

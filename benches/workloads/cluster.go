@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"log"
 	"net"
@@ -17,8 +18,9 @@ import (
 )
 
 const (
-	oursName = "distribKV"
-	etcdName = "etcd"
+	oursName     = "distribKV"
+	baselineName = "baseline"
+	etcdName     = "etcd"
 )
 
 type server struct {
@@ -29,7 +31,8 @@ type server struct {
 
 type cluster struct {
 	nodes     []*node
-	memoryMax int64 // in bytes; 0 for no limit
+	memoryMax int64       // in bytes; 0 for no limit
+	tls       *tls.Config // of clients; nil without TLS
 }
 
 type node struct {
@@ -40,19 +43,30 @@ type node struct {
 	process *process
 }
 
-func newCluster(s server, dir string, nodes, memoryMiB int) (*cluster, error) {
+func newCluster(s server, dir string, shape scenario) (*cluster, error) {
+	c := &cluster{}
+	nodes := 1 + shape.followers
 	urls, err := freeURLs(2 * nodes)
 	if err != nil {
 		return nil, err
+	}
+	if shape.isSecure {
+		var flags []string
+		if c.tls, flags, err = createCertificates(dir); err != nil {
+			return nil, err
+		}
+		s.args = slices.Concat(s.args, flags)
+		for i := range urls {
+			urls[i] = strings.Replace(urls[i], "http", "https", 1)
+		}
 	}
 	peerURLs := urls[nodes:]
 	var members []string
 	for i, url := range peerURLs {
 		members = append(members, fmt.Sprintf("node-%d=%s", i, url))
 	}
-	c := &cluster{}
-	if s.name == oursName {
-		c.memoryMax = int64(memoryMiB) << 20
+	if s.name != etcdName {
+		c.memoryMax = int64(shape.memoryMiB) << 20
 	}
 	for i := range nodes {
 		name := fmt.Sprint("node-", i)
@@ -64,6 +78,9 @@ func newCluster(s server, dir string, nodes, memoryMiB int) (*cluster, error) {
 		}, s.args...)
 		if c.memoryMax > 0 {
 			n.args = append(n.args, "--memory-bytes", fmt.Sprint(c.memoryMax))
+		}
+		if shape.keyspaces && s.name != etcdName {
+			n.args = append(n.args, "--keyspace-port-offset", fmt.Sprint(i*keyspacesMax))
 		}
 		c.nodes = append(c.nodes, n)
 	}
@@ -84,15 +101,18 @@ func freeURLs(count int) ([]string, error) {
 	return urls, nil
 }
 
-// start returns when all nodes are healthy.
+// start starts the nodes that do not run, and returns when all are healthy.
 func (c *cluster) start(ctx context.Context) error {
 	for _, n := range c.nodes {
+		if n.process != nil && n.process.isRunning() {
+			continue
+		}
 		if err := n.start(); err != nil {
 			return err
 		}
 	}
 	for _, n := range c.nodes {
-		for !n.isHealthy() {
+		for !c.isHealthy(n) {
 			if err := c.checkRunning(); err != nil {
 				return err
 			}
@@ -102,6 +122,13 @@ func (c *cluster) start(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (c *cluster) urls() (urls []string) {
+	for _, n := range c.nodes {
+		urls = append(urls, n.url)
+	}
+	return urls
 }
 
 func (c *cluster) stop() {
@@ -156,16 +183,16 @@ func (n *node) start(subcommand ...string) error {
 	}
 	defer output.Close()
 	cmd := exec.Command(n.path, slices.Concat(subcommand, n.args)...)
-	// Both servers would read settings from these variables.
-	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") })
+	cmd.Env = environment()
 	cmd.Stdout = output
 	cmd.Stderr = output
 	n.process, err = startProcess(cmd)
 	return err
 }
 
-func (n *node) isHealthy() bool {
-	client := http.Client{Timeout: time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
+func (c *cluster) isHealthy(n *node) bool {
+	transport := &http.Transport{DisableKeepAlives: true, TLSClientConfig: c.tls.Clone()}
+	client := http.Client{Timeout: time.Second, Transport: transport}
 	response, err := client.Get(n.url + "/health")
 	if err != nil {
 		return false

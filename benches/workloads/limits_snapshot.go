@@ -130,9 +130,7 @@ func restore(t *trial) (sample, error) {
 	if err := t.cluster.start(t.ctx); err != nil {
 		return s, err
 	}
-	for _, client := range t.pool {
-		client.ActiveConnection().ResetConnectBackoff()
-	}
+	t.reconnect()
 	err := parallel(1000, 8, func(i int) error {
 		item := i * stride % t.size
 		return t.get(t.client(), key(items, item), oneItem(item, t.opts.snapshotValueBytes))

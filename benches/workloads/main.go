@@ -1,6 +1,7 @@
-// Workloads compares the cost of ordinary workloads on distribKV and on etcd, with etcd's Go client.
+// Workloads compares distribKV with etcd, with another kvserver, or with itself under other conditions.
 //
-//	go run . --kvserver PATH --etcd PATH                  # all rows except limit-*, at both sizes
+//	go run . --kvserver PATH --etcd PATH                  # the ordinary rows, at both sizes
+//	go run . --kvserver PATH --baseline PATH --pairs 5    # compare two versions
 //	go run . --etcd PATH --json etcd.json                 # save etcd's half
 //	go run . --kvserver PATH --rows 'queue-*' etcd.json   # compare some rows with it
 //	go run . --chart ratios.svg etcd.json ours.json       # report without a run
@@ -17,6 +18,7 @@ import (
 	"os"
 	"os/signal"
 	"runtime/debug"
+	"slices"
 	"syscall"
 )
 
@@ -52,15 +54,9 @@ func run() error {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	for _, s := range scenarios {
-		for _, size := range s.sizes(opts.size) {
-			for _, srv := range opts.servers {
-				all.merge(runScenario(ctx, s, &trial{opts: opts, server: srv, size: size}))
-			}
-		}
-	}
+	all.merge(runPairs(ctx, scenarios, opts))
 	lines := compare(scenarios, all, opts.size)
-	printTables(lines)
+	printTable(lines)
 	if opts.jsonFile != "" {
 		err = all.write(opts.jsonFile)
 	}
@@ -68,4 +64,20 @@ func run() error {
 		err = errors.Join(err, writeChart(opts.chartFile, lines))
 	}
 	return errors.Join(err, context.Cause(ctx))
+}
+
+// runPairs reverses the order of the servers in each pair, so that a drift of the host affects all alike.
+func runPairs(ctx context.Context, scenarios []scenario, opts *options) (done results) {
+	for _, s := range scenarios {
+		for _, size := range s.sizes(opts.size) {
+			servers := s.servers(opts)
+			for range opts.pairs {
+				for _, srv := range servers {
+					done = append(done, runScenario(ctx, s, &trial{opts: opts, server: srv, size: size})...)
+				}
+				slices.Reverse(servers)
+			}
+		}
+	}
+	return done
 }

@@ -25,6 +25,38 @@ func (w *stopwatch) time(call func() error) error {
 	return err
 }
 
+func (w *stopwatch) sample() sample {
+	s := sample{Calls: len(w.latencies)}
+	if s.Calls > 0 {
+		slices.Sort(w.latencies)
+		s.Median = w.latencies[s.Calls/2]
+		s.P99 = w.latencies[s.Calls*99/100]
+		s.Longest = w.latencies[s.Calls-1]
+	}
+	return s
+}
+
+// usage waits, and returns the share of a core and the memory of one node of each cluster together. The pages
+// of a program count once, however many nodes map them.
+func (t *trial) usage(duration time.Duration) (s sample) {
+	cpuTime := func() (sum time.Duration) {
+		for _, c := range t.clusters {
+			sum += c.cpuTime()
+		}
+		return sum
+	}
+	start, before := time.Now(), cpuTime()
+	sleep(t.ctx, duration)
+	s.Share = float64(cpuTime()-before) / float64(time.Since(start))
+	for _, c := range t.clusters {
+		for _, n := range c.nodes {
+			s.Bytes += n.process.counter("smaps_rollup", "Pss") << 10 / int64(len(c.nodes))
+		}
+	}
+	s.Note = formatBytes(s.Bytes)
+	return s
+}
+
 // measure divides all CPU time of a node during the phase by the number of timed calls.
 func (t *trial) measure(phase func(*stopwatch) error) (sample, error) {
 	first := t.cluster.nodes[0].process
@@ -36,14 +68,9 @@ func (t *trial) measure(phase func(*stopwatch) error) (sample, error) {
 	err := phase(&w)
 	// The kernel updates the time of a running thread only at a tick, or when the thread sleeps.
 	time.Sleep(2 * time.Millisecond)
-	s := sample{Calls: len(w.latencies), CPU: t.cluster.cpuTime() - before, PeakRSS: first.memory("VmHWM")}
-	if s.Calls > 0 {
-		slices.Sort(w.latencies)
-		s.CPU /= time.Duration(s.Calls)
-		s.Median = w.latencies[s.Calls/2]
-		s.P99 = w.latencies[s.Calls*99/100]
-		s.Longest = w.latencies[s.Calls-1]
-	}
+	s := w.sample()
+	s.CPU = (t.cluster.cpuTime() - before) / time.Duration(max(1, s.Calls))
+	s.PeakRSS = first.memory("VmHWM")
 	if err == nil {
 		err = t.checkMemory(s)
 	}

@@ -3,10 +3,12 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -14,10 +16,12 @@ import (
 
 type options struct {
 	servers    []server
+	tools      string
 	savedFiles []string
 
 	rows      string
 	size      string
+	pairs     int
 	list      bool
 	jsonFile  string
 	chartFile string
@@ -43,15 +47,19 @@ func parseOptions() (*options, error) {
 	o := &options{}
 	kvserver := flag.String("kvserver", "", "`path` of kvserver")
 	kvserverArgs := flag.String("kvserver-args", "", "more `flags` for kvserver, separated by spaces")
+	baseline := flag.String("baseline", "", "`path` of another kvserver to compare with")
+	baselineArgs := flag.String("baseline-args", "", "more `flags` for the baseline")
 	etcd := flag.String("etcd", "", "`path` of etcd")
-	flag.StringVar(&o.rows, "rows", "", "`globs` of row names, separated by commas (default all but limit-*)")
-	flag.StringVar(&o.size, "size", "both", "small, large or both; both runs limit-* only at the large size")
-	flag.BoolVar(&o.list, "list", false, "list the rows")
+	flag.StringVar(&o.tools, "tools", "", "`directory` of kvctl and loadgen (default that of kvserver)")
+	flag.StringVar(&o.rows, "rows", ordinarySet, "sets, or `globs` of row names, separated by commas")
+	flag.StringVar(&o.size, "size", "both", "small (a tenth), large, or both for the rows that compare sizes")
+	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server, with fresh clusters")
+	flag.BoolVar(&o.list, "list", false, "list all rows with their sets")
 	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
 	flag.StringVar(&o.chartFile, "chart", "", "draw the ratios in this SVG `file`")
 	flag.StringVar(&o.during, "during", "",
 		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
-	flag.DurationVar(&o.duration, "duration", time.Second, "how long a row repeats its call")
+	flag.DurationVar(&o.duration, "duration", time.Second, "a row runs for a fixed multiple of this time")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute, "time limit of a row; loading may take 5 times it")
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
@@ -75,8 +83,13 @@ func parseOptions() (*options, error) {
 	if o.snapshotKeys < 10 || o.snapshotValueBytes < 1 || o.snapshotMemoryMiB < 1 || o.duration <= 0 {
 		return nil, errors.New("--duration and --snapshot-* must be positive, with at least 10 keys")
 	}
+	if o.pairs < 1 {
+		return nil, errors.New("--pairs must be positive")
+	}
+	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
 	for _, s := range []server{
 		{name: oursName, path: *kvserver, args: strings.Fields(*kvserverArgs)},
+		{name: baselineName, path: *baseline, args: strings.Fields(*baselineArgs)},
 		{name: etcdName, path: *etcd, args: []string{"--quota-backend-bytes", fmt.Sprint(64 << 30)}},
 	} {
 		if s.path == "" {

@@ -6,16 +6,17 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 type process struct {
-	cmd     *exec.Cmd
-	exited  chan struct{}
-	threads map[string]time.Duration // CPU time; keeps threads that have ended, so that sums never fall
+	cmd    *exec.Cmd
+	exited chan struct{}
+	cpu    time.Duration // the last reading
 }
 
 // startProcess starts a command in its own process group. The kernel kills it if this program dies.
@@ -24,7 +25,7 @@ func startProcess(cmd *exec.Cmd) (*process, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	p := &process{cmd: cmd, exited: make(chan struct{}), threads: map[string]time.Duration{}}
+	p := &process{cmd: cmd, exited: make(chan struct{})}
 	go func() {
 		_ = cmd.Wait() // The outcome is in cmd.ProcessState.
 		close(p.exited)
@@ -56,31 +57,31 @@ func (p *process) kill() {
 	<-p.exited
 }
 
-// cpuTime returns the sum over all threads.
-func (p *process) cpuTime() (sum time.Duration) {
-	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", p.pid()))
-	for _, file := range files {
-		text, _ := os.ReadFile(file)
-		var used time.Duration
-		if _, err := fmt.Sscan(string(text), &used); err == nil {
-			p.threads[file] = used
-		}
+// cpuTime returns the sum over all threads, including those that have ended.
+func (p *process) cpuTime() time.Duration {
+	// This is the result of clock_getcpuclockid(3).
+	clock := int32(^p.pid()<<3 | 2)
+	var used unix.Timespec
+	if unix.ClockGettime(clock, &used) == nil {
+		p.cpu = time.Duration(used.Nano())
 	}
-	for _, used := range p.threads {
-		sum += used
-	}
-	return sum
+	return p.cpu
 }
 
 // memory returns a field of /proc/PID/status in bytes, or 0 if the process has ended.
 func (p *process) memory(field string) int64 {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.pid()))
+	return p.counter("status", field) << 10
+}
+
+// counter returns the number after "FIELD:" in a file of /proc/PID, or 0 if the process has ended.
+func (p *process) counter(file, field string) int64 {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/%s", p.pid(), file))
 	_, rest, _ := strings.Cut(string(text), field+":")
-	var kib int64
-	if _, err := fmt.Sscan(rest, &kib); err != nil {
+	var number int64
+	if _, err := fmt.Sscan(rest, &number); err != nil {
 		return 0
 	}
-	return kib << 10
+	return number
 }
 
 // resetPeak sets VmHWM to the current resident memory.

@@ -1,20 +1,23 @@
-// The Markdown tables, and the list of rows.
+// The Markdown table, and the list of rows.
 
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 )
 
-// A comparison has the results of one row at one size. One of them may be nil.
+// A comparison has the runs of one row at one size, on distribKV and on another side. One may have none.
 type comparison struct {
-	row        row
-	size       int
-	ours, etcd *result
+	row         row
+	size        int
+	against     string
+	ours, other results
 }
 
 func compare(scenarios []scenario, all results, sizeChoice string) []comparison {
@@ -22,9 +25,15 @@ func compare(scenarios []scenario, all results, sizeChoice string) []comparison 
 	for _, s := range scenarios {
 		for _, r := range s.rows {
 			for _, size := range s.sizes(sizeChoice) {
-				c := comparison{r, size, all.find(r.name, size, oursName), all.find(r.name, size, etcdName)}
-				if c.ours != nil || c.etcd != nil {
-					lines = append(lines, c)
+				ours := all.find(r.name, size, oursName)
+				before := len(lines)
+				for _, against := range []string{etcdName, baselineName, s.control} {
+					if other := all.find(r.name, size, against); len(other) > 0 {
+						lines = append(lines, comparison{r, size, against, ours, other})
+					}
+				}
+				if len(lines) == before && len(ours) > 0 {
+					lines = append(lines, comparison{row: r, size: size, ours: ours})
 				}
 			}
 		}
@@ -32,93 +41,117 @@ func compare(scenarios []scenario, all results, sizeChoice string) []comparison 
 	return lines
 }
 
-// ratio returns our cost divided by etcd's, if both have one.
-func (c comparison) ratio() (float64, bool) {
-	for _, r := range []*result{c.ours, c.etcd} {
-		if r == nil || r.Failure != "" || c.row.cost.of(r.sample) == 0 {
-			return 0, false
+// ratios returns our figure divided by the other, for each pair in which both have one.
+func (c comparison) ratios() (ratios []float64) {
+	for i := range min(len(c.ours), len(c.other)) {
+		ours, other := c.row.cost.of(c.ours[i].sample), c.row.cost.of(c.other[i].sample)
+		if c.row.cost != costNone && c.ours[i].Failure+c.other[i].Failure == "" && ours > 0 && other > 0 {
+			ratios = append(ratios, ours/other)
 		}
 	}
-	return float64(c.row.cost.of(c.ours.sample)) / float64(c.row.cost.of(c.etcd.sample)), true
+	return ratios
+}
+
+func median(numbers []float64) float64 {
+	sorted := slices.Sorted(slices.Values(numbers))
+	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
 }
 
 func printList(scenarios []scenario) {
 	for _, s := range scenarios {
 		for _, r := range s.rows {
-			fmt.Printf("%-22s %-8s %s\n", r.name, r.cost, r.titleAt(s.size))
+			fmt.Printf("%-9s %-24s %-8s %s\n", s.set, r.name, r.cost, r.titleAt(s.size))
 		}
 	}
 }
 
-func printTables(lines []comparison) {
-	var costs, limits [][]string
+func printTable(lines []comparison) {
+	const calls = "CPU; median; p99; longest; peak RSS"
+	printLine := func(cells ...string) { fmt.Printf("| %s |\n", strings.Join(cells, " | ")) }
+	header := []string{"row", "workload", "cost", oursName, "against", "other", "ratio",
+		oursName + ": " + calls, "other: " + calls}
+	printLine(header...)
+	fmt.Println(strings.Repeat("|---", len(header)) + "|")
 	for _, c := range lines {
-		cells := []string{"`" + c.row.name + "`", c.row.titleAt(c.size)}
-		ours := costCell(c.ours, c.row.cost)
-		etcd := costCell(c.etcd, c.row.cost)
-		if c.row.cost == costNone {
-			limits = append(limits, append(cells, ours, usageCell(c.ours), etcd, usageCell(c.etcd)))
-			continue
+		by := c.row.cost
+		printLine("`"+c.row.name+"`", c.row.titleAt(c.size), string(by), costCell(c.ours, by), c.against,
+			costCell(c.other, by), ratioCell(c), detailCell(c.ours, by), detailCell(c.other, by))
+	}
+}
+
+// costCell has the figure of the successful runs, and the last failure.
+func costCell(runs results, c cost) string {
+	var figures []float64
+	var failure string
+	for _, r := range runs {
+		if r.Failure == "" {
+			figures = append(figures, c.of(r.sample))
+		} else {
+			failure = strings.ReplaceAll(strings.Join(strings.Fields(r.Failure), " "), "|", `\|`)
 		}
-		cells = append(cells, string(c.row.cost), ours, etcd, ratioCell(c))
-		costs = append(costs, append(cells, callCell(c.ours), callCell(c.etcd)))
 	}
-	const call = ": CPU; median; p99"
-	const usage = "CPU; time; peak RSS"
-	printTable(costs, "row", "workload", "cost", oursName, etcdName, "ratio", oursName+call, etcdName+call)
-	printTable(limits, "row", "case", oursName, usage, etcdName, usage)
-}
-
-func printTable(lines [][]string, header ...string) {
-	if len(lines) == 0 {
-		return
-	}
-	fmt.Printf("| %s |\n%s|\n", strings.Join(header, " | "), strings.Repeat("|---", len(header)))
-	for _, cells := range lines {
-		fmt.Printf("| %s |\n", strings.Join(cells, " | "))
-	}
-	fmt.Println()
-}
-
-func costCell(r *result, c cost) string {
 	switch {
-	case r == nil:
-		return ""
-	case r.Failure != "":
-		return "failed: " + strings.ReplaceAll(strings.Join(strings.Fields(r.Failure), " "), "|", `\|`)
-	case c == costNone:
-		return "ok"
-	case c == costMemory || c == costDisk:
-		return formatBytes(r.Bytes)
+	case failure != "" && len(figures) == 0:
+		return "failed: " + failure
+	case failure != "":
+		return fmt.Sprintf("%s; %d failed: %s", formatSpread(figures, c.format), len(runs)-len(figures), failure)
 	default:
-		return formatTime(time.Duration(c.of(r.sample)))
+		return formatSpread(figures, c.format)
 	}
 }
 
+// ratioCell is bold if the other side wins.
 func ratioCell(c comparison) string {
-	ratio, ok := c.ratio()
-	switch {
-	case !ok:
+	ratios := c.ratios()
+	text := formatSpread(ratios, formatRatio)
+	if len(ratios) > 0 && median(ratios) != 1 && median(ratios) < 1 == c.row.cost.isHigherBetter() {
+		return "**" + text + "**"
+	}
+	return text
+}
+
+// detailCell describes the run with the median figure.
+func detailCell(runs results, c cost) string {
+	if len(runs) == 0 {
 		return ""
-	case ratio > 1:
-		return "**" + formatNumber(ratio) + "**"
+	}
+	byCost := func(a, b result) int { return cmp.Compare(c.of(a.sample), c.of(b.sample)) }
+	r := slices.SortedFunc(slices.Values(runs), byCost)[len(runs)/2]
+	if r.Calls == 0 {
+		return r.Note
+	}
+	text := fmt.Sprintf("%s; %s; %s; %s; %s; %s", formatTime(r.CPU), formatTime(r.Median), formatTime(r.P99),
+		formatTime(r.Longest), formatBytes(r.PeakRSS), r.Note)
+	return strings.TrimSuffix(text, "; ")
+}
+
+// formatSpread prints the median, and the range if there is one.
+func formatSpread(numbers []float64, format func(float64) string) string {
+	if len(numbers) == 0 {
+		return ""
+	}
+	low, high := format(slices.Min(numbers)), format(slices.Max(numbers))
+	if low == high {
+		return low
+	}
+	return fmt.Sprintf("%s (%s to %s)", format(median(numbers)), low, high)
+}
+
+func (c cost) format(figure float64) string {
+	switch c {
+	case costNone:
+		return "ok"
+	case costMemory, costDisk:
+		return formatBytes(int64(figure))
+	case costShare:
+		return formatNumber(100*figure) + " %"
+	case costRate:
+		return formatCount(int(math.Round(figure))) + "/s"
+	case costLanes:
+		return fmt.Sprint(figure)
 	default:
-		return formatNumber(ratio)
+		return formatTime(time.Duration(figure))
 	}
-}
-
-func callCell(r *result) string {
-	if r == nil || r.Calls == 0 || r.Failure != "" {
-		return ""
-	}
-	return formatTime(r.CPU) + "; " + formatTime(r.Median) + "; " + formatTime(r.P99)
-}
-
-func usageCell(r *result) string {
-	if r == nil || r.Calls == 0 {
-		return ""
-	}
-	return formatTime(r.CPU) + "; " + formatTime(r.Longest) + "; " + formatBytes(r.PeakRSS)
 }
 
 // formatNumber prints at least two significant digits, without an exponent.
@@ -129,8 +162,18 @@ func formatNumber(number float64) string {
 	return strconv.FormatFloat(number, 'f', max(0, 1-int(math.Floor(math.Log10(number)))), 64)
 }
 
+// formatRatio keeps two decimals near 1, where a few percent matter.
+func formatRatio(ratio float64) string {
+	if ratio >= 1 && ratio < 10 {
+		return fmt.Sprintf("%.2f", ratio)
+	}
+	return formatNumber(ratio)
+}
+
 func formatTime(d time.Duration) string {
 	switch {
+	case d == 0:
+		return "-"
 	case d >= time.Second:
 		return formatNumber(d.Seconds()) + " s"
 	case d >= time.Millisecond:
@@ -141,6 +184,9 @@ func formatTime(d time.Duration) string {
 }
 
 func formatBytes(bytes int64) string {
+	if bytes == 0 {
+		return "-"
+	}
 	if bytes < 1<<20 {
 		return fmt.Sprint(bytes>>10, " KiB")
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"slices"
 	"time"
 )
 
@@ -16,7 +17,11 @@ type sample struct {
 	P99     time.Duration `json:"p99_ns,omitempty"`
 	Longest time.Duration `json:"longest_ns,omitempty"`
 	PeakRSS int64         `json:"peak_rss_bytes,omitempty"`
-	Bytes   int64         `json:"bytes,omitempty"` // memory or disk space
+	Bytes   int64         `json:"bytes,omitempty"`      // memory or disk space
+	Share   float64       `json:"core_share,omitempty"` // of one node
+	Rate    float64       `json:"rate_per_s,omitempty"`
+	Lanes   int           `json:"lanes,omitempty"`
+	Note    string        `json:"note,omitempty"` // further figures, as text
 }
 
 // A cost names the figure of a sample that a row compares.
@@ -26,23 +31,39 @@ const (
 	costNone    cost = ""
 	costCPU     cost = "CPU"
 	costMedian  cost = "latency"
+	costP99     cost = "p99"
 	costLongest cost = "stall"
 	costMemory  cost = "memory"
 	costDisk    cost = "disk"
+	costShare   cost = "core"
+	costRate    cost = "rate"
+	costLanes   cost = "lanes"
 )
 
-// of returns nanoseconds or bytes.
-func (c cost) of(s sample) int64 {
+// of returns times in nanoseconds, and sizes in bytes.
+func (c cost) of(s sample) float64 {
 	switch c {
 	case costMedian:
-		return int64(s.Median)
+		return float64(s.Median)
+	case costP99:
+		return float64(s.P99)
 	case costLongest:
-		return int64(s.Longest)
+		return float64(s.Longest)
 	case costMemory, costDisk:
-		return s.Bytes
+		return float64(s.Bytes)
+	case costShare:
+		return s.Share
+	case costRate:
+		return s.Rate
+	case costLanes:
+		return float64(s.Lanes)
 	default:
-		return int64(s.CPU)
+		return float64(s.CPU)
 	}
+}
+
+func (c cost) isHigherBetter() bool {
+	return c == costRate || c == costLanes
 }
 
 type result struct {
@@ -79,22 +100,15 @@ func (all results) write(file string) error {
 	return os.WriteFile(file, append(text, '\n'), 0o644)
 }
 
-func (all results) find(row string, size int, server string) *result {
-	for i, r := range all {
-		if r.Row == row && r.Size == size && r.Server == server {
-			return &all[i]
-		}
-	}
-	return nil
+// find returns one result for each pair, in the order of the runs.
+func (all results) find(row string, size int, server string) results {
+	return slices.DeleteFunc(slices.Clone(all), func(r result) bool {
+		return r.Row != row || r.Size != size || r.Server != server
+	})
 }
 
 // merge replaces the results with the same row, size and server, and appends the others.
 func (all *results) merge(newer results) {
-	for _, r := range newer {
-		if old := all.find(r.Row, r.Size, r.Server); old != nil {
-			*old = r
-		} else {
-			*all = append(*all, r)
-		}
-	}
+	isReplaced := func(r result) bool { return len(newer.find(r.Row, r.Size, r.Server)) > 0 }
+	*all = append(slices.DeleteFunc(*all, isReplaced), newer...)
 }

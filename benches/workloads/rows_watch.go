@@ -70,7 +70,7 @@ func startWrites(t *trial) (stop func() error) {
 	const writers = 48
 	const interval = 4 * time.Millisecond
 	// The writers have their own connection, so that no event waits behind their calls.
-	client, err := connect(t.ctx, t.cluster.nodes[0].url)
+	client, err := t.connect(t.cluster.nodes[0].url)
 	if err != nil {
 		return func() error { return err }
 	}

@@ -9,13 +9,24 @@ import (
 	"strings"
 )
 
-// A scenario is a set of rows that share fresh servers and their data.
+const ordinarySet = "ordinary"
+
+// A scenario is a list of rows that share fresh servers and their data.
 type scenario struct {
-	size      int // the large size; 0 if the rows have no size
+	set       string
+	size      int  // the large size; 0 if the rows have no size
+	bothSizes bool // the ordinary set implies it
 	followers int
-	memoryMiB int // memory_bytes of kvserver; etcd has no such setting
-	load      func(*trial) error
-	rows      []row
+	memoryMiB int    // memory_bytes of kvserver; etcd has no such setting
+	args      string // more flags for kvserver
+	isSecure  bool   // TLS for clients and peers, and access control
+	keyspaces bool   // the load creates some, so it needs their ports
+	// The name of a second run of --kvserver, which replaces etcd and the baseline, and its flags.
+	control, controlArgs string
+	load                 func(*trial) error
+	// The multiple of --duration to wait after the load. With 0, each row waits until the nodes are idle.
+	pause int
+	rows  []row
 }
 
 // A row is one measurement. It must also work if the other rows of its scenario are not selected.
@@ -23,7 +34,7 @@ type row struct {
 	name     string
 	title    string // # stands for the size
 	cost     cost
-	oursOnly bool
+	oursOnly bool               // etcd cannot run it
 	prepare  func(*trial) error // not measured
 	run      func(*trial) (sample, error)
 }
@@ -32,38 +43,63 @@ func (r row) titleAt(size int) string {
 	return strings.ReplaceAll(r.title, "#", formatCount(size))
 }
 
-// isLimit reports whether the rows test that calls succeed, instead of comparing their cost.
-func (s scenario) isLimit() bool {
-	return s.rows[0].cost == costNone
-}
-
 func (s scenario) sizes(choice string) []int {
 	switch {
+	case s.size == 0:
+		return []int{0}
 	case choice == "small":
-		return []int{s.size / 10}
-	case choice == "large" || s.size == 0 || s.isLimit():
-		return []int{s.size}
-	default:
+		return []int{max(1, s.size/10)}
+	case choice == "both" && (s.bothSizes || s.set == ordinarySet):
 		return []int{s.size / 10, s.size}
+	default:
+		return []int{s.size}
 	}
+}
+
+// servers returns the sides of the comparison, with the flags of the scenario.
+func (s scenario) servers(opts *options) (sides []server) {
+	for _, srv := range opts.servers {
+		with := func(name, args string) server {
+			return server{name, srv.path, slices.Concat(srv.args, strings.Fields(args))}
+		}
+		switch {
+		case s.control == "" && srv.name == etcdName:
+			sides = append(sides, srv)
+		case s.control == "":
+			sides = append(sides, with(srv.name, s.args))
+		case srv.name == oursName:
+			sides = append(sides, with(oursName, s.args), with(s.control, s.controlArgs))
+		}
+	}
+	return sides
+}
+
+func allScenarios(opts *options) (all []scenario) {
+	add := func(set string, lists ...[]scenario) {
+		for _, s := range slices.Concat(lists...) {
+			s.set = set
+			all = append(all, s)
+		}
+	}
+	add(ordinarySet, historyScenarios, watchScenarios, readScenarios, writeScenarios, footprintScenarios,
+		programScenarios)
+	add("limits", readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
+	add("cores", coreScenarios, tenantScenarios)
+	return all
 }
 
 // selectScenarios returns the scenarios with only the rows that --rows selects.
 func selectScenarios(opts *options) ([]scenario, error) {
-	all := slices.Concat(historyScenarios, watchScenarios, readScenarios, writeScenarios, footprintScenarios,
-		programScenarios, readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
-	if opts.rows == "" {
-		if opts.list {
-			return all, nil
-		}
-		return slices.DeleteFunc(all, scenario.isLimit), nil
+	all := allScenarios(opts)
+	if opts.list {
+		return all, nil
 	}
 	wanted := map[string]bool{}
 	for glob := range strings.SplitSeq(opts.rows, ",") {
 		found := false
 		for _, s := range all {
 			for _, r := range s.rows {
-				if matches, _ := path.Match(glob, r.name); matches {
+				if matches, _ := path.Match(glob, r.name); matches || glob == s.set {
 					wanted[r.name] = true
 					found = true
 				}

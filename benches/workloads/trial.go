@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log"
@@ -24,17 +25,21 @@ type trial struct {
 	server server
 	size   int
 
-	ctx      context.Context // ends with the load or the current row
-	dir      string
-	cluster  *cluster
-	pool     []*clientv3.Client
-	turn     atomic.Uint64
-	revision int64 // an old revision that the load notes for the rows
+	ctx       context.Context // ends with the load or the current row
+	dir       string
+	cluster   *cluster
+	clusters  []*cluster // the first one and any further ones
+	programs  []*program
+	user      string // of new clients; empty without access control
+	pool      []*clientv3.Client
+	keyspaces keyspaces
+	turn      atomic.Uint64
+	revision  int64 // an old revision that the load notes for the rows
 }
 
 func runScenario(ctx context.Context, s scenario, t *trial) results {
 	rows := slices.Clone(s.rows)
-	rows = slices.DeleteFunc(rows, func(r row) bool { return r.oursOnly && t.server.name != oursName })
+	rows = slices.DeleteFunc(rows, func(r row) bool { return r.oursOnly && t.server.name == etcdName })
 	if len(rows) == 0 || ctx.Err() != nil {
 		return nil
 	}
@@ -47,7 +52,7 @@ func runScenario(ctx context.Context, s scenario, t *trial) results {
 		if loadErr != nil {
 			err = fmt.Errorf("setup: %w", loadErr)
 		} else {
-			res.sample, err = t.runRow(ctx, r)
+			res.sample, err = t.runRow(ctx, s, r)
 		}
 		if ctx.Err() != nil {
 			break
@@ -55,7 +60,7 @@ func runScenario(ctx context.Context, s scenario, t *trial) results {
 		if err != nil {
 			res.Failure = err.Error()
 		}
-		log.Printf("%s, %s, %s: %s", r.name, formatCount(t.size), t.server.name, costCell(&res, r.cost))
+		log.Printf("%s, %s, %s: %s", r.name, formatCount(t.size), t.server.name, costCell(results{res}, r.cost))
 		done = append(done, res)
 	}
 	return done
@@ -68,26 +73,46 @@ func (t *trial) load(ctx context.Context, s scenario) (err error) {
 	if t.dir, err = os.MkdirTemp("", "workloads-"); err != nil {
 		return err
 	}
-	if t.cluster, err = newCluster(t.server, t.dir, 1+s.followers, s.memoryMiB); err != nil {
+	if t.cluster, err = t.startCluster(s); err != nil {
 		return err
 	}
-	if err := t.cluster.start(ctx); err != nil {
-		return err
-	}
-	for i := range poolSize {
-		client, err := connect(ctx, t.cluster.nodes[i%len(t.cluster.nodes)].url)
-		if err != nil {
+	if s.isSecure {
+		if err := t.enableAccessControl(); err != nil {
 			return err
 		}
-		t.pool = append(t.pool, client)
 	}
-	if s.load == nil {
-		return nil
+	if t.pool, err = t.connectPool(t.cluster.urls()); err != nil {
+		return err
 	}
-	return s.load(t)
+	if s.load != nil {
+		if err := s.load(t); err != nil {
+			return err
+		}
+	}
+	sleep(ctx, t.span(s.pause))
+	return nil
 }
 
-func (t *trial) runRow(ctx context.Context, r row) (sample, error) {
+// startCluster starts fresh nodes, which end with the trial.
+func (t *trial) startCluster(shape scenario) (*cluster, error) {
+	dir, err := os.MkdirTemp(t.dir, "cluster-")
+	if err != nil {
+		return nil, err
+	}
+	c, err := newCluster(t.server, dir, shape)
+	if err != nil {
+		return nil, err
+	}
+	t.clusters = append(t.clusters, c)
+	return c, c.start(t.ctx)
+}
+
+// span returns a multiple of --duration.
+func (t *trial) span(multiple int) time.Duration {
+	return time.Duration(multiple) * t.opts.duration
+}
+
+func (t *trial) runRow(ctx context.Context, s scenario, r row) (sample, error) {
 	ctx, cancel := context.WithTimeout(ctx, t.opts.timeout)
 	defer cancel()
 	t.ctx = ctx
@@ -96,7 +121,9 @@ func (t *trial) runRow(ctx context.Context, r row) (sample, error) {
 			return sample{}, fmt.Errorf("setup: %w", err)
 		}
 	}
-	t.cluster.settle(ctx)
+	if s.pause == 0 {
+		t.cluster.settle(ctx)
+	}
 	if t.opts.during != "" {
 		stop, err := startDuring(t, r)
 		if err != nil {
@@ -104,17 +131,20 @@ func (t *trial) runRow(ctx context.Context, r row) (sample, error) {
 		}
 		defer stop()
 	}
-	s, err := r.run(t)
-	if exitErr := t.cluster.checkRunning(); exitErr != nil {
-		return s, exitErr
+	measured, err := r.run(t)
+	for _, c := range t.clusters {
+		err = cmp.Or(c.checkRunning(), err)
 	}
-	return s, err
+	return measured, err
 }
 
 func (t *trial) close() {
 	closeClients(t.pool)
-	if t.cluster != nil {
-		t.cluster.stop()
+	for _, p := range t.programs {
+		p.kill()
+	}
+	for _, c := range t.clusters {
+		c.stop()
 	}
 	if err := os.RemoveAll(t.dir); err != nil {
 		log.Print(err)
@@ -126,11 +156,21 @@ func (t *trial) client() *clientv3.Client {
 	return t.pool[t.turn.Add(1)%poolSize]
 }
 
+// reconnect ends the backoff of the pool after a restart.
+func (t *trial) reconnect() {
+	for _, client := range t.pool {
+		client.ActiveConnection().ResetConnectBackoff()
+	}
+}
+
 // connect returns a client whose connection has served a call.
-func connect(ctx context.Context, url string) (*clientv3.Client, error) {
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+func (t *trial) connect(url string) (*clientv3.Client, error) {
+	ctx, cancel := context.WithTimeout(t.ctx, 10*time.Second)
 	defer cancel()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{url}, Logger: zap.NewNop(), DialTimeout: 10 * time.Second,
+		TLS: t.cluster.tls, Username: t.user, Password: t.user,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -141,11 +181,24 @@ func connect(ctx context.Context, url string) (*clientv3.Client, error) {
 	return client, nil
 }
 
+// connectPool spreads poolSize connections over the URLs. The caller closes them.
+func (t *trial) connectPool(urls []string) (pool []*clientv3.Client, err error) {
+	for i := range poolSize {
+		client, err := t.connect(urls[i%len(urls)])
+		if err != nil {
+			closeClients(pool)
+			return nil, err
+		}
+		pool = append(pool, client)
+	}
+	return pool, nil
+}
+
 // connectMany opens more connections. The caller closes them.
 func (t *trial) connectMany(count int) ([]*clientv3.Client, error) {
 	clients := make([]*clientv3.Client, count)
 	err := parallel(count, 32, func(i int) (err error) {
-		clients[i], err = connect(t.ctx, t.cluster.nodes[0].url)
+		clients[i], err = t.connect(t.cluster.nodes[0].url)
 		return err
 	})
 	if err != nil {
