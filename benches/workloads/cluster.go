@@ -6,10 +6,10 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"io"
 	"log"
 	"net"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -38,6 +38,7 @@ type cluster struct {
 type node struct {
 	path    string
 	args    []string
+	peerURL string
 	url     string
 	dataDir string
 	process *process
@@ -70,7 +71,7 @@ func newCluster(s server, dir string, shape scenario) (*cluster, error) {
 	}
 	for i := range nodes {
 		name := fmt.Sprint("node-", i)
-		n := &node{path: s.path, url: urls[i], dataDir: filepath.Join(dir, name)}
+		n := &node{path: s.path, url: urls[i], peerURL: peerURLs[i], dataDir: filepath.Join(dir, name)}
 		n.args = append([]string{
 			"--name", name, "--data-dir", n.dataDir, "--initial-cluster", strings.Join(members, ","),
 			"--listen-client-urls", n.url, "--advertise-client-urls", n.url,
@@ -112,7 +113,7 @@ func (c *cluster) start(ctx context.Context) error {
 		}
 	}
 	for _, n := range c.nodes {
-		for !c.isHealthy(n) {
+		for !c.answers(n.url + "/health") {
 			if err := c.checkRunning(); err != nil {
 				return err
 			}
@@ -142,7 +143,7 @@ func (c *cluster) stop() {
 func (c *cluster) checkRunning() error {
 	for _, n := range c.nodes {
 		if !n.process.isRunning() {
-			return n.exitError()
+			return n.process.exitError()
 		}
 	}
 	return nil
@@ -176,33 +177,41 @@ func (c *cluster) settle(ctx context.Context) {
 	}
 }
 
-func (n *node) start(subcommand ...string) error {
-	output, err := os.Create(n.dataDir + ".log")
-	if err != nil {
-		return err
-	}
-	defer output.Close()
-	cmd := exec.Command(n.path, slices.Concat(subcommand, n.args)...)
+func (n *node) start(firstArgs ...string) (err error) {
+	cmd := exec.Command(n.path, slices.Concat(firstArgs, n.args)...)
 	cmd.Env = environment()
-	cmd.Stdout = output
-	cmd.Stderr = output
-	n.process, err = startProcess(cmd)
+	n.process, err = startLogged(cmd, n.dataDir+".log")
 	return err
 }
 
-func (c *cluster) isHealthy(n *node) bool {
-	transport := &http.Transport{DisableKeepAlives: true, TLSClientConfig: c.tls.Clone()}
-	client := http.Client{Timeout: time.Second, Transport: transport}
-	response, err := client.Get(n.url + "/health")
+// request sends an HTTP request on a new connection, and returns the body of a successful answer.
+func (c *cluster) request(method, url, body string) (string, error) {
+	request, err := http.NewRequest(method, url, strings.NewReader(body))
 	if err != nil {
-		return false
+		return "", err
+	}
+	transport := &http.Transport{DisableKeepAlives: true, TLSClientConfig: c.tls.Clone()}
+	response, err := (&http.Client{Timeout: 10 * time.Second, Transport: transport}).Do(request)
+	if err != nil {
+		return "", err
 	}
 	defer response.Body.Close()
-	return response.StatusCode == http.StatusOK
+	answer, err := io.ReadAll(response.Body)
+	if response.StatusCode >= http.StatusMultipleChoices {
+		return "", fmt.Errorf("%s: %s: %s", url, response.Status, answer)
+	}
+	return string(answer), err
 }
 
-// exitError returns the exit status and the end of the log of a node that has ended.
-func (n *node) exitError() error {
-	text, _ := os.ReadFile(n.dataDir + ".log")
-	return fmt.Errorf("server ended (%s): %s", n.process.cmd.ProcessState, text[max(0, len(text)-300):])
+func (c *cluster) answers(url string) bool {
+	_, err := c.request("GET", url, "")
+	return err == nil
+}
+
+// metric returns 0 if the sample is missing.
+func (c *cluster) metric(url, name string) (number float64) {
+	text, _ := c.request("GET", url+"/metrics", "")
+	_, rest, _ := strings.Cut(text, "\n"+name+" ")
+	_, _ = fmt.Sscan(rest, &number)
+	return number
 }

@@ -125,7 +125,7 @@ func restore(t *trial) (sample, error) {
 	s.CPU = state.UserTime() + state.SystemTime()
 	s.Longest = time.Since(start)
 	if !state.Success() {
-		return s, n.exitError()
+		return s, n.process.exitError()
 	}
 	if err := t.cluster.start(t.ctx); err != nil {
 		return s, err

@@ -21,6 +21,7 @@ type options struct {
 
 	rows      string
 	size      string
+	scale     float64
 	pairs     int
 	list      bool
 	jsonFile  string
@@ -30,6 +31,9 @@ type options struct {
 	duration time.Duration
 	idle     time.Duration
 	timeout  time.Duration
+
+	archiveDir string
+	weed       string
 
 	snapshotKeys       int
 	snapshotValueBytes int
@@ -53,6 +57,7 @@ func parseOptions() (*options, error) {
 	flag.StringVar(&o.tools, "tools", "", "`directory` of kvctl and loadgen (default that of kvserver)")
 	flag.StringVar(&o.rows, "rows", ordinarySet, "sets, or `globs` of row names, separated by commas")
 	flag.StringVar(&o.size, "size", "both", "small (a tenth), large, or both for the rows that compare sizes")
+	flag.Float64Var(&o.scale, "scale", 1, "`factor` of all sizes, at most 1")
 	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server, with fresh clusters")
 	flag.BoolVar(&o.list, "list", false, "list all rows with their sets")
 	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
@@ -61,7 +66,10 @@ func parseOptions() (*options, error) {
 		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
 	flag.DurationVar(&o.duration, "duration", time.Second, "a row runs for a fixed multiple of this time")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
-	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute, "time limit of a row; loading may take 5 times it")
+	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
+		"time limit of a row, 15 times it in the sets large and archive; loading may take 5 times that")
+	flag.StringVar(&o.archiveDir, "archive-dir", "", "parent `directory` of archives (default $TMPDIR)")
+	flag.StringVar(&o.weed, "weed", "", "`path` of SeaweedFS, to archive to S3 on loopback instead")
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
 	flag.IntVar(&o.snapshotValueBytes, "snapshot-value-bytes", smallBytes, "value size in those rows")
 	flag.IntVar(&o.snapshotMemoryMiB, "snapshot-memory-mib", 2048, "memory of kvserver in those rows")
@@ -83,8 +91,8 @@ func parseOptions() (*options, error) {
 	if o.snapshotKeys < 10 || o.snapshotValueBytes < 1 || o.snapshotMemoryMiB < 1 || o.duration <= 0 {
 		return nil, errors.New("--duration and --snapshot-* must be positive, with at least 10 keys")
 	}
-	if o.pairs < 1 {
-		return nil, errors.New("--pairs must be positive")
+	if o.pairs < 1 || !(o.scale > 0 && o.scale <= 1) {
+		return nil, errors.New("--pairs and --scale must be positive, and --scale at most 1")
 	}
 	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
 	for _, s := range []server{

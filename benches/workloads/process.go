@@ -3,9 +3,11 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
@@ -14,9 +16,10 @@ import (
 )
 
 type process struct {
-	cmd    *exec.Cmd
-	exited chan struct{}
-	cpu    time.Duration // the last reading
+	cmd     *exec.Cmd
+	exited  chan struct{}
+	logPath string        // has the standard error; with ".out", the standard output
+	cpu     time.Duration // the last reading
 }
 
 // startProcess starts a command in its own process group. The kernel kills it if this program dies.
@@ -31,6 +34,33 @@ func startProcess(cmd *exec.Cmd) (*process, error) {
 		close(p.exited)
 	}()
 	return p, nil
+}
+
+func startLogged(cmd *exec.Cmd, logPath string) (*process, error) {
+	stdout, outErr := os.Create(logPath + ".out")
+	defer stdout.Close()
+	stderr, logErr := os.Create(logPath)
+	defer stderr.Close()
+	if err := cmp.Or(outErr, logErr); err != nil {
+		return nil, err
+	}
+	cmd.Stdout, cmd.Stderr = stdout, stderr
+	p, err := startProcess(cmd)
+	if err == nil {
+		p.logPath = logPath
+	}
+	return p, err
+}
+
+func (p *process) log() string {
+	text, _ := os.ReadFile(p.logPath)
+	return string(text)
+}
+
+// exitError returns the exit status and the end of the log of a process that has ended.
+func (p *process) exitError() error {
+	name, text := filepath.Base(p.cmd.Path), p.log()
+	return fmt.Errorf("%s ended (%s): %s", name, p.cmd.ProcessState, text[max(0, len(text)-300):])
 }
 
 func (p *process) pid() int {

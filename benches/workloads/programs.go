@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -17,11 +18,6 @@ import (
 
 // These flags give loadgen as many connections to three nodes as the pool has.
 const spread = " --connections 4"
-
-type program struct {
-	*process
-	stdout, stderr string // paths
-}
 
 // environment omits the variables that would change a program's settings.
 func environment() []string {
@@ -41,36 +37,18 @@ func (t *trial) tool(name string, urls []string, flags string) *exec.Cmd {
 }
 
 // spawn starts a program that ends with the trial at the latest.
-func (t *trial) spawn(cmd *exec.Cmd) (*program, error) {
-	stdout, outErr := os.CreateTemp(t.dir, "stdout-")
-	defer stdout.Close()
-	stderr, errErr := os.CreateTemp(t.dir, "stderr-")
-	defer stderr.Close()
-	if err := cmp.Or(outErr, errErr); err != nil {
-		return nil, err
+func (t *trial) spawn(cmd *exec.Cmd) (*process, error) {
+	p, err := startLogged(cmd, filepath.Join(t.dir, fmt.Sprint("program-", t.turn.Add(1))))
+	if err == nil {
+		t.mutex.Lock()
+		defer t.mutex.Unlock()
+		t.programs = append(t.programs, p)
 	}
-	cmd.Stdout, cmd.Stderr = stdout, stderr
-	started, err := startProcess(cmd)
-	if err != nil {
-		return nil, err
-	}
-	p := &program{started, stdout.Name(), stderr.Name()}
-	t.programs = append(t.programs, p)
-	return p, nil
-}
-
-func (p *program) log() string {
-	text, _ := os.ReadFile(p.stderr)
-	return string(text)
-}
-
-func (p *program) exitError() error {
-	text := p.log()
-	return fmt.Errorf("%s ended (%s): %s", filepath.Base(p.cmd.Path), p.cmd.ProcessState, text[max(0, len(text)-300):])
+	return p, err
 }
 
 // wait returns the standard output of a program that succeeds.
-func (t *trial) wait(p *program) ([]byte, error) {
+func (t *trial) wait(p *process) ([]byte, error) {
 	select {
 	case <-p.exited:
 	case <-t.ctx.Done():
@@ -79,7 +57,7 @@ func (t *trial) wait(p *program) ([]byte, error) {
 	if !p.cmd.ProcessState.Success() {
 		return nil, cmp.Or(t.ctx.Err(), p.exitError())
 	}
-	return os.ReadFile(p.stdout)
+	return os.ReadFile(p.logPath + ".out")
 }
 
 func (t *trial) run(cmd *exec.Cmd) ([]byte, error) {
@@ -91,7 +69,7 @@ func (t *trial) run(cmd *exec.Cmd) ([]byte, error) {
 }
 
 // await polls a condition that a running program brings about.
-func (t *trial) await(p *program, interval time.Duration, isMet func() bool) error {
+func (t *trial) await(p *process, interval time.Duration, isMet func() bool) error {
 	for {
 		wasRunning := p.isRunning()
 		switch {
@@ -105,30 +83,39 @@ func (t *trial) await(p *program, interval time.Duration, isMet func() bool) err
 	}
 }
 
+// The calls of loadgen begin after one of these lines. The phase "learn" of Kubernetes' load is not measured.
+var (
+	connectedLine = regexp.MustCompile(`\n  connected `)
+	phaseLine     = regexp.MustCompile(`\n(create|update|get|list-\d+|keys): started`)
+)
+
 // A load is a run of loadgen.
 type load struct {
-	*program
-	cpuBefore time.Duration
+	*process
+	cpuBefore     time.Duration
+	writtenBefore int64
 }
 
-// startLoad returns when loadgen begins its calls. With a multiple of 0, the flags decide when it ends.
+// startLoad returns when loadgen begins its calls. In the flags, # stands for the size. The load runs for a
+// multiple of --duration; with 0, the flags decide.
 func (t *trial) startLoad(urls []string, flags string, multiple int) (load, error) {
+	flags = strings.ReplaceAll(flags, "#", fmt.Sprint(t.size))
 	if multiple > 0 {
 		flags += fmt.Sprintf(" --duration %dms", t.span(multiple).Milliseconds())
 	}
-	firstLine := ": started\n"
-	if !strings.Contains(flags, "kubernetes") {
-		firstLine = "\n  connected "
-		if !strings.Contains(flags, "--load") {
-			flags += " --warmup 0"
-		}
+	firstLine := connectedLine
+	if strings.Contains(flags, "kubernetes") {
+		firstLine = phaseLine
+	} else if !strings.Contains(flags, "--load") {
+		flags += " --warmup 0"
 	}
 	p, err := t.spawn(t.tool("loadgen", urls, flags))
 	if err != nil {
 		return load{}, err
 	}
-	err = t.await(p, 5*time.Millisecond, func() bool { return strings.Contains(p.log(), firstLine) })
-	return load{p, t.cluster.cpuTime()}, cmp.Or(err, t.cluster.nodes[0].process.resetPeak())
+	err = t.await(p, 5*time.Millisecond, func() bool { return firstLine.MatchString(p.log()) })
+	first := t.cluster.nodes[0].process
+	return load{p, t.cluster.cpuTime(), first.counter("io", "write_bytes")}, cmp.Or(err, first.resetPeak())
 }
 
 type loadCalls struct {
@@ -139,7 +126,7 @@ type loadCalls struct {
 
 // finishLoad waits for the report. The CPU time and the memory are those of the first cluster.
 func (t *trial) finishLoad(l load) (sample, error) {
-	output, err := t.wait(l.program)
+	output, err := t.wait(l.process)
 	if err != nil {
 		return sample{}, err
 	}
@@ -158,14 +145,21 @@ func (t *trial) finishLoad(l load) (sample, error) {
 	}
 	// Kubernetes' load counts the objects of a list, not its pages.
 	for _, phase := range report.Phases {
-		report.loadCalls, report.Rate = loadCalls{phase.Objects, phase.Errors, phase.Calls.Latency}, phase.Rate
+		report.loadCalls = loadCalls{phase.Objects, phase.Errors, phase.Calls.Latency}
+		report.Rate = phase.Rate
 	}
 	micros := func(count float64) time.Duration { return time.Duration(count * 1e3) }
+	first, calls := t.cluster.nodes[0].process, max(1, report.Operations)
 	s := sample{
-		Calls: report.Operations, Rate: report.Rate, PeakRSS: t.cluster.nodes[0].process.memory("VmHWM"),
-		Median: micros(report.Latency.P50), P99: micros(report.Latency.P99), Longest: micros(report.Latency.Max),
-		CPU:  (t.cluster.cpuTime() - l.cpuBefore) / time.Duration(max(1, report.Operations)),
-		Note: fmt.Sprintf("%s, %d failed", costRate.format(report.Rate), report.Errors),
+		Calls:   report.Operations,
+		Rate:    report.Rate,
+		CPU:     (t.cluster.cpuTime() - l.cpuBefore) / time.Duration(calls),
+		Median:  micros(report.Latency.P50),
+		P99:     micros(report.Latency.P99),
+		Longest: micros(report.Latency.Max),
+		PeakRSS: first.memory("VmHWM"),
+		Bytes:   (first.counter("io", "write_bytes") - l.writtenBefore) / int64(calls),
+		Note:    fmt.Sprintf("%s, %d failed", costRate.format(report.Rate), report.Errors),
 	}
 	return s, t.checkMemory(s)
 }
@@ -183,17 +177,28 @@ func (t *trial) runLoad(urls []string, flags string, multiple int) (sample, erro
 	return t.finishLoad(l)
 }
 
-// loadRow returns a row's function that runs loadgen on all nodes. In the flags, # stands for the size.
+// duringLoad measures the calls of loadgen until the action ends.
+func (t *trial) duringLoad(urls []string, flags string, action func() error) (sample, error) {
+	l, err := t.startLoad(urls, flags+" --duration 7d", 0)
+	if err != nil {
+		return sample{}, err
+	}
+	actionErr := action()
+	s, err := t.stopLoad(l)
+	return s, cmp.Or(actionErr, err)
+}
+
+// loadRow returns a row's function that runs loadgen on all nodes.
 func loadRow(flags string, multiple int) func(*trial) (sample, error) {
 	return func(t *trial) (sample, error) {
-		return t.runLoad(t.cluster.urls(), strings.ReplaceAll(flags, "#", fmt.Sprint(t.size)), multiple)
+		return t.runLoad(t.cluster.urls(), flags, multiple)
 	}
 }
 
-// unmeasured turns a row's function into a load or a preparation.
-func unmeasured(run func(*trial) (sample, error)) func(*trial) error {
+// preload returns a scenario's load that writes every key once.
+func preload(flags string) func(*trial) error {
 	return func(t *trial) error {
-		_, err := run(t)
+		_, err := t.runLoad(t.cluster.urls(), flags+" --load --timeout 60s", 0)
 		return err
 	}
 }

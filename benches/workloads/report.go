@@ -94,7 +94,8 @@ func costCell(runs results, c cost) string {
 	case failure != "" && len(figures) == 0:
 		return "failed: " + failure
 	case failure != "":
-		return fmt.Sprintf("%s; %d failed: %s", formatSpread(figures, c.format), len(runs)-len(figures), failure)
+		failed := len(runs) - len(figures)
+		return fmt.Sprintf("%s; %d failed: %s", formatSpread(figures, c.format), failed, failure)
 	default:
 		return formatSpread(figures, c.format)
 	}

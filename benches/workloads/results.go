@@ -17,7 +17,7 @@ type sample struct {
 	P99     time.Duration `json:"p99_ns,omitempty"`
 	Longest time.Duration `json:"longest_ns,omitempty"`
 	PeakRSS int64         `json:"peak_rss_bytes,omitempty"`
-	Bytes   int64         `json:"bytes,omitempty"`      // memory or disk space
+	Bytes   int64         `json:"bytes,omitempty"`      // memory, disk space, or those written for one call
 	Share   float64       `json:"core_share,omitempty"` // of one node
 	Rate    float64       `json:"rate_per_s,omitempty"`
 	Lanes   int           `json:"lanes,omitempty"`

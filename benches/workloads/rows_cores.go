@@ -37,7 +37,8 @@ var coreScenarios = []scenario{
 	saturatedScenario("etcd"),
 	saturatedScenario("kv"),
 	{followers: 2, pause: 1, rows: []row{
-		{name: "failover", title: "from a kill of the leader to the next put", cost: costMedian, run: failover},
+		{name: "failover", title: "from a kill of the leader to the next put",
+			cost: costMedian, run: failover},
 	}},
 }
 
@@ -53,8 +54,8 @@ func lightScenario(suffix, condition string, s scenario) scenario {
 			}
 			return t.atRate(t.size, 100, t.span(4), next)
 		}
-		s.rows = append(s.rows,
-			row{name: "light-" + verb + suffix, title: verb + " at # a second" + condition, cost: costCPU, run: run})
+		title := verb + " at # a second" + condition
+		s.rows = append(s.rows, row{name: "light-" + verb + suffix, title: title, cost: costCPU, run: run})
 	}
 	add("put", func(t *trial, item int) error { return t.put(key(items, item), value(item, smallBytes)) })
 	add("get", func(t *trial, item int) error {
@@ -70,11 +71,12 @@ func idle(t *trial) (sample, error) {
 // saturatedScenario takes a target of loadgen.
 func saturatedScenario(target string) scenario {
 	flags := "--keys # --in-flight 252 --target " + target + spread
-	s := scenario{size: 100_000, followers: 2, pause: 2, load: unmeasured(loadRow(flags+" --load --timeout 60s", 0))}
+	s := scenario{size: 100_000, followers: 2, pause: 2, load: preload(flags)}
 	for _, verb := range []string{"put", "get"} {
 		s.rows = append(s.rows, row{
-			name: "saturated-" + target + "-" + verb, title: "saturating " + verb + "s of 256 B, # keys, API " + target,
-			cost: costRate, oursOnly: target != "etcd", run: loadRow(flags+" --workload "+verb, 4),
+			name:  "saturated-" + target + "-" + verb,
+			title: "saturating " + verb + "s of 256 B, # keys, API " + target,
+			cost:  costRate, oursOnly: target != "etcd", run: loadRow(flags+" --workload "+verb, 4),
 		})
 	}
 	return s
@@ -88,7 +90,8 @@ func putNativeMarkers(t *trial) error {
 	})
 }
 
-// lanesWithData counts the lanes of the first node whose log has markerKey. No status names a keyspace's lane.
+// lanesWithData counts the lanes of the first node whose log has markerKey. The status of a node
+// omits the lanes of created keyspaces.
 func lanesWithData(t *trial) (sample, error) {
 	lanes, _ := filepath.Glob(filepath.Join(t.cluster.nodes[0].dataDir, "member", "lane-*"))
 	s := sample{Note: fmt.Sprintf("of %d lanes", len(lanes))}

@@ -35,9 +35,13 @@ func residentMemory(t *trial) (sample, error) {
 	return sample{Bytes: t.cluster.nodes[0].process.memory("VmRSS")}, nil
 }
 
+func diskSpace(t *trial) (sample, error) {
+	return t.cluster.nodes[0].diskSpace()
+}
+
 // diskSpace counts allocated blocks, like du.
-func diskSpace(t *trial) (s sample, err error) {
-	err = filepath.Walk(t.cluster.nodes[0].dataDir, func(_ string, info fs.FileInfo, err error) error {
+func (n *node) diskSpace() (s sample, err error) {
+	err = filepath.Walk(n.dataDir, func(_ string, info fs.FileInfo, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}

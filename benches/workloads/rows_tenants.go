@@ -3,12 +3,12 @@
 package main
 
 import (
-	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -23,28 +23,35 @@ const (
 )
 
 var tenantScenarios = []scenario{
-	// The pause outlasts the first flushes of the keyspaces, which are no idle work.
-	{size: keyspacesMax, followers: 2, memoryMiB: 1024, keyspaces: true, load: loadManyKeyspaces, pause: 75,
-		rows: []row{
-			{name: "keyspaces-create", title: "from a creation to the first write, # keyspaces",
-				cost: costMedian, oursOnly: true,
-				run: func(t *trial) (sample, error) { return t.keyspaces.creations.sample(), nil }},
-			{name: "keyspaces-idle", title: "added by # idle keyspaces",
-				cost: costShare, oursOnly: true, run: idleKeyspaces},
-			{name: "keyspaces-memory", title: "added by # idle keyspaces",
-				cost: costMemory, oursOnly: true, run: idleKeyspaces},
-		}},
-	tenantScenario("tenants", 8),
+	manyKeyspaces(
+		row{name: "keyspaces-create", title: "from a creation to the first write, # keyspaces",
+			cost: costMedian, oursOnly: true,
+			run: func(t *trial) (sample, error) { return t.created, nil }},
+		row{name: "keyspaces-idle", title: "added by # idle keyspaces",
+			cost: costShare, oursOnly: true, run: idleKeyspaces},
+		row{name: "keyspaces-memory", title: "added by # idle keyspaces",
+			cost: costMemory, oursOnly: true, run: idleKeyspaces}),
+	tenantScenario("tenants-8", 8),
 	neighbourScenario("lists", "--workload scan --keys 10000 --scan-length 500 --in-flight 32"),
 	neighbourScenario("writes", saturatingWrites),
-	neighbourScenario("watchers", "--workload put --keys 10000 --value-size 1024 --in-flight 16 --watchers 500"),
+	neighbourScenario("watchers", "--keys 10000 --value-size 1024 --in-flight 16 --watchers 500"),
+}
+
+var keyspaceScenarios = []scenario{
+	manyKeyspaces(row{name: "keyspaces-busy", title: "100 puts a second to # keyspaces, one saturated",
+		cost: costLongest, oursOnly: true, run: busyKeyspace}),
+	tenantScenario("tenants-30", 30),
+	neighbourScenario("nothing", ""),
+	{followers: 2, args: "--cores 2", keyspaces: true, pause: 2,
+		load: func(t *trial) error { return t.createKeyspaces(2) },
+		rows: []row{{name: "keyspaces-two", title: "one of two saturated keyspaces",
+			cost: costRate, oursOnly: true, run: twoKeyspaces}}},
 }
 
 // keyspaces describes those that the load has created.
 type keyspaces struct {
-	urls      [][]string // by keyspace and node
-	creations stopwatch
-	without   sample // the usage before the first one
+	urls    [][]string // by keyspace and node
+	without sample     // the usage before the first one
 }
 
 // freePorts returns the first of many consecutive ports, below those that the kernel assigns.
@@ -64,44 +71,48 @@ func freePorts(count int) (int, error) {
 	return 0, errors.New("too few consecutive ports are free")
 }
 
-// createKeyspaces writes markerKey to each.
+// createKeyspaces writes markerKey to each, and measures the time until then.
 func (t *trial) createKeyspaces(count int) error {
 	first, err := freePorts(len(t.cluster.nodes) * keyspacesMax)
 	if err != nil {
 		return err
 	}
-	return parallel(count, 1, func(i int) error {
+	var w stopwatch
+	err = parallel(count, 1, func(i int) error {
 		var urls []string
 		for node := range t.cluster.nodes {
 			urls = append(urls, fmt.Sprint("http://127.0.0.1:", first+i+node*keyspacesMax))
 		}
 		t.keyspaces.urls = append(t.keyspaces.urls, urls)
-		create := t.tool("kvctl", t.cluster.urls(), fmt.Sprintf("keyspace create tenant-%d --port %d", i, first+i))
-		return t.keyspaces.creations.time(func() error {
-			if _, err := t.run(create); err != nil {
+		create := fmt.Sprintf("keyspace create tenant-%d --port %d", i, first+i)
+		return w.time(func() error {
+			if _, err := t.run(t.tool("kvctl", t.cluster.urls(), create)); err != nil {
 				return err
 			}
-			return putOnNewConnection(urls[0])
+			return t.putMarker(urls[0])
 		})
 	})
+	t.created = w.sample()
+	return err
 }
 
-// putOnNewConnection uses the JSON gateway.
-func putOnNewConnection(url string) error {
+// putMarker uses the JSON gateway, on a new connection.
+func (t *trial) putMarker(url string) error {
 	body := fmt.Sprintf(`{"key": %q}`, base64.StdEncoding.EncodeToString([]byte(markerKey)))
-	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
-	response, err := client.Post(url+"/v3/kv/put", "application/json", strings.NewReader(body))
-	if err != nil {
-		return err
-	}
-	defer response.Body.Close()
-	return expect("status of a put", response.StatusCode, http.StatusOK)
+	_, err := t.cluster.request("POST", url+"/v3/kv/put", body)
+	return err
 }
 
-func loadManyKeyspaces(t *trial) error {
-	sleep(t.ctx, t.span(2))
-	t.keyspaces.without = t.usage(t.span(5))
-	return t.createKeyspaces(t.size)
+func manyKeyspaces(rows ...row) scenario {
+	load := func(t *trial) error {
+		sleep(t.ctx, t.span(2))
+		t.keyspaces.without = t.usage(t.span(5))
+		return t.createKeyspaces(t.size)
+	}
+	// The pause outlasts the first flushes of the keyspaces, which are no idle work.
+	return scenario{
+		size: keyspacesMax, followers: 2, memoryMiB: 1024, keyspaces: true, load: load, pause: 75, rows: rows,
+	}
 }
 
 func idleKeyspaces(t *trial) (sample, error) {
@@ -110,6 +121,31 @@ func idleKeyspaces(t *trial) (sample, error) {
 	s.Share -= t.keyspaces.without.Share
 	s.Bytes -= t.keyspaces.without.Bytes
 	return s, nil
+}
+
+func busyKeyspace(t *trial) (sample, error) {
+	busy, others := t.keyspaces.urls[0], t.keyspaces.urls[min(1, t.size-1):]
+	return t.beside(busy, saturatingWrites, func() (sample, error) {
+		put := func(i int) error { return t.putMarker(others[i%len(others)][0]) }
+		return t.atRate(100, 256, t.span(75), put)
+	})
+}
+
+// twoKeyspaces notes the CPU time of the first node's executors since their start.
+func twoKeyspaces(t *trial) (sample, error) {
+	s, err := t.beside(t.keyspaces.urls[0], saturatingWrites, func() (sample, error) {
+		return t.runLoad(t.keyspaces.urls[1], "--target etcd "+saturatingWrites, 12)
+	})
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*", t.cluster.nodes[0].process.pid()))
+	for _, thread := range threads {
+		name, _ := os.ReadFile(thread + "/comm")
+		counters, _ := os.ReadFile(thread + "/schedstat")
+		var used time.Duration
+		if _, err := fmt.Sscan(string(counters), &used); err == nil && used > t.span(1)/2 {
+			s.Note += fmt.Sprintf(", %s %s", strings.TrimSpace(string(name)), formatTime(used))
+		}
+	}
+	return s, err
 }
 
 // tenantScenario gives each tenant a keyspace, or a cluster of etcd.
@@ -129,12 +165,13 @@ func tenantScenario(name string, count int) scenario {
 		return nil
 	}
 	return scenario{size: count, followers: 2, keyspaces: true, load: load, pause: 2, rows: []row{
-		{name: name, title: "# tenants, each with 10 puts a second and 50 watchers", cost: costShare, run: tenants},
+		{name: name, title: "# tenants, each with 10 puts a second and 50 watchers",
+			cost: costShare, run: tenants},
 	}}
 }
 
 func tenants(t *trial) (sample, error) {
-	const flags = "--target etcd --workload put --keys 1000 --value-size 4096 --rate 10 --watchers 50 --duration 1h"
+	const flags = "--target etcd --keys 1000 --value-size 4096 --rate 10 --watchers 50 --duration 7d"
 	var loads []load
 	for _, urls := range t.keyspaces.urls {
 		l, err := t.startLoad(urls, flags+spread, 0)
@@ -177,28 +214,34 @@ func neighbourScenario(name, busyFlags string) scenario {
 		if t.server.name == secondCluster {
 			light = t.clusters[1].urls()
 		}
-		return t.beside(t.keyspaces.urls[0], "--target etcd "+busyFlags+spread, func() (sample, error) {
-			return t.runLoad(light, "--target etcd "+lightPuts+spread, 10)
-		})
+		measure := func() (sample, error) {
+			s, err := t.runLoad(light, "--target etcd "+lightPuts+spread, 10)
+			s.CPU = 0 // It is that of the first cluster.
+			return s, err
+		}
+		if busyFlags == "" {
+			return measure()
+		}
+		return t.beside(t.keyspaces.urls[0], busyFlags+spread, measure)
 	}
 	return scenario{
 		followers: 2, args: "--cores 1", control: secondCluster, controlArgs: "--cores 1", keyspaces: true,
 		load: load, pause: 2,
-		rows: []row{{name: "neighbour-" + name, title: "100 puts a second beside " + name, cost: costP99, run: run}},
+		rows: []row{{name: "neighbour-" + name, title: "100 puts a second beside " + name,
+			cost: costP99, run: run}},
 	}
 }
 
-// beside measures calls during a run of loadgen.
-func (t *trial) beside(urls []string, flags string, measure func() (sample, error)) (sample, error) {
-	l, err := t.startLoad(urls, flags+" --duration 1h", 0)
-	if err != nil {
-		return sample{}, err
-	}
-	sleep(t.ctx, t.span(1))
-	s, err := measure()
-	busy, busyErr := t.stopLoad(l)
-	// The CPU time is that of the other load.
+// beside measures calls during a load of the etcd API.
+func (t *trial) beside(urls []string, flags string, measure func() (sample, error)) (s sample, err error) {
+	busy, err := t.duringLoad(urls, "--target etcd "+flags, func() (err error) {
+		sleep(t.ctx, t.span(1))
+		s, err = measure()
+		return err
+	})
+	// The CPU time belongs to both loads.
 	s.CPU = 0
-	s.Note = fmt.Sprintf("beside %s, CPU %s, longest %s", busy.Note, formatTime(busy.CPU), formatTime(busy.Longest))
-	return s, cmp.Or(err, busyErr)
+	s.Note = fmt.Sprintf("beside %s, CPU %s, longest %s",
+		busy.Note, formatTime(busy.CPU), formatTime(busy.Longest))
+	return s, err
 }

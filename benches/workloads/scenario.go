@@ -4,9 +4,11 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"path"
 	"slices"
 	"strings"
+	"time"
 )
 
 const ordinarySet = "ordinary"
@@ -44,16 +46,24 @@ func (r row) titleAt(size int) string {
 }
 
 func (s scenario) sizes(choice string) []int {
+	small := max(1, s.size/10)
 	switch {
 	case s.size == 0:
 		return []int{0}
 	case choice == "small":
-		return []int{max(1, s.size/10)}
+		return []int{small}
 	case choice == "both" && (s.bothSizes || s.set == ordinarySet):
-		return []int{s.size / 10, s.size}
+		return []int{small, s.size}
 	default:
 		return []int{s.size}
 	}
+}
+
+func (s scenario) timeout(opts *options) time.Duration {
+	if s.set == "large" || s.set == "archive" {
+		return 15 * opts.timeout
+	}
+	return opts.timeout
 }
 
 // servers returns the sides of the comparison, with the flags of the scenario.
@@ -78,6 +88,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add := func(set string, lists ...[]scenario) {
 		for _, s := range slices.Concat(lists...) {
 			s.set = set
+			s.size = int(math.Ceil(float64(s.size) * opts.scale))
 			all = append(all, s)
 		}
 	}
@@ -85,6 +96,10 @@ func allScenarios(opts *options) (all []scenario) {
 		programScenarios)
 	add("limits", readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
 	add("cores", coreScenarios, tenantScenarios)
+	add("keyspaces", keyspaceScenarios)
+	add("groups", groupScenarios)
+	add("large", largeScenarios)
+	add("archive", archiveScenarios)
 	return all
 }
 

@@ -45,9 +45,11 @@ func createCertificates(dir string) (*tls.Config, []string, error) {
 		err = cmp.Or(err, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: bytes}), 0o600))
 		return file
 	}
-	certFile, keyFile := write("node.pem", "CERTIFICATE", leafBytes), write("key.pem", "PRIVATE KEY", keyBytes)
+	certFile := write("node.pem", "CERTIFICATE", leafBytes)
+	keyFile := write("key.pem", "PRIVATE KEY", keyBytes)
 	flags := []string{
-		"--cert-file", certFile, "--key-file", keyFile, "--peer-cert-file", certFile, "--peer-key-file", keyFile,
+		"--cert-file", certFile, "--key-file", keyFile,
+		"--peer-cert-file", certFile, "--peer-key-file", keyFile,
 		"--peer-trusted-ca-file", write("ca.pem", "CERTIFICATE", caBytes), "--peer-client-cert-auth",
 	}
 	roots := x509.NewCertPool()

@@ -9,6 +9,7 @@ import (
 	"log"
 	"os"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -27,14 +28,20 @@ type trial struct {
 
 	ctx       context.Context // ends with the load or the current row
 	dir       string
+	leftovers []string // files outside dir
 	cluster   *cluster
 	clusters  []*cluster // the first one and any further ones
-	programs  []*program
+	mutex     sync.Mutex // guards programs
+	programs  []*process
 	user      string // of new clients; empty without access control
 	pool      []*clientv3.Client
-	keyspaces keyspaces
 	turn      atomic.Uint64
-	revision  int64 // an old revision that the load notes for the rows
+
+	// The load notes these for the rows.
+	revision  int64
+	created   sample
+	keyspaces keyspaces
+	archive   archive
 }
 
 func runScenario(ctx context.Context, s scenario, t *trial) results {
@@ -60,14 +67,15 @@ func runScenario(ctx context.Context, s scenario, t *trial) results {
 		if err != nil {
 			res.Failure = err.Error()
 		}
-		log.Printf("%s, %s, %s: %s", r.name, formatCount(t.size), t.server.name, costCell(results{res}, r.cost))
+		cell := costCell(results{res}, r.cost)
+		log.Printf("%s, %s, %s: %s", r.name, formatCount(t.size), t.server.name, cell)
 		done = append(done, res)
 	}
 	return done
 }
 
 func (t *trial) load(ctx context.Context, s scenario) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, 5*t.opts.timeout)
+	ctx, cancel := context.WithTimeout(ctx, 5*s.timeout(t.opts))
 	defer cancel()
 	t.ctx = ctx
 	if t.dir, err = os.MkdirTemp("", "workloads-"); err != nil {
@@ -113,7 +121,7 @@ func (t *trial) span(multiple int) time.Duration {
 }
 
 func (t *trial) runRow(ctx context.Context, s scenario, r row) (sample, error) {
-	ctx, cancel := context.WithTimeout(ctx, t.opts.timeout)
+	ctx, cancel := context.WithTimeout(ctx, s.timeout(t.opts))
 	defer cancel()
 	t.ctx = ctx
 	if r.prepare != nil {
@@ -146,8 +154,10 @@ func (t *trial) close() {
 	for _, c := range t.clusters {
 		c.stop()
 	}
-	if err := os.RemoveAll(t.dir); err != nil {
-		log.Print(err)
+	for _, path := range append(t.leftovers, t.dir) {
+		if err := os.RemoveAll(path); err != nil {
+			log.Print(err)
+		}
 	}
 }
 
