@@ -15,7 +15,7 @@
 //! - A phase that cannot be completed ends the run. The result covers the phases up to it.
 //!
 //! Standard error gets the lines `PHASE: started` and `PHASE: finished`, and `PHASE: TIME, ...` for each
-//! interval. `benches/large.py` samples the servers at these lines.
+//! interval. `benches/workloads` samples the servers when a phase starts.
 
 mod calls;
 mod compactor;
