@@ -70,6 +70,9 @@ pub struct NodeConfig {
     /// Whether the node reads or creates the instance. The simulator imitates earlier versions without it.
     #[doc(hidden)]
     pub asks_for_instance: bool,
+    /// Whether a new directory is spread. Tests imitate earlier versions without it.
+    #[doc(hidden)]
+    pub spreads_groups: bool,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
     #[doc(hidden)]
@@ -98,6 +101,7 @@ impl NodeConfig {
             first_root_password: None,
             keyspaces_max: None,
             asks_for_instance: true,
+            spreads_groups: true,
             permits,
             budget,
             members,
@@ -112,13 +116,22 @@ impl NodeConfig {
     pub fn invitation(&self, identity: &Identity, catalog: &Catalog) -> Invitation {
         Invitation::new(identity, &self.settings.cluster, catalog, &self.starts)
     }
+
+    /// The identity that this node gives a new directory.
+    fn fresh_identity(&self) -> IdentityConfig {
+        let fresh = IdentityConfig { recovery: self.recovery, ..fresh_identity(&self.settings, self.cores) };
+        if self.spreads_groups {
+            return fresh;
+        }
+        IdentityConfig { lanes: fresh.lanes.min(fresh.shards), is_spread: false, ..fresh }
+    }
 }
 
 /// Opens the identity of a node's data directory, or creates it. Fails if it is known to be an old copy.
 pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(IdentityStore<E>, Identity), Exit> {
-    let NodeConfig { settings, recovery, .. } = node;
+    let settings = &node.settings;
     let dir = settings.data_dir();
-    let mut fresh = IdentityConfig { recovery: *recovery, ..fresh_identity(settings, node.cores) };
+    let mut fresh = node.fresh_identity();
     let open = async |fresh| {
         let open = async || IdentityStore::open_or_create(env.clone(), &dir, fresh).await;
         retry_while_disk_full(env, open).await
@@ -170,8 +183,8 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
 /// the founders of the invitation.
 #[doc(hidden)]
 pub async fn create_joined<E: Env>(env: &E, node: &NodeConfig, invitation: &Invitation) -> Result<(), Exit> {
-    let (dir, fresh) = (node.settings.data_dir(), fresh_identity(&node.settings, node.cores));
-    let fresh = IdentityConfig { cluster: ClusterId(invitation.origin), recovery: node.recovery, ..fresh };
+    let dir = node.settings.data_dir();
+    let fresh = IdentityConfig { cluster: ClusterId(invitation.origin), ..node.fresh_identity() };
     let (members, starts) = (invitation.catalog.encode(), invitation.starts(fresh.node));
     let config = (fresh, invitation.catalog.cluster());
     let create = async || IdentityStore::create_joined(env.clone(), &dir, config, &members, &starts).await;
@@ -185,7 +198,7 @@ async fn upgrade_directory<E: Env>(
     store: &mut IdentityStore<E>,
 ) -> Result<(), OpenError> {
     let identity = store.identity();
-    let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, node.cores);
+    let layout = stored_layout(identity, node.cores);
     let mut added: BTreeMap<LaneId, Vec<ShardId>> = BTreeMap::new();
     // A directory that was never admitted may replace a lost one of version 2, whose replicas have voted.
     // Peers that knew such a directory do not admit one of version 1.
@@ -242,10 +255,30 @@ pub(super) fn fresh_identity(settings: &Settings, cores: u32) -> IdentityConfig 
         cluster: ClusterId(stable_hash(&settings.cluster.origin())),
         nodes: nodes_of(settings),
         shards: settings.cluster.shards,
-        lanes: cores.min(settings.cluster.shards),
+        lanes: cores,
+        // One lane is the same in both layouts, so earlier versions may open such a directory.
+        is_spread: cores > 1,
         cluster_hash: stable_hash(&settings.cluster.agreement()),
         recovery: None,
     }
+}
+
+/// The layout of an existing directory on this number of cores.
+pub(super) fn stored_layout(identity: &Identity, cores: u32) -> Layout {
+    let Identity { nodes, shards, lanes, is_spread, .. } = *identity;
+    Layout { nodes, shards, lanes, is_spread, cores }
+}
+
+/// The layout of a new directory with these settings.
+pub(super) fn fresh_layout(settings: &Settings, cores: u32) -> Layout {
+    let IdentityConfig { nodes, shards, lanes, is_spread, .. } = fresh_identity(settings, cores);
+    Layout { nodes, shards, lanes, is_spread, cores }
+}
+
+/// The size of a lane's first segment. A lane without groups ignores a raised setting, because a large host
+/// has dozens of them.
+pub(super) fn first_segment_bytes(settings: &Settings, has_groups: bool) -> u64 {
+    if has_groups { settings.node.segment_bytes_min } else { config::Node::default().segment_bytes_min }
 }
 
 /// Opens one core's lanes and creates its replicas.
@@ -257,7 +290,7 @@ pub async fn open_core<E: Env>(
 ) -> Result<(Runner<E>, StartupReport), Exit> {
     let settings = &node.settings;
     let dir = settings.data_dir();
-    let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, node.cores);
+    let layout = stored_layout(identity, node.cores);
     let mut report = StartupReport::default();
     let mut lanes = BTreeMap::new();
     let mut starts = Vec::new();
@@ -275,7 +308,7 @@ pub async fn open_core<E: Env>(
             ..lane_config(settings, &layout, lane, identity.entitled, node.planted)
         };
         let path = dir.join(lane_dir(lane));
-        let first_bytes = settings.node.segment_bytes_min;
+        let first_bytes = first_segment_bytes(settings, groups.in_lane(lane).next().is_some());
         let open = async || {
             Lane::open_without(env.clone(), &path, lane_config.clone(), first_bytes, &is_deleted).await
         };

@@ -252,7 +252,7 @@ impl<F: Files> Dump<'_, F> {
             .number("starts", identity.start_id)
             .number("recovered_at", identity.recovered_at.0)
             .hex("origin", identity.origin.0)
-            .number("format", identity.format);
+            .number("format", identity.stored_format());
         self.emit(fact)?;
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);

@@ -25,7 +25,8 @@ pub(super) struct StoredGroups {
 
 impl StoredGroups {
     pub(super) fn new(identity: &Identity, catalog: Option<&Catalog>) -> Self {
-        let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
+        let Identity { nodes, shards, lanes, is_spread, .. } = *identity;
+        let layout = Layout { nodes, shards, lanes, is_spread, cores: 1 };
         let deleted = catalog.map(Catalog::deleted_groups);
         Self {
             identity: identity.clone(),

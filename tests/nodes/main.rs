@@ -43,6 +43,7 @@ mod kvctl_cli;
 mod kvctl_keyspace;
 mod kvctl_limits;
 mod kvctl_usage;
+mod layouts;
 mod local;
 mod long_calls;
 mod mapped_tables;

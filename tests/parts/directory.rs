@@ -108,6 +108,7 @@ pub fn fresh(nodes: u32) -> IdentityConfig {
         nodes,
         shards: 2,
         lanes: 1,
+        is_spread: false,
         cluster_hash: 0x5e77,
         recovery: None,
     }
@@ -226,6 +227,29 @@ pub fn directory_with_members() -> Directory {
     Directory::of(&env)
 }
 
+/// The groups in each lane of [`spread_directory`].
+pub const SPREAD_GROUPS: [&[u32]; 4] = [&[0], &[1], &[2, 3], &[]];
+
+/// A spread directory with more lanes than shards, in which each group has voted.
+pub fn spread_directory() -> Directory {
+    let env = MemEnv::default();
+    let (its, config) = (env.clone(), IdentityConfig { lanes: 4, is_spread: true, ..fresh(3) });
+    env.run(async move {
+        let opened = IdentityStore::open_or_create(its, Path::new("/"), config).await;
+        opened.expect("the directory is new").0.entitle().await.expect("the identity is written");
+    });
+    for (id, groups) in (0..).zip(SPREAD_GROUPS) {
+        let (lane, _) = open_lane_of(&env, LaneId(id)).expect("the lane is new");
+        env.spawn(lane.clone().run());
+        env.settle();
+        for group in groups {
+            append(&env, &lane, of(ShardId(*group), 0));
+        }
+        end(&env, &lane);
+    }
+    Directory::of(&env)
+}
+
 /// The membership of the first shard in [`directory_with_members`].
 pub fn membership() -> Membership {
     let mut configuration = Configuration::founding(&[1, 2, 3].map(NodeId));
@@ -272,8 +296,13 @@ fn end(env: &MemEnv, lane: &Lane<MemEnv>) {
 
 /// Opens the lane of a directory as a node does.
 pub fn open_lane(env: &MemEnv) -> Result<(Lane<MemEnv>, Recovery), OpenError> {
-    let its = env.clone();
-    env.run(async move { Lane::open(its, Path::new(LANE_DIR), lane_config()).await })
+    open_lane_of(env, LaneId(0))
+}
+
+/// Opens one of several lanes.
+pub fn open_lane_of(env: &MemEnv, lane: LaneId) -> Result<(Lane<MemEnv>, Recovery), OpenError> {
+    let (its, dir) = (env.clone(), PathBuf::from(format!("/lane-{lane}")));
+    env.run(async move { Lane::open(its, &dir, LaneConfig { lane, ..lane_config() }).await })
 }
 
 /// Opens the identity of a directory as a node in a cluster of `nodes` nodes does.

@@ -10,6 +10,7 @@
 //! | `directory-3` | the same directory of version 2 |
 //! | `directory-4` | the same directory as the current version writes it, of version 4 |
 //! | `directory-5` | the same directory after a change of the members, of version 5 |
+//! | `directory-7` | a spread directory with four lanes for two shards, of version 7 |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-3` are
@@ -22,19 +23,20 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use distribkv::host::frame;
 use distribkv::inspect::{Selection, dump, verify};
-use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, NodeId, ShardId, Term};
-use distribkv_log::{PeerDirectory, RecoveredAt};
+use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
 use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind, Request};
 use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
+use distribkv_shard::route::place::Layout;
 use distribkv_state::kv::{self, Command, Limits, Query, State};
 
 use crate::directory::{
-    Directory, SHARDS, commands, directory_with_members, membership, new_directory, open_identity, open_lane,
-    open_table,
+    Directory, SHARDS, SPREAD_GROUPS, commands, directory_with_members, membership, new_directory,
+    open_identity, open_lane, open_lane_of, open_table, spread_directory,
 };
 
 fn fixture(name: &str) -> PathBuf {
@@ -58,7 +60,11 @@ fn dumped(directory: &Directory) -> String {
 
 #[test]
 fn a_new_directory_equals_the_newest_fixture() {
-    for (created, name) in [(new_directory(3), "directory-4"), (directory_with_members(), "directory-5")] {
+    for (created, name) in [
+        (new_directory(3), "directory-4"),
+        (directory_with_members(), "directory-5"),
+        (spread_directory(), "directory-7"),
+    ] {
         if is_update() {
             created.write(&fixture(name));
         }
@@ -79,6 +85,22 @@ fn a_directory_with_members_can_be_verified_and_opened() {
     assert!(open_identity(&env, 3).expect("the identity is intact").has_members());
     let (_, recovery) = open_lane(&env).expect("the lane is intact");
     assert_eq!(recovery.shards[&SHARDS[0]].membership, Some(membership()));
+}
+
+#[test]
+fn a_spread_directory_has_each_group_where_its_layout_expects_it() {
+    let kept = Directory::read(&fixture("directory-7"));
+    let report = verify(&kept).expect("the directory can be read");
+    assert!(report.findings.is_empty() && dumped(&kept).contains(" format=7"), "{report:?}");
+    let env = kept.env();
+    let Identity { nodes, shards, lanes, is_spread, .. } = open_identity(&env, 3).expect("it is intact");
+    let layout = Layout { nodes, shards, lanes, is_spread, cores: 1 };
+    for (lane, groups) in (0..).map(LaneId).zip(SPREAD_GROUPS) {
+        let (_, recovery) = open_lane_of(&env, lane).expect("the lane is intact");
+        let found: Vec<_> = recovery.shards.keys().map(|group| group.0).collect();
+        assert_eq!(found, groups, "lane {lane}");
+        assert!(layout.groups_in(lane).eq(recovery.shards.into_keys()), "lane {lane}");
+    }
 }
 
 #[test]

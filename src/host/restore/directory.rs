@@ -23,7 +23,7 @@ use distribkv_env::Env;
 use distribkv_log::Identity;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspace;
-use distribkv_shard::route::place::{Layout, additional_groups};
+use distribkv_shard::route::place::additional_groups;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
@@ -32,7 +32,7 @@ use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::Survivor;
 use super::survivor_catalog::read_survivor;
-use crate::host::open::{fresh_identity, stable_hash};
+use crate::host::open::{fresh_layout, stable_hash};
 
 /// The data directory of a stopped node, as the source of a restore.
 #[derive(Clone, Debug)]
@@ -73,11 +73,10 @@ pub async fn restore_survivor<E: Env>(
         survivor.keyspaces.remove_ports();
     }
     let restores = earlier_restores(&survivor)?;
-    let fresh = fresh_identity(settings, cores);
-    let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
+    let layout = fresh_layout(settings, cores);
     let created = survivor.keyspaces.restored_groups();
     let (mut shards, mut starts, mut warnings) = (Vec::new(), BTreeMap::new(), Vec::new());
-    for lane in (0..fresh.lanes).map(LaneId) {
+    for lane in (0..layout.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
             let keyspace = created.get(&shard).copied();

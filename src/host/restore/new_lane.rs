@@ -21,7 +21,7 @@ use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
-use crate::host::open::{fresh_identity, lane_config, lane_dir};
+use crate::host::open::{first_segment_bytes, fresh_identity, lane_config, lane_dir};
 
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
@@ -92,14 +92,16 @@ pub(super) async fn create_lane<E: Env>(
 ) -> Result<(), RestoreError> {
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
-    let (lane, _) = Lane::open_growing(env.clone(), &dir, config, settings.node.segment_bytes_min).await?;
+    let groups = groups_in(layout, id, keyspaces);
+    let first_bytes = first_segment_bytes(settings, !groups.is_empty());
+    let (lane, _) = Lane::open_growing(env.clone(), &dir, config, first_bytes).await?;
     let ended = Signal::default();
     let (running, raised) = (lane.clone(), ended.clone());
     env.spawn(async move {
         running.run().await;
         raised.raise();
     });
-    for (number, shard) in (1..).zip(groups_in(layout, id, keyspaces)) {
+    for (number, shard) in (1..).zip(groups) {
         let files = table_of(shard, &dir).await.map_err(|error| error.named(shard, keyspaces))?;
         let Some(files) = files else { continue };
         let named = files.runs[0];

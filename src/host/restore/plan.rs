@@ -12,7 +12,7 @@ use distribkv_env::Env;
 use distribkv_log::TableSet;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
-use distribkv_shard::route::place::{Layout, system_group};
+use distribkv_shard::route::place::system_group;
 use distribkv_state::auth::Policy;
 use distribkv_state::engine::RestoredAt;
 use distribkv_state::engine::backup::BackupPart;
@@ -25,7 +25,7 @@ use super::new_lane::{
     AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
 };
 use super::replay::Replay;
-use crate::host::open::{fresh_identity, snapshots, stable_hash};
+use crate::host::open::{fresh_layout, snapshots, stable_hash};
 
 /// A restore whose source fits the settings. Nothing is written yet.
 pub struct Plan<'a> {
@@ -176,14 +176,13 @@ impl<'a> Plan<'a> {
         cores: u32,
         on_progress: &dyn Fn(u64),
     ) -> Result<(), RestoreError> {
-        let fresh = fresh_identity(self.settings, cores);
-        let layout = Layout::new(fresh.nodes, fresh.shards, fresh.lanes, cores);
+        let layout = fresh_layout(self.settings, cores);
         let (mut starts, mut stored) = (BTreeMap::new(), 0);
         let mut on_keys = |keys| {
             stored += keys;
             on_progress(stored);
         };
-        for lane in (0..fresh.lanes).map(LaneId) {
+        for lane in (0..layout.lanes).map(LaneId) {
             let table_of = async |group: ShardId, dir: &Path| {
                 let Some((old, _)) = self.groups.get(&group) else { return Ok(None) };
                 let at = old.ahead(self.attempt, &layout);

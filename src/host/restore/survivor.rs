@@ -24,7 +24,6 @@ use distribkv_log::{Identity, OpenError, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
-use distribkv_shard::route::place::Layout;
 use distribkv_shard::tables::TableReadError;
 use distribkv_state::machine::Kind;
 
@@ -32,7 +31,7 @@ use super::error::RestoreError;
 use super::new_lane::groups_in;
 use super::report::Loss;
 use super::salvage::Salvage;
-use crate::host::open::{lane_config, lane_dir};
+use crate::host::open::{lane_config, lane_dir, stored_layout};
 
 /// A verified data directory.
 pub(super) struct Survivor {
@@ -90,7 +89,7 @@ impl Survivor {
         if identity.shards != settings.cluster.shards {
             return Err(RestoreError::Shards { backup: identity.shards, settings: settings.cluster.shards });
         }
-        let layout = Layout::new(identity.nodes, identity.shards, identity.lanes, 1);
+        let layout = stored_layout(identity, 1);
         if is_old_copy(env, dir, &self.identity).await {
             self.damages.push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
         }

@@ -164,6 +164,8 @@ struct Inner {
     config: ClusterConfig,
     site: Site,
     expects_mistakes: Cell<bool>,
+    /// The bits of the disks whose new directories get the layout of earlier versions.
+    earlier_layouts: Cell<u64>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
     /// The first instance that a node was seen with.
@@ -218,6 +220,7 @@ impl Cluster {
                 config,
                 site,
                 expects_mistakes: Cell::new(false),
+                earlier_layouts: Cell::new(0),
                 nodes,
                 observer,
                 instance: OnceCell::new(),

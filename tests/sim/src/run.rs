@@ -133,6 +133,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     // Only a cluster with a spare has a controller.
     let spares = if options.changes_members { SPARES } else { options.has_tenants.into() };
     let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
+    cluster.set_earlier_layouts(draw_earlier_layouts(&world));
     let workload_config = draw_workload(&mut random, options);
     let mut run = Run {
         nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
@@ -223,6 +224,12 @@ fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {
         scrub_interval_s: 3600,
         planted: options.planted,
     }
+}
+
+/// In every second run, most directories are spread. The others have only the earlier layout.
+fn draw_earlier_layouts(world: &World) -> u64 {
+    let mut random = world.random(0x6c61_6e65_7300);
+    if random.index(2) == 0 { random.draw() & random.draw() } else { u64::MAX }
 }
 
 fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {

@@ -2,6 +2,8 @@
 //!
 //! Such a node announces minor version 1 and exchanges no parcels of these groups, so its replicas of them
 //! never enter a term. Its directory is set to version 1 just before the upgrade.
+//!
+//! Any node can also create its directory with the layout of earlier versions.
 
 use std::time::Duration;
 
@@ -46,6 +48,17 @@ impl Cluster {
         let cores = self.node(node).cores.borrow();
         let mut runners = cores.iter().map(|core| &core.runner);
         self.is_up(node) && runners.all(|it| it.required_groups().all(|group| it.known(group).is_serving))
+    }
+
+    /// Gives some new directories the layout of earlier versions. Each bit stands for one disk of one node.
+    pub fn set_earlier_layouts(&self, bits: u64) {
+        self.inner.earlier_layouts.set(bits);
+    }
+
+    /// Whether a directory that the node creates on its current disk is spread.
+    pub(super) fn spreads_groups(&self, node: NodeId) -> bool {
+        let bit = (16 * self.node(node).disk.get() + u64::from(node.0)) % 64;
+        !self.is_earlier_version(node) && (self.inner.earlier_layouts.get() >> bit) & 1 == 0
     }
 
     pub(super) fn is_earlier_version(&self, node: NodeId) -> bool {

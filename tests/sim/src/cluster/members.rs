@@ -132,6 +132,7 @@ impl Cluster {
             let Plan { step, setup } = plan(&config, &directory, &answers);
             let mut planned = NodeConfig::new(setup.settings, self.inner.config.cores);
             planned.recovery = setup.recovery;
+            planned.spreads_groups = self.spreads_groups(node);
             match step {
                 Step::Ask(addresses) => {
                     answers.invitations.extend(addresses.into_iter().map(|it| (it.clone(), self.ask(&it))))

@@ -45,7 +45,7 @@ pub fn replica_of(story: &Scenario, node: NodeId, group: ShardId) -> Option<Repl
 
 /// Starts a call with a long timeout, on another core than that of the replicas.
 pub fn start(story: &Scenario, node: NodeId, group: ShardId, request: Request) -> Started {
-    story.cluster.call(EdgeCore { node, core: 1 }, group, request, LONG)
+    story.cluster.call(EdgeCore { node, core: 2 }, group, request, LONG)
 }
 
 /// The result of a call; `None` if it takes longer.

@@ -29,6 +29,7 @@ const FRESH: IdentityConfig = IdentityConfig {
     nodes: 3,
     shards: 8,
     lanes: 2,
+    is_spread: false,
     cluster_hash: 5,
     recovery: None,
 };
@@ -98,10 +99,11 @@ fn a_directory_belongs_to_one_node_of_one_cluster() {
             let refusal = refusal(open(&env, asked).await);
             assert!(refusal.contains(expected), "{refusal}");
         }
-        // The settings may change between starts, as may the number of lanes for a new directory.
-        let changed = IdentityConfig { lanes: 4, cluster_hash: 6, ..FRESH };
+        // The settings may change between starts, as may the layout of a new directory.
+        let changed = IdentityConfig { lanes: 4, is_spread: true, cluster_hash: 6, ..FRESH };
         let (store, identity) = open(&env, changed).await.expect("the identity matches");
         assert_eq!((identity.lanes, identity.cluster_hash, start_count(&identity)), (2, 6, 2));
+        assert!(!identity.is_spread, "a directory keeps its layout");
         assert!(store.report().agree());
     });
 }

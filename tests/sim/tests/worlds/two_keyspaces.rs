@@ -29,7 +29,7 @@ use crate::groups::{ask, change, put};
 
 const FIRST: ShardId = ShardId(1);
 const SECOND: ShardId = ShardId(3);
-const LAYOUT: Layout = Layout { nodes: 1, shards: 1, lanes: 1, cores: 1 };
+const LAYOUT: Layout = Layout { nodes: 1, shards: 1, lanes: 1, is_spread: false, cores: 1 };
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Node {

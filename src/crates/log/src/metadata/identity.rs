@@ -6,6 +6,9 @@
 //! `members`, its logs have memberships, and node ids may exceed `nodes`, the number of founders. It gets
 //! version 6 before its first replica of a created keyspace, which earlier versions would overlook.
 //!
+//! Versions 7 to 9 are versions 4 to 6 of a directory whose groups are *spread* over its lanes. Earlier
+//! programs would look for a group's log in another lane, so they must refuse it.
+//!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
 //!           ├ format ┼ node ┼ nodes ┼ shards ┼ lanes ┼ entitled ┤
@@ -35,6 +38,7 @@
 //! - A recorded id is replaced only by that of a later recovery, or by the one that `members` names.
 //! - Every change is durable in both copies when the call returns.
 //! - The right to vote is never revoked.
+//! - The number of lanes never changes, and no directory becomes spread after its creation.
 //! - A start creates no identity next to existing lanes, because their identity was lost.
 //!
 //! The store lives on core 0. Admission decides when the node may vote.
@@ -62,6 +66,8 @@ const FORMAT_WITH_MINORS: u32 = 3;
 pub const FORMAT_WITH_MEMBERS: u32 = 5;
 /// The version of a directory whose cluster has created keyspaces.
 pub const FORMAT_WITH_KEYSPACES: u32 = 6;
+/// A spread directory stores its version plus this number.
+const SPREAD_OFFSET: u32 = 3;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, in readable
 /// form. A directory of an earlier version has none.
@@ -78,6 +84,9 @@ pub const FORMAT_NODES_MAX: u32 = 1024;
 
 /// The most shards that the format allows: one for each slot. The settings have a lower limit.
 pub const FORMAT_SHARDS_MAX: u32 = 16_384;
+
+/// The most lanes of a spread directory. The settings have a lower limit on cores.
+const SPREAD_LANES_MAX: u32 = 1024;
 
 /// The time at which a directory replaced a lost one, in milliseconds since 1970 on the clock of its
 /// machine. It only orders recoveries.
@@ -121,6 +130,8 @@ pub struct Identity {
     pub shards: u32,
     /// The number of lanes, fixed when the directory is created.
     pub lanes: u32,
+    /// Whether consecutive shards have different lanes, and the lanes may outnumber the shards.
+    pub is_spread: bool,
     /// The hash of the settings that all nodes must agree on, as of the last start.
     pub cluster_hash: u64,
     /// When it replaced a lost directory, whose votes and entries it lacks.
@@ -133,7 +144,7 @@ pub struct Identity {
     pub minors: BTreeMap<NodeId, u16>,
     /// Whether enough peers have recorded this directory, so that it may vote and acknowledge.
     pub entitled: bool,
-    /// The version of the data directory.
+    /// The version of the data directory, up to 6: see [`Self::stored_format`].
     pub format: u32,
     /// The id of the latest start: see [`starts`](super::starts). Earlier versions stored a count here.
     pub start_id: u64,
@@ -154,6 +165,8 @@ pub struct IdentityConfig {
     pub shards: u32,
     /// The number of lanes of a new directory. An existing one keeps its number.
     pub lanes: u32,
+    /// Whether a new directory is spread. An existing one keeps its layout.
+    pub is_spread: bool,
     /// The hash of the settings that must agree. It may change from start to start; the last one is kept.
     pub cluster_hash: u64,
     /// Set if the operator has declared the node's directory lost.
@@ -475,6 +488,12 @@ impl<E: Env> IdentityStore<E> {
 }
 
 impl Identity {
+    /// The version in the file, which also tells whether the directory is spread.
+    #[must_use]
+    pub fn stored_format(&self) -> u32 {
+        if self.is_spread { self.format + SPREAD_OFFSET } else { self.format }
+    }
+
     /// Whether the directory has replicas of the additional groups.
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
@@ -527,6 +546,7 @@ impl IdentityConfig {
             nodes: self.nodes,
             shards: self.shards,
             lanes: self.lanes,
+            is_spread: self.is_spread,
             cluster_hash: self.cluster_hash,
             recovered_at: RecoveredAt::NEVER,
             peers: BTreeMap::new(),
@@ -586,7 +606,7 @@ fn disagreement(kept: &Identity, asked: &IdentityConfig) -> Option<Disagreement>
 fn encode(identity: &Identity) -> Vec<u8> {
     let count = u32::try_from(identity.peers.len()).expect("at most FORMAT_NODES_MAX peers");
     let mut out = Vec::with_capacity(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
-    let small = [identity.format, identity.node.0, identity.nodes, identity.shards, identity.lanes];
+    let small = [identity.stored_format(), identity.node.0, identity.nodes, identity.shards, identity.lanes];
     small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
     out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
@@ -610,15 +630,17 @@ fn encode(identity: &Identity) -> Vec<u8> {
 /// The format version is unknown.
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut fields = SliceReader::new(payload);
-    let format = fields.u32().unwrap_or(0);
-    if format > FORMAT_WITH_KEYSPACES {
-        let [found, known] = [format, FORMAT_WITH_KEYSPACES].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
+    let (format, newest) = (fields.u32().unwrap_or(0), FORMAT_WITH_KEYSPACES + SPREAD_OFFSET);
+    if format > newest {
+        let [found, known] = [format, newest].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
     Ok(decode_fields(format, &mut fields))
 }
 
-fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> {
+fn decode_fields(stored_format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> {
+    let is_spread = stored_format > FORMAT_WITH_KEYSPACES;
+    let format = if is_spread { stored_format - SPREAD_OFFSET } else { stored_format };
     let node = NodeId(fields.u32().ok()?);
     let nodes = fields.u32().ok()?;
     let shards = fields.u32().ok()?;
@@ -633,7 +655,9 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
     let origin = ClusterId(fields.u64().ok()?);
     let (id_max, count_max) =
         if format < FORMAT_WITH_MEMBERS { (nodes, nodes) } else { (u32::MAX, FORMAT_NODES_MAX) };
-    let is_placed = nodes > 0 && (1..=id_max).contains(&node.0) && (1..=shards).contains(&lanes);
+    let lanes_max = if is_spread { SPREAD_LANES_MAX } else { shards };
+    let is_placed =
+        nodes > 0 && shards > 0 && (1..=id_max).contains(&node.0) && (1..=lanes_max).contains(&lanes);
     let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
     if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > count_max as usize {
         return None;
@@ -658,6 +682,7 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
         nodes,
         shards,
         lanes,
+        is_spread,
         cluster_hash,
         recovered_at,
         peers,
@@ -675,18 +700,36 @@ fn decode_fields(format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> 
 mod tests {
     use super::*;
 
+    const CONFIG: IdentityConfig = IdentityConfig {
+        node: NodeId(2),
+        cluster: ClusterId(77),
+        nodes: 3,
+        shards: 8,
+        lanes: 2,
+        is_spread: false,
+        cluster_hash: u64::MAX,
+        recovery: None,
+    };
+
+    #[test]
+    fn only_versions_7_to_9_are_spread_and_have_more_lanes_than_shards() {
+        let path = Path::new("identity-a");
+        let fresh = IdentityConfig { lanes: 64, is_spread: true, ..CONFIG }.new_identity(DirectoryId(5));
+        for (format, stored) in [(4, 7), (5, 8), (6, 9)] {
+            let identity = Identity { format, ..fresh.clone() };
+            let mut bytes = encode(&identity);
+            assert_eq!(bytes[..4], [stored, 0, 0, 0]);
+            assert!(matches!(decode(&bytes, path), Ok(Some(back)) if back == identity));
+            bytes[0] = stored - 3;
+            assert!(matches!(decode(&bytes, path), Ok(None)), "version {format} with 64 lanes");
+            bytes[0] = 10;
+            assert!(matches!(decode(&bytes, path), Err(OpenError::Format { found: 10, known: 9, .. })));
+        }
+    }
+
     #[test]
     fn an_identity_round_trips() {
-        let config = IdentityConfig {
-            node: NodeId(2),
-            cluster: ClusterId(77),
-            nodes: 3,
-            shards: 8,
-            lanes: 2,
-            cluster_hash: u64::MAX,
-            recovery: None,
-        };
-        let mut identity = config.new_identity(DirectoryId(5));
+        let mut identity = CONFIG.new_identity(DirectoryId(5));
         let peer = |directory, at| PeerDirectory {
             directory: DirectoryId(directory),
             recovered_at: RecoveredAt(at),

@@ -4,9 +4,17 @@
 //! - The lane of a shard is fixed when the data directory is created, and stored in its identity. Shards
 //!   never move to another lane.
 //! - The core of a lane depends on the current number of cores, which may change with every start.
-//! - The shards that prefer the same leader are spread over all of its lanes: `shard % nodes` selects the
-//!   node, and `shard / nodes` the lane. `nodes` is the number of founders, so that shards keep their lanes
-//!   when the members change.
+//! - The lanes depend on the number of founders, so that shards keep them when the members change.
+//! - A layout is local. The receiver of a parcel finds its core, so the nodes of a cluster may differ.
+//!
+//! A new directory has a lane for each core, and is *spread*. One of an earlier version keeps its rule, also
+//! for keyspaces that are created later. With 3 founders, 8 shards and 8 lanes:
+//!
+//! ```text
+//! group     0 1 2 3 4 5 6 7   etcd  system   created keyspaces
+//! spread    0 1 2 3 4 5 6 7   0     0        1 2 3 4 5 6 7 0 …
+//! earlier   0 0 0 1 1 1 2 2   2     3        3 4 5 6 7 0 1 2 …
+//! ```
 
 use std::fmt;
 
@@ -116,14 +124,16 @@ pub struct Layout {
     pub nodes: u32,
     /// The number of hashed shards in the cluster.
     pub shards: u32,
-    /// The number of lanes on this node: `min(cores at creation, shards)`.
+    /// The number of lanes on this node: its cores at creation. At most `shards`, unless it is spread.
     pub lanes: u32,
+    /// Whether consecutive shards have different lanes.
+    pub is_spread: bool,
     /// The number of cores in use since this start.
     pub cores: u32,
 }
 
 impl Layout {
-    /// Creates a layout. Panics if a number is 0, or if there are more lanes than shards.
+    /// Creates the earlier layout. Panics if a number is 0, or if there are more lanes than shards.
     #[must_use]
     pub fn new(nodes: u32, shards: u32, lanes: u32, cores: u32) -> Self {
         assert!(
@@ -131,7 +141,7 @@ impl Layout {
             "invalid layout: {nodes} nodes, {shards} shards, {cores} cores"
         );
         assert!(lanes > 0 && lanes <= shards, "invalid layout: {lanes} lanes for {shards} shards");
-        Self { nodes, shards, lanes, cores }
+        Self { nodes, shards, lanes, is_spread: false, cores }
     }
 
     /// The number of Raft groups: the hashed shards and the additional groups.
@@ -157,13 +167,28 @@ impl Layout {
         if let Some(number) = keyspace_number(shard, self.shards) {
             return LaneId((self.lane_of(etcd_group(self.shards)).0 + 1 + number) % self.lanes);
         }
-        LaneId((shard.0 / self.nodes) % self.lanes)
+        if !self.is_spread {
+            return LaneId((shard.0 / self.nodes) % self.lanes);
+        }
+        // The system group joins `etcd`, because a call with access control waits for both.
+        let position = shard.min(etcd_group(self.shards)).0;
+        // `shard % nodes` selects the leader. If nodes and lanes have a common divisor, a node would lead in
+        // only some of its lanes. So the lanes shift by one whenever both cycles end together.
+        let divisor = greatest_common_divisor(self.nodes, self.lanes);
+        let shift = position / (self.nodes / divisor * self.lanes) % divisor;
+        LaneId((position + shift) % self.lanes)
     }
 
     /// The number of cores that own a lane. Additional cores own none.
     #[must_use]
     pub fn cores_with_lanes(&self) -> u32 {
         self.lanes.min(self.cores)
+    }
+
+    /// The most cores that have groups, with this number of created keyspaces.
+    #[must_use]
+    pub fn cores_with_groups(&self, keyspaces: u32) -> u32 {
+        self.cores_with_lanes().min(self.shards + 1 + keyspaces)
     }
 
     /// The core that owns a lane.
@@ -203,9 +228,59 @@ impl Layout {
     }
 }
 
+fn greatest_common_divisor(one: u32, other: u32) -> u32 {
+    if other == 0 { one } else { greatest_common_divisor(other, one % other) }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+
+    fn spread(nodes: u32, shards: u32, lanes: u32) -> Layout {
+        Layout { nodes, shards, lanes, is_spread: true, cores: lanes }
+    }
+
+    fn lanes(layout: &Layout, groups: impl Iterator<Item = u32>) -> Vec<u32> {
+        groups.map(|group| layout.lane_of(ShardId(group)).0).collect()
+    }
+
+    /// These numbers are part of the format: with others, a directory would lose its groups.
+    #[test]
+    fn the_lanes_of_groups_never_change() {
+        let first = |layout| lanes(&layout, 0..16);
+        assert_eq!(first(Layout::new(3, 8, 8, 8)), [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 7, 0]);
+        assert_eq!(first(spread(3, 8, 8)), [0, 1, 2, 3, 4, 5, 6, 7, 0, 0, 1, 2, 3, 4, 5, 6]);
+        assert_eq!(first(spread(3, 12, 3)), [0, 1, 2, 1, 2, 0, 2, 0, 1, 0, 1, 2, 1, 1, 2, 0]);
+        assert_eq!(first(spread(4, 13, 6)), [0, 1, 2, 3, 4, 5, 0, 1, 2, 3, 4, 5, 1, 2, 2, 3]);
+        assert_eq!(first(spread(3, 2, 64)), [0, 1, 2, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
+        assert_eq!(lanes(&spread(3, 8, 64), [11, 1011].into_iter()), [10, 10], "a restored keyspace stays");
+    }
+
+    #[test]
+    fn shards_keyspaces_and_leaders_spread_evenly() {
+        for (nodes, count) in (1..=7).flat_map(|nodes| (1..=64).map(move |count| (nodes, count))) {
+            let assert_even = |layout: Layout, groups: Vec<u32>| {
+                let mut loads = vec![0; count as usize];
+                for lane in lanes(&layout, groups.iter().copied()) {
+                    loads[lane as usize] += 1;
+                }
+                let even = groups.len() / loads.len()..=groups.len().div_ceil(loads.len());
+                assert!(loads.iter().all(|load| even.contains(load)), "{layout:?}, {groups:?}: {loads:?}");
+            };
+            for shards in [1, 8, count, 100] {
+                let layout = spread(nodes, shards, count);
+                assert_even(layout, (0..=shards).collect());
+                assert_even(layout, (shards + 2..shards + 34).chain([shards]).collect());
+                for node in 0..nodes {
+                    assert_even(layout, (node..shards).step_by(nodes as usize).collect());
+                }
+                let used = BTreeSet::from_iter(lanes(&layout, 0..layout.groups() + 3));
+                assert!(used.len() <= layout.cores_with_groups(3) as usize, "{layout:?}");
+            }
+        }
+    }
 
     #[test]
     fn the_additional_groups_follow_the_hashed_shards() {
@@ -243,7 +318,7 @@ mod tests {
     fn preferred_leaders_are_spread_over_all_lanes() {
         let layout = Layout::new(3, 12, 4, 4);
         for node in layout.voters() {
-            let lanes: std::collections::BTreeSet<LaneId> = (0..12)
+            let lanes: BTreeSet<LaneId> = (0..12)
                 .map(ShardId)
                 .filter(|shard| layout.preferred(*shard) == node)
                 .map(|shard| layout.lane_of(shard))
