@@ -187,6 +187,11 @@ impl Default for Limits {
 const _: () = assert!(crate::route::window::WIDTH >= 4 * (16 << 10));
 
 impl Config {
+    /// The most cores of this node that have groups now. The others need no memory budget and no reserve.
+    pub(crate) fn cores_with_groups(&self) -> u32 {
+        self.layout.cores_with_groups(self.members.get().keyspaces().all().len() as u32)
+    }
+
     /// The node of this runner.
     #[must_use]
     pub fn node(&self) -> NodeId {

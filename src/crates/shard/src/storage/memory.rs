@@ -121,7 +121,7 @@ impl CoreMemory {
         now: Instant,
     ) {
         let Some(budget) = &self.budget else { return };
-        let of_core = budget.bytes() / config.layout.cores_with_lanes() as usize;
+        let of_core = budget.bytes() / config.cores_with_groups() as usize;
         let bytes = (of_core / MEMTABLE_SHARE).max(config.snapshots.changes_bytes_max);
         let budget_of = |bytes| MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) };
         // No flush frees the memtable of a damaged group, so the others must not wait for that.

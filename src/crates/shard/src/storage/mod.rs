@@ -34,6 +34,7 @@ pub(crate) mod shares;
 mod stored;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -173,8 +174,9 @@ impl<E: Env> Storage<E> {
         for job in due {
             self.shared.env.spawn(jobs::run(Rc::clone(&self.shared), job));
         }
+        let is_unused = || self.shared.replicas.borrow_mut().groups().is_empty();
         if let Some(lane) = self.shared.lanes.values().next()
-            && self.gauge.borrow_mut().begin_check(now)
+            && self.gauge.borrow_mut().begin_check(now, is_unused)
         {
             self.shared.env.spawn(Rc::clone(self).check_disk(lane.dir().to_path_buf()));
         }
@@ -213,7 +215,7 @@ impl<E: Env> Storage<E> {
     /// The free space below which the node refuses writes. A core without lanes reserves none.
     pub(crate) fn watermark(&self) -> u64 {
         let config = &self.shared.config;
-        self.gauge.borrow().watermark(config.layout.cores_with_lanes(), config.disk_reserve_bytes)
+        self.gauge.borrow().watermark(config.cores_with_groups(), config.disk_reserve_bytes)
     }
 
     pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {
@@ -337,21 +339,26 @@ impl<E: Env> Storage<E> {
         }
     }
 
-    /// The space that this core reserves.
+    /// The space that this core reserves. A lane without groups writes nothing, so it needs no segments.
     fn reserve(&self) -> Reserve {
         let Shared { config, lanes, replicas, .. } = &*self.shared;
         let (mut largest, mut written, mut changes) = (0, 0, 0);
+        let mut used = BTreeSet::new();
         for group in replicas.borrow_mut().groups() {
+            used.insert(config.layout.lane_of(group.storage.shard));
             largest = group.stored().reserve_bytes(&config.snapshots).max(largest);
             // The written part of a new table already uses the reserve.
             written += group.storage.merges.written_bytes();
             changes += group.stored().unmerged_bytes() + group.stored().spilled_bytes();
         }
+        let used_lanes = || lanes.iter().filter(|(id, _)| used.contains(id)).map(|(_, lane)| lane);
+        let changes_min =
+            if used.is_empty() { 0 } else { config.snapshots.changes_bytes_max.saturating_mul(2) };
         Reserve {
             table: largest.saturating_sub(written),
-            changes: changes.max(config.snapshots.changes_bytes_max.saturating_mul(2) as u64),
-            segments: lanes.values().map(Lane::segment_bytes).sum(),
-            growth: lanes.values().map(Lane::growth_bytes).sum(),
+            changes: changes.max(changes_min as u64),
+            segments: used_lanes().map(Lane::segment_bytes).sum(),
+            growth: used_lanes().map(Lane::growth_bytes).sum(),
             lanes: lanes.len() as u64,
         }
     }

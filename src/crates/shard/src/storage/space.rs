@@ -23,7 +23,7 @@
 //! |---|---|
 //! | the runs of a core's largest shard, and a value file | a merge needs room beside its inputs |
 //! | the changes of a core that no table contains | they are written to tables before the log releases them |
-//! | two segments a lane | writes in progress at the time of the check; elections, sessions, deletes |
+//! | two segments a lane with groups | writes in progress at a check; elections, sessions, deletes |
 //! | up to two more while segments are small | the current segment and the spare grow to their full size |
 //! | 1 MiB a lane | manifests, directories |
 //!
@@ -77,6 +77,9 @@ const LOG_TARGET: &str = "distribkv::shard::space";
 
 /// The interval between two checks of the disk.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+
+/// The same on a core without groups, while the disk has space.
+const CHECK_UNUSED_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the space has to suffice before the level returns to `Enough`, so that it does not oscillate.
 const ENOUGH_FOR: Duration = Duration::from_secs(1);
@@ -135,7 +138,7 @@ pub(crate) struct Reserve {
     pub(crate) table: u64,
     /// Changes that no table contains.
     pub(crate) changes: u64,
-    /// The sum of its lanes' segment sizes.
+    /// The sum of the segment sizes of its lanes with groups.
     pub(crate) segments: u64,
     /// The space that its current and spare segments lack to their full size.
     pub(crate) growth: u64,
@@ -182,9 +185,11 @@ impl Gauge {
         self.checked_at = None;
     }
 
-    /// Starts a check if one is due and none is running.
-    pub(crate) fn begin_check(&mut self, now: Instant) -> bool {
-        let is_due = self.checked_at.is_none_or(|at| now.since(at) >= CHECK_EVERY);
+    /// Starts a check if one is due and none is running. `is_unused` tells whether the core has no groups.
+    pub(crate) fn begin_check(&mut self, now: Instant, is_unused: impl FnOnce() -> bool) -> bool {
+        let age = self.checked_at.map_or(Duration::MAX, |at| now.since(at));
+        let is_due = age >= CHECK_UNUSED_EVERY
+            || (age >= CHECK_EVERY && (self.space.level != Level::Enough || !is_unused()));
         if is_due && !self.is_checking {
             (self.is_checking, self.checked_at) = (true, Some(now));
             return true;
