@@ -1,6 +1,6 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
-use distribkv_shard::config::{Cores, Io, Settings};
+use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Settings};
 
 use super::advice::is_memory_minimal;
 use super::disk::Disk;
@@ -45,6 +45,7 @@ pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Fi
         with_fallback(locked_memory(host), settings),
         open_files(host, settings),
         cpus(host, settings),
+        shards(host, settings),
         memory(host, settings),
         swap(host),
         file_system(host),
@@ -288,6 +289,16 @@ fn direct_io(host: &Host) -> Finding {
         Err(why) => (State::Needed, format!("refused: {why}")),
     };
     Finding::of("O_DIRECT", state, found, "works").or_change("put the data directory on ext4 or xfs")
+}
+
+/// Only a new cluster can follow this advice, and only the native API gains, so any number is acceptable.
+fn shards(host: &Host, settings: &Settings) -> Finding {
+    let executors = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors).max(1);
+    let shards = u64::from(settings.cluster.shards);
+    let found = format!("{shards}, for {} of {executors} executors", shards.min(executors));
+    let above = shards.next_multiple_of(executors);
+    let even = if above > u64::from(CLUSTER_SHARDS_MAX) { above - executors } else { above };
+    Finding::of("shards", State::Ok, found, &format!("{even} in a new cluster, for even native load"))
 }
 
 fn free_space(host: &Host, settings: &Settings) -> Finding {

@@ -14,10 +14,11 @@ pub(super) fn replicas(settings: &Settings) -> u64 {
     u64::from(settings.cluster.shards) + 2
 }
 
-/// The number of a node's cores that have a lane, and so tables, segments and a block cache in use.
+/// The number of a node's cores whose lane has groups, and so tables, segments and a block cache in use.
+/// Each created keyspace may add one.
 #[must_use]
 pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
-    cores.min(u64::from(settings.cluster.shards)).max(1)
+    cores.min(u64::from(settings.cluster.shards) + 1).max(1)
 }
 
 /// The memory that a node may use under load, regardless of its data: the changes of its replicas up to the
@@ -53,11 +54,11 @@ mod tests {
         let mib = |cores| memory_bytes_max(&settings, cores) >> 20;
         assert_eq!(mib(1), 32 + 10 * (64 + 8) + 64 + 160);
         assert_eq!(mib(2), 32 + 10 * (64 + 8) + 2 * (64 + 160));
-        let of_cores = 8 * 128 + 16 * 32;
+        let of_cores = 9 * 128 + 16 * 32;
         assert_eq!(
             mib(16),
             32 + 10 * (64 + 8) + 4 * 64 + of_cores,
-            "four cores write tables at once, eight have lanes"
+            "four cores write tables at once, nine have groups"
         );
     }
 }

@@ -4,8 +4,6 @@
 use distribkv_edge::EdgeLimits;
 use distribkv_shard::config::Settings;
 
-use super::memory::cores_with_lanes;
-
 /// Files that clients cannot take: a quarter of all, within these bounds. A node that needs more than
 /// [`OF_SMALL_NODE`] adds the difference.
 const RESERVED_FILES: std::ops::RangeInclusive<u64> = 512..=32_768;
@@ -32,7 +30,7 @@ pub struct OpenFiles {
 impl OpenFiles {
     #[must_use]
     pub fn new(settings: &Settings, cores: u64) -> Self {
-        let of_lanes = settings.node.log_segments_max.saturating_mul(cores_with_lanes(settings, cores));
+        let of_lanes = settings.node.log_segments_max.saturating_mul(cores);
         let of_shards = OF_SHARD * u64::from(settings.cluster.shards);
         Self { cores: cores.max(1), own: OF_PROCESS + OF_CORE * cores + of_lanes + of_shards }
     }

@@ -73,7 +73,7 @@ pub fn built_in_profile(name: &str) -> Option<&'static str> {
 /// The most founders of a cluster, and the most voters.
 pub const CLUSTER_NODES_MAX: usize = 7;
 /// The most shards of a cluster.
-const CLUSTER_SHARDS_MAX: u32 = 1024;
+pub const CLUSTER_SHARDS_MAX: u32 = 1024;
 /// The smallest full size of a segment file. The largest entry of any other node fits.
 const SEGMENT_FILE_BYTES_MIN: u64 = 12 << 20;
 
