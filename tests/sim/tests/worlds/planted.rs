@@ -11,7 +11,7 @@ const TRIES: u64 = 150;
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 34] = [
     ("HeaderDamageIgnored", 178),
-    ("ReachIgnored", 267),
+    ("ReachIgnored", 352),
     ("SummariesOmitted", 8),
     ("FragmentsDropped", 121),
     ("EntriesNeverCopied", 121),

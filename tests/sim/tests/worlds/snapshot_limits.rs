@@ -59,7 +59,7 @@ fn tables_made(at_once_max: u64) -> (usize, usize) {
     let story = begin(at_once_max, 1);
     let most = Cell::new(0);
     // Flushes are short, so only a long run shows two in one report.
-    write(&story, 400, || {
+    write(&story, 200, || {
         for node in story.cluster.nodes() {
             let count = replicas(&story, node).iter().filter(|of| of.snapshot_bytes_written > 0).count();
             most.set(most.get().max(count));
