@@ -19,7 +19,7 @@ const SPREAD: [u32; 11] = [0, 1, 2, 1, 2, 0, 2, 0, 1, 1, 2];
 
 /// Gives a node the identity that an earlier version creates on three cores.
 fn create_earlier_identity(cluster: &Cluster, id: u32) {
-    let (peers, dir) = (cluster.addresses(), &cluster.node(id).data_dir);
+    let (peers, dir) = (cluster.addresses(), cluster.node(id).data_dir.to_string_lossy());
     let text = format!("[cluster]\npeers = {peers:?}\n[node]\nid = {id}\ndata_dir = {dir:?}");
     let mut node = NodeConfig::new(Settings::of_layers(&[("test".into(), text)]).expect("valid"), 3);
     node.spreads_groups = false;

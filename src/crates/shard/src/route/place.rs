@@ -276,7 +276,7 @@ mod tests {
                 for node in 0..nodes {
                     assert_even(layout, (node..shards).step_by(nodes as usize).collect());
                 }
-                let used = BTreeSet::from_iter(lanes(&layout, 0..layout.groups() + 3));
+                let used: BTreeSet<_> = lanes(&layout, 0..layout.groups() + 3).into_iter().collect();
                 assert!(used.len() <= layout.cores_with_groups(3) as usize, "{layout:?}");
             }
         }
