@@ -21,6 +21,7 @@ use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
+use distribkv_log::metadata::identity::FreshIdentity;
 use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::read::read_only::read_identity;
 use distribkv_log::{
@@ -118,12 +119,14 @@ impl NodeConfig {
     }
 
     /// The identity that this node gives a new directory.
-    fn fresh_identity(&self) -> IdentityConfig {
-        let fresh = IdentityConfig { recovery: self.recovery, ..fresh_identity(&self.settings, self.cores) };
-        if self.spreads_groups {
-            return fresh;
+    fn fresh_identity(&self) -> FreshIdentity {
+        let mut fresh = fresh_identity(&self.settings, self.cores);
+        fresh.config.recovery = self.recovery;
+        if !self.spreads_groups {
+            fresh.config.lanes = fresh.config.lanes.min(fresh.config.shards);
+            fresh.is_spread = false;
         }
-        IdentityConfig { lanes: fresh.lanes.min(fresh.shards), is_spread: false, ..fresh }
+        fresh
     }
 }
 
@@ -143,7 +146,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
         && (is_older_id(settings, *kept)
             || matches!(read_identity(env, &dir).await, Ok(Some(it)) if it.has_members()))
     {
-        fresh.cluster = *kept;
+        fresh.config.cluster = *kept;
         opened = open(fresh).await;
     }
     let (mut store, identity) = opened.map_err(|source| Exit::Open { dir, source })?;
@@ -184,8 +187,9 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
 #[doc(hidden)]
 pub async fn create_joined<E: Env>(env: &E, node: &NodeConfig, invitation: &Invitation) -> Result<(), Exit> {
     let dir = node.settings.data_dir();
-    let fresh = IdentityConfig { cluster: ClusterId(invitation.origin), ..node.fresh_identity() };
-    let (members, starts) = (invitation.catalog.encode(), invitation.starts(fresh.node));
+    let mut fresh = node.fresh_identity();
+    fresh.config.cluster = ClusterId(invitation.origin);
+    let (members, starts) = (invitation.catalog.encode(), invitation.starts(fresh.config.node));
     let config = (fresh, invitation.catalog.cluster());
     let create = async || IdentityStore::create_joined(env.clone(), &dir, config, &members, &starts).await;
     retry_while_disk_full(env, create).await.map_err(|source| Exit::Open { dir: dir.clone(), source })
@@ -249,18 +253,18 @@ async fn retry_while_disk_full<E: Env, T>(
 }
 
 /// The identity of a new directory with these settings.
-pub(super) fn fresh_identity(settings: &Settings, cores: u32) -> IdentityConfig {
-    IdentityConfig {
+pub(super) fn fresh_identity(settings: &Settings, cores: u32) -> FreshIdentity {
+    let config = IdentityConfig {
         node: NodeId(settings.node.id),
         cluster: ClusterId(stable_hash(&settings.cluster.origin())),
         nodes: nodes_of(settings),
         shards: settings.cluster.shards,
         lanes: cores,
-        // One lane is the same in both layouts, so earlier versions may open such a directory.
-        is_spread: cores > 1,
         cluster_hash: stable_hash(&settings.cluster.agreement()),
         recovery: None,
-    }
+    };
+    // One lane is the same in both layouts, so earlier versions may open such a directory.
+    FreshIdentity { config, is_spread: cores > 1 }
 }
 
 /// The layout of an existing directory on this number of cores.
@@ -271,7 +275,8 @@ pub(super) fn stored_layout(identity: &Identity, cores: u32) -> Layout {
 
 /// The layout of a new directory with these settings.
 pub(super) fn fresh_layout(settings: &Settings, cores: u32) -> Layout {
-    let IdentityConfig { nodes, shards, lanes, is_spread, .. } = fresh_identity(settings, cores);
+    let FreshIdentity { config: IdentityConfig { nodes, shards, lanes, .. }, is_spread } =
+        fresh_identity(settings, cores);
     Layout { nodes, shards, lanes, is_spread, cores }
 }
 

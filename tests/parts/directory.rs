@@ -13,6 +13,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
 use distribkv_base::planted::Planted;
 use distribkv_env::{Env, File as _, OpenMode};
+use distribkv_log::metadata::identity::FreshIdentity;
 use distribkv_log::{
     Append, Identity, IdentityConfig, IdentityStore, Lane, LaneConfig, OnDamage, OpenError, PeerDirectory,
     RecoveredAt, Recovery, TableRef, table_name,
@@ -108,7 +109,6 @@ pub fn fresh(nodes: u32) -> IdentityConfig {
         nodes,
         shards: 2,
         lanes: 1,
-        is_spread: false,
         cluster_hash: 0x5e77,
         recovery: None,
     }
@@ -233,7 +233,8 @@ pub const SPREAD_GROUPS: [&[u32]; 4] = [&[0], &[1], &[2, 3], &[]];
 /// A spread directory with more lanes than shards, in which each group has voted.
 pub fn spread_directory() -> Directory {
     let env = MemEnv::default();
-    let (its, config) = (env.clone(), IdentityConfig { lanes: 4, is_spread: true, ..fresh(3) });
+    let (its, config) =
+        (env.clone(), FreshIdentity { config: IdentityConfig { lanes: 4, ..fresh(3) }, is_spread: true });
     env.run(async move {
         let opened = IdentityStore::open_or_create(its, Path::new("/"), config).await;
         opened.expect("the directory is new").0.entitle().await.expect("the identity is written");

@@ -251,7 +251,7 @@ fn ignored_members(setup: &Setup, catalog: &Catalog) -> Option<String> {
 /// Refuses the start that the identity would refuse.
 fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result<(), Exit> {
     let (kept, settings, dir) = (&node.identity, &setup.settings, directory.store.clone());
-    let mut asked = fresh_identity(settings, 1);
+    let mut asked = fresh_identity(settings, 1).config;
     // An older version may have hashed another spelling of the peers, which the catalog does not have.
     if kept.has_members() || is_older_id(settings, kept.origin) {
         asked.cluster = kept.origin;

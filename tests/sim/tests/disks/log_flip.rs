@@ -234,7 +234,6 @@ fn fresh() -> IdentityConfig {
         nodes: 3,
         shards: 8,
         lanes: 2,
-        is_spread: false,
         cluster_hash: 5,
         recovery: None,
     }

@@ -10,6 +10,7 @@ use distribkv::host::open::{NodeConfig, open_identity, stable_hash};
 use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
 use distribkv_env::Env as _;
 use distribkv_log::metadata::identity::FORMAT_NODES_MAX;
+use distribkv_log::metadata::identity::FreshIdentity;
 use distribkv_log::metadata::starts::RANDOM_BITS;
 use distribkv_log::{
     Identity, IdentityConfig, IdentityStore, LostDirectory, OpenError, PeerDirectory, RecordPeerError,
@@ -29,14 +30,13 @@ const FRESH: IdentityConfig = IdentityConfig {
     nodes: 3,
     shards: 8,
     lanes: 2,
-    is_spread: false,
     cluster_hash: 5,
     recovery: None,
 };
 
 type Opened = Result<(IdentityStore<SimEnv>, Identity), OpenError>;
 
-async fn open(env: &SimEnv, fresh: IdentityConfig) -> Opened {
+async fn open(env: &SimEnv, fresh: impl Into<FreshIdentity>) -> Opened {
     IdentityStore::open_or_create(env.clone(), Path::new(DIR), fresh).await
 }
 
@@ -100,7 +100,8 @@ fn a_directory_belongs_to_one_node_of_one_cluster() {
             assert!(refusal.contains(expected), "{refusal}");
         }
         // The settings may change between starts, as may the layout of a new directory.
-        let changed = IdentityConfig { lanes: 4, is_spread: true, cluster_hash: 6, ..FRESH };
+        let changed =
+            FreshIdentity { config: IdentityConfig { lanes: 4, cluster_hash: 6, ..FRESH }, is_spread: true };
         let (store, identity) = open(&env, changed).await.expect("the identity matches");
         assert_eq!((identity.lanes, identity.cluster_hash, start_count(&identity)), (2, 6, 2));
         assert!(!identity.is_spread, "a directory keeps its layout");

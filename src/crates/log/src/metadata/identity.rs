@@ -165,12 +165,24 @@ pub struct IdentityConfig {
     pub shards: u32,
     /// The number of lanes of a new directory. An existing one keeps its number.
     pub lanes: u32,
-    /// Whether a new directory is spread. An existing one keeps its layout.
-    pub is_spread: bool,
     /// The hash of the settings that must agree. It may change from start to start; the last one is kept.
     pub cluster_hash: u64,
     /// Set if the operator has declared the node's directory lost.
     pub recovery: Option<LostDirectory>,
+}
+
+/// The identity that a start asks for, with the layout of a new directory. An existing one keeps its layout.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct FreshIdentity {
+    pub config: IdentityConfig,
+    pub is_spread: bool,
+}
+
+impl From<IdentityConfig> for FreshIdentity {
+    fn from(config: IdentityConfig) -> Self {
+        Self { config, is_spread: false }
+    }
 }
 
 /// Why the id of another node's data directory was not recorded.
@@ -207,8 +219,9 @@ impl<E: Env> IdentityStore<E> {
     pub async fn open_or_create(
         env: E,
         dir: &Path,
-        config: IdentityConfig,
+        fresh: impl Into<FreshIdentity>,
     ) -> Result<(Self, Identity), OpenError> {
+        let FreshIdentity { config, is_spread } = fresh.into();
         assert!((1..=FORMAT_NODES_MAX).contains(&config.nodes), "a cluster of {} nodes", config.nodes);
         let names = prepared_dir(&env, dir).await?;
         let (file, payload, report) =
@@ -220,7 +233,7 @@ impl<E: Env> IdentityStore<E> {
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
                 return Err(damage(DamageKind::CopiesMissing));
             }
-            None => config.new_identity(DirectoryId(env.random().max(1))),
+            None => config.new_identity(DirectoryId(env.random().max(1)), is_spread),
         };
         let disagrees = |what| OpenError::Disagrees { dir: dir.to_path_buf(), what };
         if let Some(what) = disagreement(&identity, &config) {
@@ -270,15 +283,17 @@ impl<E: Env> IdentityStore<E> {
     pub async fn create_restored_with(
         env: E,
         dir: &Path,
-        config: IdentityConfig,
+        fresh: impl Into<FreshIdentity>,
         cluster: ClusterId,
         members: Option<&[u8]>,
     ) -> Result<Identity, OpenError> {
+        let FreshIdentity { config, is_spread } = fresh.into();
         let (mut file, payload, _) =
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         assert!(payload.is_none(), "{} already exists", path.display());
-        let mut identity = Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1))) };
+        let mut identity =
+            Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1)), is_spread) };
         if let Some(members) = members {
             new_members_file(env, dir).await?.write(members, Copies::Both).await?;
             identity.format = FORMAT_WITH_KEYSPACES;
@@ -292,16 +307,17 @@ impl<E: Env> IdentityStore<E> {
     pub async fn create_joined(
         env: E,
         dir: &Path,
-        (config, cluster): (IdentityConfig, ClusterId),
+        (fresh, cluster): (impl Into<FreshIdentity>, ClusterId),
         members: &[u8],
         starts: &[(NodeId, PeerStart)],
     ) -> Result<(), OpenError> {
+        let FreshIdentity { config, is_spread } = fresh.into();
         let names = prepared_dir(&env, dir).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) {
             return Err(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing }.into());
         }
-        let fresh = config.new_identity(DirectoryId(env.random().max(1)));
+        let fresh = config.new_identity(DirectoryId(env.random().max(1)), is_spread);
         let recovered_at = config.recovery.map_or(RecoveredAt::NEVER, |lost| lost.at);
         let identity = Identity { cluster, recovered_at, format: FORMAT_WITH_MEMBERS, ..fresh };
         let mut recorded = StartsStore::open(env.clone(), dir, &identity).await?;
@@ -537,7 +553,7 @@ impl IdentityConfig {
         disagreement(kept, self).or_else(|| kept.clone().recover(self.recovery?).err())
     }
 
-    fn new_identity(&self, directory: DirectoryId) -> Identity {
+    fn new_identity(&self, directory: DirectoryId, is_spread: bool) -> Identity {
         Identity {
             node: self.node,
             directory,
@@ -546,7 +562,7 @@ impl IdentityConfig {
             nodes: self.nodes,
             shards: self.shards,
             lanes: self.lanes,
-            is_spread: self.is_spread,
+            is_spread,
             cluster_hash: self.cluster_hash,
             recovered_at: RecoveredAt::NEVER,
             peers: BTreeMap::new(),
@@ -706,7 +722,6 @@ mod tests {
         nodes: 3,
         shards: 8,
         lanes: 2,
-        is_spread: false,
         cluster_hash: u64::MAX,
         recovery: None,
     };
@@ -714,7 +729,7 @@ mod tests {
     #[test]
     fn only_versions_7_to_9_are_spread_and_have_more_lanes_than_shards() {
         let path = Path::new("identity-a");
-        let fresh = IdentityConfig { lanes: 64, is_spread: true, ..CONFIG }.new_identity(DirectoryId(5));
+        let fresh = IdentityConfig { lanes: 64, ..CONFIG }.new_identity(DirectoryId(5), true);
         for (format, stored) in [(4, 7), (5, 8), (6, 9)] {
             let identity = Identity { format, ..fresh.clone() };
             let mut bytes = encode(&identity);
@@ -729,7 +744,7 @@ mod tests {
 
     #[test]
     fn an_identity_round_trips() {
-        let mut identity = CONFIG.new_identity(DirectoryId(5));
+        let mut identity = CONFIG.new_identity(DirectoryId(5), false);
         let peer = |directory, at| PeerDirectory {
             directory: DirectoryId(directory),
             recovered_at: RecoveredAt(at),
