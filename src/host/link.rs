@@ -33,7 +33,8 @@ use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
-    Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
+    Greeting, Hello, Introduction, Invitation, LINK_MINOR, PeerSettings, Refusal, Rejection, Standing,
+    Verdict,
 };
 use distribkv_shard::feature::Feature;
 use distribkv_shard::route::parcel::{Parcel, Report};
@@ -484,7 +485,8 @@ async fn receive_parcels<E: Env>(
 /// Ends a link that was opened before the members or the instance changed, if its peer cannot follow.
 fn check_peer<E: Env>(links: &Links<E>, peer: &Hello, introduction: Option<Introduction>) -> io::Result<()> {
     let catalog = links.runner.members();
-    if catalog.is_activated() && !peer.knows(catalog.required_feature()) {
+    // `required_feature` scans the keyspaces, which no read from a current peer should pay for.
+    if peer.minor < LINK_MINOR && catalog.is_activated() && !peer.knows(catalog.required_feature()) {
         return Err(invalid("members or keyspaces have changed, and the peer runs an earlier version"));
     }
     // The published instance needs no lock.

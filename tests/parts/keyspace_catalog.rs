@@ -1,16 +1,18 @@
 //! The keyspaces in the catalog: random sequences of changes, refusals, limits and the format.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 
 use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_shard::config::Cluster;
+use distribkv_shard::feature::Feature;
 use distribkv_shard::members::KeyspaceChange::{
     Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
 };
 use distribkv_shard::members::{
     CATALOG_BYTES_MAX, Catalog, KEYSPACES_MAX, KeptHistory, KeyspaceChange, KeyspaceRefusal as Refusal,
-    NewGroup, SettingsChange, keyspace_number,
+    Keyspaces, NewGroup, SettingsChange, keyspace_number,
 };
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -133,7 +135,8 @@ fn a_thousand_of_the_largest_entries_fit() {
         json!({
             "id": max - u64::from(number),
             "name": name(number),
-            "settings": {"port": 20_000 + number, "quota_bytes": max, "retention": retention},
+            "settings": {"port": 20_000 + number, "quota_bytes": max, "retention": retention,
+                         "calls_per_second": max, "bytes_per_second": max},
             "group": {"id": id, "start": 1u64 << 51, "request": max, "founders": founders},
         })
     };
@@ -159,6 +162,32 @@ fn a_catalog_without_keyspaces_keeps_its_released_bytes() {
 }
 
 #[test]
+fn only_a_catalog_with_a_rate_limit_needs_a_later_version() {
+    let update = |catalog: &Catalog, calls: Option<u64>, bytes: Option<u64>| {
+        let [calls_per_second, bytes_per_second] = [calls, bytes].map(|rate| rate.map(NonZeroU64::new));
+        let change = SettingsChange { calls_per_second, bytes_per_second, ..SettingsChange::default() };
+        catalog.changed_keyspace("a", &Update(change)).expect("it exists")
+    };
+    let [earlier, limited]: [&[u8]; 2] = [
+        include_bytes!("../fuzz/corpus/manifest/keyspaces"),
+        include_bytes!("../fuzz/corpus/manifest/rate-limits"),
+    ];
+    for (bytes, feature) in [(earlier, Feature::Keyspaces), (limited, Feature::RateLimits)] {
+        let catalog = Catalog::decode(bytes).expect("it is valid");
+        assert_eq!((&catalog.encode()[..], catalog.required_feature()), (bytes, feature));
+        assert_eq!(
+            Keyspaces::decode_list(&catalog.keyspaces().encode(), 2).as_ref(),
+            Some(catalog.keyspaces())
+        );
+    }
+    let both = update(&update(&two_keyspaces(), Some(5), None), None, Some(7));
+    let settings = both.keyspaces().named("a").expect("it exists").settings;
+    assert_eq!([settings.calls_per_second, settings.bytes_per_second], [5, 7].map(NonZeroU64::new));
+    assert_eq!(update(&both, Some(0), None).required_feature(), Feature::RateLimits);
+    assert_eq!(update(&both, Some(0), Some(0)).keyspaces(), two_keyspaces().keyspaces());
+}
+
+#[test]
 fn invalid_catalogs_are_refused() {
     assert_eq!(edited(&two_keyspaces(), |_| {}), Some(two_keyspaces()));
     for (path, field, value) in [
@@ -171,6 +200,8 @@ fn invalid_catalogs_are_refused() {
         ("/keyspaces/list/0", "name", json!("A")),
         ("/keyspaces/list/1", "name", json!("etcd")),
         ("/keyspaces/list/0", "group", json!(null)),
+        ("/keyspaces/list/0/settings", "calls_per_second", json!(0)),
+        ("/keyspaces/list/0/settings", "bytes_per_second", json!(-1)),
         ("/keyspaces/list/0", "closing", json!("switch")),
         ("/keyspaces/list/1", "closing", json!("delete")),
         ("/keyspaces/list/0/group", "id", json!(9)),

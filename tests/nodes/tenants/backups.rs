@@ -19,6 +19,7 @@ use crate::processes::{Exit, Process, WAIT_MAX, free_port};
 
 const AHEAD: i64 = 1 << 40;
 const QUOTA: u64 = 50 << 20;
+const CALL_RATE: u64 = 1_000_000;
 const LEASE: i64 = 7;
 
 /// The keyspaces of a cluster, through one of its nodes.
@@ -31,6 +32,8 @@ impl At<'_> {
             port: Some(port.into()),
             quota_bytes: Some(QUOTA),
             retention: None,
+            calls_per_second: Some(CALL_RATE),
+            bytes_per_second: None,
         });
         let request_id = if matches!(change, Change::Create(_)) { 1 } else { 2 };
         let request =
@@ -343,5 +346,6 @@ async fn a_restore_lists_its_ports_or_leaves_them_out() {
         fleet.start_ready(&[1]).await;
         let settings = settings_in(&fleet).await;
         assert_eq!((settings.port(), settings.quota_bytes), (0, Some(QUOTA)));
+        assert_eq!(settings.calls_per_second, Some(CALL_RATE));
     }
 }

@@ -16,7 +16,8 @@ use distribkv_shard::config::{CompactionMode, Retention};
 use super::fault::KeyspaceFault;
 use crate::values::created_name;
 
-const SETTINGS: [&str; 3] = ["port", "quota", "auto_compaction_retention"];
+const SETTINGS: [&str; 5] =
+    ["port", "quota", "auto_compaction_retention", "calls_per_second", "bytes_per_second"];
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -139,6 +140,12 @@ pub struct Configured {
     /// nodes' retention
     #[arg(long, value_name = "RETENTION")]
     auto_compaction_retention: Option<String>,
+    /// The calls that each node serves in a second, or `none`. Further ones wait, and are then refused
+    #[arg(long, value_parser = call_rate, value_name = "NUMBER")]
+    calls_per_second: Option<u64>,
+    /// The same for the bytes of requests and responses: 10MiB, 500kB, a number of bytes, or `none`
+    #[arg(long, value_parser = byte_rate, value_name = "SIZE")]
+    bytes_per_second: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -159,7 +166,13 @@ impl Configured {
     pub fn settings(&self) -> Result<KeyspaceSettings, KeyspaceFault> {
         let retention =
             self.auto_compaction_retention.as_deref().map(|text| self.retention(text)).transpose()?;
-        Ok(KeyspaceSettings { port: self.port, quota_bytes: self.quota, retention })
+        Ok(KeyspaceSettings {
+            port: self.port,
+            quota_bytes: self.quota,
+            retention,
+            calls_per_second: self.calls_per_second,
+            bytes_per_second: self.bytes_per_second,
+        })
     }
 
     /// Refuses a number without a mode, which could turn a keyspace's revisions into hours.
@@ -212,6 +225,19 @@ fn quota(text: &str) -> Result<u64, &'static str> {
             .filter(|bytes| *bytes > 0)
             .ok_or("expected a size above 0 like 2GiB or 500MB, or default")
     }
+}
+
+fn call_rate(text: &str) -> Result<u64, &'static str> {
+    rate(text, text.parse().ok()).ok_or("expected a whole number above 0, or none")
+}
+
+fn byte_rate(text: &str) -> Result<u64, &'static str> {
+    rate(text, size::parse(text).ok()).ok_or("expected a size above 0 like 10MiB or 500kB, or none")
+}
+
+/// A request removes a limit with 0. An operator who writes 0 may expect it to block all calls.
+fn rate(text: &str, parsed: Option<u64>) -> Option<u64> {
+    if text == "none" { Some(0) } else { parsed.filter(|rate| *rate > 0) }
 }
 
 fn keyspace_domain(text: &str) -> Result<String, &'static str> {

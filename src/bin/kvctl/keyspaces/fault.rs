@@ -15,6 +15,8 @@ pub enum KeyspaceFault {
     Refused(String),
     #[error("{0} runs a version without keyspaces: upgrade it first. Nothing was changed")]
     NotUpgraded(String),
+    #[error("node {0} runs a version without rate limits: upgrade it first. Nothing was changed")]
+    NoRateLimits(u32),
     #[error("there is no keyspace {0}; see `kvctl keyspace list`")]
     NotFound(String),
     #[error("keyspace {0} exists already; --replace replaces its keys")]

@@ -39,6 +39,8 @@ struct Row {
     bytes: Option<u64>,
     quota_bytes: Option<u64>,
     retention: Option<String>,
+    calls_per_second: Option<u64>,
+    bytes_per_second: Option<u64>,
     alarm: bool,
     port_errors: Vec<String>,
     shared_certificates: Option<Vec<String>>,
@@ -83,8 +85,18 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
     if admin.format == Format::Json {
         return rows.try_for_each(|row| print_json(&json!(row)));
     }
-    let mut table =
-        Table::new(&["NAME", "STATE", "PORT", "LEADER", "KEYS", "SIZE", "QUOTA", "RETENTION", "PROBLEMS"]);
+    let mut table = Table::new(&[
+        "NAME",
+        "STATE",
+        "PORT",
+        "LEADER",
+        "KEYS",
+        "SIZE",
+        "QUOTA",
+        "RETENTION",
+        "LIMITS",
+        "PROBLEMS",
+    ]);
     for row in rows {
         table.row(row.into_cells());
     }
@@ -120,6 +132,8 @@ impl Row {
             port: settings.port,
             quota_bytes: settings.quota_bytes,
             retention: settings.retention.and_then(|it| it.kept).map(text_of_retention),
+            calls_per_second: settings.calls_per_second,
+            bytes_per_second: settings.bytes_per_second,
             ..Self::default()
         };
         let mut replicas = Vec::new();
@@ -163,10 +177,18 @@ impl Row {
             self.bytes.map(bytes_text),
             self.quota_bytes.map(bytes_text),
             Some(self.retention.unwrap_or_else(|| "default".into())),
+            text_of_limits(self.calls_per_second, self.bytes_per_second),
             Some(problems).filter(|text| !text.is_empty()),
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".into())).into()
     }
+}
+
+/// `None`: there is no rate limit.
+pub fn text_of_limits(calls_per_second: Option<u64>, bytes_per_second: Option<u64>) -> Option<String> {
+    let calls = calls_per_second.map(|calls| format!("{calls} calls/s"));
+    let bytes = bytes_per_second.map(|bytes| format!("{}/s", bytes_text(bytes)));
+    calls.into_iter().chain(bytes).reduce(|calls, bytes| format!("{calls}, {bytes}"))
 }
 
 fn text_of_retention(kept: Kept) -> String {

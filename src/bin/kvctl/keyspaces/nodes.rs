@@ -10,7 +10,7 @@ use distribkv_client::wire::v1;
 use tokio::task::JoinSet;
 
 use super::admin::Admin;
-use super::fault::failure_of;
+use super::fault::{KeyspaceFault, failure_of};
 use crate::failure::Failure;
 use crate::output::{note, reason_of};
 
@@ -88,6 +88,15 @@ impl Nodes {
                     self.all.retain(|other| other.id != node.id);
                 }
                 checked => checked?,
+            }
+        }
+        // An earlier version would report success, and ignore the limits.
+        if settings.calls_per_second() > 0 || settings.bytes_per_second() > 0 {
+            let request = v1::ListKeyspacesRequest { name: name.into(), ..Default::default() };
+            for (node, listed) in self.list(&request).await {
+                if listed.is_ok_and(|listed| !listed.rate_limits) {
+                    return Err(KeyspaceFault::NoRateLimits(node.id).into());
+                }
             }
         }
         Ok(())

@@ -22,6 +22,7 @@ use super::args::RestoreArgs;
 use super::certificates::Names;
 use super::dialog::confirm;
 use super::fault::{KeyspaceFault, failure_of};
+use super::list::text_of_limits;
 use super::nodes::Nodes;
 use super::report::{Outcome, report};
 use super::upload::Upload;
@@ -142,16 +143,20 @@ fn report_dry_run(
     // 0 removes a setting.
     let port = given.port.or(kept.port).filter(|it| *it != 0);
     let quota = given.quota_bytes.or(kept.quota_bytes).filter(|it| *it != 0);
+    let call_rate = given.calls_per_second.or(kept.calls_per_second).filter(|it| *it != 0);
+    let byte_rate = given.bytes_per_second.or(kept.bytes_per_second).filter(|it| *it != 0);
     let (keys, leases) = (contents.key_count(), contents.leases.len());
     let (verb, users) = if replaces { ("replace", 0) } else { ("create", contents.policy.users.len()) };
     let mut text = format!("dry run: would {verb} keyspace {name}: {keys} keys, {leases} leases, ");
     text += &if replaces { "its present users".into() } else { format!("{users} users") };
     text.extend(port.map(|port| format!(", port {port}")));
     text.extend(quota.map(|bytes| format!(", quota {}", bytes_text(bytes))));
+    text.extend(text_of_limits(call_rate, byte_rate).map(|limits| format!(", {limits}")));
     admin.report(
         &format!("{text}. Nothing was changed"),
         &json!({"result": "dry_run", "name": name, "replaces": replaces, "keys": keys, "leases": leases,
-                "users": users, "port": port, "quota_bytes": quota}),
+                "users": users, "port": port, "quota_bytes": quota,
+                "calls_per_second": call_rate, "bytes_per_second": byte_rate}),
     )
 }
 

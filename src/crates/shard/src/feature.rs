@@ -23,6 +23,8 @@ pub enum Feature {
     Instance = 9,
     /// The commands and formats that isolate tenants: parts of the access policy, and states of certificates.
     Isolation = 10,
+    /// The rate limits of keyspaces. An earlier node would ignore them, and drop them from the catalog.
+    RateLimits = 11,
 }
 
 impl Feature {

@@ -24,6 +24,8 @@ fn mistakes_are_refused_before_any_call() {
         ("keyspace create a --quota lots", "like 2GiB"),
         ("keyspace create a --auto-compaction-retention 5ms", "at least 1s"),
         ("keyspace update a", "--quota"),
+        ("keyspace update a --calls-per-second 0", "above 0, or none"),
+        ("keyspace update a --bytes-per-second fast", "like 10MiB"),
         ("keyspace restore a --cancel --replace", "cannot be used"),
         ("cluster set domain=a", "keyspace-domain=DOMAIN"),
         ("--keyspace a auth disable", "the whole cluster"),

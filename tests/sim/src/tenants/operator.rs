@@ -77,9 +77,9 @@ impl Operator {
         // The clients decide what is compacted, so this retention is never reached.
         let retention = Some(Some(KeptHistory::Revisions(1 << 20)));
         self.change(KeyspaceChange::Update(SettingsChange {
-            port: None,
             quota_bytes: Some(quota_bytes),
             retention,
+            ..SettingsChange::default()
         }))
         .await?;
         if self.listed()?.settings.quota_bytes == quota_bytes {

@@ -173,6 +173,12 @@ fn of_keyspace(request: v1::ChangeKeyspaceRequest) -> Option<Request> {
         Some(Kept::Revisions(count)) => format!("retention {count} revisions"),
         None => "default retention".to_owned(),
     }));
+    for (unit, rate) in [("calls", settings.calls_per_second), ("bytes", settings.bytes_per_second)] {
+        parts.extend(rate.map(|rate| match rate {
+            0 => format!("no limit on {unit}"),
+            rate => format!("{rate} {unit}/s"),
+        }));
+    }
     Some(Request {
         name: None,
         keyspace: Some(shortened(&request.name)),

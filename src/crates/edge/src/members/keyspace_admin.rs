@@ -38,6 +38,8 @@ pub enum AdminError {
     Refused(#[from] KeyspaceRefusal),
     #[error("node {0} runs a version without keyspaces: upgrade it first, or stop it")]
     EarlierVersion(NodeId),
+    #[error("rate limits need a version with them on every member: upgrade or start the others first")]
+    RateLimitsUnknown,
     #[error("the keys or leases cannot be imported: {0:?}")]
     InvalidImport(Refusal),
     #[error("the restored keyspace has {found} keys instead of {expected}")]
@@ -114,6 +116,11 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         let mut next = catalog.changed_keyspace(name, &change)?;
         if next.revision == catalog.revision {
             return Ok(Some(stored.catalog));
+        }
+        let [was_limited, is_limited] =
+            [&catalog, &next].map(|it| it.required_feature() == Feature::RateLimits);
+        if is_limited && !was_limited && !self.store.all_know(Feature::RateLimits) {
+            return Err(AdminError::RateLimitsUnknown);
         }
         if !catalog.keyspaces().are_enabled() {
             if let Some(node) = self.store.linked_without_minor(Feature::Keyspaces.minor()) {

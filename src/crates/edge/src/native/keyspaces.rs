@@ -1,5 +1,6 @@
 //! `Maintenance/ListKeyspaces`, `ChangeKeyspace`, `ImportKeys` and `SetCertificate`, all for operators.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -55,6 +56,7 @@ pub(super) async fn list<E: Env, S: Store>(
         domain: catalog.keyspaces().domain.clone(),
         node_id: edge.store().identity().node.0,
         access_control: edge.access().node().policy().is_some_and(|stored| stored.policy.is_enabled()),
+        rate_limits: true,
     };
     encode(edge, &response)
 }
@@ -193,9 +195,8 @@ async fn require_operator<E: Env, S: Store>(
     Ok(edge.access().check(caller, |rights| rights.root())?)
 }
 
-fn settings_of(
-    v1::KeyspaceSettings { port, quota_bytes, retention }: v1::KeyspaceSettings,
-) -> Result<SettingsChange, Status> {
+fn settings_of(settings: v1::KeyspaceSettings) -> Result<SettingsChange, Status> {
+    let v1::KeyspaceSettings { port, quota_bytes, retention, calls_per_second, bytes_per_second } = settings;
     let port = port.map(u16::try_from).transpose().map_err(|_| Status::invalid("a port is at most 65535"))?;
     let kept_of = |kept| match kept {
         Kept::PeriodMs(0) | Kept::Revisions(0) => Ok(KeptHistory::All),
@@ -207,6 +208,8 @@ fn settings_of(
         port: port.map(|port| (port != 0).then_some(port)),
         quota_bytes: quota_bytes.map(|bytes| (bytes != 0).then_some(bytes)),
         retention: retention.map(|it| it.kept.map(kept_of).transpose()).transpose()?,
+        calls_per_second: calls_per_second.map(NonZeroU64::new),
+        bytes_per_second: bytes_per_second.map(NonZeroU64::new),
     })
 }
 
@@ -236,6 +239,8 @@ fn info_of(keyspace: &Keyspace, readings: Option<&KeyspaceReadings>) -> v1::Keys
             port: settings.port.map(u32::from),
             quota_bytes: settings.quota_bytes,
             retention: kept.map(|kept| v1::KeyspaceRetention { kept: Some(kept) }),
+            calls_per_second: settings.calls_per_second.map(NonZeroU64::get),
+            bytes_per_second: settings.bytes_per_second.map(NonZeroU64::get),
         }),
         group: keyspace.group.as_ref().map_or(0, |group| group.id().0),
         staged_group: keyspace.staged.as_ref().map_or(0, |group| group.id().0),

@@ -13,6 +13,7 @@
 //! Invariant: a change that is repeated has no further effect.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use distribkv_base::ids::{NodeId, ShardId};
@@ -91,6 +92,8 @@ pub struct SettingsChange {
     pub port: Option<Option<u16>>,
     pub quota_bytes: Option<Option<u64>>,
     pub retention: Option<Option<KeptHistory>>,
+    pub calls_per_second: Option<Option<NonZeroU64>>,
+    pub bytes_per_second: Option<Option<NonZeroU64>>,
 }
 
 /// Why a change of a keyspace is refused. Nothing was changed.
@@ -305,6 +308,8 @@ impl Catalog {
             port: change.port.unwrap_or(old.port),
             quota_bytes: change.quota_bytes.unwrap_or(old.quota_bytes),
             retention: change.retention.unwrap_or(old.retention),
+            calls_per_second: change.calls_per_second.unwrap_or(old.calls_per_second),
+            bytes_per_second: change.bytes_per_second.unwrap_or(old.bytes_per_second),
         })
     }
 

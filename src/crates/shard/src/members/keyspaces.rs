@@ -11,6 +11,7 @@
 //!   return will need a list of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::keyspace::{is_name, is_reserved};
@@ -75,6 +76,19 @@ pub struct KeyspaceSettings {
     pub quota_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention: Option<KeptHistory>,
+    /// The rate limit of its calls to each node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub calls_per_second: Option<NonZeroU64>,
+    /// The rate limit of its requests and answers on each node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
+impl KeyspaceSettings {
+    #[must_use]
+    pub fn has_rate_limit(&self) -> bool {
+        self.calls_per_second.is_some() || self.bytes_per_second.is_some()
+    }
 }
 
 /// The history that automatic compaction keeps.
