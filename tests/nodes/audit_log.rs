@@ -45,7 +45,9 @@ async fn assert_one(node: &Node, expected: Value) {
 /// Creates the keyspace `blue`, and returns its address.
 async fn create_blue(node: &Node) -> String {
     let port = free_port();
-    kvctl(node, &format!("keyspace create blue --quota 1MiB --port {port}")).await.assert_prints(&[]);
+    kvctl(node, &format!("keyspace create blue --quota 1MiB --calls-per-second 9000 --port {port}"))
+        .await
+        .assert_prints(&[]);
     let address = format!("{}:{port}", node.address.rsplit_once(':').expect("it has a port").0);
     wait_until("the port is open", async || TcpStream::connect(&address).await.is_ok()).await;
     address
@@ -70,6 +72,9 @@ async fn changes_snapshots_and_refused_logins_have_one_line_each() {
     let node = cluster.node(1);
     let (etcd, blue) = (&node.address, &create_blue(node).await);
     assert_one(node, json!({"call": "ChangeKeyspace", "keyspace": "blue", "result": "ok"})).await;
+    let port = blue.rsplit_once(':').expect("it has a port").1;
+    assert_one(node, json!({"detail": format!("create, port {port}, quota 1048576 bytes, 9000 calls/s")}))
+        .await;
     cluster.back_up(1).await;
     assert_one(node, json!({"call": "Backup", "result": "ok", "from": "127.0.0.1"})).await;
     exceed_quota(blue).await;

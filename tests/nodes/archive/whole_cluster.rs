@@ -39,11 +39,13 @@ fn three_nodes_return_with_the_changes_after_their_snapshots() {
     site.wait_until_archived(&["keyspace blue: 0 keys", "keyspace green: 0 keys", "native keys: 1 "]);
     site.run(&format!(
         "keyspace update blue --quota 3GiB --port {port} --auto-compaction-retention 5m; user delete gone;
+         keyspace update blue --bytes-per-second 1GiB;
          --keyspace blue user delete gone; --keyspace blue user add alice:pw; --keyspace blue put k blue;
          --keyspace blue user grant-role alice root; cluster set keyspace-domain=ks.example; auth enable"
     ));
-    let blue =
-        format!("keyspace blue: 1 keys of revision 2, 1 users, port {port}, quota 3 GiB, retention 300s");
+    let blue = format!(
+        "keyspace blue: 1 keys of revision 2, 1 users, port {port}, quota 3 GiB, 1 GiB/s, retention 300s"
+    );
     let expected =
         [&blue, "access control on", ": keyspace domain: ks.example", "former keyspace domain: old."];
     site.wait_until_archived(&expected);
@@ -58,6 +60,7 @@ fn three_nodes_return_with_the_changes_after_their_snapshots() {
     site.run("--keyspace green put k green");
     let row = &site.json("keyspace list")[1];
     assert_eq!(json!([row["port"], row["quota_bytes"], row["retention"]]), json!([port, 3_u64 << 30, "5m"]));
+    assert_eq!(row["bytes_per_second"], 1 << 30);
     site.runtime.block_on(wait_until("the tenant reads at its port", async || {
         let mut get = Kvctl(format!("127.0.0.1:{port}")).command("--user alice:pw --keyspace blue get k");
         get.output().is_ok_and(|it| it.stdout.starts_with(b"blue"))

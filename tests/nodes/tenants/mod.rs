@@ -6,6 +6,7 @@ mod commands;
 mod identities;
 mod isolation;
 mod moves;
+mod rate_limits;
 mod routing;
 mod secure_cluster;
 mod selection;

@@ -21,6 +21,7 @@ use prost::Message as _;
 use crate::audit;
 use crate::grpc::method::is_etcd_service;
 use crate::grpc::status::{Code, Status};
+use crate::meter::CallMeter;
 
 /// The gRPC status codes by number, spelled as in the metrics of Go servers.
 const CODES: [&str; 17] = [
@@ -217,6 +218,7 @@ impl CallCounters {
             counters: Some(Rc::clone(self)),
             begun: Begun { row, at: self.received_at.get() },
             audit: None,
+            meter: None,
             stop: None,
         }
     }
@@ -224,7 +226,13 @@ impl CallCounters {
     /// Counts a stream that belongs to no method. Its timer records nothing.
     pub(super) fn reject(&self) -> CallTimer {
         self.rejected.set(self.rejected.get() + 1);
-        CallTimer { counters: None, begun: Begun { row: Row(0), at: Instant(0) }, audit: None, stop: None }
+        CallTimer {
+            counters: None,
+            begun: Begun { row: Row(0), at: Instant(0) },
+            audit: None,
+            meter: None,
+            stop: None,
+        }
     }
 
     /// Counts bytes that were read from a gRPC connection.
@@ -322,6 +330,8 @@ pub(super) struct CallTimer {
     begun: Begun,
     /// Ends with the call.
     pub(super) audit: Option<Rc<audit::Entry>>,
+    /// Only the call of a created keyspace has one.
+    pub(super) meter: Option<CallMeter>,
     stop: Option<TimerStop>,
 }
 
@@ -333,6 +343,17 @@ impl CallTimer {
     pub(super) fn restart(&mut self) {
         if let Some(counters) = &self.counters {
             self.begun.at = (counters.clock)();
+        }
+    }
+
+    pub(super) fn began(&self) -> Instant {
+        self.begun.at
+    }
+
+    /// Counts bytes of the answer.
+    pub(super) fn add_sent(&mut self, bytes: usize) {
+        if let Some(meter) = &mut self.meter {
+            meter.add_sent(bytes);
         }
     }
 
@@ -364,6 +385,11 @@ impl CallTimer {
         self.end_audit(failure);
         if let Some(counters) = self.counters.take() {
             counters.end(self.begun, failure.map_or(OK, |status| status.code() as usize), self.stopped_at());
+            if let Some(meter) = &self.meter
+                && failure.is_some_and(|status| status.error().reason() == v1::Reason::Overloaded)
+            {
+                meter.keyspace.work.borrow_mut().refused_calls += 1;
+            }
         }
     }
 }

@@ -21,9 +21,10 @@
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
 //! | `snapshot_turns` | the order in which etcd snapshots run |
+//! | `rate_limit`, `meter` | a created keyspace's limits on calls and bytes; the counters of its work |
 //!
-//! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control and the
-//! pools of memory. A connection can [move](connection::moves) to another core.
+//! An [`Edge`] belongs to the executor of one core. Cores share only certificates, access control, the
+//! pools of memory and the rate limits. A connection can [move](connection::moves) to another core.
 //!
 //! Invariants:
 //! - A successful answer is sent after its effect. A failure states whether the outcome is known.
@@ -57,6 +58,8 @@ pub mod http2;
 pub mod web;
 mod pool;
 mod snapshot_turns;
+mod rate_limit;
+mod meter;
 #[doc(hidden)]
 pub mod heap_level;
 mod memory;

@@ -19,6 +19,7 @@ use distribkv_env::metrics::{Metric, Readings};
 use crate::access::Caller;
 use crate::budget::Budget;
 use crate::pool::{Allocation, Holder, Pool};
+use crate::rate_limit::RateLimiters;
 use crate::snapshot_turns::SnapshotTurns;
 use crate::store::Store;
 use crate::watch::WatchLimits;
@@ -39,6 +40,7 @@ pub struct ClientMemory {
     pub(super) answers: Pool,
     pub(super) long_calls: Pool,
     pub(super) snapshots: Arc<SnapshotTurns>,
+    pub(super) rate_limiters: Arc<RateLimiters>,
     /// The bytes in flight of each core.
     core_bytes: usize,
     /// The events of each core.
@@ -53,6 +55,7 @@ impl ClientMemory {
             answers: Pool::new((memory / 4).min(EtcdOptions::DEFAULT.answer_bytes_max * POOL_PER_ANSWER)),
             long_calls: Pool::new((memory / 8).min(LONG_CALLS_BYTES_MAX)),
             snapshots: Arc::default(),
+            rate_limiters: Arc::default(),
             core_bytes: (memory / 8 / cores).clamp(CORE_BYTES_MIN, EdgeLimits::DEFAULT.core_bytes_max),
             event_bytes: (memory / 16 / cores).clamp(EVENT_BYTES_MIN, WatchLimits::DEFAULT.event_bytes_max),
         }
@@ -64,6 +67,7 @@ impl ClientMemory {
             answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER)),
             long_calls: Pool::new(etcd.watches.watcher_bytes_max),
             snapshots: Arc::default(),
+            rate_limiters: Arc::default(),
             core_bytes: limits.core_bytes_max,
             event_bytes: etcd.watches.event_bytes_max,
         }

@@ -202,6 +202,17 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         self.edge.access().check(&self.caller, requirement).map_err(of_access)
     }
 
+    /// Whether access control is on, and the caller is an operator.
+    pub(super) fn is_operator(&self) -> bool {
+        let mut is_operator = false;
+        let checked = self.authorize(|rights| {
+            let known = self.edge.access().node().policy();
+            is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
+            Ok(())
+        });
+        checked.is_ok() && is_operator
+    }
+
     /// Runs long work only while the caller has a permission.
     pub(super) async fn while_permitted<T>(
         &self,
@@ -310,7 +321,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     /// Waits for the only request of a call.
-    async fn request(&self, messages: &mut Messages) -> Result<RawMessage, ReadError> {
+    pub(super) async fn request(&self, messages: &mut Messages) -> Result<RawMessage, ReadError> {
         let received = uploads::receive(self.edge, self.budget, messages, self.deadline).await;
         received.unwrap_or_else(|| Err(ReadError::Status(error::deadline_exceeded())))
     }

@@ -20,6 +20,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
 use crate::keyspace::Keyspace;
+use crate::rate_limit::Cost;
 use crate::store::Store;
 use crate::watch::{Create, DecodedEvents, WatchStream};
 
@@ -116,7 +117,10 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
     let mut observer =
         Observer { call, keys: keys.clone(), watches: None, events: DecodedEvents::default(), leader: None };
     let status = loop {
-        let next = queue::interruptible(call, async { encode(&observer.next().await?) });
+        let next = queue::interruptible(call, async {
+            call.pace(Cost::default()).await;
+            encode(&observer.next().await?)
+        });
         let next = call.while_permitted(|rights| rights.range(Action::Read, &keys), next);
         let frame = match guard(edge.env(), None, |context| answers.poll_gone(context), next).await {
             Guarded::Done(Ok(frame)) => frame,

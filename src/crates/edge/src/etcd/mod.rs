@@ -8,6 +8,7 @@
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
 //! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
 //! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of its size |
+//! | `pacing` | the waits for the rate limits of a created keyspace |
 //! | `kept_values` | the turns of puts with `ignore_value` under a quota |
 //! | `lease`, `keep_alive` | leases |
 //! | `watch`, `refused_watch` | watches; their streams without a valid login |
@@ -18,7 +19,7 @@
 
 use distribkv_env::Env;
 
-use crate::grpc::frame::Messages;
+use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::reply::Reply;
 use crate::grpc::status::Status;
 use crate::store::Store;
@@ -30,6 +31,7 @@ pub(super) mod convert;
 pub(super) mod request;
 pub(super) mod call;
 mod large_reads;
+mod pacing;
 mod kv;
 mod pages;
 mod lists;
@@ -54,13 +56,14 @@ mod auth_leases;
 
 use call::Call;
 use method::EtcdMethod;
+use pacing::Admission;
 
 /// Serves a call. All methods but those that name keys are boxed, so that this future stays small.
 pub(super) async fn serve<E: Env, S: Store>(
     call: Call<'_, E, S>,
     method: EtcdMethod,
-    messages: Messages,
-    reply: Reply,
+    mut messages: Messages,
+    mut reply: Reply,
 ) {
     let call = &call;
     if call.edge.store().awaits_instance()
@@ -68,8 +71,24 @@ pub(super) async fn serve<E: Env, S: Store>(
     {
         return reply.fail(call.edge, &status);
     }
+    let began = reply.began();
+    if let Some(meter) = call.limiting_meter() {
+        match Box::pin(call.admit(meter, &mut messages, &mut reply)).await {
+            Ok(Admission::Admitted) => {}
+            Ok(Admission::Refused) => {
+                return reply.refuse(call.edge, &error::too_many_requests(), pacing::REFUSED);
+            }
+            Err(ReadError::Status(status)) => return reply.fail(call.edge, &status),
+            Err(ReadError::Gone) => return,
+        }
+    }
     match method {
-        EtcdMethod::Kv(kv) => call.unary(messages, reply, |message| kv::answer(call, kv, message)).await,
+        EtcdMethod::Kv(kv) => {
+            call.unary(messages, reply, |message| kv::answer(call, kv, message)).await;
+            if let Some(tenant) = call.edge.tenant() {
+                tenant.meter.record_latency(began);
+            }
+        }
         EtcdMethod::RangeStream => {
             let send = async |message, answers: &mut _| range_stream::send(call, message, answers).await;
             Box::pin(call.server_stream(messages, reply, send)).await;

@@ -16,6 +16,7 @@ use crate::access::{Access, NodeAccess};
 use crate::budget::CoreBudget;
 use crate::drain::Drain;
 use crate::keyspace::Keyspace;
+use crate::meter::Meter;
 use crate::store::Store;
 use crate::watch::Hub;
 
@@ -35,7 +36,6 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) connections: Cell<usize>,
     /// The bytes that are stuck in its connections.
     pub(crate) backlog: Rc<Cell<usize>>,
-    pub(crate) calls: Cell<u64>,
     /// One reference for each of its HTTP connections, plus this one.
     pub(crate) http_slots: Rc<()>,
     /// A created keyspace has one place in the node's queues for hashes and changes of users.
@@ -56,6 +56,7 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
 pub(crate) struct Tenant {
     pub(crate) id: u64,
     pub(crate) name: String,
+    pub(crate) meter: Rc<Meter>,
 }
 
 impl<E: Env, S: Store> ServedKeyspace<E, S> {
@@ -84,7 +85,7 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         access: Access,
         budget: CoreBudget,
     ) -> Self {
-        let (drain, quota_bytes, connections, calls, usage, recent_grants) = Default::default();
+        let (drain, quota_bytes, connections, usage, recent_grants) = Default::default();
         Self {
             tenant: None,
             http_slots: Rc::default(),
@@ -101,7 +102,6 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             drain,
             quota_bytes,
             connections,
-            calls,
             usage,
             kept_values: kept_values::Turns::default(),
             recent_grants,

@@ -35,6 +35,7 @@ use crate::etcd_snapshot::{Plan, SnapshotWriter};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, SendError};
 use crate::grpc::status::{Code, Status};
+use crate::rate_limit::Cost;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
@@ -70,7 +71,8 @@ pub(super) async fn send<E: Env, S: Store>(
     let (pb::SnapshotRequest {}, _) = message.decode()?;
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
-    let waiting = async { Ok(call.edge.inner.memory.snapshots.wait(tenant_of(call)).await) };
+    let tenant = call.edge.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
+    let waiting = async { Ok(call.edge.inner.memory.snapshots.wait(tenant).await) };
     let turn = answers.unless_gone(lock_queue::interruptible(call, waiting)).await?;
     // The stream keeps the turn until it ends.
     answers.give_way(PATIENCE, move || turn.is_wanted());
@@ -93,17 +95,6 @@ pub(super) async fn send<E: Env, S: Store>(
     leases.rotate_left(negative);
     let mut export = Export { call, answers, header, pin, revision, remaining: None };
     or(delay_compactions_on_full_disk(call, revision), export.run(&leases)).await
-}
-
-/// The id of the call's created keyspace, unless the caller is an operator.
-fn tenant_of<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<u64> {
-    let (tenant, known) = (call.edge.tenant()?, call.edge.access().node().policy());
-    let mut is_operator = false;
-    let checked = call.authorize(|rights| {
-        is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
-        Ok(())
-    });
-    (checked.is_err() || !is_operator).then_some(tenant.id)
 }
 
 /// A node that is short of disk space releases its pins, but a backup must still be possible. Never returns.
@@ -306,6 +297,12 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         self.call.authorize(|rights| rights.root())?;
         let mut output = Bytes::from(output.unwrap_or_default());
         while let Some(remaining) = self.remaining.as_mut().filter(|_| !output.is_empty()) {
+            let paced = or(self.call.pace(Cost::default()), self.answers.contested());
+            let paced = async {
+                paced.await;
+                Ok(())
+            };
+            self.answers.unless_gone(paced).await?;
             let blob = output.split_to(output.len().min(BLOB_BYTES));
             *remaining = remaining.saturating_sub(blob.len() as u64);
             let (remaining_bytes, version) = (*remaining, CLUSTER_VERSION.to_owned());

@@ -9,6 +9,7 @@
 //! The watchers continue after the client has ended its requests. Such a half-closed stream ends once it has
 //! no watcher, or if its client needs the memory (see [`long_calls`](crate::grpc::long_calls)).
 
+use std::cell::Cell;
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -31,12 +32,13 @@ use super::call::Call;
 use super::convert::signed;
 use super::error;
 use crate::access::{AccessError, Freshness};
-use crate::grpc::frame::{Messages, ReadError};
+use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::Keyspace;
+use crate::rate_limit::Cost;
 use crate::store::Store;
 use crate::watch::{Body, Create, EncodedEvents, Response, TOO_MANY, WatchId, WatchStream};
 
@@ -75,13 +77,12 @@ async fn relay<E: Env, S: Store>(
     messages: Messages,
     answers: &mut Answers<E>,
 ) -> Option<Status> {
-    let env = call.edge.env();
     let mut watches = call.open_watches();
     let mut interrupted = pin!(call.interrupted());
     let mut policy_changed = pin!(policy_change(call));
     let mut had_user = has_user(call);
     let mut requests = pin!(requests(call, messages));
-    let (mut is_half_closed, mut was_denied) = (false, false);
+    let (mut is_half_closed, mut was_denied, unpaid) = (false, false, Cell::default());
     loop {
         if is_half_closed && watches.is_exhausted() {
             if answers.is_for_c_client() {
@@ -100,10 +101,14 @@ async fn relay<E: Env, S: Store>(
             }
             pending().await
         };
-        let work = or(request, async { Step::Hub(watches.step().await) });
+        let work = async {
+            call.pace(unpaid.get()).await;
+            unpaid.take();
+            or(request, async { Step::Hub(watches.step().await) }).await
+        };
         let work = or(policy_changed.as_mut(), work);
         let work = or(async { Step::Interrupted(interrupted.as_mut().await) }, work);
-        let step = match guard(env, call.deadline, |context| answers.poll_gone(context), work).await {
+        let step = match guard(call.edge.env(), call.deadline, |cx| answers.poll_gone(cx), work).await {
             Guarded::Done(step) => step,
             Guarded::TimedOut => return Some(error::deadline_exceeded()),
             Guarded::Gone => return None,
@@ -118,11 +123,10 @@ async fn relay<E: Env, S: Store>(
             Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
             Step::Request(Err(ReadError::Gone)) => return None,
             Step::HalfClosed => is_half_closed = true,
-            Step::Request(Ok(message)) => {
-                if let Err(status) = submit(call, &mut watches, message).await {
-                    return Some(status);
-                }
-            }
+            Step::Request(Ok(message)) => match submit(call, &mut watches, message).await {
+                Ok(cost) => unpaid.set(cost),
+                Err(status) => return Some(status),
+            },
             Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
             Step::Hub(Ok(None)) => {}
             Step::Hub(Ok(Some(response))) => {
@@ -233,12 +237,15 @@ fn reauthorize<E: Env, S: Store>(
     })
 }
 
+/// Returns the cost of the request. A new watcher counts as a call.
 async fn submit<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     watches: &mut WatchStream<E, Keyspace<E, S>>,
     message: RawMessage,
-) -> Result<(), Status> {
+) -> Result<Cost, Status> {
+    let request_bytes = PREFIX_BYTES + message.bytes.len();
     let (request, _reserved) = message.decode::<pb::WatchRequest>()?;
+    let is_call = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) if create.start_revision < 0 => watches.reject(NEGATIVE),
         Some(RequestUnion::CreateRequest(create)) => {
@@ -261,7 +268,7 @@ async fn submit<E: Env, S: Store>(
         // A request of a later version of the API.
         None => {}
     }
-    Ok(())
+    Ok(Cost { is_call, request_bytes, prepays: false })
 }
 
 fn create_of(request: pb::WatchCreateRequest) -> Create {

@@ -33,6 +33,7 @@ pub use super::metadata::Encoding;
 use super::status::{Code, Status};
 use crate::audit;
 use crate::budget::{Budget, Reservation};
+use crate::meter::Meter;
 
 pub(crate) const PREFIX_BYTES: usize = 5;
 
@@ -93,6 +94,7 @@ pub(crate) struct Messages {
     /// The message has no permit yet, so the stream's window is not enlarged for it.
     is_waiting: bool,
     audit: Option<Rc<audit::Entry>>,
+    meter: Option<Rc<Meter>>,
 }
 
 /// Reassembles the messages of a stream from chunks of any size.
@@ -119,8 +121,18 @@ struct Partial {
 }
 
 impl Messages {
-    pub(crate) fn new(body: Inlet, deframer: Deframer, audit: Option<Rc<audit::Entry>>) -> Self {
-        Self { body, deframer, single: None, discarded: 0, is_waiting: false, audit }
+    pub(crate) fn new(
+        body: Inlet,
+        deframer: Deframer,
+        audit: Option<Rc<audit::Entry>>,
+        meter: Option<Rc<Meter>>,
+    ) -> Self {
+        Self { body, deframer, single: None, discarded: 0, is_waiting: false, audit, meter }
+    }
+
+    /// Makes [`Self::single`] return its message once more.
+    pub(crate) fn put_back(&mut self, message: RawMessage) {
+        self.single = Some(Ok(message));
     }
 
     /// While a message waits, its stream keeps the initial window.
@@ -230,6 +242,9 @@ impl Messages {
         loop {
             if let Some(message) = self.deframer.take_message().map_err(ReadError::Status)? {
                 self.deframer.update_backlog();
+                if let Some(meter) = &self.meter {
+                    meter.work.borrow_mut().received_bytes += (PREFIX_BYTES + message.bytes.len()) as u64;
+                }
                 return Poll::Ready(Ok(Some(message)));
             }
             if self.deframer.is_inflating() {

@@ -30,6 +30,7 @@ use crate::Edge;
 use crate::audit;
 use crate::counters::{CallTimer, TimerStop};
 use crate::http2::{Gone, Library, Sender};
+use crate::meter::CallMeter;
 use crate::store::Store;
 
 /// A client is slow if it does not accept this many bytes within the patience of its answer.
@@ -86,6 +87,18 @@ impl Reply {
         }
     }
 
+    pub(crate) fn restart_timer(&mut self) {
+        self.timer.restart();
+    }
+
+    pub(crate) fn began(&self) -> Instant {
+        self.timer.began()
+    }
+
+    pub(crate) fn meter(&mut self) -> Option<&mut CallMeter> {
+        self.timer.meter.as_mut()
+    }
+
     pub(crate) fn timer_stop(&mut self) -> TimerStop {
         self.timer.stop()
     }
@@ -128,6 +141,18 @@ impl Reply {
         self.stream.fail(status);
     }
 
+    /// Like [`Self::fail`], and logs a reason that the status cannot name.
+    pub(crate) fn refuse<E: Env, S: Store>(
+        mut self,
+        edge: &Edge<E, S>,
+        status: &Status,
+        reason: &'static str,
+    ) {
+        self.timer.end(Some(status));
+        edge.log_refusal(reason);
+        self.stream.fail(status);
+    }
+
     /// Sends a successful answer of one message. If the message exceeds the client's windows, only the
     /// headers are sent, and the rest is returned.
     #[must_use]
@@ -137,6 +162,7 @@ impl Reply {
         match self.stream.answer(frame) {
             Ok(false) => Some(BlockedReply { stream: self.stream, timer: self.timer }),
             Ok(true) => {
+                self.timer.add_sent(frame.len());
                 match self.stream {
                     Outlet::Http2(_) => self.timer.succeed(),
                     Outlet::Pipe(_) => self.timer.end(None),
@@ -202,6 +228,16 @@ impl<E: Env> Answers<E> {
         self.rivals = Some(Rivals { patience, are_waiting: Rc::new(are_waiting) });
     }
 
+    /// Waits until others need what this answer holds.
+    pub(crate) fn contested(&self) -> impl Future<Output = ()> + use<E> {
+        let (env, rivals) = (self.env.clone(), self.rivals.clone());
+        async move {
+            while !rivals.as_ref().is_some_and(|rivals| (rivals.are_waiting)()) {
+                env.sleep(RIVALS_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
     /// Whether the client uses gRPC's C library.
     pub(crate) fn is_for_c_client(&mut self) -> bool {
         self.stream.http2().is_some_and(|sender| sender.is_c_client())
@@ -225,6 +261,7 @@ impl<E: Env> Answers<E> {
 
     /// Sends messages, which include their prefixes, as the client's windows open.
     pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), SendError> {
+        self.timer.add_sent(frames.len());
         let Some(Rivals { patience, are_waiting }) = self.rivals.clone() else {
             return self.send_all(frames).await;
         };

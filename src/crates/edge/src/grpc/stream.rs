@@ -36,6 +36,7 @@ use crate::etcd::call::Call;
 use crate::etcd::method::{AuthCall, EtcdMethod};
 use crate::etcd::refused_watch;
 use crate::http2::RequestFields;
+use crate::meter::CallMeter;
 use crate::native::{self as service, Retry};
 use crate::store::Store;
 use crate::{Edge, etcd};
@@ -92,7 +93,12 @@ impl Unchecked {
         }
         Accepted {
             method,
-            messages: Messages::new(body, deframer, reply.audit()),
+            messages: Messages::new(
+                body,
+                deframer,
+                reply.audit(),
+                edge.tenant().map(|it| Rc::clone(&it.meter)),
+            ),
             reply,
             deadline,
             requires_leader,
@@ -193,6 +199,7 @@ pub(crate) fn accept<E: Env, S: Store>(
     let timer = match found {
         Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
             let mut timer = counters.start(row);
+            timer.meter = edge.tenant().map(|tenant| CallMeter::new(&tenant.meter));
             if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
                 timer.audit = Some(edge.audit_call(topic, method, path, &caller));
             }
@@ -238,8 +245,8 @@ fn check<E: Env, S: Store>(
     if edge.is_selection_outdated() {
         return Err(HeaderError::Grpc(etcd::error::selection_outdated()));
     }
-    if edge.tenant().is_some() {
-        edge.served.calls.update(|calls| calls + 1);
+    if let Some(tenant) = edge.tenant() {
+        tenant.meter.work.borrow_mut().calls += 1;
         if !method.is_for_any_keyspace() {
             // The caller has not logged in yet, so the text omits the name of the keyspace.
             let text = "this call concerns the whole cluster, but this connection only one keyspace";

@@ -23,8 +23,9 @@ use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::Readings;
+use distribkv_env::metrics::keyspaces::RateLimits;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::Catalog;
+use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
 pub use ports::KeyspacePorts;
@@ -32,6 +33,8 @@ pub use ports::KeyspacePorts;
 use crate::Edge;
 use crate::etcd::served_keyspace::{ServedKeyspace, Tenant};
 use crate::keyspace::Keyspace;
+use crate::meter::Meter;
+use crate::rate_limit::RateLimiters;
 use crate::store::Store;
 use binding::Bindings;
 use ports::Ports;
@@ -60,18 +63,33 @@ impl<E: Env, S: Store> Tenants<E, S> {
         }
     }
 
-    /// Updates the quotas, and closes the connections to groups that no longer serve.
-    fn follow(&self, catalog: &Catalog, now: Instant) {
+    /// Updates the settings, and closes the connections to groups that no longer serve.
+    fn follow(&self, catalog: &Catalog, limiters: &RateLimiters, now: Instant) {
         self.served.borrow_mut().retain(|group, served| {
             let listed = served.tenant.as_ref().and_then(|tenant| catalog.keyspaces().named(&tenant.name));
             let listed = listed.filter(|keyspace| keyspace.served_group() == Some(*group));
             match listed {
-                Some(keyspace) => served.quota_bytes.set(keyspace.settings.quota_bytes),
+                Some(keyspace) => configure(served, &keyspace.settings, limiters),
                 None => served.drain.begin(now + CLOSE_TIMEOUT),
             }
             listed.is_some()
         });
     }
+}
+
+fn configure<E: Env, S: Store>(
+    served: &ServedKeyspace<E, S>,
+    settings: &KeyspaceSettings,
+    limiters: &RateLimiters,
+) {
+    served.quota_bytes.set(settings.quota_bytes);
+    if let Some(tenant) = &served.tenant {
+        tenant.meter.set_limits(limiters, tenant.id, limits_of(settings));
+    }
+}
+
+fn limits_of(settings: &KeyspaceSettings) -> RateLimits {
+    RateLimits { calls: settings.calls_per_second, bytes: settings.bytes_per_second }
 }
 
 #[doc(hidden)]
@@ -95,11 +113,11 @@ impl<E: Env, S: Store> Edge<E, S> {
             handle.set_start(Revision(start));
             handle.set_delete_memory(self.inner.options.etcd.delete_bytes_max());
             let served = default.sibling(
-                Tenant { id: keyspace.id, name: name.into() },
+                Tenant { id: keyspace.id, name: name.into(), meter: Meter::new(self.env().clone()) },
                 handle,
                 self.store().planted(),
             );
-            served.quota_bytes.set(keyspace.settings.quota_bytes);
+            configure(&served, &keyspace.settings, &self.inner.memory.rate_limiters);
             if let Some(deadline) = default.drain.deadline() {
                 served.drain.begin(deadline);
             }
@@ -117,7 +135,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             let (seen, catalog) = (store.health_version(), store.catalog());
             if revision != catalog.revision || retry_at.is_some_and(|at| at <= env.now()) {
                 revision = catalog.revision;
-                tenants.follow(&catalog, env.now());
+                tenants.follow(&catalog, &self.inner.memory.rate_limiters, env.now());
                 tenants.bindings.follow(&catalog, env);
                 let are_bound = tenants.ports.follow(&self, &catalog);
                 retry_at = (!are_bound).then(|| env.now() + BIND_RETRY_AFTER);
@@ -150,9 +168,11 @@ impl<E: Env, S: Store> Edge<E, S> {
             let own = readings.keyspaces.entry(keyspace.name.clone()).or_default();
             own.quota_bytes =
                 keyspace.settings.quota_bytes.or(self.inner.options.etcd.quota_bytes).unwrap_or(0);
+            own.limits = limits_of(&keyspace.settings);
             tenants.ports.measure(keyspace.id, own);
             if let Some(served) = served {
-                (own.watchers, own.calls) = (served.watches.watchers() as u64, served.calls.get());
+                own.watchers = served.watches.watchers() as u64;
+                own.work = served.tenant.as_ref().map(|it| *it.meter.work.borrow()).unwrap_or_default();
                 own.connections = served.connections.get() as u64;
             }
         }

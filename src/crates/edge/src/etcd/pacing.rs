@@ -1,0 +1,139 @@
+//! Applies the [rate limits](crate::rate_limit) of a created keyspace to its calls.
+//!
+//! | work | above a limit |
+//! |---|---|
+//! | a call with one request | waits for 3/4 of its time, and is then refused |
+//! | a Watch or Observe stream | pauses between its messages, and is never refused |
+//! | a snapshot | the same, but not while another one needs its turn |
+//! | renewals of leases, logins, health and status; all calls of operators | never wait |
+//!
+//! Invariants:
+//! - A call waits after its request is read, so it blocks no flow control window of its connection. It takes
+//!   none of the concurrent streams either. So a renewal on the same connection always passes.
+//! - It waits before its handler starts, so it has no turn, upload permit or memory for an answer.
+//! - It waits only while half of the core's bytes in flight are free, and its keyspace's waiting calls have
+//!   less than an eighth.
+
+use distribkv_env::Env;
+use futures_lite::future::or;
+
+use super::call::Call;
+use super::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
+use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
+use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::message::RawMessage;
+use crate::grpc::reply::Reply;
+use crate::grpc::status::Status;
+use crate::meter::Meter;
+use crate::rate_limit::Cost;
+use crate::store::Store;
+
+/// The memory of a waiting call without its request: its task, its stream and its timer.
+const WAITER_BYTES: usize = 8 << 10;
+/// The waiting calls of a keyspace get the core's bytes in flight divided by this number.
+const WAITING_PART: usize = 8;
+/// The Range of `etcdctl endpoint health`, which has only the key `health`.
+const HEALTH_REQUEST: &[u8] = b"\x0a\x06health";
+/// The reason in the log.
+pub(super) const REFUSED: &str = "a keyspace exceeds its rate limit, and /metrics/keyspaces names it";
+
+pub(super) enum Admission {
+    Admitted,
+    /// Its time has run out, or too many others wait.
+    Refused,
+}
+
+/// A client with an expired token has to log in before it renews its leases.
+fn is_exempt(method: EtcdMethod) -> bool {
+    matches!(
+        method,
+        EtcdMethod::LeaseKeepAlive
+            | EtcdMethod::Auth(AuthCall::Authenticate)
+            | EtcdMethod::Maintenance(MaintenanceCall::Status)
+            | EtcdMethod::MemberList
+    )
+}
+
+impl<E: Env, S: Store> Call<'_, E, S> {
+    /// The meter of its keyspace, if the call needs [`Self::admit`]. A stream may outlast a change of limits.
+    pub(super) fn limiting_meter(&self) -> Option<&Meter> {
+        use EtcdMethod::{Election, Snapshot, Watch};
+        let meter = &self.edge.tenant()?.meter;
+        let is_stream = matches!(self.method, Watch | Snapshot | Election(ElectionCall::Observe));
+        ((meter.is_limited() || is_stream) && !is_exempt(self.method) && !self.is_operator()).then_some(meter)
+    }
+
+    /// Waits until the call may start. Its request stays in `messages`.
+    pub(super) async fn admit(
+        &self,
+        meter: &Meter,
+        messages: &mut Messages,
+        reply: &mut Reply,
+    ) -> Result<Admission, ReadError> {
+        let (mut is_probe, mut prepaid) = (false, None);
+        if self.method != EtcdMethod::Watch && meter.is_limited() {
+            let mut message = self.request(messages).await?;
+            is_probe = self.method == EtcdMethod::Kv(KvCall::Range) && message.bytes == HEALTH_REQUEST;
+            let lists_alarms =
+                self.method == EtcdMethod::Maintenance(MaintenanceCall::Alarm) && message.bytes.is_empty();
+            let is_health_check = lists_alarms || (is_probe && !meter.is_probe_large.get());
+            if !is_health_check {
+                let prepays = matches!(self.method, EtcdMethod::Kv(_) | EtcdMethod::RangeStream);
+                let cost = Cost { is_call: true, request_bytes: PREFIX_BYTES + message.bytes.len(), prepays };
+                let mut taken = meter.try_take(cost);
+                if taken.is_none() {
+                    taken = self.wait_for_limits(meter, cost, &mut message, reply).await?;
+                }
+                if taken.is_none() {
+                    return Ok(Admission::Refused);
+                }
+                prepaid = taken.filter(|_| prepays);
+            }
+            messages.put_back(message);
+        }
+        if let Some(own) = reply.meter() {
+            (own.is_charged, own.is_probe, own.prepaid) = (true, is_probe, prepaid);
+        }
+        Ok(Admission::Admitted)
+    }
+
+    /// Returns the prepaid bytes, or `None` for a refusal. The last quarter of the call's time is left for
+    /// either outcome.
+    async fn wait_for_limits(
+        &self,
+        meter: &Meter,
+        cost: Cost,
+        message: &mut RawMessage,
+        reply: &mut Reply,
+    ) -> Result<Option<u64>, ReadError> {
+        let env = self.edge.env();
+        if meter.waiting_bytes.get() >= self.edge.limits().core_bytes_max / WAITING_PART {
+            return Ok(None);
+        }
+        let Some(_memory) = self.budget.try_reserve_spare(WAITER_BYTES) else { return Ok(None) };
+        message.reserved.keep_permit(None);
+        reply.mark_long_lived();
+        let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;
+        let taking = async { Ok(meter.take(env, cost, WAITER_BYTES + cost.request_bytes).await) };
+        let waiting = Box::pin(or(async { Err::<_, Status>(self.interrupted().await) }, taking));
+        let waited = guard(env, Some(due), |context| reply.poll_gone(context), waiting).await;
+        // The latency of the node does not include the delays that an operator has asked for.
+        reply.restart_timer();
+        match waited {
+            Guarded::Done(taken) => taken.map(Some).map_err(ReadError::Status),
+            Guarded::TimedOut => Ok(None),
+            Guarded::Gone => Err(ReadError::Gone),
+        }
+    }
+
+    /// Waits until a stream may continue, for any time.
+    pub(super) async fn pace(&self, cost: Cost) {
+        if let Some(tenant) = self.edge.tenant()
+            && tenant.meter.is_limited()
+            && !self.is_operator()
+            && tenant.meter.try_take(cost).is_none()
+        {
+            Box::pin(tenant.meter.take(self.edge.env(), cost, 0)).await;
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Counts the work of a created keyspace on one core, and charges it to the keyspace's rate limits.
+//!
+//! Without limits, a call takes no lock and allocates nothing here.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use distribkv_env::metrics::keyspaces::{KeyspaceWork, RateLimits};
+use distribkv_env::{Env, Instant};
+
+use crate::rate_limit::{Cost, RateLimiter, RateLimiters};
+
+/// The longest answer to a health check that is exempt from waiting.
+const PROBE_BYTES_MAX: u64 = 1 << 10;
+
+/// The meter of a keyspace.
+pub(crate) struct Meter {
+    clock: Box<dyn Fn() -> Instant>,
+    pub(crate) work: RefCell<KeyspaceWork>,
+    limiter: RefCell<Option<Arc<RateLimiter>>>,
+    /// The memory of its waiting calls.
+    pub(crate) waiting_bytes: Cell<usize>,
+    /// The key that health checks read has a large value, so these reads have to wait like others.
+    pub(crate) is_probe_large: Cell<bool>,
+}
+
+impl Meter {
+    pub(crate) fn new(env: impl Env) -> Rc<Self> {
+        let (work, limiter, waiting_bytes, is_probe_large) = Default::default();
+        Rc::new(Self { clock: Box::new(move || env.now()), work, limiter, waiting_bytes, is_probe_large })
+    }
+
+    /// Follows the limits of the keyspace with this id. They also apply to open streams and waiting calls.
+    pub(crate) fn set_limits(&self, limiters: &RateLimiters, keyspace: u64, limits: RateLimits) {
+        let is_limited = limits != RateLimits::default();
+        let limiter = self.limiter.take().or_else(|| is_limited.then(|| limiters.of(keyspace)));
+        if let Some(limiter) = &limiter {
+            limiter.set(limits);
+        }
+        self.limiter.replace(limiter.filter(|_| is_limited));
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limiter.borrow().is_some()
+    }
+
+    /// Charges work that need not wait, and returns its prepaid bytes.
+    pub(crate) fn try_take(&self, cost: Cost) -> Option<u64> {
+        self.limiter.borrow().as_ref().map_or(Some(0), |limiter| limiter.try_take(cost, (self.clock)()))
+    }
+
+    /// Like [`Self::try_take`], but waits for the limits, with this memory.
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, bytes: usize) -> u64 {
+        let Some(limiter) = self.limiter.borrow().clone() else { return 0 };
+        self.waiting_bytes.update(|all| all + bytes);
+        let _waiting = Waiting { meter: self, since: env.now(), bytes };
+        limiter.take(env, cost).await
+    }
+
+    /// Counts a call that names keys.
+    pub(crate) fn record_latency(&self, began: Instant) {
+        self.work.borrow_mut().record_latency((self.clock)().since(began));
+    }
+}
+
+/// Also counts a wait that its client cancels.
+struct Waiting<'a> {
+    meter: &'a Meter,
+    since: Instant,
+    bytes: usize,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.meter.waiting_bytes.update(|all| all - self.bytes);
+        let waited = (self.meter.clock)().since(self.since);
+        let mut work = self.meter.work.borrow_mut();
+        work.delays += 1;
+        work.delay_micros += waited.as_micros() as u64;
+    }
+}
+
+/// The meter of one call.
+pub(crate) struct CallMeter {
+    pub(crate) keyspace: Rc<Meter>,
+    /// Whether its answers count against the limit.
+    pub(crate) is_charged: bool,
+    /// Whether it reads the key of health checks.
+    pub(crate) is_probe: bool,
+    pub(crate) prepaid: Option<u64>,
+    sent: u64,
+}
+
+impl CallMeter {
+    pub(crate) fn new(keyspace: &Rc<Meter>) -> Self {
+        Self { keyspace: Rc::clone(keyspace), is_charged: false, is_probe: false, prepaid: None, sent: 0 }
+    }
+
+    pub(crate) fn add_sent(&mut self, bytes: usize) {
+        let paid = self.sent.max(self.prepaid.unwrap_or(0));
+        self.sent += bytes as u64;
+        self.keyspace.work.borrow_mut().sent_bytes += bytes as u64;
+        if self.is_charged
+            && self.sent > paid
+            && let Some(limiter) = &*self.keyspace.limiter.borrow()
+        {
+            limiter.charge(self.sent - paid, (self.keyspace.clock)());
+        }
+    }
+}
+
+impl Drop for CallMeter {
+    fn drop(&mut self) {
+        if self.is_probe && self.sent > 0 {
+            self.keyspace.is_probe_large.set(self.sent > PROBE_BYTES_MAX);
+        }
+        if let Some(prepaid) = self.prepaid
+            && let Some(limiter) = &*self.keyspace.limiter.borrow()
+        {
+            limiter.settle(prepaid, self.sent);
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! The limits of a created keyspace on calls and bytes a second, which all cores of a node share.
+//!
+//! Each limit is a leaky bucket that holds the amount of one second. Work starts when the buckets have room,
+//! and is charged even if it overfills them. Later work then waits until that debt has drained.
+//!
+//! The size of an answer is unknown at the start of its call. So a call for keys prepays the average of the
+//! latest answers, or else all waiting lists would start at the same moment.
+//!
+//! Invariant: waiting work starts in order of arrival, and only the first in the queue has a timer.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use distribkv_env::metrics::keyspaces::RateLimits;
+use distribkv_env::{Env, Instant};
+use futures_lite::future::or;
+use tokio::sync::Notify;
+
+const MICROS_PER_SECOND: u128 = 1_000_000;
+/// The newest answer has this fraction of the weight in the average.
+const AVERAGED_ANSWERS: u64 = 4;
+
+#[derive(Default)]
+struct Bucket {
+    /// The units that drain in a second. `None`: it never fills.
+    rate: Option<NonZeroU64>,
+    /// In millionths of a unit, so that each microsecond drains a whole number.
+    level: u128,
+    drained_at: Instant,
+}
+
+impl Bucket {
+    /// A new rate starts with an empty bucket, so an operator's change also ends a debt.
+    fn set_rate(&mut self, rate: Option<NonZeroU64>) {
+        if rate != self.rate {
+            *self = Self { rate, ..Self::default() };
+        }
+    }
+
+    /// Another core may have read the clock later, and still have been here first.
+    fn drain(&mut self, now: Instant) {
+        let rate = u128::from(self.rate.map_or(0, NonZeroU64::get));
+        self.level = self.level.saturating_sub(rate * now.since(self.drained_at).as_micros());
+        self.drained_at = self.drained_at.max(now);
+    }
+
+    /// The time until it has room for one unit.
+    fn delay(&mut self, now: Instant) -> Duration {
+        let Some(rate) = self.rate.map(|rate| u128::from(rate.get())) else { return Duration::ZERO };
+        self.drain(now);
+        let excess = self.level.saturating_sub((rate - 1) * MICROS_PER_SECOND);
+        Duration::from_micros(excess.div_ceil(rate).try_into().unwrap_or(u64::MAX))
+    }
+
+    fn add(&mut self, units: u64, now: Instant) {
+        if self.rate.is_some() {
+            self.drain(now);
+            self.level += u128::from(units) * MICROS_PER_SECOND;
+        }
+    }
+
+    fn refund(&mut self, units: u64) {
+        self.level = self.level.saturating_sub(u128::from(units) * MICROS_PER_SECOND);
+    }
+}
+
+/// The charge at the start of some work. The default only waits for the end of a debt of bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cost {
+    pub(crate) is_call: bool,
+    pub(crate) request_bytes: usize,
+    /// Whether it also pays for an average answer.
+    pub(crate) prepays: bool,
+}
+
+#[derive(Default)]
+struct Buckets {
+    calls: Bucket,
+    bytes: Bucket,
+    average_answer: u64,
+}
+
+impl Buckets {
+    /// Returns the prepaid bytes, or else the time until there is room.
+    fn try_take(&mut self, cost: Cost, now: Instant) -> Result<u64, Duration> {
+        let for_call = if cost.is_call { self.calls.delay(now) } else { Duration::ZERO };
+        let delay = for_call.max(self.bytes.delay(now));
+        if !delay.is_zero() {
+            return Err(delay);
+        }
+        let prepaid = if cost.prepays { self.average_answer } else { 0 };
+        self.calls.add(cost.is_call.into(), now);
+        self.bytes.add(cost.request_bytes as u64 + prepaid, now);
+        Ok(prepaid)
+    }
+
+    fn settle(&mut self, prepaid: u64, answer_bytes: u64) {
+        self.bytes.refund(prepaid.saturating_sub(answer_bytes));
+        let newest = answer_bytes.min(self.bytes.rate.map_or(0, NonZeroU64::get));
+        self.average_answer -= self.average_answer.div_ceil(AVERAGED_ANSWERS);
+        self.average_answer += newest / AVERAGED_ANSWERS;
+    }
+}
+
+/// The buckets of one keyspace, and the queue of its waiting work.
+#[derive(Default)]
+pub(crate) struct RateLimiter {
+    buckets: Mutex<Buckets>,
+    /// The lock is fair. Each waiting task has a reference.
+    queue: Arc<tokio::sync::Mutex<()>>,
+    /// Wakes the first in the queue after a refund or a change of the limits.
+    changed: Notify,
+}
+
+impl RateLimiter {
+    pub(crate) fn set(&self, limits: RateLimits) {
+        let mut buckets = self.buckets();
+        buckets.calls.set_rate(limits.calls);
+        buckets.bytes.set_rate(limits.bytes);
+        self.changed.notify_one();
+    }
+
+    /// Charges work that need not wait, and returns its prepaid bytes. No call overtakes the queue.
+    pub(crate) fn try_take(&self, cost: Cost, now: Instant) -> Option<u64> {
+        if cost.is_call && Arc::strong_count(&self.queue) > 1 {
+            return None;
+        }
+        self.buckets().try_take(cost, now).ok()
+    }
+
+    /// Like [`Self::try_take`], but waits in the queue. Nothing is charged if the future is dropped.
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
+        let _first = Arc::clone(&self.queue).lock_owned().await;
+        loop {
+            let taken = self.buckets().try_take(cost, env.now());
+            match taken {
+                Ok(prepaid) => return prepaid,
+                Err(delay) => or(self.changed.notified(), env.sleep(delay)).await,
+            }
+        }
+    }
+
+    /// Charges bytes that are sent.
+    pub(crate) fn charge(&self, bytes: u64, now: Instant) {
+        self.buckets().bytes.add(bytes, now);
+    }
+
+    /// Ends a call that has prepaid.
+    pub(crate) fn settle(&self, prepaid: u64, answer_bytes: u64) {
+        self.buckets().settle(prepaid, answer_bytes);
+        if prepaid > answer_bytes {
+            self.changed.notify_one();
+        }
+    }
+
+    fn buckets(&self) -> MutexGuard<'_, Buckets> {
+        self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The limiters of a node by the ids of their keyspaces. A keyspace without limits has none.
+#[derive(Default)]
+pub(crate) struct RateLimiters(Mutex<BTreeMap<u64, Weak<RateLimiter>>>);
+
+impl RateLimiters {
+    pub(crate) fn of(&self, keyspace: u64) -> Arc<RateLimiter> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, limiter| limiter.strong_count() > 0);
+        let limiter = all.get(&keyspace).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(keyspace, Arc::downgrade(&limiter));
+        limiter
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CALL: Cost = Cost { is_call: true, request_bytes: 0, prepays: false };
+    const READ: Cost = Cost { prepays: true, ..CALL };
+
+    fn at(millis: u64) -> Instant {
+        Instant(millis * 1000)
+    }
+
+    fn buckets(calls: u64, bytes: u64) -> Buckets {
+        let mut buckets = Buckets::default();
+        buckets.calls.set_rate(NonZeroU64::new(calls));
+        buckets.bytes.set_rate(NonZeroU64::new(bytes));
+        buckets
+    }
+
+    /// The number of calls that start at one moment.
+    fn burst(buckets: &mut Buckets, cost: Cost, now: Instant) -> usize {
+        (0..1000).take_while(|_| buckets.try_take(cost, now).is_ok()).count()
+    }
+
+    #[test]
+    fn a_pause_saves_the_calls_of_one_second() {
+        let mut buckets = buckets(10, 0);
+        assert_eq!(burst(&mut buckets, CALL, at(0)), 10);
+        assert_eq!(buckets.try_take(CALL, at(30)), Err(Duration::from_millis(70)));
+        assert_eq!(buckets.try_take(Cost::default(), at(30)), Ok(0), "events are no calls");
+        assert_eq!(burst(&mut buckets, CALL, at(250)), 2);
+        assert_eq!(burst(&mut buckets, CALL, at(60_000)), 10);
+        assert_eq!(burst(&mut buckets, CALL, at(59_000)), 0, "the clock of another core");
+        assert_eq!(burst(&mut buckets, CALL, at(60_100)), 1);
+    }
+
+    #[test]
+    fn rounding_does_not_change_the_rate() {
+        for rate in [1, 3, 7, 999] {
+            let mut buckets = buckets(rate, 0);
+            let started: usize = (0..=10_000).map(|millis| burst(&mut buckets, CALL, at(millis))).sum();
+            assert_eq!(started as u64, 11 * rate);
+        }
+        assert_eq!(burst(&mut buckets(u64::MAX, u64::MAX), READ, Instant::MAX), 1000);
+    }
+
+    #[test]
+    fn a_large_answer_is_paid_off_afterwards() {
+        let mut buckets = buckets(0, 1000);
+        assert_eq!(buckets.try_take(Cost { request_bytes: 999, ..CALL }, at(0)), Ok(0));
+        buckets.bytes.add(5000, at(0));
+        assert_eq!(buckets.try_take(CALL, at(1000)), Err(Duration::from_secs(4)));
+        buckets.bytes.set_rate(NonZeroU64::new(1000));
+        assert!(buckets.try_take(Cost::default(), at(4999)).is_err(), "the same limit keeps the debt");
+        buckets.bytes.set_rate(NonZeroU64::new(2000));
+        assert!(buckets.try_take(CALL, at(4999)).is_ok());
+    }
+
+    #[test]
+    fn waiting_lists_do_not_start_together() {
+        let mut buckets = buckets(0, 1000);
+        for _ in 0..20 {
+            buckets.settle(0, 1 << 30);
+        }
+        let prepaid = buckets.try_take(READ, at(0)).expect("the bucket is empty");
+        assert!((990..=1000).contains(&prepaid), "{prepaid}");
+        buckets.settle(prepaid, 0);
+        assert_eq!(burst(&mut buckets, READ, at(0)), 2, "the refund has emptied the bucket");
+    }
+}
