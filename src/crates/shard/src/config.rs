@@ -11,10 +11,10 @@ use std::path::PathBuf;
 
 use distribkv_base::input::address;
 use serde::{Deserialize, Serialize};
+use toml::Value;
 
 mod compaction;
 mod fields;
-mod io;
 mod place;
 mod read;
 mod tls;
@@ -22,7 +22,6 @@ mod tls;
 pub use compaction::{CompactionMode, Retention};
 use fields::BATCH_BYTES_MIN;
 pub use fields::{Cluster, Node};
-pub use io::Io;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
@@ -34,6 +33,32 @@ pub enum LogFormat {
     Text,
     /// One JSON object on each line.
     Json,
+}
+
+/// The kernel interface for files, sockets and timers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Io {
+    /// io_uring, or epoll if the host denies it or allows too little locked memory.
+    Auto,
+    /// io_uring, or no start.
+    #[value(alias = "io-uring")]
+    #[serde(alias = "io-uring")]
+    IoUring,
+    /// epoll, and threads for files.
+    Epoll,
+}
+
+impl Io {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::IoUring => "io_uring",
+            Self::Epoll => "epoll",
+        }
+    }
 }
 
 /// All settings of a process.
@@ -61,17 +86,14 @@ pub const PROFILE_NAMES: [&str; 4] = ["balanced", "low-latency", "throughput", "
 /// The text of a built-in profile.
 #[must_use]
 pub fn built_in_profile(name: &str) -> Option<&'static str> {
-    match name {
-        "balanced" => Some(PROFILE_BALANCED),
-        "low-latency" => Some(PROFILE_LOW_LATENCY),
-        "throughput" => Some(PROFILE_THROUGHPUT),
-        "dev" => Some(PROFILE_DEV),
-        _ => None,
-    }
+    let texts = [PROFILE_BALANCED, PROFILE_LOW_LATENCY, PROFILE_THROUGHPUT, PROFILE_DEV];
+    PROFILE_NAMES.iter().position(|known| *known == name).map(|at| texts[at])
 }
 
 /// The most founders of a cluster, and the most voters.
 pub const CLUSTER_NODES_MAX: usize = 7;
+/// The upper limit of `max_request_bytes`.
+pub const REQUEST_BYTES_MAX: u64 = 10 << 20;
 /// The most shards of a cluster.
 pub const CLUSTER_SHARDS_MAX: u32 = 1024;
 /// The smallest full size of a segment file. The largest entry of any other node fits.
@@ -95,9 +117,7 @@ impl Invalid {
     /// `layers` are those that the settings were read from.
     #[must_use]
     pub fn located(self, layers: &[(String, String)]) -> Self {
-        let places =
-            layers.iter().rev().filter_map(|(name, text)| Some((name, place::find(text, &self.setting)?)));
-        match places.into_iter().next() {
+        match layers.iter().rev().find_map(|(name, text)| Some((name, place::find(text, &self.setting)?))) {
             Some((name, place)) if name != FLAGS => invalid(name, format!("{place}: {}", self.reason)),
             Some(_) | None => self,
         }
@@ -123,8 +143,12 @@ impl Settings {
             let wrong = |error: toml::de::Error| invalid(name, place::describe(text, &error));
             // Parse each layer separately, so that errors contain the position in its file.
             toml::from_str::<Self>(text).map_err(wrong)?;
-            let table: toml::Table = text.parse().map_err(wrong)?;
-            merge(&mut merged, table);
+            for (table, keys) in text.parse::<toml::Table>().map_err(wrong)? {
+                match (merged.get_mut(&table), keys) {
+                    (Some(Value::Table(earlier)), Value::Table(keys)) => earlier.extend(keys),
+                    (_, keys) => _ = merged.insert(table, keys),
+                }
+            }
         }
         Self::of_table(merged)
     }
@@ -132,7 +156,8 @@ impl Settings {
     /// Reads settings from the tables `cluster` and `node`.
     #[doc(hidden)]
     pub fn of_table(tables: toml::Table) -> Result<Self, Invalid> {
-        let written = written_peers(&tables);
+        let peers = tables.get("cluster").and_then(|cluster| cluster.get("peers")?.as_array());
+        let written = peers.map(|peers| Vec::from_iter(peers.iter().filter_map(Value::as_str)).join(","));
         let mut settings =
             Self::deserialize(tables).map_err(|error| invalid("settings", place::reason(&error)))?;
         settings.node.peers_as_written =
@@ -152,13 +177,10 @@ impl Settings {
     pub fn validate(&self) -> Result<(), Invalid> {
         self.cluster.validate()?;
         self.node.validate()?;
-        let nodes = self.cluster.peers.len();
-        if self.node.id == 0 || self.node.id as usize > nodes {
-            let got = self.node.id;
-            return Err(invalid(
-                "--id",
-                format!("is {got}, and --peers names {nodes} nodes: use 1 to {nodes}"),
-            ));
+        let (id, nodes) = (self.node.id as usize, self.cluster.peers.len());
+        if !(1..=nodes).contains(&id) {
+            let reason = format!("is {id}, and --peers names {nodes} nodes: use 1 to {nodes}");
+            return Err(invalid("--id", reason));
         }
         Ok(())
     }
@@ -188,10 +210,7 @@ impl Settings {
     /// The address that this node listens on.
     #[must_use]
     pub fn listen(&self) -> &str {
-        match &self.node.listen {
-            Some(listen) => listen,
-            None => &self.cluster.peers[self.node.id as usize - 1],
-        }
+        self.node.listen.as_ref().unwrap_or_else(|| &self.cluster.peers[self.node.id as usize - 1])
     }
 }
 
@@ -200,12 +219,10 @@ impl Cluster {
         if self.name.is_empty() || self.name.len() > 64 {
             return Err(invalid("--cluster-name", "has to be 1 to 64 bytes long"));
         }
-        if self.peers.is_empty() || self.peers.len() > CLUSTER_NODES_MAX {
-            let got = self.peers.len();
-            return Err(invalid(
-                "--peers",
-                format!("names {got} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port"),
-            ));
+        let nodes = self.peers.len();
+        if !(1..=CLUSTER_NODES_MAX).contains(&nodes) {
+            let reason = format!("names {nodes} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port");
+            return Err(invalid("--peers", reason));
         }
         for (at, peer) in self.peers.iter().enumerate() {
             check_address("--peers", peer)?;
@@ -217,12 +234,8 @@ impl Cluster {
         check_range("--shards", u64::from(self.shards), 1..=u64::from(CLUSTER_SHARDS_MAX))?;
         check_range("--election-timeout-ms", self.election_timeout_ms, 50..=60_000)?;
         self.check_ranges()?;
-        check_range("--heartbeat-ms", self.heartbeat_ms, 5..=self.election_timeout_ms / 3).map_err(
-            |invalid| Invalid {
-                reason: format!("{}, a third of the election timeout", invalid.reason),
-                ..invalid
-            },
-        )
+        check_range("--heartbeat-ms", self.heartbeat_ms, 5..=self.election_timeout_ms / 3)
+            .map_err(|it| invalid(&it.setting, it.reason + ", a third of the election timeout"))
     }
 
     /// The settings that must be the same on every node, in one line. Nodes exchange its hash, and error
@@ -275,16 +288,8 @@ impl Node {
         self.retention()?;
         self.check_ranges()?;
         check_range("--segment-bytes", self.segment_bytes, 2 * self.batch_bytes_max..=4 << 30)?;
-        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10..=10 << 20)?;
+        check_range("--max-request-bytes", self.max_request_bytes, 1 << 10..=REQUEST_BYTES_MAX)?;
         check_range("--max-txn-ops", self.max_txn_ops.into(), 1..=u32::MAX.into())?;
-        let zero_or_range = [
-            ("block_cache_bytes", self.block_cache_bytes, 1 << 20..=1 << 40),
-            ("join_bytes_per_s", self.join_bytes_per_s, 1 << 20..=1 << 40),
-            ("memory_bytes", self.memory_bytes, 64 << 20..=1 << 50),
-        ];
-        for (setting, value, range) in zero_or_range.into_iter().filter(|(_, value, _)| *value != 0) {
-            check_range(setting, value, range)?;
-        }
         check_multiple("batch_bytes_max", self.batch_bytes_max)?;
         check_multiple("--segment-bytes", self.segment_bytes)?;
         check_multiple("segment_bytes_min", self.segment_bytes_min)
@@ -347,18 +352,6 @@ impl Cores {
     }
 }
 
-/// Merges `over` into `under`, key by key. Values of `over` win.
-fn merge(under: &mut toml::Table, over: toml::Table) {
-    for (key, value) in over {
-        match (under.get_mut(&key), value) {
-            (Some(toml::Value::Table(below)), toml::Value::Table(above)) => merge(below, above),
-            (_, value) => {
-                under.insert(key, value);
-            }
-        }
-    }
-}
-
 fn check_range(setting: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), Invalid> {
     if !range.contains(&value) {
         return Err(invalid(setting, format!("is {value}: use {} to {}", range.start(), range.end())));
@@ -379,12 +372,6 @@ fn check_address(setting: &str, text: &str) -> Result<(), Invalid> {
         Ok(plain) => Err(invalid(setting, format!("{text:?} has to be written as {plain}"))),
         Err(fault) => Err(invalid(setting, fault.to_string())),
     }
-}
-
-/// The peers as written in the settings, before they are converted to their plain form.
-fn written_peers(merged: &toml::Table) -> Option<String> {
-    let peers = merged.get("cluster")?.get("peers")?.as_array()?;
-    Some(peers.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join(","))
 }
 
 #[cfg(test)]

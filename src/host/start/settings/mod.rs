@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv_base::input::{address, text};
 use distribkv_env::os::cgroup;
-use distribkv_shard::config::{Invalid, Node, PROFILE_NAMES, Settings};
+use distribkv_shard::config::{Invalid, Node, PROFILE_NAMES, REQUEST_BYTES_MAX, Settings};
 
 use super::directory::{Directory, has_identity};
 use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin};
@@ -35,9 +35,6 @@ mod yaml;
 
 pub use given::{Given, number, split_flags, variables};
 pub use sources::Sources;
-
-/// The upper limit of `--max-request-bytes`.
-const REQUEST_BYTES_MAX: u64 = 10 << 20;
 
 /// The folder of generated certificates in a data directory. It is that of etcd, because scripts read it.
 const FIXTURES_DIR: &str = "fixtures";

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::{CompactionMode, Cores, Invalid, Io, LogFormat, check_range, read};
 
 /// Defines a table of a settings file. A field is `NAME: TYPE = DEFAULT`, optionally with `=> READER` for
-/// further forms of its value, and with `, in RANGE`.
+/// further forms of its value, and with `, in RANGE` or `, 0 or in RANGE`.
 macro_rules! table {
     ($(#[$doc:meta])* $table:ident { $(
         $(#[$attribute:meta])*
-        $key:ident: $type:ty = $default:expr $(=> $reader:tt)? $(, in $range:expr)?;
+        $key:ident: $type:ty = $default:expr $(=> $reader:tt)? $(, $($off:literal or)? in $range:expr)?;
     )* }) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -28,12 +28,17 @@ macro_rules! table {
 
         impl $table {
             pub(super) fn check_ranges(&self) -> Result<(), Invalid> {
-                $($(check_range(stringify!($key), self.$key, $range)?;)?)*
+                $($(if ![$($off)?].contains(&self.$key) {
+                    check_range(stringify!($key), self.$key, $range)?;
+                })?)*
                 Ok(())
             }
 
             pub(super) fn value(&self, key: &str) -> Option<serde_json::Value> {
-                [$((stringify!($key), json(&self.$key))),*].into_iter().find(|it| it.0 == key).map(|it| it.1)
+                match key {
+                    $(stringify!($key) => Some(json(&self.$key)),)*
+                    _ => None,
+                }
             }
         }
     };
@@ -152,7 +157,7 @@ Node {
     /// The cores that may fetch a snapshot at the same time, to catch up or to repair damage.
     fetches_at_once_max: u64 = 1, in 1..=Cores::MAX.into();
     /// Limits a new member's first fetch of a group. Later ones have no limit, so that it catches up.
-    join_bytes_per_s: u64 = GIB => "read::size";
+    join_bytes_per_s: u64 = GIB => "read::size", 0 or in MIB..=1024 * GIB;
     /// Flushed entries that the log keeps, so that a follower need not fetch the table after a short outage.
     /// A lane with few writes releases them, unless a follower is known to need them.
     snapshot_keep_entries: u64 = 4096, in 0..=1_000_000;
@@ -160,11 +165,11 @@ Node {
     /// The setting of a keyspace's leader applies. With 0 only clients compact.
     auto_compaction_retention: String = "0".into() => "read::text";
     /// The cache of each core. 0: the cores share a budget of half of `memory_bytes`.
-    block_cache_bytes: u64 = 0 => "read::size";
+    block_cache_bytes: u64 = 0 => "read::size", 0 or in MIB..=1024 * GIB;
     /// Heap that is prefaulted at the start, if the host has memory to spare.
     heap_ready_bytes: u64 = 0 => "read::size", in 0..=512 * MIB;
     /// The budget for data and the limits for clients follow from it. 0: that of the host or the cgroup.
-    memory_bytes: u64 = 0 => "read::size";
+    memory_bytes: u64 = 0 => "read::size", 0 or in 64 * MIB..=1 << 50;
     /// Disk space to keep free, in addition to the node's own reserve.
     disk_reserve_bytes: u64 = 0 => "read::size", in 0..=1024 * GIB;
     /// The rate at which each core verifies its files. 0 turns that off.

@@ -1,19 +1,15 @@
 //! Errors in settings files: the line, the column and the key, and for an unknown key the nearest known one.
 
-use serde::Deserialize;
 use strsim::levenshtein;
 use toml::de::{DeTable, Error};
 
-use super::{Cluster, Node};
+use super::Settings;
 
 /// Describes an error of the parser or of a value.
 pub(super) fn describe(text: &str, error: &Error) -> String {
     let at = error.span().map_or(0, |span| span.start);
-    let reason = reason(error);
-    match key_at(text, at) {
-        Some(key) => format!("{}: {key}: {reason}", position(text, at)),
-        None => format!("{}: {reason}", position(text, at)),
-    }
+    let key = key_at(text, at).map(|key| key + ": ").unwrap_or_default();
+    format!("{}: {key}{}", position(text, at), reason(error))
 }
 
 /// The message of an error, without the words of Rust.
@@ -23,11 +19,14 @@ pub(super) fn reason(error: &Error) -> String {
     unknown_key(&message).unwrap_or(message)
 }
 
-/// The position and the key of a setting, if the file has it. The setting has the name of its flag or its
-/// key.
+/// The key of a setting that has the name of its flag or its key, without its table.
+pub(super) fn key_of(setting: &str) -> String {
+    setting.trim_start_matches("--").replace('-', "_").replace("cluster_name", "name")
+}
+
+/// The position and the key of a setting, if the file has it.
 pub(super) fn find(text: &str, setting: &str) -> Option<String> {
-    let name = setting.trim_start_matches("--").replace('-', "_");
-    let name = if name == "cluster_name" { "name" } else { &name };
+    let name = key_of(setting);
     let keys = keys_of(text);
     let (key, _, value) = keys.iter().find(|(key, ..)| key.split_once('.').is_some_and(|it| it.1 == name))?;
     Some(format!("{}: {key}", position(text, *value)))
@@ -69,8 +68,7 @@ fn keys_of(text: &str) -> Vec<(String, usize, usize)> {
 fn unknown_key(message: &str) -> Option<String> {
     let names = quoted(message.strip_prefix("unknown field ")?);
     let (unknown, known) = names.split_first()?;
-    let tables = [("cluster", known_keys::<Cluster>()), ("node", known_keys::<Node>())];
-    if let Some((table, _)) = tables.iter().find(|(_, keys)| keys.contains(unknown)) {
+    if let Some(table) = ["cluster", "node"].into_iter().find(|table| known_keys(table).contains(unknown)) {
         return Some(format!("this key belongs in the table [{table}]"));
     }
     let nearest = known.iter().min_by_key(|key| levenshtein(unknown, key));
@@ -82,73 +80,12 @@ fn unknown_key(message: &str) -> Option<String> {
 }
 
 /// The keys that a table may have, from the error for one that it may not have.
-fn known_keys<T: for<'de> Deserialize<'de>>() -> Vec<String> {
-    let refused = toml::from_str::<T>("'' = 0").err();
+fn known_keys(table: &str) -> Vec<String> {
+    let refused = toml::from_str::<Settings>(&format!("{table}.'' = 0")).err();
     refused.map(|error| quoted(error.message()).split_off(1)).unwrap_or_default()
 }
 
 /// The names between backquotes.
 fn quoted(message: &str) -> Vec<String> {
     message.split('`').skip(1).step_by(2).map(str::to_owned).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::config::{Invalid, Settings};
-
-    fn refusal(text: &str) -> String {
-        let layers = [("a.toml".to_owned(), text.to_owned())];
-        let settings = Settings::of_layers(&layers);
-        let checked = settings.and_then(|settings| settings.validate());
-        checked.map_err(|invalid| invalid.located(&layers)).expect_err(text).to_string()
-    }
-
-    #[test]
-    fn an_error_has_file_line_column_and_key() {
-        for (text, want) in [
-            ("[node]\nid = 1\n  cores = 4\n", "a.toml: line 3, column 11: node.cores: invalid type"),
-            ("[cluster]\nshards = \"8\"", "a.toml: line 2, column 10: cluster.shards: invalid type"),
-            ("[cluster]\r\nshards = -8", "a.toml: line 2, column 10: cluster.shards: invalid value"),
-            ("[cluster]\npeers = [\n  \"a:1\",\n  \"b\"]", "a.toml: line 4, column 3: cluster.peers: \"b\":"),
-            ("[node]\nlog_format = \"xml\"", "a.toml: line 2, column 14: node.log_format: unknown variant"),
-            ("[cluster]\nname = \"é\" x", "a.toml: line 2, column 12: "),
-            ("node = 3", "a.toml: line 1, column 8: node: invalid type"),
-        ] {
-            let refusal = refusal(text);
-            assert!(refusal.starts_with(want), "{refusal}");
-        }
-    }
-
-    #[test]
-    fn a_value_out_of_range_has_its_place_too() {
-        let cluster = "[cluster]\npeers = [\"a:1\"]\n";
-        for (more, want) in [
-            ("heartbeat_ms = 900\n[node]\nid = 1", "a.toml: line 3, column 16: cluster.heartbeat_ms: is 900"),
-            ("name = \"\"\n[node]\nid = 1", "a.toml: line 3, column 8: cluster.name: has to be"),
-            ("[node]\nid = 2", "a.toml: line 4, column 6: node.id: is 2"),
-            ("[node]\nid = 1\ncalls_max = 1", "a.toml: line 5, column 13: node.calls_max: is 1"),
-            ("[node]", "--id: is 0"),
-        ] {
-            let refusal = refusal(&format!("{cluster}{more}"));
-            assert!(refusal.starts_with(want), "{refusal}");
-        }
-        let flags = [("a.toml".into(), "[node]\nid = 3".into()), ("flags".into(), "[node]\nid = 4".into())];
-        let invalid = Invalid { setting: "--id".into(), reason: "is 4".into() };
-        assert_eq!(invalid.clone().located(&flags), invalid, "the flag is the cause");
-    }
-
-    #[test]
-    fn an_unknown_key_has_a_suggestion() {
-        for (text, want) in [
-            ("[node]\nshards = 3", "line 2, column 1: node.shards: this key belongs in the table [cluster]"),
-            ("peers = []", "line 1, column 1: peers: this key belongs in the table [cluster]"),
-            ("[node]\ndata-dir = \"x\"", "node.data-dir: unknown key; did you mean data_dir?"),
-            ("[cluster]\nheartbeat = 5", "cluster.heartbeat: unknown key; did you mean heartbeat_ms?"),
-            ("[nodes]\nid = 1", "nodes: unknown key; did you mean node?"),
-            ("[cluster]\ncolour = 5", "cluster.colour: unknown key; known are name, peers, shards"),
-        ] {
-            let refusal = refusal(text);
-            assert!(refusal.contains(want), "{refusal}");
-        }
-    }
 }

@@ -2,9 +2,13 @@
 
 use super::*;
 
-fn three() -> Settings {
-    let text = "[cluster]\npeers = [\"a:1\", \"b:2\", \"c:3\"]\n[node]\nid = 2";
-    Settings::of_layers(&[("test".into(), text.into())]).expect("well formed")
+fn read(text: &str) -> Result<Settings, Invalid> {
+    Settings::of_layers(&[("a.toml".into(), text.into())])
+}
+
+fn of_peers(peers: &str) -> Result<Settings, Invalid> {
+    let settings = read(&format!("[cluster]\npeers = {peers}\n[node]\nid = 2"))?;
+    settings.validate().map(|()| settings)
 }
 
 #[test]
@@ -19,17 +23,49 @@ fn a_later_layer_overrides_single_keys() {
 }
 
 #[test]
-fn an_unknown_key_is_an_error_that_names_the_file() {
-    let layers = [("file.toml".into(), "[node]\nshards = 3".into())];
-    let error = Settings::of_layers(&layers).expect_err("shards belongs to [cluster]");
-    assert_eq!(error.setting, "file.toml");
-    assert!(error.reason.contains("shards"), "{error}");
+fn an_error_has_file_line_column_and_key_and_an_unknown_key_has_a_suggestion() {
+    for (text, want) in [
+        ("[node]\nid = 1\n  cores = 4\n", "line 3, column 11: node.cores: invalid type"),
+        ("[cluster]\nshards = \"8\"", "line 2, column 10: cluster.shards: invalid type"),
+        ("[cluster]\r\nshards = -8", "line 2, column 10: cluster.shards: invalid value"),
+        ("[cluster]\npeers = [\n  \"a:1\",\n  \"b\"]", "line 4, column 3: cluster.peers: \"b\":"),
+        ("[node]\nlog_format = \"xml\"", "line 2, column 14: node.log_format: unknown variant"),
+        ("[cluster]\nname = \"é\" x", "line 2, column 12: "),
+        ("node = 3", "line 1, column 8: node: invalid type"),
+        ("[node]\nshards = 3", "line 2, column 1: node.shards: this key belongs in the table [cluster]"),
+        ("peers = []", "line 1, column 1: peers: this key belongs in the table [cluster]"),
+        ("[node]\ndata-dir = \"x\"", "node.data-dir: unknown key; did you mean data_dir?"),
+        ("[cluster]\nheartbeat = 5", "cluster.heartbeat: unknown key; did you mean heartbeat_ms?"),
+        ("[nodes]\nid = 1", "nodes: unknown key; did you mean node?"),
+        ("[cluster]\ncolour = 5", "cluster.colour: unknown key; known are name, peers, shards"),
+    ] {
+        let Invalid { setting, reason } = read(text).expect_err(text);
+        assert!(setting == "a.toml" && reason.contains(want), "{setting}: {reason}");
+    }
+}
+
+#[test]
+fn a_value_out_of_range_has_its_place_too() {
+    for (more, want) in [
+        ("heartbeat_ms = 900\n[node]\nid = 1", "a.toml: line 3, column 16: cluster.heartbeat_ms: is 900"),
+        ("name = \"\"\n[node]\nid = 1", "a.toml: line 3, column 8: cluster.name: has to be"),
+        ("[node]\nid = 2", "a.toml: line 4, column 6: node.id: is 2"),
+        ("[node]\nid = 1\ncalls_max = 1", "a.toml: line 5, column 13: node.calls_max: is 1"),
+        ("[node]", "--id: is 0"),
+    ] {
+        let text = format!("[cluster]\npeers = [\"a:1\"]\n{more}");
+        let invalid = read(&text).expect(more).validate().expect_err(more);
+        let refusal = invalid.located(&[("a.toml".into(), text)]).to_string();
+        assert!(refusal.starts_with(want), "{refusal}");
+    }
+    let flags = [("a.toml".into(), "[node]\nid = 3".into()), ("flags".into(), "[node]\nid = 4".into())];
+    assert_eq!(invalid("--id", "is 4").located(&flags), invalid("--id", "is 4"), "the flag is the cause");
 }
 
 #[test]
 fn limits_are_checked() {
-    assert_eq!(three().validate(), Ok(()));
-    assert_eq!(three().listen(), "b:2");
+    let valid = of_peers("'a:1,b:2,c:3'").expect("valid");
+    assert_eq!(valid.listen(), "b:2");
     type Break = fn(&mut Settings);
     let break_it: [(&str, Break); 12] = [
         ("--id", |s| s.node.id = 4),
@@ -46,16 +82,10 @@ fn limits_are_checked() {
         ("--listen", |s| s.node.listen = Some("x".into())),
     ];
     for (setting, change) in break_it {
-        let mut settings = three();
+        let mut settings = valid.clone();
         change(&mut settings);
         assert_eq!(settings.validate().expect_err(setting).setting, setting);
     }
-}
-
-fn of_peers(peers: &str) -> Result<Settings, Invalid> {
-    let text = format!("[cluster]\npeers = {peers}\n[node]\nid = 1");
-    let settings = Settings::of_layers(&[("test".into(), text)])?;
-    settings.validate().map(|()| settings)
 }
 
 #[test]
@@ -78,7 +108,6 @@ fn the_cluster_id_does_not_depend_on_how_peers_are_written() {
 
 #[test]
 fn durations_are_numbers_or_have_a_unit() {
-    let read = |text: &str| Settings::of_layers(&[("test".into(), text.into())]);
     let units = "[cluster]\nelection_timeout_ms = \"2s\"\nheartbeat_ms = 50
                  [node]\nspin_us = \"0.1ms\"\nbatch_delay_us = 7\nsnapshot_interval_s = \"1m30s\"
                  scrub_interval_s = \"1d\"";
@@ -122,9 +151,7 @@ fn cores_are_parsed() {
 #[test]
 fn the_profiles_are_valid() {
     for name in PROFILE_NAMES {
-        let profile = built_in_profile(name).expect("it is built in");
-        let layers = [("profile".into(), profile.into())];
-        let mut settings = Settings::of_layers(&layers).expect("it is valid");
+        let mut settings = read(built_in_profile(name).expect("it is built in")).expect("it is valid");
         settings.cluster.peers = vec!["localhost:1".into()];
         settings.node.id = 1;
         assert_eq!(settings.validate(), Ok(()), "{name}");
@@ -134,6 +161,5 @@ fn the_profiles_are_valid() {
 
 #[test]
 fn the_balanced_profile_equals_the_defaults() {
-    let layers = [("profile".into(), PROFILE_BALANCED.into())];
-    assert_eq!(Settings::of_layers(&layers), Ok(Settings::default()));
+    assert_eq!(read(PROFILE_BALANCED), Ok(Settings::default()));
 }
