@@ -125,7 +125,7 @@ fn node_flags(sections: usize) -> Vec<Arg> {
                 | Kind::Number(it)
                 | Kind::Interval(it)
                 | Kind::Member(it) => flag.value_name(it),
-                Kind::Quota | Kind::Secret | Kind::Unsupported(..) => flag.value_name("SIZE"),
+                Kind::Quota | Kind::Secret | Kind::Unsupported(..) | Kind::Ignored => flag.value_name("SIZE"),
             });
         }
     }

@@ -4,8 +4,8 @@ use std::slice;
 
 use yaml_rust2::Yaml;
 
-use super::given::{Given, Place};
-use super::row::Kind;
+use super::given::{Given, Source};
+use super::row::Kind::{Ignored, Interval, Number, Quota, Switch, Unsupported};
 use super::table::etcd_row;
 use super::yaml;
 
@@ -27,22 +27,22 @@ pub(super) fn read(text: &str) -> Result<Vec<Given>, String> {
         return Err("it has several documents, of which etcd reads only the first: remove `---`".into());
     }
     let mut given = Vec::new();
-    for (key, value) in entries(documents.first().unwrap_or(&Yaml::Null), "the file")? {
-        add_entry(key, value, &mut given)?;
-    }
+    add_map(documents.first().unwrap_or(&Yaml::Null), None, &mut given)?;
     Ok(given)
 }
 
-/// Adds a setting, or those of a section. `path` has the keys from the top of the file, with dots.
-fn add_entry(path: &str, value: &Yaml, given: &mut Vec<Given>) -> Result<(), String> {
-    let folded = path.to_uppercase().to_lowercase();
-    if !SECTIONS.contains(&&*folded) {
-        given.extend(of_entry(&flag_of_path(&folded), path.into(), value)?);
-        return Ok(());
+/// Adds the settings of the file, or of a section. Its path has the keys from the top of the file, with dots.
+fn add_map(map: &Yaml, section: Option<&str>, given: &mut Vec<Given>) -> Result<(), String> {
+    for (key, value) in entries(map, section.unwrap_or("the file"))? {
+        let path = section.map_or_else(|| key.to_owned(), |section| format!("{section}.{key}"));
+        let folded = path.to_uppercase().to_lowercase();
+        if SECTIONS.contains(&&*folded) {
+            add_map(value, Some(&path), given)?;
+        } else {
+            given.extend(of_entry(&flag_of_path(&folded), path, value)?);
+        }
     }
-    entries(value, path)?
-        .into_iter()
-        .try_for_each(|(key, value)| add_entry(&format!("{path}.{key}"), value, given))
+    Ok(())
 }
 
 fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
@@ -52,10 +52,9 @@ fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, St
         _ => None,
     };
     let own = entries.ok_or_else(|| format!("{what} must consist of lines `name: value`"))?;
-    let (merges, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(key, _)| *key == "<<");
+    let (merges, mut all): (Vec<_>, Vec<_>) = own.into_iter().partition(|(key, _)| *key == "<<");
     // A merge key adds the entries of other maps. An own entry wins, and then that of the first map.
     let maps = merges.iter().flat_map(|(_, value)| value.as_vec().map_or(slice::from_ref(*value), |all| all));
-    let mut all = own;
     for map in maps {
         let mut merged = self::entries(map, what)?;
         merged.retain(|(key, _)| all.iter().all(|(other, _)| other != key));
@@ -84,30 +83,26 @@ fn flag_of_path(path: &str) -> String {
 }
 
 fn of_entry(flag: &str, name: String, value: &Yaml) -> Result<Option<Given>, String> {
-    let (row, place) = (etcd_row(flag), Place::Yaml(name));
-    let kind = row.map(|row| row.kind);
-    let number = yaml::whole_number(value).filter(|_| {
-        matches!(kind, Some(Kind::Number(_) | Kind::Interval(_) | Kind::Quota | Kind::Unsupported(..)))
-    });
+    let row = etcd_row(flag);
+    let is_number = matches!(row.kind, Number(_) | Interval(_) | Quota | Unsupported(..));
+    let number = yaml::whole_number(value).filter(|_| is_number);
     let text = match number.as_ref().unwrap_or(value) {
         // The file has durations in nanoseconds.
         Yaml::Integer(nanos) if flag.ends_with("watch-progress-notify-interval") => {
             Some(if *nanos == 0 { String::new() } else { format!("{}ms", nanos / 1_000_000) })
         }
         // etcd reads YAML 1.1, which has more booleans.
-        Yaml::String(text) if matches!(kind, Some(Kind::Switch(_))) => Some(match &*text.to_lowercase() {
+        Yaml::String(text) if matches!(row.kind, Switch(_)) => Some(match &*text.to_lowercase() {
             "y" | "yes" | "on" => "true".into(),
             "n" | "no" | "off" => "false".into(),
             _ => text.clone(),
         }),
-        Yaml::Array(items) => {
-            items.iter().map(scalar).collect::<Option<Vec<_>>>().map(|items| items.join(","))
-        }
-        Yaml::Hash(_) if row.is_none() => Some("true".into()),
+        Yaml::Array(items) => items.iter().map(scalar).collect::<Option<Vec<_>>>().map(|all| all.join(",")),
+        Yaml::Hash(_) if row.kind == Ignored => Some("true".into()),
         other => scalar(other),
     };
-    let text = text.ok_or_else(|| format!("{} must be a value or a list", place.name()))?;
-    Ok((!text.is_empty()).then(|| Given { row, value: text.into(), place }))
+    let text = text.ok_or_else(|| format!("{name} must be a value or a list"))?;
+    Ok((!text.is_empty()).then(|| Given { row, value: text.into(), toml: None, source: Source::Yaml, name }))
 }
 
 fn scalar(value: &Yaml) -> Option<String> {

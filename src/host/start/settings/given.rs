@@ -3,46 +3,40 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
-use std::rc::Rc;
 
 use toml::Value;
 
 use super::row::{Kind, Row};
-use super::table::{etcd_row, is_ignored, rows};
+use super::table::{etcd_row, flag_row};
 
+/// It is displayed as its place.
 #[derive(Clone)]
 pub struct Given {
-    /// `None`: it has no effect.
-    pub(super) row: Option<&'static Row>,
+    pub(super) row: &'static Row,
     pub(super) value: OsString,
-    pub(super) place: Place,
+    /// The value, if the source is a TOML file.
+    pub(super) toml: Option<Value>,
+    pub(super) source: Source,
+    /// Its name in the source, or that of its TOML file.
+    pub(super) name: String,
 }
 
-/// The source of a setting, with its name there.
-#[derive(Clone)]
-pub(super) enum Place {
-    Variable(String),
-    Yaml(String),
-    Flag(String),
-    /// The file of `--profile` or `--config` with its text, and the value there.
-    Toml(Rc<(String, String)>, Value),
+/// From the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Profile,
+    Variable,
+    Yaml,
+    Config,
+    Flag,
 }
 
-impl Place {
-    pub fn name(&self) -> &str {
-        match self {
-            Self::Flag(name) | Self::Variable(name) | Self::Yaml(name) => name,
-            Self::Toml(file, _) => &file.0,
-        }
-    }
-}
-
-impl fmt::Display for Place {
+impl fmt::Display for Given {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Variable(name) => write!(f, "variable {name}"),
-            Self::Yaml(name) => write!(f, "{name} in --config-file"),
-            Self::Flag(_) | Self::Toml(..) => f.write_str(self.name()),
+        match self.source {
+            Source::Variable => write!(f, "variable {}", self.name),
+            Source::Yaml => write!(f, "{} in --config-file", self.name),
+            Source::Profile | Source::Config | Source::Flag => f.write_str(&self.name),
         }
     }
 }
@@ -51,41 +45,24 @@ impl Given {
     /// The value, if this is the setting with that flag.
     #[must_use]
     pub fn value_of(&self, flag: &str) -> Option<&OsStr> {
-        self.row.filter(|row| row.flag == flag).map(|_| &*self.value)
+        (self.row.flag == flag).then_some(&self.value)
     }
 
-    pub(super) fn is(&self, flag: &str) -> bool {
-        self.value_of(flag).is_some()
-    }
-
-    pub(super) fn kind(&self) -> Option<Kind> {
-        self.row.map(|row| row.kind)
-    }
-
-    pub(super) fn is_variable(&self) -> bool {
-        matches!(self.place, Place::Variable(_))
-    }
-
-    pub(super) fn is_of_yaml(&self) -> bool {
-        matches!(self.place, Place::Yaml(_))
-    }
-
-    pub(super) fn has_field(&self) -> bool {
-        self.row.is_some_and(|row| !row.key.is_empty())
+    /// Whether its source is one of etcd's.
+    pub(super) fn is_of_etcd(&self) -> bool {
+        matches!(self.source, Source::Variable | Source::Yaml)
     }
 
     /// The value for its field.
     pub(super) fn typed(&self) -> Result<Value, String> {
-        let (Some(row), Some(text)) = (self.row, self.value.to_str()) else {
-            return Ok(self.value.as_bytes().to_vec().into());
-        };
-        Ok(match (&self.place, row.kind, text.parse::<i64>()) {
-            (Place::Toml(_, value), ..) => value.clone(),
-            (_, Kind::Switch(_), _) => (switch(&self.value)? != row.flag.starts_with("no-")).into(),
+        let Some(text) = self.value.to_str() else { return Ok(self.value.as_bytes().to_vec().into()) };
+        Ok(match (&self.toml, self.row.kind, text.parse::<i64>()) {
+            (Some(value), ..) => value.clone(),
+            (_, Kind::Switch(_), _) => (switch(&self.value)? != self.row.flag.starts_with("no-")).into(),
             (_, Kind::Quota, Ok(number)) => number.max(0).into(),
             (_, Kind::Number(_) | Kind::Interval(_), Ok(number)) => number.into(),
             // The reader of addresses splits them, and keeps the text as written.
-            (_, Kind::List(_), _) if row.flag == "peers" => vec![text].into(),
+            (_, Kind::List(_), _) if self.row.flag == "peers" => vec![text].into(),
             (_, Kind::List(_), _) => Vec::from_iter(text.split(',')).into(),
             _ => text.into(),
         })
@@ -114,36 +91,32 @@ pub fn split_flags(args: Vec<OsString>) -> (Vec<OsString>, Vec<Given>) {
     let mut incomplete = None;
     while let Some(arg) = args.next() {
         let (name, value) = flag_of(&arg).unwrap_or_default();
-        let row = etcd_row(name).or_else(|| rows().find(|row| !name.is_empty() && row.flag == name));
-        let kind = row.map(|row| row.kind);
-        if row.is_none() && !is_ignored(name) {
+        let Some(row) = flag_row(name) else {
             rest.push(arg);
             continue;
-        }
+        };
         // No argument of a node is positional. So a word that is no flag is a value.
-        let is_of_etcd = row.is_none_or(|row| row.key.is_empty() && !row.etcd.is_empty());
-        let takes_next = is_of_etcd || !matches!(kind, Some(Kind::Switch(_)));
+        let is_of_etcd = row.key.is_empty() && !row.etcd.is_empty();
+        let takes_next = is_of_etcd || !matches!(row.kind, Kind::Switch(_));
         let value = value.map(Into::into).or_else(|| args.next_if(|it| takes_next && flag_of(it).is_none()));
-        let value = match (value, kind) {
+        let mut value = match (value, row.kind) {
             (Some(value), _) => value,
-            (None, None | Some(Kind::Switch(_) | Kind::Unsupported(..))) => "true".into(),
+            (None, Kind::Switch(_) | Kind::Unsupported(..) | Kind::Ignored) => "true".into(),
             (None, _) if is_of_etcd => OsString::new(),
             (None, _) => {
-                incomplete = incomplete.or(row);
+                incomplete = incomplete.or(Some(row));
                 continue;
             }
         };
-        let mut given = Given { row, value, place: Place::Flag(format!("--{name}")) };
-        let is_continued = |it: &Given| row.is_some_and(|row| it.is(row.flag)) && !it.value.is_empty();
-        if matches!(kind, Some(Kind::List(_)))
-            && !given.value.is_empty()
-            && let Some(at) = flags.iter().position(is_continued)
+        if matches!(row.kind, Kind::List(_))
+            && !value.is_empty()
+            && let Some(at) = flags.iter().position(|it| it.row.flag == row.flag && !it.value.is_empty())
         {
             let earlier = flags.remove(at).value;
             let earlier = earlier.as_bytes().strip_suffix(b",").unwrap_or(earlier.as_bytes());
-            given.value = [OsStr::from_bytes(earlier), &given.value].join(OsStr::new(","));
+            value = [OsStr::from_bytes(earlier), &value].join(OsStr::new(","));
         }
-        flags.push(given);
+        flags.push(Given { row, value, toml: None, source: Source::Flag, name: format!("--{name}") });
     }
     // At the end, no other word can become its value.
     rest.extend(incomplete.map(|row| format!("--{}", row.flag).into()));
@@ -163,9 +136,9 @@ pub fn variables(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<Given> 
     let given = all.filter(|(_, value)| !value.is_empty()).filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
         let row = etcd_row(&name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"));
-        Some(Given { row, value, place: Place::Variable(name) })
+        Some(Given { row, value, toml: None, source: Source::Variable, name })
     });
     let mut given: Vec<_> = given.collect();
-    given.sort_by(|one, other| one.place.name().cmp(other.place.name()));
+    given.sort_by(|one, other| one.name.cmp(&other.name));
     given
 }

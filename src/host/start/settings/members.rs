@@ -26,10 +26,7 @@ impl Sources {
     /// Flags with URLs add listeners to the port of this node.
     pub(super) fn node_with_peers(&self, settings: Settings) -> Result<Config, String> {
         if let Some(given) = FOUNDING.split(' ').find_map(|name| self.get(name)) {
-            return Err(format!(
-                "{} is for a node without --peers, --id and --listen: use one kind",
-                given.place
-            ));
+            return Err(format!("{given} is for a node without --peers, --id and --listen: use one kind"));
         }
         let (mut contacts, id) = (settings.cluster.peers.clone(), settings.node.id as usize);
         let mut members = vec![None; contacts.len()];

@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 
 use distribkv_base::input::{address, text};
 use distribkv_env::os::cgroup;
-use distribkv_shard::config::{Invalid, Node, PROFILE_NAMES, REQUEST_BYTES_MAX, Settings};
+use distribkv_shard::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 
 use super::directory::{Directory, has_identity};
 use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin};
 use super::stored::Stored;
-use given::Place;
+use given::Source;
 use row::{Kind, Row};
 
 mod etcd_file;
@@ -44,13 +44,11 @@ impl Sources {
     /// settings, because they may be those of an etcd beside it. Only this case reads a directory.
     #[must_use]
     pub fn has_member_variables(&self) -> bool {
-        let is_of_member = |it: &Given| {
-            it.is_variable() && (matches!(it.kind(), Some(Kind::Member(_))) || it.is("data-dir"))
-        };
+        let is_of_member = |row: &Row| matches!(row.kind, Kind::Member(_)) || row.flag == "data-dir";
         let is_bare = |dir: PathBuf| {
             has_identity(&dir) && Directory::peek(&dir, None).node().is_none_or(Stored::is_bare)
         };
-        self.all.iter().any(is_of_member)
+        self.all.iter().any(|it| it.source == Source::Variable && is_of_member(it.row))
             && !self.names_member()
             && self.own_settings().is_ok_and(|own| {
                 !names_cluster(&own) && !is_bare(own.node.data_dir.unwrap_or("./data/node-1".into()))
@@ -102,12 +100,12 @@ impl Sources {
 
     /// Whether a flag or etcd's file describes a member.
     fn names_member(&self) -> bool {
-        self.all.iter().any(|it| !it.is_variable() && matches!(it.kind(), Some(Kind::Member(_))))
+        self.all.iter().any(|it| it.source != Source::Variable && matches!(it.row.kind, Kind::Member(_)))
     }
 
     /// The settings without etcd's variables and file.
     fn own_settings(&self) -> Result<Settings, String> {
-        sources::merge(self.applying().filter(|it| !it.is_variable() && !it.is_of_yaml()))
+        sources::merge(self.applying().filter(|it| !it.is_of_etcd()))
     }
 
     /// Adds etcd's default directory, and adjusts the values that only a node with `--peers` refuses.
@@ -142,16 +140,11 @@ impl Sources {
         let Invalid { setting, reason } = &invalid;
         let is_named =
             |row: &Row| *setting == format!("--{}", row.flag) || row.key == format!("node.{setting}");
-        // Users have no file of a built-in profile.
-        let is_file =
-            |name: &str| !name.strip_prefix("--profile ").is_some_and(|it| PROFILE_NAMES.contains(&it));
-        Err(match self.applying().rfind(|it| it.row.is_some_and(is_named)).map(|it| &it.place) {
-            Some(Place::Toml(file, _)) if is_file(&file.0) => {
-                invalid.located(&[(**file).clone()]).to_string()
-            }
-            None | Some(Place::Toml(..)) => invalid.to_string(),
-            Some(Place::Flag(flag)) => format!("{flag}: {reason}"),
-            Some(place) => format!("{setting} ({place}): {reason}"),
+        Err(match self.applying().rfind(|it| is_named(it.row)) {
+            Some(given) if given.source == Source::Flag => format!("{given}: {reason}"),
+            Some(given) if given.is_of_etcd() => format!("{setting} ({given}): {reason}"),
+            Some(_) => invalid.located(&self.files).to_string(),
+            None => invalid.to_string(),
         })
     }
 
@@ -173,15 +166,14 @@ impl Sources {
         let merged = sources::merge(self.applying()).unwrap_or_default();
         let mut lines = Vec::new();
         for row in table::rows() {
-            let given =
-                self.applying().rfind(|it| it.row.is_some_and(|it| (it.key, it.flag) == (row.key, row.flag)));
+            let given = self.applying().rfind(|it| (it.row.key, it.row.flag) == (row.key, row.flag));
             let (name, value) = match (used.value(row.key), given, row.kind) {
                 (Some(value), ..) => (row.key, value.to_string()),
                 (None, None, _) => continue,
                 (None, _, Kind::Secret | Kind::Unsupported(..)) => (row.flag, "(hidden)".into()),
                 (None, Some(given), _) => (row.flag, format!("{:?}", given.value)),
             };
-            let source = given.map_or("default".into(), |given| given.place.to_string());
+            let source = given.map_or("default".into(), Given::to_string);
             let is_same = used.value(row.key) == merged.value(row.key);
             lines.push(format!("{name} = {value}  # {}", if is_same { &source } else { "derived" }));
         }
@@ -209,11 +201,8 @@ fn place_generated_files(node: &mut Node, data_dir: &Path) -> Result<(), String>
     let has_names = !node.peer_cert_allowed_cn.is_empty() || !node.peer_cert_allowed_hostname.is_empty();
     let has_files = node.peer_trusted_ca_file.is_some() || node.peer_crl_file.is_some();
     if has_names || has_files || node.peer_client_cert_auth {
-        return Err(
-            "--peer-auto-tls verifies no peer, but another setting asks for that: remove it, or set \
-                    --peer-cert-file and --peer-key-file"
-                .into(),
-        );
+        let advice = "remove it, or set --peer-cert-file and --peer-key-file";
+        return Err(format!("--peer-auto-tls verifies no peer, but another setting asks for that: {advice}"));
     }
     [node.peer_cert_file, node.peer_key_file] = paths("peer");
     node.peer_trusted_ca_file = node.peer_cert_file.clone();

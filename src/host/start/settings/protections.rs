@@ -10,7 +10,7 @@ use distribkv_base::input::path;
 use distribkv_edge::connection::port::Role;
 use distribkv_shard::config::Settings;
 
-use super::given::Given;
+use super::given::{Given, Source};
 use super::row::{Kind, Protects};
 use super::sources::Sources;
 use crate::host::start::directory::{Content, Directory, has_identity};
@@ -18,27 +18,24 @@ use crate::host::start::setup::{NAME_DEFAULT, Setup};
 use crate::host::start::url::Url;
 
 const ADVICE: &str = "etcd would follow only the file. Remove the other setting, or change the file";
+const METRICS_ADVICE: &str =
+    "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url";
 
 /// The settings that decide which cluster an empty directory gets.
 const FOUNDING: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
 
-/// Lists of URLs, in which `https://` asks for TLS.
-const CLIENT_URLS: [&str; 3] = ["listen-client-urls", "listen-client-http-urls", "advertise-client-urls"];
-const PEER_URLS: [&str; 3] = ["listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"];
-
 impl Sources {
     /// Checks the merged settings against each given one.
     pub fn check_protections(&self, Setup { settings, listeners, .. }: &Setup) -> Result<(), String> {
-        let weakened = self.all.iter().find(|given| given.is_of_yaml() && self.is_weakened(given));
-        let weakened = weakened.map(|given| format!("another setting overrides {}", given.place));
+        let weakened = self.all.iter().find(|it| it.source == Source::Yaml && self.is_weakened(it));
+        let weakened = weakened.map(|given| format!("another setting overrides {given}"));
         if let Some(conflict) = weakened.or_else(|| self.plain_listener()) {
             return Err(format!("{conflict}: {ADVICE}"));
         }
         if let Some((given, advice)) = self.all.iter().find_map(|it| Some((it, self.lack(it, settings)?))) {
             return Err(format!(
-                "{} asks for a protection or a feature that this node would not give: {advice}. To start \
-                 without it, remove the setting",
-                given.place
+                "{given} asks for a protection or a feature that this node would not give: {advice}. To \
+                 start without it, remove the setting"
             ));
         }
         let is_plain = listeners.iter().all(|(_, port)| port.role == Role::Peers || port.allows_plain_text);
@@ -52,31 +49,30 @@ impl Sources {
 
     /// The remedy, if a setting asks for more than the node gives.
     fn lack(&self, given: &Given, Settings { node, .. }: &Settings) -> Option<&'static str> {
-        let (row, value) = (given.row?, given.value.to_string_lossy());
+        let (row, value) = (given.row, given.value.to_string_lossy());
         // A later value replaces it. In etcd, none replaces that of the file.
-        if !given.is_of_yaml() && self.get(row.flag).is_some_and(|newest| newest.value != given.value) {
+        if given.source != Source::Yaml && self.get(row.flag).is_some_and(|it| it.value != given.value) {
             return None;
         }
         if let Kind::Unsupported(harmless, advice) = row.kind {
             return (self.applies(given) && !harmless.contains(&&*value)).then_some(advice);
         }
-        match row.flag {
-            _ if !value.contains("https://") && !value.contains("unixs://") => None,
-            "listen-metrics-urls" if node.cert_file.is_none() => {
-                Some("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url")
+        let (certificate, advice) = match row.flag {
+            "listen-client-urls" | "listen-client-http-urls" | "advertise-client-urls" => {
+                (&node.cert_file, "set --cert-file and --key-file")
             }
-            flag if CLIENT_URLS.contains(&flag) && node.cert_file.is_none() => {
-                Some("set --cert-file and --key-file")
+            "listen-peer-urls" | "initial-advertise-peer-urls" | "initial-cluster" => {
+                (&node.peer_cert_file, "set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
             }
-            flag if PEER_URLS.contains(&flag) && node.peer_cert_file.is_none() => {
-                Some("set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
-            }
-            _ => None,
-        }
+            "listen-metrics-urls" => (&node.cert_file, METRICS_ADVICE),
+            _ => return None,
+        };
+        let asks_for_tls = value.contains("https://") || value.contains("unixs://");
+        (asks_for_tls && certificate.is_none()).then_some(advice)
     }
 
     fn of_yaml(&self, flag: &str) -> Option<&Given> {
-        self.all.iter().rfind(|given| given.is_of_yaml() && given.is(flag))
+        self.all.iter().rfind(|given| given.source == Source::Yaml && given.row.flag == flag)
     }
 
     fn plain_listener(&self) -> Option<String> {
@@ -88,7 +84,7 @@ impl Sources {
         ["listen-client-urls", "listen-client-http-urls"].into_iter().find_map(|name| {
             let (used, allowed) = (self.get(name)?, self.of_yaml(name).map(plain_urls).unwrap_or_default());
             let added = plain_urls(used).into_iter().find(|url| !allowed.contains(url))?;
-            Some(format!("{} serves {} without the TLS of --config-file", used.place, added.text))
+            Some(format!("{used} serves {} without the TLS of --config-file", added.text))
         })
     }
 
@@ -119,21 +115,18 @@ impl Sources {
         }
         let mut pairs = FOUNDING.into_iter().filter_map(|name| self.of_yaml(name).zip(self.get(name)));
         match pairs.find(|(of_file, other)| of_file.value != other.value && is_new) {
-            Some((of_file, other)) => Err(format!("{} overrides {}: {ADVICE}", other.place, of_file.place)),
+            Some((of_file, other)) => Err(format!("{other} overrides {of_file}: {ADVICE}")),
             None => Ok(()),
         }
     }
 
     /// Whether a later source relaxes a check that `asked` asks for.
     fn is_weakened(&self, asked: &Given) -> bool {
-        let Some((row, used)) = asked.row.and_then(|row| Some((row, self.get(row.flag)?))) else {
-            return false;
-        };
+        let (row, Some(used)) = (asked.row, self.get(asked.row.flag)) else { return false };
         let [asked, used] = [asked, used].map(|given| given.typed().unwrap_or(false.into()));
         let names = |list: &toml::Value| {
-            Vec::from_iter(
-                list.as_array().into_iter().flatten().filter_map(|it| Some(it.as_str()?.trim().to_owned())),
-            )
+            let names: Vec<String> = list.clone().try_into().unwrap_or_default();
+            Vec::from_iter(names.iter().map(|name| name.trim().to_owned()))
         };
         match (row.protects, asked.as_str().zip(used.as_str())) {
             _ if asked == used => false,

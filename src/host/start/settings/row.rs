@@ -35,6 +35,8 @@ pub enum Kind {
     Member(&'static str),
     /// The node cannot do what it asks for. It has the values that ask for nothing, and the remedy.
     Unsupported(&'static [&'static str], &'static str),
+    /// A setting of etcd without an effect on a running node.
+    Ignored,
 }
 
 /// Whether a setting protects data or access, and which other value is weaker.

@@ -10,14 +10,13 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::rc::Rc;
 
 use distribkv_base::input::{duration, path, text};
 use distribkv_shard::config::{PROFILE_NAMES, Settings, built_in_profile};
 
 use super::etcd_file;
-use super::given::{Given, Place};
-use super::row::{Kind, Protects};
+use super::given::{Given, Source};
+use super::row::{Kind, Protects, Row};
 use super::table::{etcd_row, rows};
 
 const PROFILE_DEFAULT: &str = "balanced";
@@ -26,6 +25,8 @@ pub struct Sources {
     pub(super) all: Vec<Given>,
     /// The flags of etcd without a value, which count as unset.
     empty: Vec<Given>,
+    /// The names and texts of the TOML files. Users have no file of a built-in profile.
+    pub(super) files: Vec<(String, String)>,
     /// Whether the node has its cluster from `--peers`.
     pub(super) has_peers: bool,
 }
@@ -36,49 +37,61 @@ impl Sources {
         let mut all = [variables, flags].concat();
         // Templates write the settings that are not in use with an empty value. An empty list of members
         // stays, so that it founds no cluster.
-        let may_be_unset = |it: &Given| {
-            let is_text = matches!(it.kind(), Some(Kind::Text(_) | Kind::List(_))) && !it.is("log-level");
-            it.row.is_none_or(|row| !row.etcd.is_empty())
-                && (is_text || !it.has_field())
-                && !it.is("initial-cluster")
+        let may_be_unset = |row: &Row| match row.kind {
+            _ if row.flag == "initial-cluster" || row.flag == "log-level" => false,
+            Kind::Ignored => true,
+            Kind::Text(_) | Kind::List(_) => !row.etcd.is_empty(),
+            _ => !row.etcd.is_empty() && row.key.is_empty(),
         };
-        let empty: Vec<_> = all.extract_if(.., |it| it.value.is_empty() && may_be_unset(it)).collect();
-        if let Some(given) = empty.iter().find(|it| it.is("name") || it.is("initial-cluster-state")) {
-            return Err(format!("{} needs a value", given.place));
+        let empty: Vec<_> = all.extract_if(.., |it| it.value.is_empty() && may_be_unset(it.row)).collect();
+        if let Some(given) = empty.iter().find(|it| matches!(it.row.flag, "name" | "initial-cluster-state")) {
+            return Err(format!("{given} needs a value"));
         }
-        let mut sources = Self { all, empty, has_peers: false };
-        let files = [sources.toml_files()?, sources.yaml_file()?].concat();
-        sources.all.extend(files);
+        let mut sources = Self { all, empty, files: Vec::new(), has_peers: false };
+        sources.add_toml_files()?;
+        sources.all.extend(sources.yaml_file()?);
         sources.all.retain(|it| !is_zero_interval(it));
         sources.all.sort_by_key(rank);
         Ok(sources)
     }
 
-    fn toml_files(&self) -> Result<Vec<Given>, String> {
+    fn add_toml_files(&mut self) -> Result<(), String> {
         let read = |file: &OsStr| path::expand(file.into()).and_then(|file| text::read(&file));
-        let profile = self.get("profile").map_or(OsStr::new(PROFILE_DEFAULT), |given| &given.value);
+        let profile = self.get("profile").map_or(PROFILE_DEFAULT.into(), |given| given.value.clone());
         let name = format!("--profile {}", profile.display());
-        let text = match profile.to_str().and_then(built_in_profile) {
-            Some(text) => text.to_owned(),
-            None => read(profile)
-                .map_err(|error| format!("{name}: {error}; use {} or a file", PROFILE_NAMES.join(", ")))?,
-        };
-        let mut all = of_toml(name, text)?;
-        if let Some(Given { value, .. }) = self.get("config") {
-            let name = format!("--config {}", value.display());
-            let text = read(value).map_err(|error| format!("{name}: {error}"))?;
-            let config = of_toml(name, text)?;
-            all.retain(|lower| {
-                config.iter().all(|it| it.row.map(|row| row.key) != lower.row.map(|row| row.key))
-            });
-            all.extend(config);
+        if let Some(text) = profile.to_str().and_then(built_in_profile) {
+            self.add_toml(Source::Profile, name, text.into())?;
+            self.files.clear();
+        } else {
+            let failed = |error| format!("{name}: {error}; use {} or a file", PROFILE_NAMES.join(", "));
+            let text = read(&profile).map_err(failed)?;
+            self.add_toml(Source::Profile, name, text)?;
         }
-        Ok(all)
+        let Some(Given { value, .. }) = self.get("config") else { return Ok(()) };
+        let name = format!("--config {}", value.display());
+        let text = read(value).map_err(|error| format!("{name}: {error}"))?;
+        self.add_toml(Source::Config, name, text)
+    }
+
+    /// Adds the settings of a TOML file, in the place of those of the profile.
+    fn add_toml(&mut self, source: Source, name: String, text: String) -> Result<(), String> {
+        // Its errors have the position in the file.
+        Settings::of_layers(&[(name.clone(), text.clone())]).map_err(|invalid| invalid.to_string())?;
+        let tables: toml::Table = text.parse().expect("it was just parsed");
+        for row in rows() {
+            let toml = row.key.split_once('.').and_then(|(table, key)| tables.get(table)?.get(key)).cloned();
+            if toml.is_some() {
+                self.all.retain(|it| it.source != Source::Profile || it.row.key != row.key);
+                self.all.push(Given { row, value: "".into(), toml, source, name: name.clone() });
+            }
+        }
+        self.files.push((name, text));
+        Ok(())
     }
 
     fn yaml_file(&self) -> Result<Vec<Given>, String> {
-        let Some(given @ Given { value, place, .. }) = self.get("config-file") else { return Ok(Vec::new()) };
-        let named = if given.is_variable() { format!(" ({place})") } else { String::new() };
+        let Some(given @ Given { value, .. }) = self.get("config-file") else { return Ok(Vec::new()) };
+        let named = if given.source == Source::Variable { format!(" ({given})") } else { String::new() };
         path::expand(value.into())
             .and_then(|file| etcd_file::read(&text::read(&file)?))
             .map_err(|reason| format!("--config-file {}{named}: {reason}", value.display()))
@@ -88,37 +101,35 @@ impl Sources {
     pub(super) fn set_has_peers(&mut self) -> Result<(), String> {
         self.has_peers = true;
         // Only etcd's URLs show whether an empty `--cert-file` is meant, or an unset variable of a script.
-        if let Some(given) = self.empty.iter().find(|it| it.has_field() || it.is("config-file")) {
-            return Err(format!("{} is empty: it needs a value", given.place));
+        let needs_value = |it: &&Given| !it.row.key.is_empty() || it.row.flag == "config-file";
+        if let Some(it) = self.empty.iter().find(needs_value) {
+            return Err(format!("{it} is empty: it needs a value"));
         }
-        match self.get("config-file").filter(|given| given.is_variable()) {
-            // The file may be that of an etcd beside this node, or it may turn on TLS.
-            Some(Given { place, .. }) => Err(format!(
-                "{place} is not followed by a node with --peers: remove it, or use --config-file"
-            )),
-            None => Ok(()),
+        // The file may be that of an etcd beside this node, or it may turn on TLS.
+        if let Some(it) = self.get("config-file").filter(|it| it.source == Source::Variable) {
+            let advice = "remove it, or use --config-file";
+            return Err(format!("{it} is not followed by a node with --peers: {advice}"));
         }
+        Ok(())
     }
 
     /// Turns the option `ttl` of `auth-token=jwt,…` into `auth-token-ttl`. Returns a notice.
     pub(super) fn translate_token(&mut self) -> Result<Option<String>, String> {
-        let Some(Given { value, place, .. }) = self.get("auth-token").cloned() else { return Ok(None) };
-        let value = value.to_string_lossy();
+        let Some(given) = self.get("auth-token").cloned() else { return Ok(None) };
+        let value = given.value.to_string_lossy();
         let mut options = value.split(',');
         match options.next() {
             Some("simple") => return Ok(None),
             Some("jwt") => {}
-            _ => return Err(format!("{place}: the type is neither simple nor jwt")),
+            _ => return Err(format!("{given}: the type is neither simple nor jwt")),
         }
-        let notice =
-            format!("{place} asks for jwt: the cluster signs tokens of its own, and uses only the ttl");
         if let Some(ttl) = options.find_map(|option| option.strip_prefix("ttl=")) {
-            let ttl = Given { row: etcd_row("auth-token-ttl"), value: ttl.into(), place };
+            let ttl = Given { row: etcd_row("auth-token-ttl"), value: ttl.into(), ..given.clone() };
             if !is_zero_interval(&ttl) {
-                self.all.insert(self.all.partition_point(|it| rank(it) < CONFIG_RANK), ttl);
+                self.all.insert(self.all.partition_point(|it| rank(it) < Source::Config), ttl);
             }
         }
-        Ok(Some(notice))
+        Ok(Some(format!("{given} asks for jwt: the cluster signs tokens of its own, and uses only the ttl")))
     }
 
     pub(super) fn applying(&self) -> impl DoubleEndedIterator<Item = &Given> {
@@ -126,11 +137,12 @@ impl Sources {
     }
 
     pub(super) fn applies(&self, given: &Given) -> bool {
-        given.row.is_some_and(|row| row.is_for_all_nodes || !self.has_peers || !given.is_variable())
+        let is_foreign = self.has_peers && given.source == Source::Variable && !given.row.is_for_all_nodes;
+        given.row.kind != Kind::Ignored && !is_foreign
     }
 
     pub(super) fn get(&self, flag: &str) -> Option<&Given> {
-        self.applying().rfind(|given| given.is(flag))
+        self.applying().rfind(|given| given.row.flag == flag)
     }
 
     pub(super) fn text(&self, flag: &str) -> Option<String> {
@@ -143,9 +155,7 @@ impl Sources {
         flag: &str,
         parse: impl FnOnce(&OsStr) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
-        self.get(flag)
-            .map(|it| parse(&it.value).map_err(|reason| format!("{}: {reason}", it.place)))
-            .transpose()
+        self.get(flag).map(|it| parse(&it.value).map_err(|reason| format!("{it}: {reason}"))).transpose()
     }
 
     /// The name of the profile. For a file, this is the file name without its directories.
@@ -155,34 +165,26 @@ impl Sources {
         Path::new(&named).file_name().map_or(named.clone(), |file| file.to_string_lossy().into_owned())
     }
 
-    /// The place of etcd's log, if that is not in the data directory. Only a conversion reads it.
+    /// The place of etcd's log, if that is not in the data directory.
     #[must_use]
     pub fn wal_dir(&self) -> Option<&Path> {
-        let is_named = |it: &&Given| {
-            let name = it.place.name().to_lowercase().replace('_', "-");
-            it.row.is_none() && ["--wal-dir", "etcd-wal-dir", "wal-dir"].contains(&&*name)
-        };
-        self.all.iter().rfind(is_named).map(|given| given.value.as_ref())
+        self.all.iter().rev().find_map(|given| given.value_of("wal-dir")).map(Path::new)
     }
 
     /// The notices about the settings without an effect on these merged ones.
     pub(super) fn notices(&self, merged: &Settings) -> Vec<String> {
-        let ignored = |of_variables| {
-            self.all.iter().filter(move |it| !self.applies(it) && it.is_variable() == of_variables)
-        };
-        let lists: [(_, Vec<_>); 3] = [
-            ("variables of etcd", ignored(true).collect()),
-            ("settings of etcd", ignored(false).collect()),
-            ("empty flags", self.empty.iter().collect()),
-        ];
+        let ignored = self.all.iter().filter(|it| !self.applies(it));
+        let (variables, others) = ignored.partition(|it| it.source == Source::Variable);
+        let empty: Vec<_> = self.empty.iter().collect();
+        let lists = [("variables of etcd", variables), ("settings of etcd", others), ("empty flags", empty)];
         let mut notices = Vec::new();
         for (kind, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
-            let names: Vec<_> = list.iter().map(|given| given.place.name()).collect();
+            let names: Vec<_> = list.iter().map(|given| &*given.name).collect();
             notices.push(format!("ignoring these {kind}: {}", names.join(", ")));
         }
-        for given in self.applying().filter(|it| it.is_variable() || it.is_of_yaml()) {
+        for given in self.applying().filter(|it| it.is_of_etcd()) {
             if merge(self.applying().chain([given])).is_ok_and(|changed| changed != *merged) {
-                notices.push(format!("ignoring the {}: a flag or a file sets another value", given.place));
+                notices.push(format!("ignoring the {given}: a flag or a file sets another value"));
             }
         }
         notices
@@ -193,44 +195,26 @@ impl Sources {
 pub(super) fn merge<'a>(all: impl Iterator<Item = &'a Given>) -> Result<Settings, String> {
     let (mut tables, mut settings) = (toml::toml! { [cluster] [node] }, Settings::default());
     for given in all {
-        let Some((table, key)) = given.row.and_then(|row| row.key.split_once('.')) else { continue };
+        let Some((table, key)) = given.row.key.split_once('.') else { continue };
         // All values of flags and variables are strings.
-        let fault = |reason: String| format!("{}: {}", given.place, reason.replace("type: string", "value"));
+        let fault = |reason: String| format!("{given}: {}", reason.replace("type: string", "value"));
         tables[table].as_table_mut().expect("a table").insert(key.into(), given.typed().map_err(fault)?);
         settings = Settings::of_table(tables.clone()).map_err(|invalid| fault(invalid.reason))?;
     }
     Ok(settings)
 }
 
-/// The settings of a TOML file.
-fn of_toml(name: String, text: String) -> Result<Vec<Given>, String> {
-    let file = Rc::new((name, text));
-    // Its errors have the position in the file.
-    Settings::of_layers(std::slice::from_ref(&*file)).map_err(|invalid| invalid.to_string())?;
-    let tables: toml::Table = file.1.parse().expect("it was just parsed");
-    let given = rows().filter_map(|row| {
-        let value = row.key.split_once('.').and_then(|(table, key)| tables.get(table)?.get(key))?;
-        Some(Given { row: Some(row), value: "".into(), place: Place::Toml(Rc::clone(&file), value.clone()) })
-    });
-    Ok(given.collect())
-}
-
 fn is_zero_interval(given: &Given) -> bool {
-    matches!(given.kind(), Some(Kind::Interval(_)))
+    matches!(given.row.kind, Kind::Interval(_))
         && duration::parse(&given.value.to_string_lossy()).is_ok_and(|time| time.is_zero())
 }
 
-const CONFIG_RANK: u8 = 3;
-
-fn rank(given: &Given) -> u8 {
-    let protects = given.row.is_some_and(|row| row.protects != Protects::No);
-    let is_off = |it: &toml::Value| it.as_bool() == Some(false) || it.as_array().is_some_and(Vec::is_empty);
-    match &given.place {
-        Place::Toml(_, value) if protects && is_off(value) => 0,
-        Place::Toml(file, _) if !protects && file.0.starts_with("--profile") => 0,
-        Place::Variable(_) => 1,
-        Place::Yaml(_) => 2,
-        Place::Toml(..) => CONFIG_RANK,
-        Place::Flag(_) => 4,
+/// The source whose strength a setting has.
+fn rank(given: &Given) -> Source {
+    match given.toml.as_ref().filter(|_| given.row.protects != Protects::No) {
+        Some(toml::Value::Boolean(false)) => Source::Profile,
+        Some(toml::Value::Array(names)) if names.is_empty() => Source::Profile,
+        Some(_) => Source::Config,
+        None => given.source,
     }
 }

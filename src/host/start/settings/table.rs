@@ -11,6 +11,9 @@ const NAMES: Kind = List("NAME,...");
 const N: Kind = Number("N");
 const SIZE: Kind = Number("SIZE");
 const BOOL: Kind = Switch("BOOL");
+const UNUSED: Row = flag("", Kind::Ignored, "");
+/// Only a conversion reads it.
+const WAL_DIR: Row = shared("wal-dir", Kind::Ignored, "");
 const DISCOVERY: Kind = Unsupported(&[], "each node would found a cluster of its own; use --initial-cluster");
 
 /// The rows under their headings in the help. `restore` and `tune` list only the first section.
@@ -26,14 +29,16 @@ pub fn rows() -> impl Iterator<Item = &'static Row> {
 }
 
 /// The row of a setting of etcd. The prefix `experimental-` makes no difference.
-pub(super) fn etcd_row(name: &str) -> Option<&'static Row> {
+pub(super) fn etcd_row(name: &str) -> &'static Row {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
-    rows().find(|row| !name.is_empty() && row.etcd == name)
+    rows().chain([&WAL_DIR]).find(|row| !name.is_empty() && row.etcd == name).unwrap_or(&UNUSED)
 }
 
-/// Whether a name without a row is one of etcd.
-pub(super) fn is_ignored(name: &str) -> bool {
-    name.starts_with("experimental-") || IGNORED.split(' ').any(|ignored| ignored == name)
+/// The row of a flag of `kvserver` or of etcd.
+pub(super) fn flag_row(name: &str) -> Option<&'static Row> {
+    let is_of_etcd = name.starts_with("experimental-") || IGNORED.split(' ').any(|ignored| ignored == name);
+    let own = rows().find(|row| !name.is_empty() && [row.flag, row.etcd].contains(&name));
+    own.or(is_of_etcd.then(|| etcd_row(name)))
 }
 
 #[rustfmt::skip]
