@@ -7,21 +7,16 @@
 //!   node itself in `--initial-cluster` when it writes a manifest again.
 //! - The state `existing` never founds a cluster: the node joins through the other members in the list.
 
-use std::collections::BTreeMap;
-
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
 use distribkv_edge::members::Member;
 use distribkv_shard::config::{CLUSTER_NODES_MAX, Cluster, Settings};
 use distribkv_shard::members::Founding;
 
-use super::setup::{Founders, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup, peer_url};
+use super::setup::{Founders, Listed, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup, peer_url};
 use super::url::{Url, has_literal_host, texts};
 
 const NEEDS_TCP: &str = "--initial-cluster: every member needs a URL with http or https";
-
-/// The peer URLs of each name.
-type Listed = BTreeMap<String, Vec<Url>>;
 
 /// What a directory knows about its cluster.
 #[derive(Clone, Copy)]
@@ -154,9 +149,8 @@ fn names_other_member(listed: &Listed, name: &str, cluster: &Cluster, owner: &st
 
 /// No node can connect to port 0, so it suits only a single member. That needs some address.
 fn first_address(urls: &[Url]) -> Option<String> {
-    urls.iter()
-        .find_map(Url::address)
-        .map(|it| if it.ends_with(":0") { PEER_ADDRESS_DEFAULT } else { it }.into())
+    let first = urls.iter().find_map(Url::address)?;
+    Some(if first.ends_with(":0") { PEER_ADDRESS_DEFAULT } else { first }.into())
 }
 
 fn has_address(urls: &[Url], address: &str) -> bool {

@@ -29,12 +29,14 @@ pub struct Config {
     pub is_forced: bool,
 }
 
+/// `--initial-cluster`: the peer URLs of each name.
+pub(super) type Listed = BTreeMap<String, Vec<Url>>;
+
 /// The cluster in etcd's settings.
 #[derive(Clone, Debug)]
 pub struct Founders {
     pub(super) token: String,
-    /// `--initial-cluster`: the peer URLs of each name.
-    pub(super) listed: Option<BTreeMap<String, Vec<Url>>>,
+    pub(super) listed: Option<Listed>,
     /// `--initial-advertise-peer-urls`.
     pub(super) advertised: Option<Vec<Url>>,
 }

@@ -1,18 +1,12 @@
 //! The listeners and the addresses of each kind of node: with `--peers`, with `--join`, and with etcd's
 //! settings.
 
-use std::collections::BTreeMap;
-
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Member;
-use distribkv_shard::config::Settings;
 use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::sources::Sources;
-use crate::host::start::setup::{
-    Advertised, Config, Founders, NAME_DEFAULT, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup,
-    peer_url,
-};
+use crate::host::start::setup::{self, Advertised, Config, Founders, Listed, Origin, Setup, peer_url};
 use crate::host::start::url::{Place, Url, texts};
 
 const TOKEN_DEFAULT: &str = "etcd-cluster";
@@ -24,89 +18,73 @@ const FOUNDING: &str = "name initial-cluster initial-cluster-state initial-clust
 
 impl Sources {
     /// Flags with URLs add listeners to the port of this node.
-    pub(super) fn node_with_peers(&self, settings: Settings) -> Result<Config, String> {
+    pub(super) fn set_up_with_peers(&self, setup: &mut Setup) -> Result<(), String> {
         if let Some(given) = FOUNDING.split(' ').find_map(|name| self.get(name)) {
             return Err(format!("{given} is for a node without --peers, --id and --listen: use one kind"));
         }
-        let (mut contacts, id) = (settings.cluster.peers.clone(), settings.node.id as usize);
-        let mut members = vec![None; contacts.len()];
-        let address = contacts.remove(id - 1);
-        let client_urls = self.urls("advertise-client-urls", None)?.as_deref().map(texts);
-        members[id - 1] = client_urls.clone().map(|client_urls| Member {
-            name: format!("node-{id}"),
-            peer_urls: vec![peer_url(&address, &settings)],
-            client_urls,
-        });
-        let (listeners, own) =
-            (self.shared_listeners(&settings)?, Advertised { name: None, address, client_urls });
-        let setup = Setup { settings, listeners, members, own, contacts, ..Setup::default() };
-        Ok(Config { setup, ..Config::default() })
+        let id = setup.settings.node.id as usize;
+        setup.contacts = setup.settings.cluster.peers.clone();
+        setup.members = vec![None; setup.contacts.len()];
+        setup.own.address = setup.contacts.remove(id - 1);
+        self.add_listeners(setup, false)?;
+        if let Some(client_urls) = setup.own.client_urls.clone() {
+            let peer_urls = vec![peer_url(&setup.own.address, &setup.settings)];
+            setup.members[id - 1] = Some(Member { name: format!("node-{id}"), peer_urls, client_urls });
+        }
+        Ok(())
     }
 
     /// The cluster of a node with `--join` is not known yet, so the settings name only itself.
-    pub(super) fn joiner(&self, mut settings: Settings) -> Result<Config, String> {
+    pub(super) fn set_up_joiner(&self, config: &mut Config) -> Result<(), String> {
         let given = self.parsed("initial-advertise-peer-urls", |urls| {
             let first = urls.to_str().and_then(|urls| address_of(urls.split(',').next()?.trim()));
             first.ok_or_else(|| format!("{urls:?} is neither a URL nor HOST:PORT"))
         })?;
-        let address = given.or(settings.node.listen.clone().filter(|listen| !is_unspecified(listen)));
-        let address =
-            address.ok_or("--join needs --initial-advertise-peer-urls: the address that was added")?;
-        (settings.cluster.peers, settings.node.id) = (vec![address.clone()], 1);
-        let has_member_dir = self.get("listen-peer-urls").is_some();
-        let (listeners, client_urls) = if has_member_dir {
-            (self.separate_listeners(&mut settings)?, self.client_urls()?)
-        } else {
-            (
-                self.shared_listeners(&settings)?,
-                self.urls("advertise-client-urls", None)?.as_deref().map(texts),
-            )
-        };
-        let own = Advertised { name: self.text("name"), address, client_urls };
-        let setup = Setup { settings, listeners, own, ..Setup::default() };
-        Ok(Config { setup, has_member_dir, ..Config::default() })
+        let listen = config.setup.settings.node.listen.clone().filter(|listen| !is_unspecified(listen));
+        let missing = "--join needs --initial-advertise-peer-urls: the address that was added";
+        config.has_member_dir = self.get("listen-peer-urls").is_some();
+        self.set_up_alone(config, self.text("name"), given.or(listen).ok_or(missing)?)
     }
 
     /// The plan takes the cluster of a node with etcd's settings from its founders or from its directory.
-    pub(super) fn member(&self, mut settings: Settings) -> Result<Config, String> {
-        let founders = Founders {
+    pub(super) fn set_up_member(&self, config: &mut Config) -> Result<(), String> {
+        config.founders = Some(Founders {
             token: self.text("initial-cluster-token").unwrap_or(TOKEN_DEFAULT.into()),
             listed: self.parsed("initial-cluster", |list| parse_founders(&list.to_string_lossy()))?,
             advertised: self.urls("initial-advertise-peer-urls", None)?,
-        };
-        let origin = match self.text("initial-cluster-state").as_deref() {
+        });
+        config.setup.origin = match self.text("initial-cluster-state").as_deref() {
             None | Some("new") => Origin::InitialCluster,
             Some("existing") => Origin::Existing,
-            Some(other) => {
-                return Err(format!("--initial-cluster-state: {other:?} is neither new nor existing"));
-            }
+            Some(it) => return Err(format!("--initial-cluster-state: {it:?} is neither new nor existing")),
         };
-        let (name, address) =
-            (self.text("name").or(Some(NAME_DEFAULT.into())), PEER_ADDRESS_DEFAULT.to_owned());
-        (settings.cluster.peers, settings.node.id) = (vec![address.clone()], 1);
-        let listeners = self.separate_listeners(&mut settings)?;
-        let own = Advertised { name, address, client_urls: self.client_urls()? };
-        let setup = Setup { settings, listeners, own, origin, ..Setup::default() };
-        Ok(Config { setup, founders: Some(founders), has_member_dir: true, is_forced: false })
+        config.has_member_dir = true;
+        let name = self.text("name").unwrap_or(setup::NAME_DEFAULT.into());
+        self.set_up_alone(config, Some(name), setup::PEER_ADDRESS_DEFAULT.into())
     }
 
-    fn client_urls(&self) -> Result<Option<Vec<String>>, String> {
-        let listened = self.urls("listen-client-urls", Some(CLIENT_URL_DEFAULT))?;
-        Ok(self.urls("advertise-client-urls", None)?.or(listened).as_deref().map(texts))
+    /// Makes the node a cluster of its own, as a placeholder.
+    fn set_up_alone(&self, config: &mut Config, name: Option<String>, address: String) -> Result<(), String> {
+        let setup = &mut config.setup;
+        (setup.settings.cluster.peers, setup.settings.node.id) = (vec![address.clone()], 1);
+        setup.own = Advertised { name, address, client_urls: None };
+        self.add_listeners(setup, config.has_member_dir)
     }
 
-    /// One port for clients and peers, and further listeners for clients.
-    fn shared_listeners(&self, settings: &Settings) -> Result<Vec<(Place, Port)>, String> {
-        let shared = (Place::Tcp(settings.listen().to_owned()), Port::default());
-        Ok([vec![shared], self.listeners(None, None)?].concat())
-    }
-
-    /// The listeners for clients, and those for peers.
-    fn separate_listeners(&self, settings: &mut Settings) -> Result<Vec<(Place, Port)>, String> {
-        let listeners = self.listeners(Some(CLIENT_URL_DEFAULT), Some(PEER_URL_DEFAULT))?;
-        let first = listeners.iter().find_map(|(place, _)| place.address());
-        settings.node.listen = first.filter(|it| !it.ends_with(":0")).map(Into::into);
-        Ok(listeners)
+    /// Sets the listeners and the client URLs. Unless they `are_separate`, clients and peers share one port.
+    fn add_listeners(&self, setup: &mut Setup, are_separate: bool) -> Result<(), String> {
+        let mut listened = None;
+        if are_separate {
+            setup.listeners = self.listeners(Some(CLIENT_URL_DEFAULT), Some(setup::PEER_URL_DEFAULT))?;
+            let first = setup.listeners.iter().find_map(|(place, _)| place.address());
+            setup.settings.node.listen = first.filter(|it| !it.ends_with(":0")).map(Into::into);
+            listened = self.urls("listen-client-urls", Some(CLIENT_URL_DEFAULT))?;
+        } else {
+            setup.listeners = vec![(Place::Tcp(setup.settings.listen().into()), Port::default())];
+            setup.listeners.extend(self.listeners(None, None)?);
+        }
+        setup.own.client_urls = self.urls("advertise-client-urls", None)?.or(listened).as_deref().map(texts);
+        Ok(())
     }
 
     /// The listeners of all lists, with these defaults. URLs of one list with the same address share one.
@@ -137,9 +115,8 @@ impl Sources {
     }
 }
 
-/// The peer URLs of each name in `--initial-cluster`.
-fn parse_founders(list: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let mut founders = BTreeMap::<_, Vec<_>>::new();
+fn parse_founders(list: &str) -> Result<Listed, String> {
+    let mut founders = Listed::new();
     for item in list.split(',').map(str::trim).filter(|item| !item.is_empty()) {
         let (name, url) = item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=URL"))?;
         founders.entry(name.trim().to_owned()).or_default().push(Url::parse(url)?);

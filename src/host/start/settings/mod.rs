@@ -19,7 +19,7 @@ use distribkv_env::os::cgroup;
 use distribkv_shard::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 
 use super::directory::{Directory, has_identity};
-use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin};
+use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin, Setup};
 use super::stored::Stored;
 use given::Source;
 use row::{Kind, Row};
@@ -78,23 +78,26 @@ impl Sources {
             settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
         if !self.has_peers {
-            self.adjust_member(&mut settings.node, is_joiner, &mut notices)?;
+            notices.extend(self.adjust_member(&mut settings.node, is_joiner)?);
         } else if settings.cluster.peers.is_empty() && self.get("config").is_none() {
             settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
             settings.node.id = settings.node.id.max(1);
         }
-        let data_dir = settings.data_dir();
-        place_generated_files(&mut settings.node, &data_dir)?;
-        let mut config = match (self.has_peers, is_joiner) {
-            (true, _) => self.validate(&settings).and_then(|()| self.node_with_peers(settings))?,
-            (false, true) => self.joiner(settings)?,
-            (false, false) => self.member(settings)?,
-        };
+        place_generated_files(&settings.data_dir(), &mut settings.node)?;
+        let setup = Setup { settings, warnings: notices, ..Setup::default() };
+        let mut config = Config { setup, is_forced, ..Config::default() };
+        if self.has_peers {
+            self.validate(&config.setup.settings)?;
+            self.set_up_with_peers(&mut config.setup)?;
+        } else if is_joiner {
+            self.set_up_joiner(&mut config)?;
+        } else {
+            self.set_up_member(&mut config)?;
+        }
         self.validate(&config.setup.settings)?;
         if let Some(join) = join {
             (config.setup.contacts, config.setup.origin) = (join.addresses, Origin::Join);
         }
-        (config.setup.warnings, config.is_forced) = (notices, is_forced);
         Ok(config)
     }
 
@@ -109,12 +112,9 @@ impl Sources {
     }
 
     /// Adds etcd's default directory, and adjusts the values that only a node with `--peers` refuses.
-    fn adjust_member(
-        &self,
-        node: &mut Node,
-        is_joiner: bool,
-        notices: &mut Vec<String>,
-    ) -> Result<(), String> {
+    /// Returns notices.
+    fn adjust_member(&self, node: &mut Node, is_joiner: bool) -> Result<Vec<String>, String> {
+        let mut notices = Vec::new();
         if node.data_dir.is_none() {
             let name = self.text("name").or((!is_joiner).then(|| NAME_DEFAULT.into()));
             node.data_dir = Some(format!("{}.etcd", name.ok_or("--join needs --name or --data-dir")?).into());
@@ -127,11 +127,10 @@ impl Sources {
         let lacks_ca = node.peer_cert_file.is_some() && node.peer_trusted_ca_file.is_none();
         if is_alone && lacks_ca && !node.peer_client_cert_auth {
             node.peer_trusted_ca_file = node.peer_cert_file.clone();
-            notices.push(
-                "no --peer-trusted-ca-file: peers need a certificate that is in --peer-cert-file".into(),
-            );
+            let notice = "no --peer-trusted-ca-file: peers need a certificate that is in --peer-cert-file";
+            notices.push(notice.into());
         }
-        Ok(())
+        Ok(notices)
     }
 
     /// Names the source of an invalid setting.
@@ -187,7 +186,7 @@ fn names_cluster(own: &Settings) -> bool {
 
 /// Sets the paths for `--auto-tls` and `--peer-auto-tls`. As in etcd, given files turn the flag of their side
 /// off.
-fn place_generated_files(node: &mut Node, data_dir: &Path) -> Result<(), String> {
+fn place_generated_files(data_dir: &Path, node: &mut Node) -> Result<(), String> {
     let paths =
         |side| ["cert.pem", "key.pem"].map(|name| Some(data_dir.join(FIXTURES_DIR).join(side).join(name)));
     node.auto_tls &= node.cert_file.is_none() && node.key_file.is_none();

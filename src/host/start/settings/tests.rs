@@ -4,29 +4,42 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use distribkv_edge::connection::port::Role;
-use distribkv_shard::config::built_in_profile;
+use distribkv_shard::config::{PROFILE_NAMES, built_in_profile};
 
 use super::*;
-use crate::host::start::directory::{Content, Directory};
+use crate::host::start::directory::Content;
 use crate::host::start::plan::place;
-use crate::host::start::setup::Setup;
 use crate::host::start::url::Place;
 
-/// The node in an empty directory.
-fn resolve(environment: &str, line: &str) -> Result<Setup, String> {
-    let (rest, flags) = split_flags(line.split_whitespace().map(Into::into).collect());
+/// The node of a command line in an empty directory. `FILE` stands for a file with this text.
+fn resolve(line: &str, text: &str) -> Result<Setup, String> {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, text).expect("it is writable");
+    let line = line.replace("=FILE", &format!("={}", file.path().display()));
+    let (environment, words): (Vec<_>, _) = line.split_whitespace().partition(|it| it.starts_with("ETCD_"));
+    let (rest, flags) = split_flags(words.into_iter().map(Into::into).collect());
     if !rest.is_empty() {
         return Err(format!("left to the parser: {rest:?}"));
     }
-    let pairs = environment.split_whitespace().filter_map(|pair| pair.split_once('='));
-    let mut sources =
-        Sources::read(variables(pairs.map(|(name, value)| (name.into(), value.into()))), flags)?;
+    let pairs = environment.iter().filter_map(|pair| pair.split_once('='));
+    let mut sources = Sources::read(variables(pairs.map(|(name, it)| (name.into(), it.into()))), flags)?;
     let config = sources.merge(sources.has_member_variables())?;
     sources.check_protections(&config.setup)?;
-    let directory =
-        Directory { store: Directory::store_of(&config), content: Content::Empty, is_forced: false };
+    let store = Directory::store_of(&config);
+    let directory = Directory { store, content: Content::Empty, is_forced: false };
     sources.check_directory(&directory)?;
     place(&config, &directory).map_err(|exit| exit.to_string())
+}
+
+/// Resolves a node, and asserts each `KEY=VALUE` of its settings.
+#[track_caller]
+fn assert_fields(line: &str, text: &str, expected: &str) -> Setup {
+    let setup = resolve(line, text).expect(line);
+    for (key, value) in expected.split_whitespace().map(|pair| pair.split_once('=').expect(pair)) {
+        let found = ["cluster", "node"].iter().find_map(|it| setup.settings.value(&format!("{it}.{key}")));
+        assert_eq!(found.expect(key).to_string().replace('"', ""), value, "{key} with {line}");
+    }
+    setup
 }
 
 #[test]
@@ -47,16 +60,10 @@ fn every_field_has_one_row() {
 fn values_have_units_and_lists_add_up() {
     let line = "--id 2 --peers a:1,http://b:2/, -peers c:3 --no-pin --election-timeout-ms 2s --heartbeat-ms \
                 50 --memory-bytes 2GiB --quota-backend-bytes=500MB --data-dir ~/kv --profile dev";
-    let Settings { cluster, node } = resolve("", line).expect("valid").settings;
-    assert_eq!(
-        (cluster.election_timeout_ms, cluster.heartbeat_ms, cluster.peers.join(",")),
-        (2000, 50, "a:1,b:2,c:3".into())
-    );
-    assert_eq!(
-        (node.id, node.pin, node.memory_bytes, node.quota_backend_bytes),
-        (2, false, 2 << 30, 500_000_000)
-    );
-    assert_eq!((node.data_dir, node.spin_us), (std::env::home_dir().map(|home| home.join("kv")), 0));
+    let expected = "election_timeout_ms=2000 heartbeat_ms=50 peers=[a:1,b:2,c:3] id=2 pin=false spin_us=0 \
+                    memory_bytes=2147483648 quota_backend_bytes=500000000";
+    let node = assert_fields(line, "", expected).settings.node;
+    assert_eq!(node.data_dir, std::env::home_dir().map(|home| home.join("kv")));
     let bytes = OsStr::from_bytes(b"/data/\xff");
     let mut sources =
         Sources::read(Vec::new(), split_flags(vec!["--data-dir".into(), bytes.into()]).1).expect("valid");
@@ -65,19 +72,12 @@ fn values_have_units_and_lists_add_up() {
 
 #[test]
 fn a_variable_removes_no_protection_of_a_toml_file_and_a_default_none_of_a_variable() {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let text = "[node]\ncert_file = 'c'\nkey_file = 'k'\ntrusted_ca_file = 'ca'\nclient_cert_auth = false\n\
                 auth_token_ttl_s = 7\nmemory_bytes = '1 GiB'\n[cluster]\npeers = 'h:1'";
-    std::fs::write(&file, text).expect("it is writable");
-    for (flag, ttl) in [("--profile", 9), ("--config", 7)] {
-        let environment = "ETCD_TRUSTED_CA_FILE=other ETCD_CLIENT_CERT_AUTH=1 ETCD_AUTH_TOKEN_TTL=9";
-        let node = resolve(environment, &format!("--id 1 {flag} {}", file.path().display()))
-            .expect(flag)
-            .settings
-            .node;
-        assert_eq!((node.trusted_ca_file, node.client_cert_auth), (Some("ca".into()), true));
-        assert_eq!((node.auth_token_ttl_s, node.memory_bytes), (ttl, 1 << 30));
-    }
+    let line = "ETCD_TRUSTED_CA_FILE=other ETCD_CLIENT_CERT_AUTH=1 ETCD_AUTH_TOKEN_TTL=9 --id 1";
+    let both = "trusted_ca_file=ca client_cert_auth=true memory_bytes=1073741824";
+    assert_fields(&format!("{line} --profile=FILE"), text, &format!("{both} auth_token_ttl_s=9"));
+    assert_fields(&format!("{line} --config=FILE"), text, &format!("{both} auth_token_ttl_s=7"));
 }
 
 /// A configuration file overrides the profile.
@@ -99,138 +99,95 @@ fn founders_are_sorted_by_name_and_each_url_gets_a_listener() {
                 --listen-peer-urls=http://0.0.0.0:1 --listen-client-urls http://h2:2,unix:///run/kv \
                 --enable-pprof --snapshot-count 5 --experimental-new-thing=1 -election-timeout 500 \
                 --quota-backend-bytes -1 --experimental-watch-progress-notify-interval=5s";
-    let Setup { settings, listeners, members, warnings: notices, .. } =
-        resolve("", line).expect("valid flags");
-    assert_eq!(
-        (settings.node.id, &settings.cluster.peers[..]),
-        (2, &["h1:1", "h2:1", "h3:1"].map(String::from)[..])
-    );
-    assert_eq!(
-        (settings.cluster.election_timeout_ms, settings.node.watch_progress_notify_interval_ms),
-        (500, 5000)
-    );
-    assert_eq!(settings.data_dir(), PathBuf::from("b.etcd/member"));
-    let listeners: Vec<_> = listeners.into_iter().map(|(place, port)| (place, port.role)).collect();
-    let (tcp, unix) = (|address: &str| Place::Tcp(address.into()), Place::Unix("/run/kv".into()));
-    assert_eq!(
-        listeners,
-        [(tcp("h2:2"), Role::Clients), (unix, Role::Clients), (tcp("0.0.0.0:1"), Role::Peers)]
-    );
+    let expected = "id=2 peers=[h1:1,h2:1,h3:1] election_timeout_ms=500 data_dir=b.etcd/member \
+                    watch_progress_notify_interval_ms=5000";
+    let Setup { listeners, members, warnings, .. } = assert_fields(line, "", expected);
+    let (places, roles): (Vec<_>, Vec<_>) = listeners.into_iter().map(|(at, port)| (at, port.role)).unzip();
+    let tcp = |address: &str| Place::Tcp(address.into());
+    assert_eq!(places, [tcp("h2:2"), Place::Unix("/run/kv".into()), tcp("0.0.0.0:1")]);
+    assert_eq!(roles, [Role::Clients, Role::Clients, Role::Peers]);
     assert_eq!(members[1].as_ref().expect("a member").peer_urls, ["http://h2:1", "http://other:1"]);
-    assert_eq!(
-        notices,
-        ["ignoring these settings of etcd: --enable-pprof, --snapshot-count, --experimental-new-thing"]
-    );
+    let ignored = "--enable-pprof, --snapshot-count, --experimental-new-thing";
+    assert_eq!(warnings, [format!("ignoring these settings of etcd: {ignored}")]);
 }
 
 #[test]
 fn a_flag_overrides_the_file_and_the_file_a_variable() {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let text = "\u{feff}name: 'file'\r\nmax-txn-ops: 200\r\nheartbeat-interval: 20\r\nwal-dir:\r\n\
                 watch-progress-notify-interval: 5000000000\r\nlisten-client-urls: https://h:1\r\n\
                 client-transport-security:\r\n  cert-file: c\r\n  key-file: k\r\n  \
                 client-cert-auth: false\r\n\
                 peer-transport-security:\r\n  auto-tls: false\r\nlog-outputs: [stderr]\r\n";
-    std::fs::write(&file, text).expect("it is writable");
-    let environment = "ETCD_NAME=variable ETCD_MAX_TXN_OPS=100 ETCD_DATA_DIR=dir ETCD_LOG_FORMAT=console";
-    let line = format!("--config-file {} --heartbeat-interval=30", file.path().display());
-    let Setup { settings: Settings { cluster, node }, members, .. } =
-        resolve(environment, &line).expect("valid");
-    assert_eq!(
-        (node.max_txn_ops, cluster.heartbeat_ms, node.watch_progress_notify_interval_ms),
-        (200, 30, 5000)
-    );
-    assert_eq!((node.data_dir, node.cert_file), (Some("dir/member".into()), Some("c".into())));
-    assert_eq!(members[0].as_ref().expect("a member").name, "file");
+    let line = "ETCD_NAME=variable ETCD_MAX_TXN_OPS=100 ETCD_DATA_DIR=dir ETCD_LOG_FORMAT=console \
+                --config-file=FILE --heartbeat-interval=30";
+    let expected = "max_txn_ops=200 heartbeat_ms=30 watch_progress_notify_interval_ms=5000 \
+                    data_dir=dir/member cert_file=c";
+    assert_eq!(assert_fields(line, text, expected).members[0].as_ref().expect("a member").name, "file");
 }
 
 #[test]
-fn a_file_may_have_merge_keys_and_the_booleans_of_older_yaml() {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    let text = "ca: &ca {trusted-ca-file: ca, client-cert-auth: yes, key-file: other}\n\
-                client-transport-security: {cert-file: c, key-file: k, <<: [*ca], auto-tls: no}\n\
-                listen-client-urls: https://h:1\nproxy: off\n";
-    std::fs::write(&file, text).expect("it is writable");
-    let node = resolve("", &format!("--config-file {}", file.path().display())).expect("valid").settings.node;
-    assert_eq!((node.trusted_ca_file, node.key_file), (Some("ca".into()), Some("k".into())));
-    assert!(node.client_cert_auth);
-    let beside = resolve(&format!("ETCD_CONFIG_FILE={}", file.path().display()), "--id 1 --peers h:1");
-    assert!(beside.expect_err("the file is that of an etcd").contains("ETCD_CONFIG_FILE is not followed"));
+fn a_file_may_have_merge_keys_any_letter_case_and_the_booleans_of_older_yaml() {
+    let text = "ca: &ca {trusted-CA-file: ca, client-cert-auth: yes, key-file: other}\n\
+                Client-Transport-Security: {cert-file: c, key-file: k, <<: [*ca], auto-tls: no}\n\
+                Listen-Client-URLs: https://h:1\nproxy: off\n";
+    assert_fields("--config-file=FILE", text, "trusted_ca_file=ca key_file=k client_cert_auth=true");
 }
 
 #[test]
 fn flags_may_be_empty_zero_or_repeated_as_templates_write_them() {
     let line = "--listen-client-urls http://h:1,http://h:1 --listen-metrics-urls= --max-txn-ops=5 \
                 --max-txn-ops=6 --watch-progress-notify-interval=0s";
-    let Setup { settings: Settings { node, .. }, listeners, .. } = resolve("", line).expect("valid");
-    assert_eq!((node.max_txn_ops, node.watch_progress_notify_interval_ms), (6, 600_000));
-    assert_eq!(listeners.len(), 2);
+    let setup = assert_fields(line, "", "max_txn_ops=6 watch_progress_notify_interval_ms=600000");
+    assert_eq!(setup.listeners.len(), 2);
 }
 
 #[test]
 fn a_node_with_peers_ignores_the_variables_of_an_etcd_beside_it() {
-    let environment = "ETCD_NAME=a ETCD_DATA_DIR=/etcd ETCD_HEARTBEAT_INTERVAL=50 ETCD_FORCE_NEW_CLUSTER=1";
-    let resolved =
-        resolve(environment, "--id 1 --peers h:1 --listen-metrics-urls http://h:2").expect("valid");
-    assert_eq!(
-        (resolved.settings.data_dir(), resolved.settings.cluster.heartbeat_ms),
-        ("./data/node-1".into(), 100)
-    );
-    assert_eq!(resolved.listeners.len(), 2);
-    assert!(resolved.warnings[0].contains("ETCD_DATA_DIR"), "{:?}", resolved.warnings);
+    let line = "ETCD_NAME=a ETCD_DATA_DIR=/etcd ETCD_HEARTBEAT_INTERVAL=50 ETCD_FORCE_NEW_CLUSTER=1 \
+                --id 1 --peers h:1 --listen-metrics-urls http://h:2";
+    let setup = assert_fields(line, "", "data_dir=./data/node-1 heartbeat_ms=100");
+    assert_eq!(setup.listeners.len(), 2);
+    assert!(setup.warnings[0].contains("ETCD_DATA_DIR"), "{:?}", setup.warnings);
 }
 
 #[test]
 fn a_wrong_setting_is_named_with_its_cause() {
-    for (environment, line, cause) in [
-        ("", "--name a --initial-cluster b=http://h:1", "a is not in --initial-cluster, which has b"),
-        ("", "--name a --initial-cluster http://h:1", "is not NAME=URL"),
-        ("", "--name a --initial-cluster a=http://h:1,b=http://h:1", "--initial-cluster: names h:1 twice"),
+    for (line, cause) in [
+        ("--name a --initial-cluster b=http://h:1", "a is not in --initial-cluster, which has b"),
+        ("--name a --initial-cluster http://h:1", "is not NAME=URL"),
+        ("--name a --initial-cluster a=http://h:1,b=http://h:1", "--initial-cluster: names h:1 twice"),
         (
-            "",
-            "--initial-cluster default=http://127.0.0.1:1 --initial-advertise-peer-urls http://127.0.0.2:1",
+            "--initial-cluster default=http://[::1]:1 --initial-advertise-peer-urls http://127.0.0.2:1",
             "lacks",
         ),
-        ("", "--listen-client-urls localhost:1", "--listen-client-urls: \"localhost:1\" is no URL"),
-        ("", "--listen-client-urls https://h:1", "set --cert-file"),
-        ("", "--name --max-txn-ops 5", "--name needs a value"),
-        ("", "--name a --cert-file c --key-file k", "no listener uses it"),
-        ("", "--name a --peers h:1 --id 1", "use one kind"),
-        ("", "--name a --force-new-cluster=maybe", "neither true nor false"),
-        ("", "--name a --initial-cluster=", "a is not in --initial-cluster"),
-        ("", "--id 1 --peers h:1 --cert-file=", "--cert-file is empty"),
-        ("", "--name a --peer-auto-tls --peer-trusted-ca-file ca", "verifies no peer"),
-        ("", "--name a --initial-cluster-state old", "neither new nor existing"),
-        ("", "--name a --bcrypt-cost 14", "the cost is always 10"),
-        ("", "--nmae a", "--nmae"),
-        ("", "--id 4 --peers a:1,b:2,c:3", "--id: is 4"),
-        ("", "--id 1 --peers a:1,b", "--peers: \"b\": the port is missing"),
-        ("", "--id 1 --peers=", "--peers: \"\": there is no address"),
-        ("", "--listen https://a:1", "--listen: \"https://a:1\": omit https://"),
-        ("", "--heartbeat-ms fast", "500ms"),
-        ("", "--memory-bytes 2X", "2GiB"),
-        ("", "--data-dir=~bob/kv", "./~bob/kv"),
-        ("", "--profile fast", "low-latency, throughput"),
-        ("ETCD_NAME=a ETCD_DISCOVERY_SRV=example.org", "", "variable ETCD_DISCOVERY_SRV"),
-        ("ETCD_NAME=a ETCD_MAX_TXN_OPS=many", "", "variable ETCD_MAX_TXN_OPS: invalid value"),
-        ("ETCD_NAME=a ETCD_ELECTION_TIMEOUT=1", "", "(variable ETCD_ELECTION_TIMEOUT): is 1"),
+        ("--listen-client-urls localhost:1", "--listen-client-urls: \"localhost:1\" is no URL"),
+        ("--listen-client-urls https://h:1", "set --cert-file"),
+        ("--name --max-txn-ops 5", "--name needs a value"),
+        ("--name a --cert-file c --key-file k", "no listener uses it"),
+        ("--name a --peers h:1 --id 1", "use one kind"),
+        ("--name a --force-new-cluster=maybe", "neither true nor false"),
+        ("--name a --initial-cluster=", "a is not in --initial-cluster"),
+        ("--id 1 --peers h:1 --cert-file=", "--cert-file is empty"),
+        ("--name a --peer-auto-tls --peer-trusted-ca-file ca", "verifies no peer"),
+        ("--name a --initial-cluster-state old", "neither new nor existing"),
+        ("--name a --bcrypt-cost 14", "the cost is always 10"),
+        ("--nmae a", "--nmae"),
+        ("--id 4 --peers a:1,b:2,c:3", "--id: is 4"),
+        ("--id 1 --peers a:1,b", "--peers: \"b\": the port is missing"),
+        ("--id 1 --peers=", "--peers: \"\": there is no address"),
+        ("--listen https://a:1", "--listen: \"https://a:1\": omit https://"),
+        ("--heartbeat-ms fast", "500ms"),
+        ("--memory-bytes 2X", "2GiB"),
+        ("--data-dir=~bob/kv", "./~bob/kv"),
+        ("--profile fast", "low-latency, throughput"),
+        ("ETCD_CONFIG_FILE=FILE --id 1 --peers h:1", "ETCD_CONFIG_FILE is not followed"),
+        ("ETCD_NAME=a ETCD_DISCOVERY_SRV=example.org", "variable ETCD_DISCOVERY_SRV"),
+        ("ETCD_NAME=a ETCD_MAX_TXN_OPS=many", "variable ETCD_MAX_TXN_OPS: invalid value"),
+        ("ETCD_NAME=a ETCD_ELECTION_TIMEOUT=1", "(variable ETCD_ELECTION_TIMEOUT): is 1"),
     ] {
-        let error = resolve(environment, line).expect_err(line);
-        assert!(error.contains(cause), "{environment} {line}: {error}");
+        let error = resolve(line, "").expect_err(line);
+        assert!(error.contains(cause), "{line}: {error}");
     }
-}
-
-fn resolve_file(text: &str, environment: &str, flags: &str) -> Result<Setup, String> {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&file, text).expect("it is writable");
-    resolve(environment, &format!("--config-file {} {flags}", file.path().display()))
-}
-
-#[test]
-fn the_keys_of_a_file_have_any_letter_case() {
-    let text = "Listen-Client-URLs: https://h:1\n\
-                Client-Transport-Security: {cert-file: c, key-file: k, trusted-CA-file: ca}";
-    assert_eq!(resolve_file(text, "", "").expect("valid").settings.node.trusted_ca_file, Some("ca".into()));
 }
 
 #[test]
@@ -239,23 +196,17 @@ fn settings_beside_a_file_apply_if_they_lose_nothing() {
                 discovery-config: {token: '', client: {}}\n\
                 client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca}";
     let flags = "--data-dir other --listen-client-urls https://h:2 --trusted-ca-file ca --client-cert-auth";
-    assert_eq!(
-        resolve_file(text, "", flags).expect("valid").settings.data_dir(),
-        PathBuf::from("other/member")
-    );
+    assert_fields(&format!("--config-file=FILE {flags}"), text, "data_dir=other/member");
 }
 
 #[test]
 fn values_are_read_as_etcd_reads_them() {
     let text = "name: a\nmax-txn-ops: 5\nname: 2\nmax-txn-ops: 1_000\nquota-backend-bytes: 8.589934592e+09\n\
                 max-request-bytes: 33554432\nauth-token: jwt,priv-key=k,ttl=10m\n";
-    let flags = "--cert-file= --auth-token-ttl=0 --listen-client-urls http://[127.0.0.1]:0";
-    let Setup { settings: Settings { node, .. }, own, listeners, warnings: notices, .. } =
-        resolve_file(text, "", flags).expect("valid");
-    assert_eq!(
-        (node.max_txn_ops, node.quota_backend_bytes, node.max_request_bytes),
-        (1000, 8 << 30, 10 << 20)
-    );
-    assert_eq!((node.auth_token_ttl_s, node.cert_file, own.name), (600, None, Some("2".into())));
-    assert_eq!((&listeners[0].0, notices.len()), (&Place::Tcp("127.0.0.1:0".into()), 3));
+    let line = "--config-file=FILE --cert-file= --auth-token-ttl=0 --listen-client-urls http://[127.0.0.1]:0";
+    let expected = "max_txn_ops=1000 quota_backend_bytes=8589934592 max_request_bytes=10485760 \
+                    auth_token_ttl_s=600 cert_file=null";
+    let Setup { own, listeners, warnings, .. } = assert_fields(line, text, expected);
+    assert_eq!((own.name, warnings.len()), (Some("2".into()), 3));
+    assert_eq!(listeners[0].0, Place::Tcp("127.0.0.1:0".into()));
 }
