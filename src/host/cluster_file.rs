@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use distribkv_base::ids::NodeId;
+use distribkv_log::OpenError;
 use distribkv_log::metadata::etcd_guard;
-use distribkv_log::{Disagreement, OpenError};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::Catalog;
 
@@ -21,13 +21,9 @@ pub use crate::host::start::{directory::has_identity, founding::write};
 /// Writes the settings that the cluster id is made of, and the guard against etcd, if the directory does not
 /// have them yet. A running node needs neither, so a failure is only logged.
 pub fn write_or_warn(dir: &Path, cluster: &Cluster) {
-    for (what, written) in [
-        ("the file with the cluster settings", write(dir, cluster)),
-        (
-            "member/snap/db, which keeps etcd out of this directory",
-            etcd_guard::write(etcd_guard::data_dir_of(dir)),
-        ),
-    ] {
+    let settings = ("the file with the cluster settings", write(dir, cluster));
+    let guard = etcd_guard::write(etcd_guard::data_dir_of(dir));
+    for (what, written) in [settings, ("member/snap/db, which keeps etcd out of this directory", guard)] {
         if let Err(error) = written {
             tracing::warn!(dir = %dir.display(), %error, "cannot write {what}: the next start tries again");
         }
@@ -60,13 +56,7 @@ pub fn stored_members(dir: &Path) -> Result<Option<(Catalog, NodeId)>, Exit> {
 /// remedy.
 #[must_use]
 pub fn explained(exit: Exit, asked: &Cluster) -> Exit {
-    use Disagreement::{Cluster, Nodes, Shards};
-    if let Exit::Open { dir, source: OpenError::Disagrees { what, .. } } = &exit
-        && matches!(what, Cluster { .. } | Nodes { .. } | Shards { .. })
-        && let Ok(Some(node)) = read(dir)
-    {
-        let text = founding::explain(dir, &node.identity, node.founding.as_ref(), asked);
-        return Exit::Message { code: exit.code(), text };
-    }
-    exit
+    let Exit::Open { dir, source: OpenError::Disagrees { what, .. } } = &exit else { return exit };
+    let node = read(dir).ok().flatten();
+    node.and_then(|node| founding::explain(dir, &node, asked, what)).unwrap_or(exit)
 }

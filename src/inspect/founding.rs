@@ -12,13 +12,12 @@ use super::mirrored_file::MirroredCopies;
 /// The most bytes that are read of `cluster.toml`.
 const BYTES_MAX: usize = 64 << 10;
 
-#[derive(Debug)]
-pub enum Founding {
-    Known(Cluster),
-    /// No copy has it, and the flags of the node may not name it.
-    Lost,
-    /// The flags or the catalog have it.
-    Unrecorded,
+#[derive(Clone, Debug)]
+pub struct Founding {
+    /// The settings that the origin is a hash of. `None`: they are lost, or only version 0.1 has run here.
+    pub cluster: Option<Cluster>,
+    /// Whether they are lost although neither the flags nor the catalog may have them.
+    pub is_lost: bool,
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<Cluster> {
@@ -31,18 +30,14 @@ pub(crate) fn read(files: &impl Files, identity: &Identity, findings: &mut Vec<F
     let copies = MirroredCopies::read(files, "", MirroredKind::Founding);
     let own = |bytes: &[u8]| decode(bytes).filter(|it| xxh3_64(it.origin().as_bytes()) == identity.origin.0);
     let mirrored = copies.copies.iter().find_map(|copy| own(copy.payload()?));
+    let cluster = mirrored.or_else(|| own(&files.read(CLUSTER_FILE, 0, BYTES_MAX).ok()?));
     // Only a store with etcd's settings has this file. Those of a conversion do not name its cluster.
-    let is_needed = || !identity.has_members() && files.len("snap/db").is_ok();
-    let founding = match mirrored.or_else(|| own(&files.read(CLUSTER_FILE, 0, BYTES_MAX).ok()?)) {
-        Some(cluster) => Founding::Known(cluster),
-        None if is_needed() => Founding::Lost,
-        None => Founding::Unrecorded,
-    };
-    match founding {
-        Founding::Lost => copies.findings(findings),
+    let is_lost = cluster.is_none() && !identity.has_members() && files.len("snap/db").is_ok();
+    if is_lost {
+        copies.findings(findings);
+    } else if !copies.are_missing() {
         // Earlier versions write no such file.
-        _ if copies.are_missing() => {}
-        _ => copies.findings_of_replaceable(findings),
+        copies.findings_of_replaceable(findings);
     }
-    founding
+    Founding { cluster, is_lost }
 }

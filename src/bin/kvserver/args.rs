@@ -45,8 +45,6 @@ pub struct Cli {
     /// members. It binds no port and changes nothing, so the node may run meanwhile.
     #[arg(long)]
     pub dry_run: bool,
-    #[arg(skip)]
-    pub node: NodeArgs,
 }
 
 const AFTER_HELP: &str = "Exit codes:
@@ -132,7 +130,6 @@ fn node_flags(sections: usize) -> Vec<Arg> {
     flags
 }
 
-/// The flags of `kvserver restore`.
 #[derive(Args)]
 #[command(args = node_flags(1))]
 pub struct RestoreArgs {
@@ -196,9 +193,6 @@ pub struct RestoreArgs {
     /// The temporary files are in TMPDIR, or else in /var/tmp.
     #[arg(long, conflicts_with = "from_data_dir")]
     pub dry_run: bool,
-    /// The node to restore. Its data directory must be empty or missing.
-    #[arg(skip)]
-    pub node: NodeArgs,
 }
 
 const VERIFY_HELP: &str =
@@ -214,7 +208,6 @@ Exit codes:
   4   fatal: both copies of a file are lost, the format is unknown, or no other node can repair it
   10  data directory in use";
 
-/// The flags of `kvserver verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// Path to the node's data directory.
@@ -222,7 +215,6 @@ pub struct VerifyArgs {
     pub data_dir: PathBuf,
 }
 
-/// The flags of `kvserver dump`.
 #[derive(Debug, Args)]
 pub struct DumpArgs {
     /// Path to the node's data directory.
@@ -273,7 +265,6 @@ Exit codes:
 
 Output to a terminal is coloured; NO_COLOR=1 turns colours off.";
 
-/// The flags of `kvserver tune`.
 #[derive(Args)]
 #[command(args = node_flags(1))]
 pub struct TuneArgs {
@@ -293,9 +284,6 @@ pub struct TuneArgs {
     /// Print all findings as one JSON object.
     #[arg(long)]
     pub json: bool,
-    /// The node that will run on this host.
-    #[arg(skip)]
-    pub node: NodeArgs,
 }
 
 /// A number of seconds, or a duration: 1 to 60 seconds.
@@ -311,7 +299,6 @@ fn segment_id(text: &str) -> Result<u64, String> {
         .map_err(|error| format!("{error}; expected hexadecimal digits, as in seg-ID.log"))
 }
 
-/// The flags of `kvserver local`.
 #[derive(Debug, Args)]
 pub struct LocalArgs {
     /// Number of nodes, from 1 to 7.
@@ -345,7 +332,6 @@ pub struct LocalArgs {
 }
 
 /// The settings on the command line.
-#[derive(Default)]
 pub struct NodeArgs {
     pub flags: Vec<Given>,
     /// Whether the program was started under the name `etcd`.
@@ -362,11 +348,6 @@ impl NodeArgs {
     /// The value of a flag, as a path.
     pub fn path(&self, flag: &str) -> Option<PathBuf> {
         path::expand(self.flags.iter().rev().find_map(|given| given.value_of(flag))?.into()).ok()
-    }
-
-    /// The settings of a node that is not started.
-    pub fn settings(&self) -> Result<Settings, String> {
-        setup_of(&self.merge()?.1).map(|setup| setup.settings).map_err(|exit| exit.to_string())
     }
 }
 

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::SourceDirectory;
-use distribkv::host::start::directory::{Content, Convertible, failure};
+use distribkv::host::start::directory::{Content, Convertible};
 use distribkv::host::start::setup::Setup;
+use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_archive::source::Image;
 use distribkv_edge::etcd_snapshot::HashCheck;

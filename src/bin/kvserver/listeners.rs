@@ -43,12 +43,8 @@ impl Bound {
     pub fn advertise(self, setup: &mut Setup) -> Vec<(Port, Listeners)> {
         let mut for_clients = self.listeners.values().take_while(|(port, _)| port.role == Role::Clients);
         if let Some(address) = for_clients.find_map(|(_, listeners)| listeners.addresses.first()) {
-            if setup
-                .listeners
-                .iter()
-                .find_map(|(place, _)| place.address())
-                .is_some_and(|it| it.ends_with(":0"))
-            {
+            let first = setup.listeners.iter().find_map(|(place, _)| place.address());
+            if first.is_some_and(|it| it.ends_with(":0")) {
                 setup.settings.node.listen = Some(address.to_string());
             }
             let of_members = setup.members.iter_mut().flatten().map(|member| &mut member.client_urls);

@@ -50,32 +50,32 @@ static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
 fn main() {
     defer_huge_pages();
     abort_on_panic();
-    let cli = parse_command_line();
+    let (cli, node) = parse_command_line();
     // A node resumes them when its heap has grown.
     if cli.command.is_some() {
         resume_huge_pages();
     }
     let code = match cli.command {
-        Some(Command::Local(args)) => local::run(&args),
-        Some(Command::Restore(args)) => report_result(restore::run(&args)),
-        Some(Command::Verify(args)) => inspect::verify(&args).unwrap_or_else(report),
-        Some(Command::Dump(args)) => report_result(inspect::dump(&args)),
-        Some(Command::Tune(args)) => report_result(tune::run(*args)),
-        None if cli.dry_run => report_result(start::dry_run(&cli.node)),
-        None => report_result(start::run(&cli.node)),
+        Some(Command::Local(args)) => Ok(local::run(&args)),
+        Some(Command::Restore(args)) => restore::run(&args, &node).map(|()| 0),
+        Some(Command::Verify(args)) => inspect::verify(&args),
+        Some(Command::Dump(args)) => inspect::dump(&args).map(|()| 0),
+        Some(Command::Tune(args)) => tune::run(&args, node).map(|()| 0),
+        None if cli.dry_run => start::dry_run(&node).map(|()| 0),
+        None => start::run(&node).map(|()| 0),
     };
-    output::exit(code);
+    output::exit(code.unwrap_or_else(|exit| exit_with(&exit)));
 }
 
 /// Parses the flags of `kvserver` and those of etcd, or exits.
-fn parse_command_line() -> Cli {
+fn parse_command_line() -> (Cli, NodeArgs) {
     let command = std::env::args_os().nth(1).unwrap_or_default();
     if let Some(command @ ("gateway" | "grpc-proxy")) = command.to_str() {
-        output::exit(report(Exit::Usage(format!(
+        exit_with(&Exit::Usage(format!(
             "`etcd {command}` is a proxy, which kvserver does not include. Run it from a release of etcd, \
              with these nodes as its --endpoints. Or connect the clients to the nodes, directly or through \
              a TCP load balancer"
-        ))));
+        )));
     }
     let all: Vec<_> = std::env::args_os().collect();
     let has_node = !["local", "verify", "dump", "help"].iter().any(|name| command == *name);
@@ -88,30 +88,19 @@ fn parse_command_line() -> Cli {
         output::stdout().last_line(format!("etcd Version: {ETCD_VERSION}\nServed by: kvserver {own}"));
         output::exit(0);
     }
-    let mut cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&all, &error));
-    let node = match &mut cli.command {
-        Some(Command::Restore(args)) => &mut args.node,
-        Some(Command::Tune(args)) => &mut args.node,
-        Some(_) if !flags.is_empty() => {
-            output::exit(report(Exit::Usage("write the subcommand before its flags".into())))
-        }
-        _ => &mut cli.node,
-    };
-    *node = NodeArgs { flags, is_named_etcd };
-    cli
+    let cli = Cli::try_parse_from(&args).unwrap_or_else(|error| exit_with_usage(&all, &error));
+    if !flags.is_empty() && !matches!(cli.command, None | Some(Command::Restore(_) | Command::Tune(_))) {
+        exit_with(&Exit::Usage("write the subcommand before its flags".into()));
+    }
+    (cli, NodeArgs { flags, is_named_etcd })
 }
 
-/// Prints the reason of a failure, if there is one, and returns the exit code.
-fn report_result(result: Result<(), Exit>) -> i32 {
-    result.map_or_else(report, |()| 0)
-}
-
-/// Prints why the process exits, and returns its exit code.
-fn report(exit: Exit) -> i32 {
+/// Prints why the process exits, and exits with that code.
+fn exit_with(exit: &Exit) -> ! {
     let (code, text) = (exit.code(), format!("kvserver: {exit}"));
     let event = if code == 0 { Event::info("exit", &text) } else { Event::error("exit", &text) };
     output::stderr().last_line(event.with("code", u64::from(code.unsigned_abs())));
-    code
+    output::exit(code)
 }
 
 /// Prints a usage error, or the requested help or version, and exits.
@@ -123,7 +112,7 @@ fn exit_with_usage(args: &[OsString], error: &clap::Error) -> ! {
         error.exit();
     }
     event::set_format(LogFormat::Json);
-    output::exit(report(Exit::Usage(error.to_string().trim_end().to_owned())));
+    exit_with(&Exit::Usage(error.to_string().trim_end().to_owned()));
 }
 
 /// Makes a panic on any thread abort the process: a node must not continue without one of its executors.

@@ -54,17 +54,12 @@ fn command(args: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    fn command_of(words: &[&str]) -> String {
-        command(words.iter().map(ToString::to_string))
-    }
-
     #[test]
     fn the_recovery_command_is_the_own_command_with_one_more_flag() {
-        assert_eq!(
-            command_of(&["./kvserver", "--id", "3", "--peers", "a:1,b:2,c:3", "--data-dir", "/my data/it's"]),
-            "./kvserver --id 3 --peers a:1,b:2,c:3 --data-dir '/my data/it'\\''s' --recover"
-        );
-        assert_eq!(command_of(&["kvserver", "--die-with-parent=7", "-recover"]), "kvserver --recover");
-        assert_eq!(command_of(&["kvserver", ""]), "kvserver '' --recover");
+        let command_of = |words: &str| command(words.split('|').map(Into::into));
+        let quoted = command_of("./kvserver|--id|3|--peers|a:1,b:2|--data-dir|/my data/it's");
+        assert_eq!(quoted, "./kvserver --id 3 --peers a:1,b:2 --data-dir '/my data/it'\\''s' --recover");
+        assert_eq!(command_of("kvserver|--die-with-parent=7|-recover"), "kvserver --recover");
+        assert_eq!(command_of("kvserver|"), "kvserver '' --recover");
     }
 }

@@ -22,7 +22,7 @@ use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::{GroupKind, system_group};
 
-use crate::args::{RestoreArgs, setup_of};
+use crate::args::{NodeArgs, RestoreArgs, setup_of};
 use crate::event::{self, Event};
 use crate::placement::cores_of;
 use crate::restore_history::History;
@@ -45,8 +45,8 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
     ".snapshots",
 ];
 
-pub fn run(args: &RestoreArgs) -> Result<(), Exit> {
-    let (sources, config) = event::settings_of(&args.node)?;
+pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
+    let (sources, config) = event::settings_of(node)?;
     let Setup { settings, contacts, origin, .. } = setup_of(&config)?;
     // The nodes would serve as separate clusters.
     let has_too_many = settings.cluster.peers.len() == 1 && contacts.len() >= CLUSTER_NODES_MAX;

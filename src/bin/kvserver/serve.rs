@@ -61,12 +61,7 @@ impl Options {
             Planted::named(&name.to_string_lossy()).ok_or_else(|| format!("unknown bug {name:?}"))
         })?;
         let (profile, first_root_password) = (sources.profile_name(), sources.root_password()?);
-        Ok(Self {
-            profile,
-            new_root_password,
-            first_root_password,
-            planted: planted.unwrap_or(Planted::NONE),
-        })
+        Ok(Self { profile, new_root_password, first_root_password, planted: planted.unwrap_or_default() })
     }
 }
 
@@ -79,6 +74,7 @@ pub struct Process {
 
 /// What a start has taken of its host.
 pub struct Host {
+    pub process: Process,
     pub placements: Vec<CorePlacement>,
     pub bound: Bound,
     pub tls: NodeTls,
@@ -87,10 +83,9 @@ pub struct Host {
 }
 
 /// Runs a node in its locked store until it stops.
-pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> Result<(), Exit> {
-    let Options { profile, new_root_password, first_root_password, planted } = options;
+pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
+    let Host { process, placements, bound, tls, has_members } = host;
     let Process { starting, stop_signal, open_files_max } = process;
-    let Host { placements, bound, tls, has_members } = host;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
     let listeners = bound.advertise(&mut setup);
     let Setup { settings, members, own, contacts, recovery, .. } = setup;
@@ -115,12 +110,12 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     heap::trim_when_due(&settings);
     let files = OpenFiles::new(&settings, cores.into());
     let by_files = files.connections_per_core(open_files_max);
-    let options = ServerOptions {
-        profile,
+    let server = ServerOptions {
+        profile: options.profile,
         connections_max: connections_max(by_files, settings.memory_bytes(cgroup::memory_bytes), cores),
         tls,
-        spin: busy_poll_limit(&settings, gather::cpu_quota_milli()),
-        new_root_password,
+        spin: busy_poll_limit(settings.node.spin_us, gather::cpu_quota_milli()),
+        new_root_password: options.new_root_password,
         starting,
         announce,
         exit_text: recover::exit_text,
@@ -128,12 +123,12 @@ pub fn run(mut setup: Setup, options: Options, process: Process, host: Host) -> 
     let mut node = NodeConfig::new(settings, cores);
     heap::limit_growth(&node.settings, node.budget.clone());
     node.recovery = recovery;
-    node.planted = planted;
+    node.planted = options.planted;
     node.keyspaces_max =
         Some(files.keyspaces(open_files_max) as usize).filter(|it| *it < KEYSPACES_MAX as usize);
-    node.first_root_password = first_root_password;
+    node.first_root_password = options.first_root_password;
     let network = Network { listeners, members: Members::new(members), own, contacts };
-    server::run_on(node, options, placements, network, stop_signal)?;
+    server::run_on(node, server, placements, network, stop_signal)?;
     tracing::info!("stopped");
     Ok(())
 }
@@ -143,7 +138,7 @@ pub fn risks(settings: &Settings, bound: &[(SocketAddr, Port)], has_members: boo
     let mut risks = tls::warnings(settings, bound, has_members);
     let for_peers = bound.iter().filter(|(_, port)| matches!(port.role, Role::All | Role::Peers));
     let for_peers: Vec<_> = for_peers.map(|(address, _)| *address).collect();
-    if is_unreachable(settings, &for_peers) {
+    if is_unreachable(&settings.cluster.peers, &for_peers) {
         risks.push(format!(
             "other hosts cannot reach this node at {for_peers:?}: its name resolves to a loopback address \
              (check /etc/hosts); listen on a network address, or on all addresses with --listen \
@@ -216,18 +211,16 @@ pub fn prepare_process() -> Result<Process, Exit> {
 }
 
 /// Whether the node has peers on other hosts, but listens only on loopback addresses.
-fn is_unreachable(settings: &Settings, addresses: &[SocketAddr]) -> bool {
-    let host = |peer| host_and_port(peer).map(|(host, _)| host);
-    let mut hosts = settings.cluster.peers.iter().map(|peer| host(peer));
+fn is_unreachable(peers: &[String], addresses: &[SocketAddr]) -> bool {
+    let mut hosts = peers.iter().map(|peer| host_and_port(peer).map(|(host, _)| host));
     let first = hosts.next();
     hosts.any(|other| Some(other) != first) && addresses.iter().all(|address| address.ip().is_loopback())
 }
 
 /// How long idle executors poll before they sleep. Zero under a CPU quota, which polling would use up.
-fn busy_poll_limit(settings: &Settings, cpu_quota_milli: Option<u64>) -> Duration {
-    let limit = Duration::from_micros(settings.node.spin_us);
-    if limit.is_zero() || cpu_quota_milli.is_none() {
-        return limit;
+fn busy_poll_limit(spin_us: u64, cpu_quota_milli: Option<u64>) -> Duration {
+    if spin_us == 0 || cpu_quota_milli.is_none() {
+        return Duration::from_micros(spin_us);
     }
     tracing::info!("busy polling (spin_us) is off, because this process has a CPU quota");
     Duration::ZERO
@@ -235,11 +228,9 @@ fn busy_poll_limit(settings: &Settings, cpu_quota_milli: Option<u64>) -> Duratio
 
 /// Makes this process exit with its parent, if `--die-with-parent` is given.
 pub fn follow_parent(sources: &Sources) -> Result<(), Exit> {
-    let Some(parent) = sources.parsed("die-with-parent", number).map_err(Exit::Usage)? else {
-        return Ok(());
-    };
-    process::die_with_parent(parent)
-        .map_err(|source| Exit::Io { what: "watching the parent process".into(), source })
+    let parent = sources.parsed("die-with-parent", number).map_err(Exit::Usage)?;
+    let failed = |source| Exit::Io { what: "watching the parent process".into(), source };
+    parent.map_or(Ok(()), process::die_with_parent).map_err(failed)
 }
 
 #[cfg(test)]
@@ -248,12 +239,10 @@ mod tests {
 
     #[test]
     fn a_loopback_address_is_unreachable_for_peers_on_other_hosts() {
-        let is_unreachable = |peers: &str, address: &str| {
-            let text = format!("[cluster]\npeers = {peers}\n[node]\nid = 1");
-            let settings = Settings::of_layers(&[("test".into(), text)]).expect("valid settings");
-            is_unreachable(&settings, &[address.parse().expect("an address")])
+        let is_unreachable = |peers: [&str; 3], address: &str| {
+            is_unreachable(&peers.map(String::from), &[address.parse().expect("an address")])
         };
-        let (hosts, one_host) = (r#"["kv1:1", "kv2:1", "kv3:1"]"#, r#"["a:1", "a:2", "a:3"]"#);
+        let (hosts, one_host) = (["kv1:1", "kv2:1", "kv3:1"], ["a:1", "a:2", "a:3"]);
         assert!(is_unreachable(hosts, "127.0.1.1:1"));
         assert!(!is_unreachable(hosts, "10.0.0.1:1") && !is_unreachable(hosts, "0.0.0.0:1"));
         assert!(!is_unreachable(one_host, "127.0.0.1:1"));
@@ -268,9 +257,7 @@ mod tests {
 
     #[test]
     fn executors_do_not_busy_poll_under_a_cpu_quota() {
-        let settings =
-            Settings::of_layers(&[("test".into(), "[node]\nspin_us = 300".into())]).expect("valid settings");
-        assert_eq!(busy_poll_limit(&settings, None), Duration::from_micros(300));
-        assert_eq!(busy_poll_limit(&settings, Some(1500)), Duration::ZERO);
+        assert_eq!(busy_poll_limit(300, None), Duration::from_micros(300));
+        assert_eq!(busy_poll_limit(300, Some(1500)), Duration::ZERO);
     }
 }

@@ -3,7 +3,6 @@
 //! Invariant: the CPUs, the TLS files and the listeners are checked before the first change of the directory.
 
 use std::net::ToSocketAddrs as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
@@ -11,10 +10,11 @@ use distribkv::host::join::Contacts;
 use distribkv::host::open::{NodeConfig, create_joined};
 use distribkv::host::readiness::Announcement;
 use distribkv::host::start::answers::{Answers, Step};
-use distribkv::host::start::directory::{Directory, Lock, check_writable, failure};
+use distribkv::host::start::directory::{Directory, Lock, check_writable};
 use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::settings::Sources;
 use distribkv::host::start::setup::{Config, Setup};
+use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_client::tls::NodeTls;
 use distribkv_env::Env as _;
@@ -24,7 +24,7 @@ use crate::args::NodeArgs;
 use crate::event::{self, Event};
 use crate::listeners::Bound;
 use crate::placement::{cores_of, placements};
-use crate::serve::{self, Options};
+use crate::serve::{self, Host, Options};
 use crate::tls::{self, Generated};
 use crate::{executor, heap, in_place, logging, output};
 
@@ -45,10 +45,10 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
     logging::start(&config.setup.settings)?;
     output::start();
     log(&std::mem::take(&mut config.setup.warnings));
-    let (store, config) = (Directory::store_of(&config), Arc::new(config));
+    let store = Directory::store_of(&config);
     let placements = placements(&config.setup.settings)?;
     let (mut lock, mut bound) = (Lock::open(&store)?, Bound::new(placements.len()));
-    let mut directory = Arc::new(Directory::peek(&store, sources.wal_dir()));
+    let mut directory = Directory::peek(&store, sources.wal_dir());
     sources.check_directory(&directory).map_err(Exit::Usage)?;
     log(directory.forced_notice(&config).as_slice());
     loop {
@@ -78,7 +78,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                 if tls::generate(&setup, Generated::All, &mut lock)? {
                     tls = tls::load(&setup, &directory, Generated::All)?;
                 }
-                let mut has_members = directory.has_catalog();
+                let mut has_members = directory.catalog().is_some();
                 if let Step::Join(invitation) = step {
                     has_members = invitation.catalog.is_activated();
                     join(&setup, *invitation)?;
@@ -87,15 +87,10 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                     replacement::set_forced(&store, config.is_forced).map_err(failure(&store))?;
                 }
                 log(&setup.warnings);
-                return serve::run(
-                    setup,
-                    options,
-                    process,
-                    serve::Host { placements, bound, tls, has_members },
-                );
+                return serve::run(setup, options, Host { process, placements, bound, tls, has_members });
             }
         }
-        directory = Arc::new(Directory::peek(&store, None));
+        directory = Directory::peek(&store, None);
     }
 }
 
@@ -103,8 +98,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
 pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     let (sources, config, _) = read_settings(args)?;
     logging::start(&config.setup.settings)?;
-    let directory = Arc::new(Directory::peek(&Directory::store_of(&config), sources.wal_dir()));
-    let config = Arc::new(config);
+    let directory = Directory::peek(&Directory::store_of(&config), sources.wal_dir());
     let checked = || {
         placements(&config.setup.settings)?;
         check_writable(&directory.store)?;
@@ -126,7 +120,7 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
         let resolved = place.address().and_then(|it| it.to_socket_addrs().ok()).into_iter().flatten();
         addresses.extend(resolved.map(|address| (address, *port)));
     }
-    let risks = serve::risks(&plan.setup.settings, &addresses, directory.has_catalog());
+    let risks = serve::risks(&plan.setup.settings, &addresses, directory.catalog().is_some());
     for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&config)).chain(&risks) {
         output::stdout().last_line(Event::warn("warning", &format!("warning: {warning}")));
     }
@@ -176,13 +170,8 @@ fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> R
 }
 
 /// Asks other nodes until the plan has another step. Blocks.
-fn ask(
-    config: &Arc<Config>,
-    directory: &Arc<Directory>,
-    tls: &NodeTls,
-    may_wait: bool,
-) -> Result<Plan, Exit> {
-    let (config, directory, tls) = (Arc::clone(config), Arc::clone(directory), tls.clone());
+fn ask(config: &Config, directory: &Directory, tls: &NodeTls, may_wait: bool) -> Result<Plan, Exit> {
+    let (config, directory, tls) = (config.clone(), directory.clone(), tls.clone());
     executor::run("kv-join", async move |env| {
         let mut answers = Answers::default();
         answers.patience = if may_wait { PATIENCE } else { 0 };

@@ -8,7 +8,7 @@ use distribkv::host::start::replacement;
 use distribkv::host::start::setup::Setup;
 use distribkv_base::input::address::host_and_port;
 use distribkv_client::tls::{
-    ClientTls, Files, Issued, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, Subject,
+    ClientTls, Files, Issued, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, Subject, TlsError,
 };
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_shard::config::{Node, Settings};
@@ -43,46 +43,43 @@ pub fn generate(setup: &Setup, needed: Generated, lock: &mut Lock) -> Result<boo
         (node.peer_auto_tls, &node.peer_cert_file, &node.peer_key_file),
     ] {
         let (true, Some(cert), Some(key)) = side else { continue };
-        if ClientTls::load(Files { cert: Some(cert.clone()), key: Some(key.clone()), ca: Some(cert.clone()) })
-            .is_err()
-        {
+        let files = Files { cert: Some(cert.clone()), key: Some(key.clone()), ca: Some(cert.clone()) };
+        if ClientTls::load(files).is_err() {
+            let failed = |source| Exit::Io { what: format!("creating {}", cert.display()), source };
             lock.claim()?;
-            replacement::create(&cert.with_file_name(""))
-                .and_then(|()| {
-                    Issued::self_signed(Subject { name: "distribkv", hosts: &hosts, days: VALID_DAYS })
-                })
-                .and_then(|issued| issued.write_to(cert, key))
-                .map_err(|source| Exit::Io { what: format!("creating {}", cert.display()), source })?;
+            replacement::create(&cert.with_file_name("")).map_err(failed)?;
+            let issued = Issued::self_signed(Subject { name: "distribkv", hosts: &hosts, days: VALID_DAYS });
+            issued.and_then(|issued| issued.write_to(cert, key)).map_err(failed)?;
         }
     }
     Ok(for_clients || node.peer_auto_tls)
 }
 
 /// The allowed versions and cipher suites, and the listed suites that are not used.
-fn protocols(node: &Node) -> Result<(Protocols, Vec<String>), Exit> {
+fn protocols(node: &Node) -> Result<(Protocols, Vec<String>), String> {
     let suites = node.cipher_suites.iter().map(|name| name.trim().to_owned());
     let mut suites: Vec<_> = suites.filter(|name| !name.is_empty()).collect();
     let [min, max] =
         [&node.tls_min_version, &node.tls_max_version].map(|it| it.as_deref().unwrap_or_default());
-    let protocols = Protocols::new(min, max, &suites).map_err(|error| Exit::Usage(error.to_string()))?;
+    let protocols = Protocols::new(min, max, &suites).map_err(|error| error.to_string())?;
     suites.retain(|name| !protocols.has_suite(name));
     Ok((protocols, suites))
 }
 
 pub fn load(setup: &Setup, directory: &Directory, needed: Generated) -> Result<NodeTls, Exit> {
+    let usage = |error: TlsError| Exit::Usage(error.to_string());
     let mut node = setup.settings.node.clone();
     if node.auto_tls && needed < Generated::All {
         [node.cert_file, node.key_file] = [None, None];
         if let ca @ Some(_) = node.trusted_ca_file.take() {
-            ClientTls::load(Files { ca, ..Files::default() })
-                .map_err(|error| Exit::Usage(error.to_string()))?;
+            ClientTls::load(Files { ca, ..Files::default() }).map_err(usage)?;
         }
     }
     if node.peer_auto_tls && needed < Generated::ForPeers {
         [node.peer_cert_file, node.peer_key_file, node.peer_trusted_ca_file] = [None, None, None];
     }
-    let (protocols, _) = protocols(&node)?;
-    let catalog = directory.node().and_then(|stored| stored.catalog.as_ref());
+    let (protocols, _) = protocols(&node).map_err(Exit::Usage)?;
+    let catalog = directory.catalog();
     let restrictions = Restrictions {
         protocols,
         client_crl: node.client_crl_file,
@@ -104,8 +101,7 @@ pub fn load(setup: &Setup, directory: &Directory, needed: Generated) -> Result<N
         addresses: if catalog.is_some() { Vec::new() } else { setup.settings.cluster.peers.clone() },
         own_address: setup.own.address.clone(),
     };
-    let tls = NodeTls::load_restricted(options, policy, restrictions)
-        .map_err(|error| Exit::Usage(error.to_string()))?;
+    let tls = NodeTls::load_restricted(options, policy, restrictions).map_err(usage)?;
     if let Some(catalog) = catalog {
         tls.set_addresses(catalog.members.iter().flat_map(Member::addresses));
     }
@@ -114,38 +110,34 @@ pub fn load(setup: &Setup, directory: &Directory, needed: Generated) -> Result<N
 
 /// The warnings for unused cipher suites, and for a node that other hosts can reach in plain text.
 pub fn warnings(settings: &Settings, addresses: &[(SocketAddr, Port)], has_members: bool) -> Vec<String> {
-    let unused =
-        protocols(&settings.node).map(|(_, unused)| unused.join(", ")).ok().filter(|it| !it.is_empty());
-    let mut warnings = Vec::from_iter(unused.map(|it| format!("not using these of --cipher-suites: {it}")));
-    if settings.node.peer_tls_optional {
-        warnings.push(
-            "accepting peers in plain text: any host that reaches this port can pose as a node and bypass \
-             access control; once all nodes have --peer-cert-file, restart them without --peer-tls-optional"
-                .into(),
-        );
+    let (node, mut warnings) = (&settings.node, Vec::new());
+    if let Some((_, unused)) = protocols(node).ok().filter(|(_, unused)| !unused.is_empty()) {
+        warnings.push(format!("not using these of --cipher-suites: {}", unused.join(", ")));
     }
-    if settings.node.peer_auto_tls {
-        warnings.push(
-            "--peer-auto-tls only encrypts: any host that reaches the port for peers can pose as a node"
-                .into(),
-        );
+    if node.peer_tls_optional {
+        let text = "accepting peers in plain text: any host that reaches this port can pose as a node and \
+                    bypass access control; once all nodes have --peer-cert-file, restart them without \
+                    --peer-tls-optional";
+        warnings.push(text.into());
     }
-    let exposed = |is_wanted: &dyn Fn(Port) -> bool| {
-        let remote = addresses.iter().filter(|(address, _)| !address.ip().to_canonical().is_loopback());
-        remote.into_iter().find(|(_, port)| is_wanted(*port)).map(|(address, _)| address)
-    };
-    let is_plain = |port: Port| port.allows_plain_text || settings.node.cert_file.is_none();
-    if let Some(address) =
-        exposed(&|port| matches!(port.role, Role::All | Role::Clients | Role::Http) && is_plain(port))
-    {
+    if node.peer_auto_tls {
+        let text =
+            "--peer-auto-tls only encrypts: any host that reaches the port for peers can pose as a node";
+        warnings.push(text.into());
+    }
+    let mut remote = addresses.to_vec();
+    remote.retain(|(address, _)| !address.ip().to_canonical().is_loopback());
+    let is_plain = |port: &Port| port.allows_plain_text || node.cert_file.is_none();
+    let is_for_clients = |port: &Port| matches!(port.role, Role::All | Role::Clients | Role::Http);
+    if let Some((address, _)) = remote.iter().find(|(_, port)| is_for_clients(port) && is_plain(port)) {
         warnings.push(format!(
             "serving clients on {address} without TLS: data and passwords are readable on the network; set \
              --cert-file and --key-file, and use https in a URL"
         ));
     }
-    let has_plain_links =
-        settings.node.peer_cert_file.is_none() && (settings.cluster.peers.len() > 1 || has_members);
-    if let Some(address) = exposed(&|port| matches!(port.role, Role::All | Role::Peers) && has_plain_links) {
+    let has_plain_links = node.peer_cert_file.is_none() && (settings.cluster.peers.len() > 1 || has_members);
+    let for_peers = remote.iter().find(|(_, port)| matches!(port.role, Role::All | Role::Peers));
+    if let (true, Some((address, _))) = (has_plain_links, for_peers) {
         warnings.push(format!(
             "accepting peers on {address} without TLS: any host that reaches this port can pose as a node \
              and bypass access control; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"

@@ -23,15 +23,15 @@ use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, 
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
 
-use crate::args::{NodeArgs, TuneArgs};
+use crate::args::{NodeArgs, TuneArgs, setup_of};
 use crate::placement::cores_of;
 
 /// The exit code after a signal.
 const INTERRUPTED: i32 = 130;
 
 /// Runs the command. A requirement that the host does not meet is an error.
-pub fn run(mut args: TuneArgs) -> Result<(), Exit> {
-    let settings = args.node.settings().map_err(Exit::Usage)?;
+pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
+    let settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
     if let Some(file) = args.write.as_deref().filter(|file| file.exists() && !args.force) {
         return Err(Exit::Usage(format!(
             "--write {}: the file exists; --force overwrites it",
@@ -42,13 +42,13 @@ pub fn run(mut args: TuneArgs) -> Result<(), Exit> {
         return Err(Exit::Usage(format!("--write {}: the directory does not exist", file.display())));
     }
     let host = gather::host(&settings)?;
-    let measured = if args.check { Measured::default() } else { measure(&args, &host)? };
+    let measured = if args.check { Measured::default() } else { measure(args, &host)? };
     let choices = advise(&host, &settings, measured.disk.as_ref());
     let written = args.write.as_ref().map(|file| write_profile(file, &choices, &host, args.force));
     let written = written.transpose();
     let file = args.write.as_deref().filter(|_| written.is_ok());
     // The node will start with the written profile, so the host has to suit that one.
-    let found = match file.and_then(|file| settings_with_profile(&mut args.node, file)) {
+    let found = match file.and_then(|file| settings_with_profile(&mut node, file)) {
         Some(tuned) => findings(&gather::host(&tuned)?, &tuned, &measured),
         None => findings(&host, &settings, &measured),
     };
@@ -80,7 +80,7 @@ fn settings_with_profile(node: &mut NodeArgs, profile: &Path) -> Option<Settings
     }
     // A relative path could be the name of a built-in profile.
     node.flags.extend(split_flags(vec!["--profile".into(), std::path::absolute(profile).ok()?.into()]).1);
-    node.settings().ok()
+    Some(setup_of(&node.merge().ok()?.1).ok()?.settings)
 }
 
 /// Logs warnings about the host when a node starts. The checks run on a separate thread, so that a slow file

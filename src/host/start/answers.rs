@@ -36,6 +36,9 @@ pub enum Step {
     Refuse(Refusal),
 }
 
+/// A step is the error if it comes before the rest of the checks.
+pub(super) type Decision = Result<Step, Step>;
+
 impl From<Exit> for Step {
     fn from(exit: Exit) -> Self {
         Self::Refuse(exit.into())
@@ -70,10 +73,10 @@ impl Answers {
     /// The newest description from these nodes: of any cluster, or of that of `own`.
     pub(super) fn newest(
         &self,
-        addresses: &[String],
+        nodes: &[String],
         own: Option<&Catalog>,
     ) -> Result<Option<&Invitation>, Step> {
-        let answers = all_of(&self.invitations, addresses).map_err(Step::Ask)?.flatten();
+        let answers = all_of(&self.invitations, nodes).map_err(Step::Ask)?.into_iter().flatten();
         let answers = answers.filter(|it| own.is_none_or(|own| own.is_same_cluster(&it.catalog)));
         Ok(answers.max_by_key(|it| it.catalog.revision))
     }
@@ -88,7 +91,7 @@ impl Answers {
             return Ok(own.into());
         }
         let all = [vec![own.to_owned()], listed].concat();
-        let resolved: Vec<_> = all_of(&self.resolved, &all).map_err(Step::Resolve)?.collect();
+        let resolved = all_of(&self.resolved, &all).map_err(Step::Resolve)?;
         let is_same = |at: &usize| resolved[*at].iter().any(|ip| resolved[0].contains(ip));
         match (1..all.len()).filter(is_same).collect::<Vec<_>>()[..] {
             [only] => Ok(all[only].clone()),
@@ -98,12 +101,7 @@ impl Answers {
 }
 
 /// The answers for these addresses, or else the addresses without one.
-fn all_of<'a, T>(
-    known: &'a BTreeMap<String, T>,
-    addresses: &[String],
-) -> Result<std::vec::IntoIter<&'a T>, Vec<String>> {
-    let found: Option<Vec<_>> = addresses.iter().map(|address| known.get(address)).collect();
-    found
-        .map(Vec::into_iter)
-        .ok_or_else(|| addresses.iter().filter(|it| !known.contains_key(*it)).cloned().collect())
+fn all_of<'a, T>(known: &'a BTreeMap<String, T>, addresses: &[String]) -> Result<Vec<&'a T>, Vec<String>> {
+    let found: Option<_> = addresses.iter().map(|address| known.get(address)).collect();
+    found.ok_or_else(|| addresses.iter().filter(|it| !known.contains_key(*it)).cloned().collect())
 }

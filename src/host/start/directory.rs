@@ -3,7 +3,7 @@
 //! With etcd's settings, the *store* of a new node is the folder `member` of its data directory. The setting
 //! `data_dir` of a running node is the store. All functions block.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -12,12 +12,13 @@ use distribkv_edge::etcd_snapshot::{LOG_START_BYTES, RestoredLog};
 use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR, data_dir_of};
 use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_shard::members::Catalog;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::replacement::{self, FORCED, is_state};
 use super::setup::Config;
-use super::stored::{Refusal, Stored};
+use super::stored::{Refusal, Stored, failure};
 use crate::host::exit::Exit;
 use crate::inspect::{DirFiles, Files};
 
@@ -27,7 +28,7 @@ pub const LOCK_FILE: &str = "LOCK";
 const ETCD_PATHS: [&str; 3] = ["member/snap", "member/wal", "snap/db"];
 
 /// A store at one moment.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Directory {
     pub store: PathBuf,
     pub content: Content,
@@ -35,7 +36,7 @@ pub struct Directory {
     pub is_forced: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Content {
     Empty,
     Node(Box<Stored>),
@@ -48,7 +49,7 @@ pub enum Content {
 }
 
 /// A database of etcd whose log holds nothing more.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Convertible {
     RestoredByEtcdutl(RestoredLog),
     /// A saved snapshot, which ends with its SHA-256, in a directory without a log.
@@ -103,18 +104,14 @@ impl Directory {
     /// The warning for a `--force-new-cluster` without an effect.
     #[must_use]
     pub fn forced_notice(&self, config: &Config) -> Option<String> {
-        (config.is_forced && self.is_forced && self.node().is_some()).then(|| {
-            let marker = self.store.join(FORCED);
-            format!(
-                "ignoring --force-new-cluster, which the last start had too; to repeat it, remove {}",
-                marker.display()
-            )
-        })
+        let text = "ignoring --force-new-cluster, which the last start had too; to repeat it, remove";
+        let is_repeated = config.is_forced && self.is_forced && self.node().is_some();
+        is_repeated.then(|| format!("{text} {}", self.store.join(FORCED).display()))
     }
 
     #[must_use]
-    pub fn has_catalog(&self) -> bool {
-        self.node().is_some_and(|node| node.catalog.is_some())
+    pub fn catalog(&self) -> Option<&Catalog> {
+        self.node()?.catalog.as_ref()
     }
 
     #[must_use]
@@ -133,11 +130,11 @@ impl Lock {
     /// Locks a store in which a node has run. It creates nothing.
     pub fn open(store: &Path) -> Result<Self, Exit> {
         check_writable(store)?;
-        let mut lock = Self { store: store.into(), file: None };
-        match File::options().write(true).open(store.join(LOCK_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(lock),
-            opened => lock.take(opened).map(|()| lock),
-        }
+        let file = match File::options().write(true).open(store.join(LOCK_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            opened => Some(lock(store, opened)?),
+        };
+        Ok(Self { store: store.into(), file })
     }
 
     /// Creates and locks any other store. Call it before the first change.
@@ -145,24 +142,20 @@ impl Lock {
     /// # Errors
     /// Another process has used the store since [`Self::open`].
     pub fn claim(&mut self) -> Result<(), Exit> {
-        if self.file.is_some() {
-            return Ok(());
-        }
-        replacement::create(&self.store).map_err(failure(&self.store))?;
-        self.take(File::create_new(self.store.join(LOCK_FILE)))
-    }
-
-    fn take(&mut self, opened: io::Result<File>) -> Result<(), Exit> {
-        let locked = opened.map_err(TryLockError::Error).and_then(|file| file.try_lock().map(|()| file));
-        match locked {
-            Ok(file) => self.file = Some(file),
-            Err(TryLockError::Error(error)) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failure(&self.store)(error));
-            }
-            Err(_) => return Err(Exit::DirectoryInUse(self.store.clone())),
+        if self.file.is_none() {
+            replacement::create(&self.store).map_err(failure(&self.store))?;
+            self.file = Some(lock(&self.store, File::create_new(self.store.join(LOCK_FILE)))?);
         }
         Ok(())
     }
+}
+
+fn lock(store: &Path, opened: io::Result<File>) -> Result<File, Exit> {
+    let locked = opened.and_then(|file| Ok(file.try_lock().map(|()| file)?));
+    locked.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists | io::ErrorKind::WouldBlock => Exit::DirectoryInUse(store.into()),
+        _ => failure(store)(error),
+    })
 }
 
 /// Checks that this process may create a store, or write to it, its lock and its lanes.
@@ -182,11 +175,6 @@ pub fn check_writable(store: &Path) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The exit for an I/O error in a directory.
-pub fn failure(dir: &Path) -> impl Fn(io::Error) -> Exit + Copy {
-    move |source| Exit::Io { what: format!("data directory {}", dir.display()), source }
-}
-
 /// Whether a node was created in a store.
 #[must_use]
 pub fn has_identity(store: &Path) -> bool {
@@ -196,19 +184,18 @@ pub fn has_identity(store: &Path) -> bool {
 /// Refuses a directory that has the files of etcd, and no node.
 pub fn refuse_etcd(store: &Path) -> Result<(), Refusal> {
     let dir = data_dir_of(store);
-    match ETCD_PATHS.into_iter().find(|path| dir.join(path).exists()) {
-        Some(found) if !has_identity(store) && !etcd_guard::is_written(dir) => {
-            Err(Refusal::foreign(format!(
-                "{} is a data directory of etcd (it contains {found}), whose log distribKV cannot read. To \
-             migrate, run `etcdctl snapshot save FILE`, move this directory away, and run `kvserver restore \
-             --from FILE` with the flags of this node and all members in --initial-cluster, or `etcdutl \
-             snapshot restore FILE` if the node has etcd's settings; or copy the keys into a running cluster \
-             with `kvctl import-etcd ETCD_HOST:PORT`",
-                dir.display()
-            )))
-        }
-        _ => Ok(()),
+    let Some(found) = ETCD_PATHS.into_iter().find(|path| dir.join(path).exists()) else { return Ok(()) };
+    if has_identity(store) || etcd_guard::is_written(dir) {
+        return Ok(());
     }
+    Err(Refusal::foreign(format!(
+        "{} is a data directory of etcd (it contains {found}), whose log distribKV cannot read. To migrate, \
+         run `etcdctl snapshot save FILE`, move this directory away, and run `kvserver restore --from FILE` \
+         with the flags of this node and all members in --initial-cluster, or `etcdutl snapshot restore \
+         FILE` if the node has etcd's settings; or copy the keys into a running cluster with `kvctl \
+         import-etcd ETCD_HOST:PORT`",
+        dir.display()
+    )))
 }
 
 /// Refuses the directory of a node if it has a second store: either may be the one that is meant.

@@ -25,10 +25,13 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use distribkv_base::ids::ClusterId;
+use distribkv_log::Disagreement::{self, Nodes, Shards};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::{CLUSTER_FILE, Identity};
 use distribkv_shard::config::Cluster;
 
+use super::stored::{Refusal, Stored};
+use crate::host::exit::Exit;
 use crate::host::open::stable_hash;
 use crate::inspect::founding::decode;
 
@@ -63,10 +66,8 @@ fn replace(store: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn encode(cluster: &Cluster) -> String {
-    let mut table = toml::Table::new();
-    table.insert("name".into(), cluster.name.clone().into());
-    table.insert("peers".into(), cluster.peers.clone().into());
-    table.insert("shards".into(), i64::from(cluster.shards).into());
+    let Cluster { name, peers, shards, .. } = cluster.clone();
+    let table = toml::toml! { name = name peers = peers shards = shards };
     // A change of the comment would make the files of earlier versions foreign.
     format!(
         "# The settings that this data directory was created with. kvserver writes this file, and reads it\n\
@@ -81,21 +82,21 @@ pub fn origin_of(cluster: &Cluster) -> ClusterId {
     ClusterId(stable_hash(&cluster.origin()))
 }
 
-/// Names each setting that differs from those of a store, its old and new value, and the remedy.
-pub(in crate::host) fn explain(
-    store: &Path,
-    kept: &Identity,
-    known: Option<&Cluster>,
-    asked: &Cluster,
-) -> String {
-    let differences =
-        known.map_or_else(|| differences_by_identity(kept, asked), |known| differences(known, asked));
+/// If a store was created with other cluster settings: the exit that names each setting that differs, its old
+/// and new value, and the remedy.
+pub fn explain(store: &Path, node: &Stored, asked: &Cluster, what: &Disagreement) -> Option<Exit> {
+    let is_of_settings = matches!(what, Disagreement::Cluster { .. } | Nodes { .. } | Shards { .. });
+    let differences = match &node.founding.cluster {
+        _ if !is_of_settings => return None,
+        Some(known) => differences(known, asked),
+        None => differences_by_identity(&node.identity, asked),
+    };
     let mut text = format!(
         "data directory {} was created with other cluster settings: {differences}. To start this node, use \
          the old settings. For a new, empty cluster, use another --data-dir",
         store.display()
     );
-    if kept.shards == asked.shards {
+    if node.identity.shards == asked.shards {
         text += ". To take the data over into a cluster with the new settings, make a backup with the old \
                  ones (kvctl backup) and restore it into empty directories (kvserver restore)";
     }
@@ -103,21 +104,18 @@ pub(in crate::host) fn explain(
         text +=
             ". If `kvctl member` has changed the members while this node was stopped, name one with --join";
     }
-    text + ". Nothing was changed"
+    Some(Refusal::foreign(text).into())
 }
 
 /// Names the settings that differ, if all old values are known.
 fn differences(old: &Cluster, new: &Cluster) -> String {
-    let (old_peers, new_peers) = (old.peers.join(","), new.peers.join(","));
     let settings = [
         ("--cluster-name", old.name.clone(), new.name.clone()),
-        ("--peers", old_peers, new_peers),
+        ("--peers", old.peers.join(","), new.peers.join(",")),
         ("--shards", old.shards.to_string(), new.shards.to_string()),
     ];
     let differing = settings.into_iter().filter(|(_, old, new)| old != new);
-    let texts: Vec<String> =
-        differing.map(|(setting, old, new)| format!("{setting} was {old} and is now {new}")).collect();
-    texts.join(", ")
+    Vec::from_iter(differing.map(|(flag, old, new)| format!("{flag} was {old} and is now {new}"))).join(", ")
 }
 
 /// Names what differs if only the identity is known, which has two numbers and a hash.

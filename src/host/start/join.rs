@@ -4,7 +4,7 @@ use distribkv_log::LostDirectory;
 use distribkv_shard::admission::Invitation;
 use distribkv_shard::members::Member;
 
-use super::answers::{Answers, Step};
+use super::answers::{Answers, Decision, Step};
 use super::setup::{Origin, Setup};
 use crate::host::exit::Exit;
 
@@ -12,7 +12,7 @@ use crate::host::exit::Exit;
 const OTHER_SETTINGS: i32 = 19;
 const OTHER_DIRECTORY: i32 = 20;
 
-pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Result<Step, Step> {
+pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
     let answer = answers.newest(&setup.contacts, None)?;
     if let Some(Invitation { catalog, .. }) = answer {
         let free = catalog.listed().filter(|it| !catalog.has_started(it) || it.is_at(&setup.own.address));

@@ -10,17 +10,15 @@
 //! | a node | `--force-new-cluster`, unlike its last start | restore it as a cluster of one |
 //! | restored by etcdutl | any but `--peers` | restore |
 //! | etcd's, damaged, of another node or cluster | any | refuse |
-//!
-//! The functions return a step as their error, if it comes before the rest of their checks.
 
 use std::fmt;
 
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
-use distribkv_log::{Disagreement, OpenError};
+use distribkv_log::OpenError::Disagrees;
 use distribkv_shard::members::{Catalog, Member, address_of};
 
-use super::answers::{Answers, Step};
+use super::answers::{Answers, Decision, Step};
 use super::directory::{Content, Convertible, Directory};
 use super::founders::Known;
 use super::owner::Owner;
@@ -74,34 +72,27 @@ fn is_forced_now(config: &Config, directory: &Directory) -> bool {
     config.is_forced && !directory.is_forced
 }
 
-fn decide(
-    config: &Config,
-    directory: &Directory,
-    answers: &Answers,
-    setup: &mut Setup,
-) -> Result<Step, Step> {
+fn decide(config: &Config, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
     *setup = place(config, directory).map_err(|exit| blame_damage(config, directory, exit))?;
-    let may_convert = setup.origin != Origin::Peers;
+    let has_peers = setup.origin == Origin::Peers;
+    let may_convert = |found: &_| !has_peers && (config.is_forced || !matches!(found, Convertible::Snapshot));
     match &directory.content {
         Content::Interrupted => Ok(Step::Resume),
-        Content::Etcd(_, Some(Convertible::RestoredByEtcdutl(_))) if may_convert => {
-            restore(config, directory, setup)
-        }
-        Content::Etcd(_, Some(Convertible::Snapshot)) if may_convert && config.is_forced => {
-            restore(config, directory, setup)
-        }
+        Content::Etcd(_, Some(found)) if may_convert(found) => restore(config, directory, setup),
         Content::Etcd(refusal, _) | Content::Unusable(refusal) => Ok(Step::Refuse(refusal.clone())),
         Content::Node(_) if is_forced_now(config, directory) => restore(config, directory, setup),
-        Content::Node(node) => open(config, directory, node, answers, setup),
-        Content::Empty => {
-            check_contacts(setup, true)?;
-            if setup.origin.joins() {
-                return join::decide(setup, answers);
-            }
-            setup.contacts.clear();
-            Ok(if setup.recovery.is_some() { Step::Recover } else { Step::Found })
-        }
+        Content::Node(_) | Content::Empty => open(config, directory, answers, setup),
     }
+}
+
+/// Decides how a node gets into an empty directory.
+fn create(setup: &mut Setup, answers: &Answers) -> Decision {
+    check_contacts(setup, true)?;
+    if setup.origin.joins() {
+        return join::decide(setup, answers);
+    }
+    setup.contacts.clear();
+    Ok(if setup.recovery.is_some() { Step::Recover } else { Step::Found })
 }
 
 /// Refuses the flags that need other nodes, if the settings name none.
@@ -126,7 +117,7 @@ fn check_contacts(setup: &Setup, is_empty: bool) -> Result<(), Exit> {
 }
 
 /// Sets the new cluster of a restore in place. As in etcd, a restored directory names its members.
-fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<Step, Step> {
+fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Decision {
     let (store, node) = (directory.store.display(), directory.node());
     let usage = |text: String| Step::from(Exit::Usage(text));
     if setup.recovery.is_some() {
@@ -138,11 +129,7 @@ fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<
     }
     if setup.origin == Origin::Peers {
         let text = "--force-new-cluster leaves only this node: use --id 1 and only its address in --peers";
-        return if setup.settings.cluster.peers.len() == 1 {
-            Ok(Step::Restore)
-        } else {
-            Err(usage(text.into()))
-        };
+        return (setup.settings.cluster.peers.len() == 1).then_some(Step::Restore).ok_or(usage(text.into()));
     }
     let settings = &mut setup.settings;
     let stored = node.and_then(|node| Some(node.members()?.node(node.identity.node)?.address()));
@@ -160,22 +147,15 @@ fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Result<
         (peers, own) = (vec![address.clone()], 0);
     }
     (settings.cluster.peers, settings.node.id) = (peers, own as u32 + 1);
-    settings
-        .validate()
-        .map_err(|reason| usage(format!("the members that {store} was restored for: {reason}")))?;
+    settings.validate().map_err(|it| usage(format!("the members that {store} was restored for: {it}")))?;
     // The checks of the start that follows.
     let known = Known::Founded { cluster: &settings.cluster, id: NodeId(settings.node.id), is_binding: true };
     setup.own = place_with(config, directory, known)?.own;
     Ok(Step::Restore)
 }
 
-fn open(
-    config: &Config,
-    directory: &Directory,
-    node: &Stored,
-    answers: &Answers,
-    setup: &mut Setup,
-) -> Result<Step, Step> {
+fn open(config: &Config, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
+    let Some(node) = directory.node() else { return create(setup, answers) };
     if let Some(refusal) = &node.lost_catalog {
         return Ok(Step::Refuse(refusal.clone()));
     }
@@ -217,14 +197,10 @@ fn own_address(setup: &Setup, own: &Member, answers: &Answers) -> Result<String,
 fn follow(setup: &mut Setup, Owner { id, catalog }: Owner, has_changed: bool) {
     let is_member = |address: &String| catalog.member_at(address).is_some();
     let peers = &setup.settings.cluster.peers;
-    if setup.origin == Origin::Peers
-        && has_changed
-        && *peers != catalog.founding.peers
-        && !peers.iter().all(is_member)
-    {
-        setup.warnings.push(
-            "--peers differs from the members, which `kvctl member` changes: it only names contacts".into(),
-        );
+    let are_other_peers = *peers != catalog.founding.peers && !peers.iter().all(is_member);
+    if setup.origin == Origin::Peers && has_changed && are_other_peers {
+        let text = "--peers differs from the members, which `kvctl member` changes: it only names contacts";
+        setup.warnings.push(text.into());
     }
     if setup.origin != Origin::Join {
         setup.warnings.extend(ignored_members(setup, &catalog));
@@ -240,12 +216,9 @@ fn ignored_members(setup: &Setup, catalog: &Catalog) -> Option<String> {
     let urls = setup.members.iter().flatten().flat_map(|member| &member.peer_urls);
     let known: Vec<_> = urls.filter_map(|url| address_of(url)).chain(members.clone()).collect();
     let is_unknown = |listed: &String| !known.iter().any(|member| are_same(member, listed));
-    (setup.origin != Origin::Peers && setup.contacts.iter().any(is_unknown)).then(|| {
-        format!(
-            "ignoring --initial-cluster: the data directory belongs to a cluster of only {}",
-            members.join(", ")
-        )
-    })
+    let is_ignored = setup.origin != Origin::Peers && setup.contacts.iter().any(is_unknown);
+    let text = "ignoring --initial-cluster: the data directory belongs to a cluster of only";
+    is_ignored.then(|| format!("{text} {}", members.join(", ")))
 }
 
 /// Refuses the start that the identity would refuse.
@@ -258,27 +231,19 @@ fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result
     }
     let superseded = node.superseded.filter(|_| setup.recovery.is_none() || kept.entitled);
     asked.recovery = setup.recovery.filter(|_| superseded.is_none());
-    match (asked.disagreement(kept), superseded) {
-        (
-            Some(Disagreement::Cluster { .. } | Disagreement::Nodes { .. } | Disagreement::Shards { .. }),
-            _,
-        ) => {
-            let text = founding::explain(&dir, kept, node.founding.as_ref(), &settings.cluster);
-            Err(Exit::Message { code: 15, text })
-        }
-        (Some(what), _) => Err(Exit::Open { dir: dir.clone(), source: OpenError::Disagrees { dir, what } }),
-        (None, Some(proof)) => {
-            Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
-        }
-        (None, None) => Ok(()),
+    if let Some(what) = asked.disagreement(kept) {
+        let explained = founding::explain(&dir, node, &settings.cluster, &what);
+        return Err(explained.unwrap_or(Exit::Open { dir: dir.clone(), source: Disagrees { dir, what } }));
     }
+    let Some(proof) = superseded else { return Ok(()) };
+    Err(Exit::Refused { refused: Box::new(proof.into()), cluster: settings.cluster.clone() })
 }
 
 /// Replaces a refusal of settings that an intact directory would have completed.
 fn blame_damage(Config { setup, .. }: &Config, directory: &Directory, exit: Exit) -> Exit {
     let is_needed =
         setup.origin != Origin::Peers && setup.recovery.is_none() && [2, 15].contains(&exit.code());
-    if !(is_needed && directory.node().is_some_and(|node| node.is_founding_lost)) {
+    if !(is_needed && directory.node().is_some_and(|node| node.founding.is_lost)) {
         return exit;
     }
     let text = format!(

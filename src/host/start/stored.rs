@@ -43,13 +43,15 @@ impl From<Refusal> for Exit {
     }
 }
 
-#[derive(Debug)]
+/// The exit for an I/O error in a directory.
+pub fn failure(dir: &Path) -> impl Fn(io::Error) -> Exit + Copy {
+    move |source| Exit::Io { what: format!("data directory {}", dir.display()), source }
+}
+
+#[derive(Clone, Debug)]
 pub struct Stored {
     pub identity: Identity,
-    /// The settings that the origin is a hash of. `None`: they are lost, or only version 0.1 has run here.
-    pub founding: Option<Cluster>,
-    /// Whether they are lost although the node may need them.
-    pub is_founding_lost: bool,
+    pub founding: Founding,
     /// Set once the members or the keyspaces have changed.
     pub catalog: Option<Catalog>,
     /// Set if it should have a catalog, but that cannot be read. Only `--force-new-cluster` needs none.
@@ -65,8 +67,7 @@ impl Stored {
     pub(in crate::host) fn read(store: &Path, files: &impl Files) -> Result<Option<Self>, Refusal> {
         let names = match files.list("") {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            names => names
-                .map_err(|source| Exit::Io { what: format!("data directory {}", store.display()), source })?,
+            names => names.map_err(failure(store))?,
         };
         let has_lanes = names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX));
         let read = |kind| MirroredCopies::read(files, "", kind);
@@ -82,10 +83,7 @@ impl Stored {
         let [first, second] = &copies.copies;
         let is_unused =
             is_copy_unused(second) && (is_copy_unused(first) || (!has_lanes && first.payload().is_none()));
-        let (founding, is_founding_lost) = match founding::read(files, &identity, &mut Vec::new()) {
-            Founding::Known(cluster) => (Some(cluster), false),
-            other => (None, matches!(other, Founding::Lost)),
-        };
+        let founding = founding::read(files, &identity, &mut Vec::new());
         let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
         let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
         let catalog = identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members)));
@@ -93,14 +91,14 @@ impl Stored {
             Ok(catalog) => (catalog, None),
             Err(exit) => (None, Some(exit.into())),
         };
-        Ok(Some(Self { identity, founding, is_founding_lost, catalog, lost_catalog, superseded, is_unused }))
+        Ok(Some(Self { identity, founding, catalog, lost_catalog, superseded, is_unused }))
     }
 
     /// The cluster and the id of a founder.
     #[must_use]
     pub fn founded(&self) -> Option<(&Cluster, NodeId)> {
-        let id = self.identity.node;
-        self.founding.as_ref().filter(|cluster| id.0 as usize <= cluster.peers.len()).map(|it| (it, id))
+        let (cluster, id) = (self.founding.cluster.as_ref()?, self.identity.node);
+        (id.0 as usize <= cluster.peers.len()).then_some((cluster, id))
     }
 
     /// The members that the node knows.
@@ -147,6 +145,7 @@ fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Exit> {
 
 /// Refuses a later format, and an error that is no damage, such as a missing permission.
 fn check_readable(store: &Path, copies: &MirroredCopies) -> Result<(), Exit> {
+    let is_needed = copies.newest().is_none();
     for (name, copy) in copies.names.iter().zip(&copies.copies) {
         let file = store.join(name);
         match copy {
@@ -154,13 +153,9 @@ fn check_readable(store: &Path, copies: &MirroredCopies) -> Result<(), Exit> {
                 let source = OpenError::Format { file, found: *found, known: FORMAT };
                 return Err(Exit::Open { dir: store.into(), source });
             }
-            CopyFound::Unreadable(error)
-                if copies.newest().is_none() && error.raw_os_error() != Some(libc::EIO) =>
-            {
-                return Err(Exit::Message {
-                    code: 1,
-                    text: format!("cannot read {}: {error}", file.display()),
-                });
+            CopyFound::Unreadable(error) if is_needed && error.raw_os_error() != Some(libc::EIO) => {
+                let text = format!("cannot read {}: {error}", file.display());
+                return Err(Exit::Message { code: 1, text });
             }
             _ => {}
         }

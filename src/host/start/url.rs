@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use distribkv_base::input::address;
 
+const FORMS: &str = "http://HOST:PORT, https://HOST:PORT or unix://PATH";
+
 /// The place of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
@@ -27,18 +29,10 @@ impl Url {
         let place = match scheme {
             "http" | "https" => Place::Tcp(address_of(rest).map_err(|reason| format!("{text}: {reason}"))?),
             "unix" | "unixs" if !rest.is_empty() => Place::Unix(rest.into()),
-            _ => {
-                return Err(format!(
-                    "{text:?} is no URL such as http://HOST:PORT, https://HOST:PORT or unix://PATH"
-                ));
-            }
+            _ => return Err(format!("{text:?} is no URL such as {FORMS}")),
         };
-        let text = match &place {
-            Place::Tcp(address) if rest.starts_with('[') && !address.starts_with('[') => {
-                format!("{scheme}://{address}")
-            }
-            _ => text.to_owned(),
-        };
+        let lost_brackets = place.address().filter(|it| rest.starts_with('[') && !it.starts_with('['));
+        let text = lost_brackets.map_or_else(|| text.to_owned(), |address| format!("{scheme}://{address}"));
         Ok(Self { text, place, is_tls: scheme.ends_with('s') })
     }
 

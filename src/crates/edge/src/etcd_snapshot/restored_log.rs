@@ -21,7 +21,7 @@ const SNAPSHOT: i64 = 5;
 const MEMBER_CHANGE: u64 = 1;
 
 /// The cluster that a directory was restored for.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RestoredLog {
     /// A hash of the members and the token.
     pub cluster: u64,
@@ -31,7 +31,7 @@ pub struct RestoredLog {
     pub own: usize,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub struct RestoredMember {
     id: u64,
     #[serde(default)]
