@@ -42,13 +42,13 @@ fn plan_of(dir: &Path, settings: &str) -> Option<Plan> {
     let variables = variables(pairs.map(|(name, value)| (name.into(), value.into())));
     let line = flags.iter().map(Into::into).chain(["--data-dir".into(), dir.into()]);
     let mut sources = Sources::read(variables, split_flags(line.collect()).1).ok()?;
-    let mut config = sources.merge(sources.has_member_variables()).ok()?;
+    let mut given = sources.merge(sources.has_member_variables()).ok()?;
     let recovers = flags.iter().any(|flag| flag == "--recover");
-    config.setup.recovery = recovers.then_some(LostDirectory { at: RecoveredAt(1), cluster: None });
-    let (directory, mut answers) = (Directory::peek(&Directory::store_of(&config), None), Answers::default());
+    given.recovery = recovers.then_some(LostDirectory { at: RecoveredAt(1), cluster: None });
+    let (directory, mut answers) = (Directory::peek(&Directory::store_of(&given), None), Answers::default());
     let silence = || Err(Unanswered { reasons: "no answer".into(), may_be_earlier_version: false });
     loop {
-        match plan(&config, &directory, &answers) {
+        match plan(&given, &directory, &answers) {
             Plan { step: Step::Ask(all), .. } => {
                 answers.invitations.extend(all.into_iter().map(|it| (it, silence())))
             }

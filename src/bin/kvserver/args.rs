@@ -9,10 +9,10 @@ use distribkv::host::exit::Exit;
 use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv::host::start::directory::Directory;
 use distribkv::host::start::plan::place;
-use distribkv::host::start::settings::row::Kind;
+use distribkv::host::start::settings::row::Kind::{Interval, List, Member, Number, Switch, Text};
 use distribkv::host::start::settings::table::SECTIONS;
 use distribkv::host::start::settings::{Given, Sources, variables};
-use distribkv::host::start::setup::{Config, Setup};
+use distribkv::host::start::setup::Setup;
 use distribkv_archive::cluster::Omissions;
 use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
@@ -109,21 +109,17 @@ fn node_flags(sections: usize) -> Vec<Arg> {
     for (at, (heading, rows)) in SECTIONS.into_iter().enumerate() {
         for row in rows.iter().filter(|row| !row.flag.is_empty()) {
             let mut help = row.help.to_owned();
-            if let Some(value) = defaults.value(row.key).filter(|it| it.is_string() || it.as_u64() > Some(0))
-            {
+            let default = defaults.value(row.key).filter(|it| it.is_string() || it.as_u64() > Some(0));
+            if let Some(value) = default {
                 help += &format!(" [default: {}]", value.to_string().trim_matches('"'));
             }
             let flag = Arg::new(row.flag).long(row.flag).help(help).help_heading(heading);
             let flag = flag.hide(at >= sections || row.help.is_empty());
             flags.push(match row.kind {
-                Kind::Switch("") => flag.action(ArgAction::SetTrue),
-                Kind::Switch(name) => flag.value_name(name).num_args(0..=1).require_equals(true),
-                Kind::Text(it)
-                | Kind::List(it)
-                | Kind::Number(it)
-                | Kind::Interval(it)
-                | Kind::Member(it) => flag.value_name(it),
-                Kind::Quota | Kind::Secret | Kind::Unsupported(..) | Kind::Ignored => flag.value_name("SIZE"),
+                Switch("") => flag.action(ArgAction::SetTrue),
+                Switch(name) => flag.value_name(name).num_args(0..=1).require_equals(true),
+                Text(it) | List(it) | Number(it) | Interval(it) | Member(it) => flag.value_name(it),
+                _ => flag.value_name("SIZE"),
             });
         }
     }
@@ -340,9 +336,9 @@ pub struct NodeArgs {
 
 impl NodeArgs {
     /// Merges them with the variables and the files.
-    pub fn merge(&self) -> Result<(Sources, Config), String> {
+    pub fn merge(&self) -> Result<(Sources, Setup), String> {
         let mut sources = Sources::read(variables(std::env::vars_os()), self.flags.clone())?;
-        sources.merge(self.is_named_etcd || sources.has_member_variables()).map(|config| (sources, config))
+        sources.merge(self.is_named_etcd || sources.has_member_variables()).map(|setup| (sources, setup))
     }
 
     /// The value of a flag, as a path.
@@ -352,8 +348,8 @@ impl NodeArgs {
 }
 
 /// The node of a command that does not start it.
-pub fn setup_of(config: &Config) -> Result<Setup, Exit> {
-    place(config, &Directory::peek(&Directory::store_of(config), None))
+pub fn setup_of(given: &Setup) -> Result<Setup, Exit> {
+    place(given, &Directory::peek(&Directory::store_of(given), None))
 }
 
 #[cfg(test)]

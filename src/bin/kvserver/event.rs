@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::Sources;
-use distribkv::host::start::setup::Config;
+use distribkv::host::start::setup::Setup;
 use distribkv_env::backend::Backend;
 use distribkv_env::journal::Priority;
 use distribkv_shard::config::{Io, LogFormat};
@@ -42,9 +42,9 @@ pub fn is_json() -> bool {
 ///
 /// # Errors
 /// A setting is invalid.
-pub fn settings_of(args: &NodeArgs) -> Result<(Sources, Config), Exit> {
+pub fn settings_of(args: &NodeArgs) -> Result<(Sources, Setup), Exit> {
     let settings = args.merge().map_err(Exit::Usage);
-    let node = settings.as_ref().map(|(_, config)| &config.setup.settings.node);
+    let node = settings.as_ref().map(|(_, setup)| &setup.settings.node);
     set_format(node.map_or_else(|_| format_of(args), |node| node.log_format));
     match node.map(|node| node.io) {
         Ok(Io::IoUring) => Backend::IoUring.require(),

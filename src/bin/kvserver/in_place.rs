@@ -20,7 +20,7 @@ use crate::restore_history::History;
 use crate::restore_source::read_etcd;
 
 /// Replaces the content of a locked store by a node of the cluster in `setup`. Blocks.
-pub fn restore(setup: &Setup, content: &Content, is_forced: bool) -> Result<(), Exit> {
+pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
     let (store, mut settings) = (&setup.settings.data_dir(), setup.settings.clone());
     let (failed, name) = (failure(store), setup.own.name.as_deref().unwrap_or_default());
     let dir = replacement::begin(store).map_err(failed)?;
@@ -33,7 +33,7 @@ pub fn restore(setup: &Setup, content: &Content, is_forced: bool) -> Result<(), 
     // The error of the restore is the one to report.
     restored.inspect_err(|_| drop(replacement::abandon(store)))?;
     founding::write(&dir, &settings.cluster).map_err(failed)?;
-    if is_forced {
+    if setup.is_forced {
         replacement::set_forced(&dir, true).map_err(failed)?;
     }
     replacement::commit(store).map_err(failed)?;

@@ -46,8 +46,8 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 ];
 
 pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
-    let (sources, config) = event::settings_of(node)?;
-    let Setup { settings, contacts, origin, .. } = setup_of(&config)?;
+    let (sources, given) = event::settings_of(node)?;
+    let Setup { settings, contacts, origin, .. } = setup_of(&given)?;
     // The nodes would serve as separate clusters.
     let has_too_many = settings.cluster.peers.len() == 1 && contacts.len() >= CLUSTER_NODES_MAX;
     if origin == Origin::Join || has_too_many {

@@ -13,7 +13,7 @@ use distribkv::host::start::answers::{Answers, Step};
 use distribkv::host::start::directory::{Directory, Lock, check_writable};
 use distribkv::host::start::plan::{Plan, plan};
 use distribkv::host::start::settings::Sources;
-use distribkv::host::start::setup::{Config, Setup};
+use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
 use distribkv::host::start::{founding, replacement};
 use distribkv_client::tls::NodeTls;
@@ -37,22 +37,22 @@ const PATIENCE: u32 = 4;
 
 /// Runs a node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), Exit> {
-    let (sources, mut config, options) = read_settings(args)?;
-    heap::keep(&config.setup.settings);
+    let (sources, mut given, options) = read_settings(args)?;
+    heap::keep(&given.settings);
     serve::follow_parent(&sources)?;
     // The first log line starts a thread, which has to inherit the signal mask.
     let process = serve::prepare_process()?;
-    logging::start(&config.setup.settings)?;
+    logging::start(&given.settings)?;
     output::start();
-    log(&std::mem::take(&mut config.setup.warnings));
-    let store = Directory::store_of(&config);
-    let placements = placements(&config.setup.settings)?;
+    log(&std::mem::take(&mut given.warnings));
+    let store = Directory::store_of(&given);
+    let placements = placements(&given.settings)?;
     let (mut lock, mut bound) = (Lock::open(&store)?, Bound::new(placements.len()));
     let mut directory = Directory::peek(&store, sources.wal_dir());
     sources.check_directory(&directory).map_err(Exit::Usage)?;
-    log(directory.forced_notice(&config).as_slice());
+    log(directory.forced_notice(&given).as_slice());
     loop {
-        let (mut plan, mut tls) = check(&config, &directory)?;
+        let (mut plan, mut tls) = check(&given, &directory)?;
         // A node with data may have to find out whether the original of its directory still listens.
         if directory.node().is_none() {
             bound.bind(&plan.setup, false)?;
@@ -61,7 +61,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
             if tls::generate(&plan.setup, Generated::ForPeers, &mut lock)? {
                 tls = tls::load(&plan.setup, &directory, Generated::ForPeers)?;
             }
-            plan = ask(&config, &directory, &tls, true)?;
+            plan = ask(&given, &directory, &tls, true)?;
         }
         let Plan { step, setup } = plan;
         bound.bind(&setup, false)?;
@@ -69,7 +69,7 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
         bound.bind(&setup, true)?;
         match step {
             Step::Resume => replacement::finish(&store).map_err(failure(&store))?,
-            Step::Restore => in_place::restore(&setup, &directory.content, config.is_forced)?,
+            Step::Restore => in_place::restore(&setup, &directory.content)?,
             Step::Discard => {
                 tracing::info!("discarding the files of a start that was never admitted");
                 replacement::discard(&store).map_err(failure(&store))?;
@@ -83,8 +83,8 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                     has_members = invitation.catalog.is_activated();
                     join(&setup, *invitation)?;
                 }
-                if config.is_forced != directory.is_forced {
-                    replacement::set_forced(&store, config.is_forced).map_err(failure(&store))?;
+                if given.is_forced != directory.is_forced {
+                    replacement::set_forced(&store, given.is_forced).map_err(failure(&store))?;
                 }
                 log(&setup.warnings);
                 return serve::run(setup, options, Host { process, placements, bound, tls, has_members });
@@ -96,22 +96,22 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
 
 /// Prints the plan and the settings. It locks, binds and changes nothing, so a node may run meanwhile.
 pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
-    let (sources, config, _) = read_settings(args)?;
-    logging::start(&config.setup.settings)?;
-    let directory = Directory::peek(&Directory::store_of(&config), sources.wal_dir());
+    let (sources, given, _) = read_settings(args)?;
+    logging::start(&given.settings)?;
+    let directory = Directory::peek(&Directory::store_of(&given), sources.wal_dir());
     let checked = || {
-        placements(&config.setup.settings)?;
+        placements(&given.settings)?;
         check_writable(&directory.store)?;
         sources.check_directory(&directory).map_err(Exit::Usage)?;
-        let (plan, _) = check(&config, &directory)?;
+        let (plan, _) = check(&given, &directory)?;
         // Without its generated certificate, the node cannot ask.
         match (&plan.step, tls::load(&plan.setup, &directory, Generated::ForPeers)) {
-            (Step::Ask(_), Ok(tls)) => ask(&config, &directory, &tls, false),
+            (Step::Ask(_), Ok(tls)) => ask(&given, &directory, &tls, false),
             _ => Ok(plan),
         }
     };
     let plan = checked()
-        .unwrap_or_else(|exit| Plan { step: exit.into(), ..plan(&config, &directory, &Answers::default()) });
+        .unwrap_or_else(|exit| Plan { step: exit.into(), ..plan(&given, &directory, &Answers::default()) });
     for line in sources.describe(&plan.setup.settings) {
         output::stdout().last_line(Event::info("setting", &line));
     }
@@ -121,7 +121,7 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
         addresses.extend(resolved.map(|address| (address, *port)));
     }
     let risks = serve::risks(&plan.setup.settings, &addresses, directory.catalog().is_some());
-    for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&config)).chain(&risks) {
+    for warning in plan.setup.warnings.iter().chain(&directory.forced_notice(&given)).chain(&risks) {
         output::stdout().last_line(Event::warn("warning", &format!("warning: {warning}")));
     }
     output::stdout().last_line(Event::info("plan", &format!("plan: {plan}")));
@@ -129,12 +129,12 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
     if let Step::Refuse(refusal) = plan.step { Err(refusal.into()) } else { Ok(()) }
 }
 
-fn read_settings(args: &NodeArgs) -> Result<(Sources, Config, Options), Exit> {
-    let (sources, mut config) = event::settings_of(args)?;
-    sources.check_protections(&config.setup).map_err(Exit::Usage)?;
-    config.setup.recovery = crate::recover::declaration(&sources).map_err(Exit::Usage)?;
+fn read_settings(args: &NodeArgs) -> Result<(Sources, Setup, Options), Exit> {
+    let (sources, mut given) = event::settings_of(args)?;
+    sources.check_protections(&given).map_err(Exit::Usage)?;
+    given.recovery = crate::recover::declaration(&sources).map_err(Exit::Usage)?;
     let options = Options::of(&sources).map_err(Exit::Usage)?;
-    Ok((sources, config, options))
+    Ok((sources, given, options))
 }
 
 fn log(warnings: &[String]) {
@@ -144,8 +144,8 @@ fn log(warnings: &[String]) {
 }
 
 /// The plan without the answers of other nodes, and its given certificates.
-fn check(config: &Config, directory: &Directory) -> Result<(Plan, NodeTls), Exit> {
-    let plan = plan_with(config, directory, &mut Answers::default())?;
+fn check(given: &Setup, directory: &Directory) -> Result<(Plan, NodeTls), Exit> {
+    let plan = plan_with(given, directory, &mut Answers::default())?;
     // The address of the node is not known before an interrupted restore is complete.
     let tls = match plan.step {
         Step::Resume => NodeTls::default(),
@@ -155,9 +155,9 @@ fn check(config: &Config, directory: &Directory) -> Result<(Plan, NodeTls), Exit
 }
 
 /// Resolves the names that a plan needs, and returns a refusal as the error. Blocks.
-fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> Result<Plan, Exit> {
+fn plan_with(given: &Setup, directory: &Directory, answers: &mut Answers) -> Result<Plan, Exit> {
     loop {
-        let addresses = match plan(config, directory, answers) {
+        let addresses = match plan(given, directory, answers) {
             Plan { step: Step::Resolve(addresses), .. } => addresses,
             Plan { step: Step::Refuse(refusal), .. } => return Err(refusal.into()),
             plan => return Ok(plan),
@@ -170,14 +170,14 @@ fn plan_with(config: &Config, directory: &Directory, answers: &mut Answers) -> R
 }
 
 /// Asks other nodes until the plan has another step. Blocks.
-fn ask(config: &Config, directory: &Directory, tls: &NodeTls, may_wait: bool) -> Result<Plan, Exit> {
-    let (config, directory, tls) = (config.clone(), directory.clone(), tls.clone());
+fn ask(given: &Setup, directory: &Directory, tls: &NodeTls, may_wait: bool) -> Result<Plan, Exit> {
+    let (given, directory, tls) = (given.clone(), directory.clone(), tls.clone());
     executor::run("kv-join", async move |env| {
         let mut answers = Answers::default();
         answers.patience = if may_wait { PATIENCE } else { 0 };
         loop {
             // The resolver may block, because this executor has no other task.
-            let plan = plan_with(&config, &directory, &mut answers)?;
+            let plan = plan_with(&given, &directory, &mut answers)?;
             match plan.step {
                 Step::Ask(addresses) => {
                     for address in addresses {

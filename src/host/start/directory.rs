@@ -17,7 +17,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::replacement::{self, FORCED, is_state};
-use super::setup::Config;
+use super::setup::Setup;
 use super::stored::{Refusal, Stored, failure};
 use crate::host::exit::Exit;
 use crate::inspect::{DirFiles, Files};
@@ -71,8 +71,8 @@ impl Directory {
 
     /// The store of a node with these settings.
     #[must_use]
-    pub fn store_of(config: &Config) -> PathBuf {
-        Self::store_in(&config.setup.settings.data_dir(), config.has_member_dir)
+    pub fn store_of(setup: &Setup) -> PathBuf {
+        Self::store_in(&setup.settings.data_dir(), setup.has_member_dir)
     }
 
     /// Reads a store. Without its [`Lock`], a running node may change it meanwhile.
@@ -103,9 +103,9 @@ impl Directory {
 
     /// The warning for a `--force-new-cluster` without an effect.
     #[must_use]
-    pub fn forced_notice(&self, config: &Config) -> Option<String> {
+    pub fn forced_notice(&self, setup: &Setup) -> Option<String> {
         let text = "ignoring --force-new-cluster, which the last start had too; to repeat it, remove";
-        let is_repeated = config.is_forced && self.is_forced && self.node().is_some();
+        let is_repeated = setup.is_forced && self.is_forced && self.node().is_some();
         is_repeated.then(|| format!("{text} {}", self.store.join(FORCED).display()))
     }
 
@@ -224,8 +224,8 @@ pub fn refuse_two_stores(store: &Path) -> Result<(), Refusal> {
 fn convertible(store: &Path, wal_dir: &Path) -> Option<Convertible> {
     etcd_guard::etcd_store(store).filter(|found| *found == "snap/db")?;
     if matches!(wal_dir.try_exists(), Ok(false)) {
-        return (fs::metadata(store.join("snap/db")).ok()?.len() % 512 == 32)
-            .then_some(Convertible::Snapshot);
+        let bytes = fs::metadata(store.join("snap/db")).ok()?.len();
+        return (bytes % 512 == 32).then_some(Convertible::Snapshot);
     }
     let mut files =
         fs::read_dir(wal_dir).ok()?.map(|it| Some(it.ok()?.path())).collect::<Option<Vec<_>>>()?;

@@ -50,10 +50,8 @@ impl Founders {
                 let owner = &cluster.peers[id.0 as usize - 1];
                 if is_binding && names_other_member(&listed, &name, cluster, owner) {
                     let (dir, address) = (settings.data_dir(), own_address().unwrap_or_default());
-                    let dir = dir.display();
-                    return Err(format!(
-                        "--name {name} is the member at {address}, but {dir} belongs to that at {owner}"
-                    ));
+                    let asked = format!("--name {name} is the member at {address}");
+                    return Err(format!("{asked}, but {} belongs to that at {owner}", dir.display()));
                 }
                 (settings.cluster.name, settings.cluster.peers) =
                     (cluster.name.clone(), cluster.peers.clone());

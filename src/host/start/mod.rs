@@ -1,7 +1,7 @@
 //! The start of a node: from its settings and its data directory to a plan.
 //!
 //! ```text
-//! flags, variables, files ─► settings ─► Config ────┐
+//! flags, variables, files ─► settings ─► Setup ─────┐
 //! data directory ─► lock, one read ─► Directory ────┼─► plan ─► Found | Open | Recover | Join | Restore
 //! other nodes, the resolver ─► Answers ─────────────┘    │      Resume | Discard | Refuse
 //!                                 ▲───── Ask, Wait ──────┘

@@ -45,10 +45,8 @@ impl Owner {
         others.sort();
         others.dedup();
         // The identity refuses other `--peers` until the members change.
-        if is_there(own)
-            || others.is_empty()
-            || (setup.origin == Origin::Peers && !self.catalog.is_activated())
-        {
+        let is_left_to_identity = setup.origin == Origin::Peers && !self.catalog.is_activated();
+        if is_there(own) || others.is_empty() || is_left_to_identity {
             return Ok(());
         }
         let refuse = |settings: String| {

@@ -22,7 +22,7 @@ use super::answers::{Answers, Decision, Step};
 use super::directory::{Content, Convertible, Directory};
 use super::founders::Known;
 use super::owner::Owner;
-use super::setup::{Config, Origin, PEER_ADDRESS_DEFAULT, Setup};
+use super::setup::{Origin, PEER_ADDRESS_DEFAULT, Setup};
 use super::stored::{Refusal, Stored};
 use super::{founding, join};
 use crate::host::exit::Exit;
@@ -36,9 +36,9 @@ pub struct Plan {
 }
 
 #[must_use]
-pub fn plan(config: &Config, directory: &Directory, answers: &Answers) -> Plan {
-    let mut setup = config.setup.clone();
-    let (Ok(step) | Err(step)) = decide(config, directory, answers, &mut setup);
+pub fn plan(given: &Setup, directory: &Directory, answers: &Answers) -> Plan {
+    let mut setup = given.clone();
+    let (Ok(step) | Err(step)) = decide(given, directory, answers, &mut setup);
     Plan { step, setup }
 }
 
@@ -46,42 +46,42 @@ pub fn plan(config: &Config, directory: &Directory, answers: &Answers) -> Plan {
 ///
 /// # Errors
 /// The settings do not describe a member of their cluster.
-pub fn place(config: &Config, directory: &Directory) -> Result<Setup, Exit> {
+pub fn place(given: &Setup, directory: &Directory) -> Result<Setup, Exit> {
     let known = match &directory.content {
         Content::Empty => Known::Nothing,
-        Content::Node(node) if !node.identity.has_members() && !is_forced_now(config, directory) => {
+        Content::Node(node) if !node.identity.has_members() && !is_forced_now(given, directory) => {
             // A node that joins discards the files of a refused start.
-            let is_binding = !(config.setup.origin == Origin::Existing && node.is_unused);
+            let is_binding = !(given.origin == Origin::Existing && node.is_unused);
             node.founded().map_or(Known::Nothing, |(cluster, id)| Known::Founded { cluster, id, is_binding })
         }
         _ => Known::Later,
     };
-    place_with(config, directory, known)
+    place_with(given, directory, known)
 }
 
-fn place_with(config: &Config, directory: &Directory, known: Known<'_>) -> Result<Setup, Exit> {
-    let mut setup = config.setup.clone();
+fn place_with(given: &Setup, directory: &Directory, known: Known<'_>) -> Result<Setup, Exit> {
+    let mut setup = given.clone();
     setup.settings.node.data_dir = Some(directory.store.clone());
-    if let Some(founders) = &config.founders {
+    if let Some(founders) = &given.founders {
         founders.place(&mut setup, known).map_err(Exit::Usage)?;
     }
     Ok(setup)
 }
 
-fn is_forced_now(config: &Config, directory: &Directory) -> bool {
-    config.is_forced && !directory.is_forced
+fn is_forced_now(given: &Setup, directory: &Directory) -> bool {
+    given.is_forced && !directory.is_forced
 }
 
-fn decide(config: &Config, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
-    *setup = place(config, directory).map_err(|exit| blame_damage(config, directory, exit))?;
+fn decide(given: &Setup, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
+    *setup = place(given, directory).map_err(|exit| blame_damage(given, directory, exit))?;
     let has_peers = setup.origin == Origin::Peers;
-    let may_convert = |found: &_| !has_peers && (config.is_forced || !matches!(found, Convertible::Snapshot));
+    let may_convert = |found: &_| !has_peers && (given.is_forced || !matches!(found, Convertible::Snapshot));
     match &directory.content {
         Content::Interrupted => Ok(Step::Resume),
-        Content::Etcd(_, Some(found)) if may_convert(found) => restore(config, directory, setup),
+        Content::Etcd(_, Some(found)) if may_convert(found) => restore(given, directory, setup),
         Content::Etcd(refusal, _) | Content::Unusable(refusal) => Ok(Step::Refuse(refusal.clone())),
-        Content::Node(_) if is_forced_now(config, directory) => restore(config, directory, setup),
-        Content::Node(_) | Content::Empty => open(config, directory, answers, setup),
+        Content::Node(_) if is_forced_now(given, directory) => restore(given, directory, setup),
+        Content::Node(_) | Content::Empty => open(given, directory, answers, setup),
     }
 }
 
@@ -117,7 +117,7 @@ fn check_contacts(setup: &Setup, is_empty: bool) -> Result<(), Exit> {
 }
 
 /// Sets the new cluster of a restore in place. As in etcd, a restored directory names its members.
-fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Decision {
+fn restore(given: &Setup, directory: &Directory, setup: &mut Setup) -> Decision {
     let (store, node) = (directory.store.display(), directory.node());
     let usage = |text: String| Step::from(Exit::Usage(text));
     if setup.recovery.is_some() {
@@ -141,20 +141,20 @@ fn restore(config: &Config, directory: &Directory, setup: &mut Setup) -> Decisio
         settings.cluster.name = format!("etcd-{:x}", log.cluster);
     }
     // A restore without a list of members has the default address, which the settings may replace.
-    if config.is_forced || peers == [PEER_ADDRESS_DEFAULT] {
-        let given = &setup.own.address;
-        let address = peers.get(own).filter(|_| given == PEER_ADDRESS_DEFAULT).unwrap_or(given);
+    if given.is_forced || peers == [PEER_ADDRESS_DEFAULT] {
+        let asked = &setup.own.address;
+        let address = peers.get(own).filter(|_| asked == PEER_ADDRESS_DEFAULT).unwrap_or(asked);
         (peers, own) = (vec![address.clone()], 0);
     }
     (settings.cluster.peers, settings.node.id) = (peers, own as u32 + 1);
     settings.validate().map_err(|it| usage(format!("the members that {store} was restored for: {it}")))?;
     // The checks of the start that follows.
     let known = Known::Founded { cluster: &settings.cluster, id: NodeId(settings.node.id), is_binding: true };
-    setup.own = place_with(config, directory, known)?.own;
+    setup.own = place_with(given, directory, known)?.own;
     Ok(Step::Restore)
 }
 
-fn open(config: &Config, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
+fn open(given: &Setup, directory: &Directory, answers: &Answers, setup: &mut Setup) -> Decision {
     let Some(node) = directory.node() else { return create(setup, answers) };
     if let Some(refusal) = &node.lost_catalog {
         return Ok(Step::Refuse(refusal.clone()));
@@ -168,7 +168,7 @@ fn open(config: &Config, directory: &Directory, answers: &Answers, setup: &mut S
     if let Some(catalog) = node.members() {
         let owner = Owner { id, catalog };
         if setup.origin.joins() && node.is_unused && owner.is_outdated(setup, answers)? {
-            check_contacts(&place_with(config, directory, Known::Nothing)?, true)?;
+            check_contacts(&place_with(given, directory, Known::Nothing)?, true)?;
             return Ok(Step::Discard);
         }
         owner.check(setup, answers)?;
@@ -176,7 +176,7 @@ fn open(config: &Config, directory: &Directory, answers: &Answers, setup: &mut S
     } else if setup.origin != Origin::Join {
         setup.contacts.clear();
     }
-    check_identity(directory, node, setup).map_err(|exit| blame_damage(config, directory, exit))?;
+    check_identity(directory, node, setup).map_err(|exit| blame_damage(given, directory, exit))?;
     Ok(if setup.recovery.is_some() && !node.identity.entitled { Step::Recover } else { Step::Open })
 }
 
@@ -240,10 +240,10 @@ fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result
 }
 
 /// Replaces a refusal of settings that an intact directory would have completed.
-fn blame_damage(Config { setup, .. }: &Config, directory: &Directory, exit: Exit) -> Exit {
-    let is_needed =
-        setup.origin != Origin::Peers && setup.recovery.is_none() && [2, 15].contains(&exit.code());
-    if !(is_needed && directory.node().is_some_and(|node| node.founding.is_lost)) {
+fn blame_damage(given: &Setup, directory: &Directory, exit: Exit) -> Exit {
+    let is_needed = given.origin != Origin::Peers && given.recovery.is_none();
+    let is_lost = directory.node().is_some_and(|node| node.founding.is_lost);
+    if !(is_needed && is_lost && [2, 15].contains(&exit.code())) {
         return exit;
     }
     let text = format!(

@@ -1,4 +1,4 @@
-//! What a node runs with, and the part of it that its settings decide.
+//! What a node runs with. The merge of the settings fills it, and the plan completes it.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +16,6 @@ pub(super) const NAME_DEFAULT: &str = "default";
 pub(super) const PEER_ADDRESS_DEFAULT: &str = "localhost:2380";
 pub(super) const PEER_URL_DEFAULT: &str = "http://localhost:2380";
 
-/// The merged settings of a node.
-#[derive(Clone, Debug, Default)]
-pub struct Config {
-    /// A node without `--peers` has a placeholder as its cluster.
-    pub setup: Setup,
-    /// Set for a node with etcd's settings.
-    pub founders: Option<Founders>,
-    /// Whether a new store is the folder `member` of the data directory.
-    pub has_member_dir: bool,
-    /// `--force-new-cluster`.
-    pub is_forced: bool,
-}
-
 /// `--initial-cluster`: the peer URLs of each name.
 pub(super) type Listed = BTreeMap<String, Vec<Url>>;
 
@@ -42,11 +29,18 @@ pub struct Founders {
 }
 
 /// A node with its cluster, its listeners, and the names and URLs of all nodes as far as they are known.
+/// Before its plan, a node without `--peers` has a placeholder as its cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
     /// In a plan, `data_dir` is the store.
     pub settings: Settings,
     pub origin: Origin,
+    /// Set for a node with etcd's settings.
+    pub founders: Option<Founders>,
+    /// Whether a new store is the folder `member` of the data directory.
+    pub has_member_dir: bool,
+    /// `--force-new-cluster`.
+    pub is_forced: bool,
     pub listeners: Vec<(Place, Port)>,
     /// In the order of the ids.
     pub members: Vec<Option<Member>>,

@@ -1,7 +1,5 @@
 //! Reads the settings of etcd's `--config-file`.
 
-use std::slice;
-
 use yaml_rust2::Yaml;
 
 use super::given::{Given, Source};
@@ -33,7 +31,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Given>, String> {
 
 /// Adds the settings of the file, or of a section. Its path has the keys from the top of the file, with dots.
 fn add_map(map: &Yaml, section: Option<&str>, given: &mut Vec<Given>) -> Result<(), String> {
-    for (key, value) in entries(map, section.unwrap_or("the file"))? {
+    for (key, value) in yaml::entries(map, section.unwrap_or("the file"))? {
         let path = section.map_or_else(|| key.to_owned(), |section| format!("{section}.{key}"));
         let folded = path.to_uppercase().to_lowercase();
         if SECTIONS.contains(&&*folded) {
@@ -43,24 +41,6 @@ fn add_map(map: &Yaml, section: Option<&str>, given: &mut Vec<Given>) -> Result<
         }
     }
     Ok(())
-}
-
-fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
-    let entries = match map {
-        Yaml::Null | Yaml::BadValue => Some(Vec::new()),
-        Yaml::Hash(map) => map.iter().map(|(key, value)| Some((key.as_str()?, value))).collect(),
-        _ => None,
-    };
-    let own = entries.ok_or_else(|| format!("{what} must consist of lines `name: value`"))?;
-    let (merges, mut all): (Vec<_>, Vec<_>) = own.into_iter().partition(|(key, _)| *key == "<<");
-    // A merge key adds the entries of other maps. An own entry wins, and then that of the first map.
-    let maps = merges.iter().flat_map(|(_, value)| value.as_vec().map_or(slice::from_ref(*value), |all| all));
-    for map in maps {
-        let mut merged = self::entries(map, what)?;
-        merged.retain(|(key, _)| all.iter().all(|(other, _)| other != key));
-        all.extend(merged);
-    }
-    Ok(all)
 }
 
 /// The flag of a path in lower case.

@@ -6,7 +6,7 @@ use distribkv_edge::members::Member;
 use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::sources::Sources;
-use crate::host::start::setup::{self, Advertised, Config, Founders, Listed, Origin, Setup, peer_url};
+use crate::host::start::setup::{self, Advertised, Founders, Listed, Origin, Setup, peer_url};
 use crate::host::start::url::{Place, Url, texts};
 
 const TOKEN_DEFAULT: &str = "etcd-cluster";
@@ -26,7 +26,7 @@ impl Sources {
         setup.contacts = setup.settings.cluster.peers.clone();
         setup.members = vec![None; setup.contacts.len()];
         setup.own.address = setup.contacts.remove(id - 1);
-        self.add_listeners(setup, false)?;
+        self.add_listeners(setup)?;
         if let Some(client_urls) = setup.own.client_urls.clone() {
             let peer_urls = vec![peer_url(&setup.own.address, &setup.settings)];
             setup.members[id - 1] = Some(Member { name: format!("node-{id}"), peer_urls, client_urls });
@@ -35,46 +35,45 @@ impl Sources {
     }
 
     /// The cluster of a node with `--join` is not known yet, so the settings name only itself.
-    pub(super) fn set_up_joiner(&self, config: &mut Config) -> Result<(), String> {
+    pub(super) fn set_up_joiner(&self, setup: &mut Setup) -> Result<(), String> {
         let given = self.parsed("initial-advertise-peer-urls", |urls| {
             let first = urls.to_str().and_then(|urls| address_of(urls.split(',').next()?.trim()));
             first.ok_or_else(|| format!("{urls:?} is neither a URL nor HOST:PORT"))
         })?;
-        let listen = config.setup.settings.node.listen.clone().filter(|listen| !is_unspecified(listen));
+        let listen = setup.settings.node.listen.clone().filter(|listen| !is_unspecified(listen));
         let missing = "--join needs --initial-advertise-peer-urls: the address that was added";
-        config.has_member_dir = self.get("listen-peer-urls").is_some();
-        self.set_up_alone(config, self.text("name"), given.or(listen).ok_or(missing)?)
+        setup.has_member_dir = self.get("listen-peer-urls").is_some();
+        self.set_up_alone(setup, self.text("name"), given.or(listen).ok_or(missing)?)
     }
 
     /// The plan takes the cluster of a node with etcd's settings from its founders or from its directory.
-    pub(super) fn set_up_member(&self, config: &mut Config) -> Result<(), String> {
-        config.founders = Some(Founders {
+    pub(super) fn set_up_member(&self, setup: &mut Setup) -> Result<(), String> {
+        setup.founders = Some(Founders {
             token: self.text("initial-cluster-token").unwrap_or(TOKEN_DEFAULT.into()),
             listed: self.parsed("initial-cluster", |list| parse_founders(&list.to_string_lossy()))?,
             advertised: self.urls("initial-advertise-peer-urls", None)?,
         });
-        config.setup.origin = match self.text("initial-cluster-state").as_deref() {
+        setup.origin = match self.text("initial-cluster-state").as_deref() {
             None | Some("new") => Origin::InitialCluster,
             Some("existing") => Origin::Existing,
             Some(it) => return Err(format!("--initial-cluster-state: {it:?} is neither new nor existing")),
         };
-        config.has_member_dir = true;
+        setup.has_member_dir = true;
         let name = self.text("name").unwrap_or(setup::NAME_DEFAULT.into());
-        self.set_up_alone(config, Some(name), setup::PEER_ADDRESS_DEFAULT.into())
+        self.set_up_alone(setup, Some(name), setup::PEER_ADDRESS_DEFAULT.into())
     }
 
     /// Makes the node a cluster of its own, as a placeholder.
-    fn set_up_alone(&self, config: &mut Config, name: Option<String>, address: String) -> Result<(), String> {
-        let setup = &mut config.setup;
+    fn set_up_alone(&self, setup: &mut Setup, name: Option<String>, address: String) -> Result<(), String> {
         (setup.settings.cluster.peers, setup.settings.node.id) = (vec![address.clone()], 1);
         setup.own = Advertised { name, address, client_urls: None };
-        self.add_listeners(setup, config.has_member_dir)
+        self.add_listeners(setup)
     }
 
-    /// Sets the listeners and the client URLs. Unless they `are_separate`, clients and peers share one port.
-    fn add_listeners(&self, setup: &mut Setup, are_separate: bool) -> Result<(), String> {
+    /// Sets the listeners and the client URLs. Only with etcd's layout do peers have their own ports.
+    fn add_listeners(&self, setup: &mut Setup) -> Result<(), String> {
         let mut listened = None;
-        if are_separate {
+        if setup.has_member_dir {
             setup.listeners = self.listeners(Some(CLIENT_URL_DEFAULT), Some(setup::PEER_URL_DEFAULT))?;
             let first = setup.listeners.iter().find_map(|(place, _)| place.address());
             setup.settings.node.listen = first.filter(|it| !it.ends_with(":0")).map(Into::into);

@@ -1,4 +1,4 @@
-//! Merges flags, variables and files into the [`Config`] of a node.
+//! Merges flags, variables and files into the [`Setup`] of a node.
 //!
 //! | module | content |
 //! |---|---|
@@ -19,7 +19,7 @@ use distribkv_env::os::cgroup;
 use distribkv_shard::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 
 use super::directory::{Directory, has_identity};
-use super::setup::{ADDRESS_DEFAULT, Config, NAME_DEFAULT, Origin, Setup};
+use super::setup::{ADDRESS_DEFAULT, NAME_DEFAULT, Origin, Setup};
 use super::stored::Stored;
 use given::Source;
 use row::{Kind, Row};
@@ -57,7 +57,7 @@ impl Sources {
 
     /// Merges all sources, and validates the result. With `prefers_etcd`, a node whose flags and files name
     /// no cluster gets the defaults and the variables of etcd.
-    pub fn merge(&mut self, prefers_etcd: bool) -> Result<Config, String> {
+    pub fn merge(&mut self, prefers_etcd: bool) -> Result<Setup, String> {
         let parse_join = |list: &str| address::parse_endpoints(&[list]).map_err(|fault| fault.to_string());
         let join = self.parsed("join", |list| parse_join(&list.to_string_lossy()))?;
         let own = self.own_settings()?;
@@ -70,35 +70,30 @@ impl Sources {
             return Err("--force-new-cluster leaves the cluster: remove it, or --recover and --join".into());
         }
         let token_notice = self.translate_token()?;
-        let mut settings = sources::merge(self.applying())?;
-        let mut notices = self.notices(&settings);
-        notices.extend(token_notice);
+        let settings = sources::merge(self.applying())?;
+        let mut setup = Setup { warnings: self.notices(&settings), settings, is_forced, ..Setup::default() };
+        setup.warnings.extend(token_notice);
+        let Settings { cluster, node } = &mut setup.settings;
         let nodes = self.parsed("nodes-on-host", number::<NonZeroU64>)?;
-        if let Some(nodes) = nodes.filter(|_| settings.node.memory_bytes == 0) {
-            settings.node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
+        if let Some(nodes) = nodes.filter(|_| node.memory_bytes == 0) {
+            node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
         if !self.has_peers {
-            notices.extend(self.adjust_member(&mut settings.node, is_joiner)?);
-        } else if settings.cluster.peers.is_empty() && self.get("config").is_none() {
-            settings.cluster.peers = vec![ADDRESS_DEFAULT.into()];
-            settings.node.id = settings.node.id.max(1);
+            self.adjust_member(&mut setup, is_joiner)?;
+        } else if cluster.peers.is_empty() && self.get("config").is_none() {
+            (cluster.peers, node.id) = (vec![ADDRESS_DEFAULT.into()], node.id.max(1));
         }
-        place_generated_files(&settings.data_dir(), &mut settings.node)?;
-        let setup = Setup { settings, warnings: notices, ..Setup::default() };
-        let mut config = Config { setup, is_forced, ..Config::default() };
-        if self.has_peers {
-            self.validate(&config.setup.settings)?;
-            self.set_up_with_peers(&mut config.setup)?;
-        } else if is_joiner {
-            self.set_up_joiner(&mut config)?;
-        } else {
-            self.set_up_member(&mut config)?;
+        place_generated_files(&setup.settings.data_dir(), &mut setup.settings.node)?;
+        match (self.has_peers, is_joiner) {
+            (true, _) => self.validate(&setup.settings).and_then(|()| self.set_up_with_peers(&mut setup))?,
+            (false, true) => self.set_up_joiner(&mut setup)?,
+            (false, false) => self.set_up_member(&mut setup)?,
         }
-        self.validate(&config.setup.settings)?;
+        self.validate(&setup.settings)?;
         if let Some(join) = join {
-            (config.setup.contacts, config.setup.origin) = (join.addresses, Origin::Join);
+            (setup.contacts, setup.origin) = (join.addresses, Origin::Join);
         }
-        Ok(config)
+        Ok(setup)
     }
 
     /// Whether a flag or etcd's file describes a member.
@@ -112,9 +107,8 @@ impl Sources {
     }
 
     /// Adds etcd's default directory, and adjusts the values that only a node with `--peers` refuses.
-    /// Returns notices.
-    fn adjust_member(&self, node: &mut Node, is_joiner: bool) -> Result<Vec<String>, String> {
-        let mut notices = Vec::new();
+    fn adjust_member(&self, setup: &mut Setup, is_joiner: bool) -> Result<(), String> {
+        let (node, notices) = (&mut setup.settings.node, &mut setup.warnings);
         if node.data_dir.is_none() {
             let name = self.text("name").or((!is_joiner).then(|| NAME_DEFAULT.into()));
             node.data_dir = Some(format!("{}.etcd", name.ok_or("--join needs --name or --data-dir")?).into());
@@ -130,16 +124,15 @@ impl Sources {
             let notice = "no --peer-trusted-ca-file: peers need a certificate that is in --peer-cert-file";
             notices.push(notice.into());
         }
-        Ok(notices)
+        Ok(())
     }
 
     /// Names the source of an invalid setting.
     fn validate(&self, settings: &Settings) -> Result<(), String> {
         let Err(invalid) = settings.validate() else { return Ok(()) };
         let Invalid { setting, reason } = &invalid;
-        let is_named =
-            |row: &Row| *setting == format!("--{}", row.flag) || row.key == format!("node.{setting}");
-        Err(match self.applying().rfind(|it| is_named(it.row)) {
+        let (flag, key) = (setting.strip_prefix("--"), format!("node.{setting}"));
+        Err(match self.applying().rfind(|it| Some(it.row.flag) == flag || it.row.key == key) {
             Some(given) if given.source == Source::Flag => format!("{given}: {reason}"),
             Some(given) if given.is_of_etcd() => format!("{setting} ({given}): {reason}"),
             Some(_) => invalid.located(&self.files).to_string(),

@@ -23,12 +23,12 @@ fn resolve(line: &str, text: &str) -> Result<Setup, String> {
     }
     let pairs = environment.iter().filter_map(|pair| pair.split_once('='));
     let mut sources = Sources::read(variables(pairs.map(|(name, it)| (name.into(), it.into()))), flags)?;
-    let config = sources.merge(sources.has_member_variables())?;
-    sources.check_protections(&config.setup)?;
-    let store = Directory::store_of(&config);
+    let setup = sources.merge(sources.has_member_variables())?;
+    sources.check_protections(&setup)?;
+    let store = Directory::store_of(&setup);
     let directory = Directory { store, content: Content::Empty, is_forced: false };
     sources.check_directory(&directory)?;
-    place(&config, &directory).map_err(|exit| exit.to_string())
+    place(&setup, &directory).map_err(|exit| exit.to_string())
 }
 
 /// Resolves a node, and asserts each `KEY=VALUE` of its settings.
@@ -65,9 +65,11 @@ fn values_have_units_and_lists_add_up() {
     let node = assert_fields(line, "", expected).settings.node;
     assert_eq!(node.data_dir, std::env::home_dir().map(|home| home.join("kv")));
     let bytes = OsStr::from_bytes(b"/data/\xff");
-    let mut sources =
-        Sources::read(Vec::new(), split_flags(vec!["--data-dir".into(), bytes.into()]).1).expect("valid");
-    assert_eq!(sources.merge(false).expect("any bytes").setup.settings.data_dir(), Path::new(bytes));
+    let sources = Sources::read(Vec::new(), split_flags(vec!["--data-dir".into(), bytes.into()]).1);
+    assert_eq!(
+        sources.expect("valid").merge(false).expect("any bytes").settings.data_dir(),
+        Path::new(bytes)
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Loads YAML in which a map may repeat a key. As in etcd, the last value counts.
 //!
-//! The library refuses such a map. So each key gets a unique suffix while it is loaded.
+//! The library refuses such a map. So each key gets a unique suffix, which [`entries`] removes.
 
 use yaml_rust2::parser::{Event, MarkedEventReceiver, Parser};
 use yaml_rust2::scanner::{Marker, TScalarStyle};
@@ -22,12 +22,10 @@ impl MarkedEventReceiver for UniqueKeys {
         } else if let Some(Some(is_key)) = self.open.last_mut()
             && std::mem::replace(is_key, !*is_key)
         {
-            match &event {
-                Event::Scalar(key, ..) => {
-                    event =
-                        Event::Scalar(format!("{key} {}", mark.index()), TScalarStyle::DoubleQuoted, 0, None);
-                }
-                _ => self.invalid_line = Some(mark.line()),
+            if let Event::Scalar(key, ..) = &event {
+                event = Event::Scalar(format!("{key} {}", mark.index()), TScalarStyle::DoubleQuoted, 0, None);
+            } else {
+                self.invalid_line = Some(mark.line());
             }
         }
         match event {
@@ -45,21 +43,29 @@ pub fn load(text: &str) -> Result<Vec<Yaml>, String> {
     Parser::new_from_str(text).load(&mut receiver, true).map_err(|error| error.to_string())?;
     match receiver.invalid_line {
         Some(line) => Err(format!("line {line} must have the form `name: value`")),
-        None => Ok(receiver.loader.documents().iter().map(without_suffixes).collect()),
+        None => Ok(receiver.loader.documents().to_vec()),
     }
 }
 
-fn without_suffixes(value: &Yaml) -> Yaml {
-    let key_of = |key: &Yaml| {
-        Yaml::String(key.as_str().and_then(|it| it.rsplit_once(' ')).unwrap_or_default().0.into())
-    };
-    match value {
-        Yaml::Hash(map) => {
-            Yaml::Hash(map.iter().map(|(key, it)| (key_of(key), without_suffixes(it))).collect())
-        }
-        Yaml::Array(items) => Yaml::Array(items.iter().map(without_suffixes).collect()),
-        other => other.clone(),
+/// The entries of a loaded map. `what` names it in an error.
+pub fn entries<'a>(map: &'a Yaml, what: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
+    if !matches!(map, Yaml::Null | Yaml::BadValue | Yaml::Hash(_)) {
+        return Err(format!("{what} must consist of lines `name: value`"));
     }
+    let mut all: Vec<(&str, &Yaml)> = Vec::new();
+    for (key, value) in map.as_hash().into_iter().flatten() {
+        let (key, _suffix) = key.as_str().and_then(|it| it.rsplit_once(' ')).unwrap_or_default();
+        all.retain(|(earlier, _)| *earlier != key);
+        all.push((key, value));
+    }
+    // A merge key adds the entries of other maps. An own entry wins, and then that of the first map.
+    let Some((_, maps)) = all.extract_if(.., |(key, _)| *key == "<<").next() else { return Ok(all) };
+    for map in maps.as_vec().map_or(std::slice::from_ref(maps), Vec::as_slice) {
+        let mut merged = entries(map, what)?;
+        merged.retain(|(key, _)| all.iter().all(|(other, _)| other != key));
+        all.extend(merged);
+    }
+    Ok(all)
 }
 
 /// A whole number in a form such as `8.589934592e+09` or `8_000_000_000`.

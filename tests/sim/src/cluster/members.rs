@@ -10,7 +10,7 @@ use distribkv::host::open::{NodeConfig, create_joined};
 use distribkv::host::start::answers::{Answers, Step};
 use distribkv::host::start::directory::{Content, Directory};
 use distribkv::host::start::plan::{Plan, plan};
-use distribkv::host::start::setup::{Advertised, Config, Origin, Setup};
+use distribkv::host::start::setup::{Advertised, Origin, Setup};
 use distribkv::host::start::stored::Refusal;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_edge::members::{CatalogStore, Controller, MemberError};
@@ -124,12 +124,12 @@ impl Cluster {
         let (store, mut answers) = (self.data_dir(node), Answers::default());
         let directory =
             Directory::of_files(&store, &DiskFiles::new(self.machine(node).disk(), store.clone()));
-        let mut config = Config { setup: self.setup(node, env, &directory), ..Config::default() };
+        let mut given = self.setup(node, env, &directory);
         loop {
-            if config.setup.origin == Origin::Join {
-                self.update_addresses(node, &directory, &mut config.setup);
+            if given.origin == Origin::Join {
+                self.update_addresses(node, &directory, &mut given);
             }
-            let Plan { step, setup } = plan(&config, &directory, &answers);
+            let Plan { step, setup } = plan(&given, &directory, &answers);
             let mut planned = NodeConfig::new(setup.settings, self.inner.config.cores);
             planned.recovery = setup.recovery;
             planned.spreads_groups = self.spreads_groups(node);

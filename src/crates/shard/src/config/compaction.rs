@@ -40,21 +40,3 @@ impl CompactionMode {
         Ok((!period.is_zero()).then_some(Retention::Period(period)))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::CompactionMode::{Periodic, Revision};
-    use super::*;
-
-    #[test]
-    fn retention_follows_the_mode() {
-        let period = |seconds| Ok(Some(Retention::Period(Duration::from_secs(seconds))));
-        assert_eq!(Periodic.retention("2"), period(7200));
-        assert_eq!(Periodic.retention("1h30m"), period(5400));
-        assert_eq!(Revision.retention("1000"), Ok(Some(Retention::Revisions(1000))));
-        assert_eq!((Periodic.retention("0s"), Revision.retention("0")), (Ok(None), Ok(None)));
-        for (mode, text) in [(Revision, "5m"), (Periodic, "5ms"), (Periodic, "-1"), (Periodic, "soon")] {
-            assert!(mode.retention(text).is_err(), "{text}");
-        }
-    }
-}

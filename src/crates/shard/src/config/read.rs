@@ -58,13 +58,9 @@ impl<'de> Visitor<'de> for Addresses {
 }
 
 /// An item of an array: a type of its own, so that an error has the position of the item.
-struct Item(Vec<String>);
-
-impl<'de> Deserialize<'de> for Item {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_str(Addresses).map(Self)
-    }
-}
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct Item(#[serde(deserialize_with = "addresses")] Vec<String>);
 
 pub(super) fn micros<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     time(from, Unit::Micros)
@@ -80,11 +76,10 @@ pub(super) fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Erro
 
 /// A number of this unit, or a text such as `"1m30s"`.
 fn time<'de, D: Deserializer<'de>>(from: D, unit: Unit) -> Result<u64, D::Error> {
-    let invalid =
-        |it| format!("invalid value {it}: expected a number of {unit}, or a duration such as \"5s\"");
+    let expected = format!("expected a number of {unit}, or a duration such as \"5s\"");
     let time = match Value::deserialize(from)? {
         Value::String(text) => parse_whole(&text, unit),
-        other => other.clone().try_into().map_err(|_| invalid(other)),
+        other => other.clone().try_into().map_err(|_| format!("invalid value {other}: {expected}")),
     };
     time.map_err(D::Error::custom)
 }

@@ -1,5 +1,8 @@
 //! The sources and the limits of settings.
 
+use std::time::Duration;
+
+use super::CompactionMode::{Periodic, Revision};
 use super::*;
 
 fn read(text: &str) -> Result<Settings, Invalid> {
@@ -162,4 +165,16 @@ fn the_profiles_are_valid() {
 #[test]
 fn the_balanced_profile_equals_the_defaults() {
     assert_eq!(read(PROFILE_BALANCED), Ok(Settings::default()));
+}
+
+#[test]
+fn retention_follows_the_mode() {
+    let period = |seconds| Ok(Some(Retention::Period(Duration::from_secs(seconds))));
+    assert_eq!(Periodic.retention("2"), period(7200));
+    assert_eq!(Periodic.retention("1h30m"), period(5400));
+    assert_eq!(Revision.retention("1000"), Ok(Some(Retention::Revisions(1000))));
+    assert_eq!((Periodic.retention("0s"), Revision.retention("0")), (Ok(None), Ok(None)));
+    for (mode, text) in [(Revision, "5m"), (Periodic, "5ms"), (Periodic, "-1"), (Periodic, "soon")] {
+        assert!(mode.retention(text).is_err(), "{text}");
+    }
 }
