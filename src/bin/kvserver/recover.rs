@@ -1,11 +1,10 @@
 //! The flag `--recover`, messages about a lost data directory, and the command that recovers its node.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::Sources;
 use distribkv_base::ids::ClusterId;
 use distribkv_base::input::text::shell_word;
+use distribkv_env::os::time::unix_time_ms;
 use distribkv_log::{LostDirectory, RecoveredAt};
 
 /// Removed from the command: `kvserver local` sets this flag, and its process may have exited.
@@ -15,8 +14,7 @@ const RECOVER_FLAG: &str = "recover";
 
 /// The declaration that the data directory is lost, with the current time, if `--recover` is given.
 pub fn declaration(sources: &Sources) -> Result<Option<LostDirectory>, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let at = RecoveredAt(now.map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX).max(1)));
+    let at = RecoveredAt(unix_time_ms().max(1));
     sources.parsed(RECOVER_FLAG, |id| match (id.to_str(), u64::from_str_radix(&id.to_string_lossy(), 16)) {
         (Some("true"), _) => Ok(LostDirectory { at, cluster: None }),
         (_, Ok(id)) => Ok(LostDirectory { at, cluster: Some(ClusterId(id)) }),

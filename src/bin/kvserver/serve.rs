@@ -3,9 +3,11 @@
 //!
 //! A signal during the start ends the process at once, with exit code 0. Later it drains the node.
 
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self as unix, UnixDatagram};
+use std::path::Path;
 use std::time::Duration;
 
 use distribkv::host::exit::Exit;
@@ -23,9 +25,8 @@ use distribkv_edge::EdgeLimits;
 use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Members;
 use distribkv_env::executor::CorePlacement;
-use distribkv_env::os::cgroup;
-use distribkv_env::os::process;
 use distribkv_env::os::signal::{self, Notification};
+use distribkv_env::os::{cgroup, process};
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::KEYSPACES_MAX;
 use distribkv_shard::route::place::{additional_groups, legend};
@@ -41,7 +42,7 @@ const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
 
 /// The flags of a node that are no fields of its settings.
 pub struct Options {
-    /// The name of its profile.
+    /// The name of its profile, or of that file without its directories.
     profile: String,
     new_root_password: Option<String>,
     /// The password with which access control is turned on, if there is no user root yet.
@@ -51,16 +52,22 @@ pub struct Options {
 
 impl Options {
     pub fn of(sources: &Sources) -> Result<Self, String> {
+        let checked = |it: &str| distribkv_state::auth::check_password(it).map(|()| it.to_owned());
         let new_root_password = sources.parsed("reset-root-password", |file| {
             let failed = |reason| format!("{}: {reason}", file.display());
             let text = path::expand(file.into()).and_then(|file| text::read(&file)).map_err(failed)?;
-            let password = text.lines().next().unwrap_or_default();
-            distribkv_state::auth::check_password(password).map(|()| password.to_owned()).map_err(failed)
+            checked(text.lines().next().unwrap_or_default()).map_err(failed)
         })?;
         let planted = sources.parsed("planted-bug", |name| {
             Planted::named(&name.to_string_lossy()).ok_or_else(|| format!("unknown bug {name:?}"))
         })?;
-        let (profile, first_root_password) = (sources.profile_name(), sources.root_password()?);
+        // Some images of etcd turn on access control with these.
+        let of_file = |file: &OsStr| checked(text::read(file.as_ref())?.trim_end_matches(['\r', '\n']));
+        let first_root_password = match sources.parsed("root-password-file", of_file)? {
+            None => sources.parsed("root-password", |it| checked(it.to_str().ok_or("it is not UTF-8")?))?,
+            password => password,
+        };
+        let profile = Path::new(sources.profile()).file_name().unwrap_or_default().to_string_lossy().into();
         Ok(Self { profile, new_root_password, first_root_password, planted: planted.unwrap_or_default() })
     }
 }
@@ -175,9 +182,8 @@ fn notify(states: &[NotifyState<'_>]) -> std::io::Result<()> {
     let socket = std::env::var("NOTIFY_SOCKET").unwrap_or_default();
     let Some(name) = socket.strip_prefix('@') else { return sd_notify::notify(states) };
     let lines: String = states.iter().map(|state| format!("{state}\n")).collect();
-    UnixDatagram::unbound()?
-        .send_to_addr(lines.as_bytes(), &unix::SocketAddr::from_abstract_name(name)?)
-        .map(drop)
+    let address = unix::SocketAddr::from_abstract_name(name)?;
+    UnixDatagram::unbound()?.send_to_addr(lines.as_bytes(), &address).map(drop)
 }
 
 /// The limit on connections of one core, so that memory and file descriptors remain for the node itself.

@@ -86,11 +86,11 @@ impl Answers {
     }
 
     /// The only listed address that resolves like `own`, or else `own`.
-    pub(super) fn spelling(&self, own: &str, listed: Vec<String>) -> Result<String, Step> {
-        if listed.is_empty() || listed.iter().any(|address| are_same(address, own)) {
+    pub(super) fn spelling(&self, own: &str, listed: impl Iterator<Item = String>) -> Result<String, Step> {
+        let all: Vec<_> = [own.to_owned()].into_iter().chain(listed).collect();
+        if all.len() == 1 || all[1..].iter().any(|address| are_same(address, own)) {
             return Ok(own.into());
         }
-        let all = [vec![own.to_owned()], listed].concat();
         let resolved = all_of(&self.resolved, &all).map_err(Step::Resolve)?;
         let is_same = |at: &usize| resolved[*at].iter().any(|ip| resolved[0].contains(ip));
         match (1..all.len()).filter(is_same).collect::<Vec<_>>()[..] {

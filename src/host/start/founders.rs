@@ -14,7 +14,7 @@ use distribkv_shard::config::{CLUSTER_NODES_MAX, Cluster, Settings};
 use distribkv_shard::members::Founding;
 
 use super::setup::{Founders, Listed, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup, peer_url};
-use super::url::{Url, has_literal_host, texts};
+use super::url::{Url, texts};
 
 const NEEDS_TCP: &str = "--initial-cluster: every member needs a URL with http or https";
 
@@ -107,11 +107,8 @@ impl Founders {
         let peers = listed.values().map(|urls| first_address(urls)).collect::<Option<_>>();
         (settings.cluster.name, settings.cluster.peers) = (self.token.clone(), peers.ok_or(NEEDS_TCP)?);
         settings.node.id = at as u32 + 1;
-        settings.validate().map_err(|invalid| {
-            let flag =
-                if invalid.setting == "--peers" { "--initial-cluster" } else { "--initial-cluster-token" };
-            format!("{flag}: {}", invalid.reason)
-        })
+        let flag = |it: &str| if it == "--peers" { "--initial-cluster" } else { "--initial-cluster-token" };
+        settings.validate().map_err(|invalid| format!("{}: {}", flag(&invalid.setting), invalid.reason))
     }
 }
 
@@ -158,9 +155,8 @@ fn has_address(urls: &[Url], address: &str) -> bool {
 /// An advertised address that `listed` lacks. etcd compares the two after it has resolved their names.
 /// Without a resolver, a name matches any address.
 fn unlisted<'a>(listed: &[Url], advertised: &'a [Url]) -> Option<&'a str> {
-    let may_be_same =
-        |one: &str, other: &str| are_same(one, other) || !has_literal_host(one) || !has_literal_host(other);
-    let is_listed =
-        |address: &&str| listed.iter().filter_map(Url::address).any(|own| may_be_same(own, address));
+    let is_name = |address: &str| address.parse::<std::net::SocketAddr>().is_err();
+    let may_be_same = |one: &str, other: &str| are_same(one, other) || is_name(one) || is_name(other);
+    let is_listed = |it: &&str| listed.iter().filter_map(Url::address).any(|own| may_be_same(own, it));
     advertised.iter().filter_map(Url::address).find(|address| !is_listed(address))
 }

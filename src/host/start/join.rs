@@ -16,8 +16,7 @@ pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
     let answer = answers.newest(&setup.contacts, None)?;
     if let Some(Invitation { catalog, .. }) = answer {
         let free = catalog.listed().filter(|it| !catalog.has_started(it) || it.is_at(&setup.own.address));
-        setup.own.address =
-            answers.spelling(&setup.own.address, free.flat_map(Member::addresses).collect())?;
+        setup.own.address = answers.spelling(&setup.own.address, free.flat_map(Member::addresses))?;
     }
     // Until the members change, these settings describe a cluster that was not restored, also to nodes of
     // earlier versions.

@@ -188,7 +188,7 @@ fn own_address(setup: &Setup, own: &Member, answers: &Answers) -> Result<String,
     } else if !own.is_at(address) && address == PEER_ADDRESS_DEFAULT {
         Ok(own.started_address())
     } else {
-        answers.spelling(address, own.addresses().collect())
+        answers.spelling(address, own.addresses())
     }
 }
 

@@ -87,10 +87,8 @@ impl Stored {
         let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
         let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
         let catalog = identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members)));
-        let (catalog, lost_catalog) = match catalog.transpose() {
-            Ok(catalog) => (catalog, None),
-            Err(exit) => (None, Some(exit.into())),
-        };
+        let lost_catalog = catalog.clone().and_then(Result::err);
+        let catalog = catalog.and_then(Result::ok);
         Ok(Some(Self { identity, founding, catalog, lost_catalog, superseded, is_unused }))
     }
 
@@ -124,23 +122,19 @@ fn identity_of(store: &Path, copies: &MirroredCopies) -> Result<Identity, Exit> 
     let failed = |source| Exit::Open { dir: store.into(), source };
     let damage = |kind| failed(OpenError::Damaged(Damage { file: file.clone(), offset: 0, kind }));
     check_readable(store, copies)?;
-    match copies.newest() {
-        Some(payload) => {
-            identity::decode(payload, &file).map_err(failed)?.ok_or_else(|| damage(DamageKind::Content))
-        }
-        None if copies.are_missing() => Err(damage(DamageKind::CopiesMissing)),
-        None => Err(damage(DamageKind::Copies)),
-    }
+    let lost = if copies.are_missing() { DamageKind::CopiesMissing } else { DamageKind::Copies };
+    let payload = copies.newest().ok_or_else(|| damage(lost))?;
+    identity::decode(payload, &file).map_err(failed)?.ok_or_else(|| damage(DamageKind::Content))
 }
 
-fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Exit> {
+fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Refusal> {
     check_readable(store, copies)?;
     let text = format!(
         "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
          directory away, and start this node with --join and --recover",
         store.display()
     );
-    copies.newest().and_then(Catalog::decode).ok_or(Exit::Message { code: 17, text })
+    copies.newest().and_then(Catalog::decode).ok_or(Refusal { code: 17, text })
 }
 
 /// Refuses a later format, and an error that is no damage, such as a missing permission.

@@ -68,8 +68,3 @@ fn address_of(text: &str) -> Result<String, String> {
     };
     parsed.map_err(|fault| fault.reason)
 }
-
-/// Whether an address has an IP address in place of a name.
-pub(super) fn has_literal_host(address: &str) -> bool {
-    address.parse::<std::net::SocketAddr>().is_ok()
-}

@@ -65,9 +65,7 @@ impl Io {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// The settings that must be the same on every node.
     pub cluster: Cluster,
-    /// The settings of this node.
     pub node: Node,
 }
 

@@ -14,7 +14,7 @@
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-use distribkv_base::input::{address, text};
+use distribkv_base::input::address;
 use distribkv_env::os::cgroup;
 use distribkv_shard::config::{Invalid, Node, REQUEST_BYTES_MAX, Settings};
 
@@ -138,18 +138,6 @@ impl Sources {
             Some(_) => invalid.located(&self.files).to_string(),
             None => invalid.to_string(),
         })
-    }
-
-    /// The password with which some images of etcd turn on access control.
-    pub fn root_password(&self) -> Result<Option<String>, String> {
-        let checked = |it: String| distribkv_state::auth::check_password(&it).map(|()| it);
-        let of_file = self.parsed("root-password-file", |file| {
-            checked(text::read(file.as_ref())?.trim_end_matches(['\r', '\n']).into())
-        })?;
-        match of_file {
-            Some(password) => Ok(Some(password)),
-            None => self.parsed("root-password", |it| checked(it.to_str().ok_or("it is not UTF-8")?.into())),
-        }
     }
 
     /// A line for each field and each other given setting: its name, its value in `used`, and its source.

@@ -52,19 +52,11 @@ pub enum Protects {
 
 /// A setting that only TOML files have, until it gets a flag.
 pub(super) const fn key(key: &'static str) -> Row {
-    Row {
-        key,
-        flag: "",
-        etcd: "",
-        is_for_all_nodes: false,
-        help: "",
-        kind: Kind::Secret,
-        protects: Protects::No,
-    }
+    flag("", Kind::Secret, "").sets(key)
 }
 
 pub(super) const fn flag(flag: &'static str, kind: Kind, help: &'static str) -> Row {
-    Row { flag, kind, help, ..key("") }
+    Row { key: "", flag, etcd: "", is_for_all_nodes: false, help, kind, protects: Protects::No }
 }
 
 /// A flag that etcd has too.

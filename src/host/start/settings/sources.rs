@@ -19,8 +19,6 @@ use super::given::{Given, Source};
 use super::row::{Kind, Protects, Row};
 use super::table::{etcd_row, rows};
 
-const PROFILE_DEFAULT: &str = "balanced";
-
 pub struct Sources {
     pub(super) all: Vec<Given>,
     /// The flags of etcd without a value, which count as unset.
@@ -57,7 +55,7 @@ impl Sources {
 
     fn add_toml_files(&mut self) -> Result<(), String> {
         let read = |file: &OsStr| path::expand(file.into()).and_then(|file| text::read(&file));
-        let profile = self.get("profile").map_or(PROFILE_DEFAULT.into(), |given| given.value.clone());
+        let profile = self.profile().to_owned();
         let name = format!("--profile {}", profile.display());
         if let Some(text) = profile.to_str().and_then(built_in_profile) {
             self.add_toml(Source::Profile, name, text.into())?;
@@ -158,11 +156,10 @@ impl Sources {
         self.get(flag).map(|it| parse(&it.value).map_err(|reason| format!("{it}: {reason}"))).transpose()
     }
 
-    /// The name of the profile. For a file, this is the file name without its directories.
+    /// The name or the file of the profile.
     #[must_use]
-    pub fn profile_name(&self) -> String {
-        let named = self.text("profile").unwrap_or(PROFILE_DEFAULT.into());
-        Path::new(&named).file_name().map_or(named.clone(), |file| file.to_string_lossy().into_owned())
+    pub fn profile(&self) -> &OsStr {
+        self.get("profile").map_or("balanced".as_ref(), |given| &given.value)
     }
 
     /// The place of etcd's log, if that is not in the data directory.

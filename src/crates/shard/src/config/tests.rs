@@ -16,13 +16,9 @@ fn of_peers(peers: &str) -> Result<Settings, Invalid> {
 
 #[test]
 fn a_later_layer_overrides_single_keys() {
-    let layers = [
-        ("profile".into(), "[node]\npin = false\nsegment_bytes = 1".into()),
-        ("flags".into(), "[node]\nsegment_bytes = 2".into()),
-    ];
-    let settings = Settings::of_layers(&layers).expect("well formed");
-    assert!(!settings.node.pin);
-    assert_eq!(settings.node.segment_bytes, 2);
+    let texts = ["[node]\npin = false\nsegment_bytes = 1", "[node]\nsegment_bytes = 2"];
+    let node = Settings::of_layers(&texts.map(|text| ("a.toml".into(), text.into()))).expect("valid").node;
+    assert_eq!((node.pin, node.segment_bytes), (false, 2));
 }
 
 #[test]
@@ -152,7 +148,7 @@ fn cores_are_parsed() {
 }
 
 #[test]
-fn the_profiles_are_valid() {
+fn the_profiles_are_valid_and_the_balanced_one_equals_the_defaults() {
     for name in PROFILE_NAMES {
         let mut settings = read(built_in_profile(name).expect("it is built in")).expect("it is valid");
         settings.cluster.peers = vec!["localhost:1".into()];
@@ -160,10 +156,6 @@ fn the_profiles_are_valid() {
         assert_eq!(settings.validate(), Ok(()), "{name}");
     }
     assert_eq!(built_in_profile("balance"), None);
-}
-
-#[test]
-fn the_balanced_profile_equals_the_defaults() {
     assert_eq!(read(PROFILE_BALANCED), Ok(Settings::default()));
 }
 

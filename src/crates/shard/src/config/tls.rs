@@ -28,10 +28,12 @@ pub(super) fn validate(node: &Node) -> Result<(), Invalid> {
     let value = |node: &Node, flag| node.value(&key_of(flag)).expect("each of these flags has a field");
     let unset = Node::default();
     let is_set = |flag| value(node, flag) != value(&unset, flag);
-    for (setting, needed) in NEEDS {
+    for (setting, _) in NEEDS {
         if value(node, setting).as_array().is_some_and(|names| names.contains(&"".into())) {
             return Err(invalid(setting, "has an empty name"));
         }
+    }
+    for (setting, needed) in NEEDS {
         if let (true, Some(missing)) = (is_set(setting), needed.iter().find(|flag| !is_set(flag))) {
             return Err(invalid(setting, format!("needs {missing} as well")));
         }
