@@ -9,14 +9,13 @@ use distribkv::host::exit::Exit;
 use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv::host::start::directory::Directory;
 use distribkv::host::start::plan::place;
-use distribkv::host::start::settings::row::Kind::{Interval, List, Member, Number, Switch, Text};
+use distribkv::host::start::settings::table::Kind::{Interval, List, Member, Number, Switch, Text};
 use distribkv::host::start::settings::table::SECTIONS;
 use distribkv::host::start::settings::{Given, Sources, variables};
 use distribkv::host::start::setup::Setup;
 use distribkv_archive::cluster::Omissions;
 use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::point::Target;
-use distribkv_base::ids::ShardId;
 use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::path;
 use distribkv_base::keyspace::is_name;
@@ -222,7 +221,7 @@ pub struct DumpArgs {
     /// Print only the records and tables of this shard: its number, etcd, system (users and roles), or the
     /// name of a keyspace.
     #[arg(long, value_name = "SHARD", value_parser = shard_name)]
-    pub shard: Option<ShardName>,
+    pub shard: Option<String>,
     /// Print only the batches of this segment, and no tables. The id is hexadecimal, as in the file name.
     #[arg(long, value_name = "ID", value_parser = segment_id)]
     pub segment: Option<u64>,
@@ -231,19 +230,11 @@ pub struct DumpArgs {
     pub values: bool,
 }
 
-/// A Raft group on the command line.
-#[derive(Clone, Debug)]
-pub enum ShardName {
-    Number(ShardId),
-    Group(String),
-}
-
-fn shard_name(text: &str) -> Result<ShardName, String> {
-    match text.parse() {
-        Ok(number) => Ok(ShardName::Number(ShardId(number))),
-        Err(_) if is_name(text) => Ok(ShardName::Group(text.to_owned())),
-        Err(_) => Err(format!("expected the number of a shard, {}, or a keyspace", GROUP_NAMES.join(" or "))),
+fn shard_name(text: &str) -> Result<String, String> {
+    if text.parse::<u32>().is_err() && !is_name(text) {
+        return Err(format!("expected the number of a shard, {}, or a keyspace", GROUP_NAMES.join(" or ")));
     }
+    Ok(text.into())
 }
 
 const TUNE_HELP: &str = "States:

@@ -15,7 +15,7 @@ use distribkv::inspect::{self, DirFiles, Selection};
 use distribkv_base::ids::ShardId;
 use distribkv_log::format::batch::SegmentId;
 
-use crate::args::{DumpArgs, ShardName, VerifyArgs};
+use crate::args::{DumpArgs, VerifyArgs};
 
 /// Checks a data directory, prints the findings, and returns the exit code.
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
@@ -48,11 +48,10 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
     }
 }
 
-fn id_of(shard: &ShardName, files: &DirFiles, dir: &Path) -> Result<ShardId, Exit> {
-    let name = match shard {
-        ShardName::Number(id) => return Ok(*id),
-        ShardName::Group(name) => name,
-    };
+fn id_of(name: &str, files: &DirFiles, dir: &Path) -> Result<ShardId, Exit> {
+    if let Ok(number) = name.parse() {
+        return Ok(ShardId(number));
+    }
     inspect::group_named(files, name).map_err(|source| io_exit(dir, source))?.ok_or_else(|| {
         let dir = dir.display();
         Exit::Usage(format!(

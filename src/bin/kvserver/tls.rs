@@ -38,10 +38,9 @@ pub fn generate(setup: &Setup, needed: Generated, lock: &mut Lock) -> Result<boo
     hosts.extend(["localhost", "127.0.0.1", "::1"]);
     hosts.sort_unstable();
     hosts.dedup();
-    for side in [
-        (for_clients, &node.cert_file, &node.key_file),
-        (node.peer_auto_tls, &node.peer_cert_file, &node.peer_key_file),
-    ] {
+    let client = (for_clients, &node.cert_file, &node.key_file);
+    let peer = (node.peer_auto_tls, &node.peer_cert_file, &node.peer_key_file);
+    for side in [client, peer] {
         let (true, Some(cert), Some(key)) = side else { continue };
         let files = Files { cert: Some(cert.clone()), key: Some(key.clone()), ca: Some(cert.clone()) };
         if ClientTls::load(files).is_err() {

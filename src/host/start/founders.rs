@@ -21,13 +21,10 @@ const NEEDS_TCP: &str = "--initial-cluster: every member needs a URL with http o
 /// What a directory knows about its cluster.
 #[derive(Clone, Copy)]
 pub(super) enum Known<'a> {
+    /// It is empty, or has no record of its founders.
     Nothing,
     /// With `is_binding`, the settings must not describe another of its members.
-    Founded {
-        cluster: &'a Cluster,
-        id: NodeId,
-        is_binding: bool,
-    },
+    Founded { cluster: &'a Cluster, id: NodeId, is_binding: bool },
     /// A catalog or a restore decides later. Until then the cluster is this node.
     Later,
 }

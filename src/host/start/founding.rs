@@ -120,10 +120,9 @@ fn differences(old: &Cluster, new: &Cluster) -> String {
 
 /// Names what differs if only the identity is known, which has two numbers and a hash.
 fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
-    let mut texts = Vec::new();
-    if kept.nodes as usize != asked.peers.len() {
-        let (old, new) = (kept.nodes, asked.peers.len());
-        texts.push(format!("--peers had {old} addresses and has now {new} ({})", asked.peers.join(",")));
+    let (mut texts, peers, nodes) = (Vec::new(), asked.peers.join(","), asked.peers.len());
+    if kept.nodes as usize != nodes {
+        texts.push(format!("--peers had {} addresses and has now {nodes} ({peers})", kept.nodes));
     }
     if kept.shards != asked.shards {
         texts.push(format!("--shards was {} and is now {}", kept.shards, asked.shards));
@@ -135,13 +134,10 @@ fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
     if origin_of(&default) == kept.origin {
         return differences(&default, asked);
     }
+    let (name, old, new) = (&asked.name, kept.origin, origin_of(asked));
     format!(
-        "--cluster-name or --peers has changed, now {} and {}. This directory has no record of the old \
-         values: cluster id {} is a hash of them, the new ones have {}. The other nodes of the cluster \
-         still have them",
-        asked.name,
-        asked.peers.join(","),
-        kept.origin,
-        origin_of(asked)
+        "--cluster-name or --peers has changed, now {name} and {peers}. This directory has no record of the \
+         old values: cluster id {old} is a hash of them, the new ones have {new}. The other nodes of the \
+         cluster still have them"
     )
 }

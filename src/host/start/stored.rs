@@ -106,7 +106,6 @@ impl Stored {
     }
 
     /// Whether it may have been created without any settings.
-    #[must_use]
     pub(super) fn is_bare(&self) -> bool {
         self.members()
             .is_none_or(|it| it.is_founder(self.identity.node) && it.founding.peers == [ADDRESS_DEFAULT])

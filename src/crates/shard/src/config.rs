@@ -187,14 +187,9 @@ impl Settings {
     /// not written in their plain form. A data directory with such an id still belongs to this cluster.
     #[must_use]
     pub fn older_origins(&self) -> Vec<String> {
-        let bare = |peer: &String| match address::host_and_port(peer) {
-            Some((host, port)) if host.contains(':') => format!("{host}:{port}"),
-            Some(_) | None => peer.clone(),
-        };
-        let bare: Vec<String> = self.cluster.peers.iter().map(bare).collect();
         let plain = self.cluster.peers.join(",");
-        let texts =
-            [self.node.peers_as_written.clone(), Some(self.cluster.peers.join(", ")), Some(bare.join(","))];
+        let (spaced, without_brackets) = (plain.replace(',', ", "), plain.replace(['[', ']'], ""));
+        let texts = [self.node.peers_as_written.clone(), Some(spaced), Some(without_brackets)];
         let others = texts.into_iter().flatten().filter(|text| *text != plain);
         others.map(|text| self.cluster.origin_with(&text)).collect()
     }
@@ -240,14 +235,9 @@ impl Cluster {
     /// messages contain it for comparison.
     #[must_use]
     pub fn agreement(&self) -> String {
-        format!(
-            "nodes={} shards={} election_timeout_ms={} heartbeat_ms={} lease_reads={}",
-            self.peers.len(),
-            self.shards,
-            self.election_timeout_ms,
-            self.heartbeat_ms,
-            self.lease_reads
-        )
+        let Self { peers, shards, election_timeout_ms, heartbeat_ms, lease_reads, .. } = self;
+        let timeouts = format!("election_timeout_ms={election_timeout_ms} heartbeat_ms={heartbeat_ms}");
+        format!("nodes={} shards={shards} {timeouts} lease_reads={lease_reads}", peers.len())
     }
 
     /// The text whose hash is the cluster id.

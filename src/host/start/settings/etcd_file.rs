@@ -3,7 +3,7 @@
 use yaml_rust2::Yaml;
 
 use super::given::{Given, Source};
-use super::row::Kind::{Ignored, Interval, Number, Quota, Switch, Unsupported};
+use super::table::Kind::{Ignored, Interval, Number, Quota, Switch, Unsupported};
 use super::table::etcd_row;
 use super::yaml;
 

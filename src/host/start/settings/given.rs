@@ -6,8 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use toml::Value;
 
-use super::row::{Kind, Row};
-use super::table::{etcd_row, flag_row};
+use super::table::{Kind, Row, etcd_row, flag_row};
 
 /// It is displayed as its place.
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | [`table`], [`row`] | every setting: its key, its flag, etcd's name, its type, and whether it protects |
+//! | [`table`] | every setting: its key, its flag, etcd's name, its type, and whether it protects |
 //! | `given`, `etcd_file`, `yaml` | each source yields rows with their values and places |
 //! | `sources` | their order |
 //! | `members` | nodes and listeners from etcd's names and URLs |
@@ -22,13 +22,12 @@ use super::directory::{Directory, has_identity};
 use super::setup::{ADDRESS_DEFAULT, NAME_DEFAULT, Origin, Setup};
 use super::stored::Stored;
 use given::Source;
-use row::{Kind, Row};
+use table::{Kind, Row};
 
 mod etcd_file;
 mod given;
 mod members;
 mod protections;
-pub mod row;
 mod sources;
 pub mod table;
 mod yaml;

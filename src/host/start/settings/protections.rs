@@ -11,8 +11,8 @@ use distribkv_edge::connection::port::Role;
 use distribkv_shard::config::Settings;
 
 use super::given::{Given, Source};
-use super::row::{Kind, Protects};
 use super::sources::Sources;
+use super::table::{Kind, Protects};
 use crate::host::start::directory::{Content, Directory, has_identity};
 use crate::host::start::setup::{NAME_DEFAULT, Setup};
 use crate::host::start::url::Url;

@@ -16,8 +16,7 @@ use distribkv_shard::config::{PROFILE_NAMES, Settings, built_in_profile};
 
 use super::etcd_file;
 use super::given::{Given, Source};
-use super::row::{Kind, Protects, Row};
-use super::table::{etcd_row, rows};
+use super::table::{Kind, Protects, Row, etcd_row, rows};
 
 pub struct Sources {
     pub(super) all: Vec<Given>,

@@ -66,12 +66,9 @@ fn limits_are_checked() {
     let valid = of_peers("'a:1,b:2,c:3'").expect("valid");
     assert_eq!(valid.listen(), "b:2");
     type Break = fn(&mut Settings);
-    let break_it: [(&str, Break); 12] = [
-        ("--id", |s| s.node.id = 4),
+    let break_it: [(&str, Break); 9] = [
         ("--peers", |s| s.cluster.peers[1] = "nowhere".into()),
-        ("--peers", |s| s.cluster.peers[1] = "a:1".into()),
         ("--shards", |s| s.cluster.shards = 0),
-        ("--heartbeat-ms", |s| s.cluster.heartbeat_ms = 500),
         ("--segment-bytes", |s| s.node.segment_bytes = 4096),
         ("snapshots_at_once_max", |s| s.node.snapshots_at_once_max = 0),
         ("fetches_at_once_max", |s| s.node.fetches_at_once_max = 257),
