@@ -254,6 +254,9 @@ impl<E: Env, S: Store> Exchange for Http2Exchange<'_, E, S> {
         {
             self.long_lived.replace(self.edge.keep_request(caller, in_flight)?);
             self.sender.mark_long_lived();
+        } else if self.edge.tenant().is_some_and(|tenant| tenant.meter.is_limited()) {
+            // Calls that wait for a rate limit must leave a stream for renewals. Their memory limits them.
+            self.sender.mark_long_lived();
         }
         Ok(())
     }
