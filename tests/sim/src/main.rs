@@ -38,7 +38,7 @@ struct Args {
     #[arg(long)]
     tenants: bool,
     /// Change the access policy, and check that every node obeys it.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "keyspace")]
     access: bool,
     /// Add, promote, replace and remove members.
     #[arg(long)]
