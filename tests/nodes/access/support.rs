@@ -99,16 +99,26 @@ pub async fn code_of(node: &Node, token: &str, path: &str, request: &impl Messag
 
 /// The status of a call without a token, whose headers are sent before `pause`, and its empty message after.
 pub async fn code_after(node: &Node, path: &str, pause: impl Future<Output = ()>) -> Code {
+    code_of_late_message(node.channel(), path, Vec::new(), pause).await
+}
+
+/// The same with any message and connection.
+pub async fn code_of_late_message(
+    channel: Channel,
+    path: &str,
+    message: Vec<u8>,
+    pause: impl Future<Output = ()>,
+) -> Code {
     let (requests, mut queue) = mpsc::unbounded_channel::<Vec<u8>>();
     let mut request = Request::new(futures_lite::stream::poll_fn(move |context| queue.poll_recv(context)));
     request.set_timeout(WAIT_MAX);
-    let mut grpc = tonic::client::Grpc::new(node.channel());
+    let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.expect("a lazy channel is ready");
     let call = grpc.client_streaming(request, path.parse().expect("a valid path"), Raw);
     let (answer, ()) = tokio::join!(call, async move {
         pause.await;
         // Fails if the node has refused the headers already.
-        let _ = requests.send(Vec::new());
+        let _ = requests.send(message);
         drop(requests);
     });
     answer.map_or_else(|status| status.code(), |_| Code::Ok)

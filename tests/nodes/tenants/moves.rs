@@ -1,14 +1,18 @@
 //! Connections and links move to the core that has their data.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use distribkv::wire::etcdserverpb as pb;
 use futures_lite::future::{or, zip};
 use pb::kv_client::KvClient;
+use prost::Message as _;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::isolation::cluster_with_access_control;
 use super::secure_cluster::{Client, SecureCluster};
+use crate::access::support::code_of_late_message;
 use crate::processes::etcd::{get, prefix, put, put_op, wait_until};
 use crate::processes::{Cluster, web};
 
@@ -26,30 +30,28 @@ async fn write_and_read(kv: &mut KvClient<Channel>, value: &str) {
 }
 
 /// Opens connections until one has moved. A core that waits for its CPU takes none.
-async fn guest(cluster: &SecureCluster, client: &Client) -> KvClient<Channel> {
+async fn guest(cluster: &SecureCluster, client: &Client) -> Channel {
     wait_until("earlier guests are gone", async || metric(cluster, MOVED) == 0.0).await;
-    let mut kv = KvClient::new(client.channel());
+    let mut channel = client.channel();
     wait_until("a connection moves", async || {
-        kv = KvClient::new(client.channel());
+        channel = client.channel();
+        let mut kv = KvClient::new(channel.clone());
         for number in 0..10 {
             write_and_read(&mut kv, &number.to_string()).await;
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         metric(cluster, MOVED) > 0.0
     })
     .await;
-    kv
+    channel
 }
 
 #[tokio::test]
 async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core() {
-    let mut cluster = SecureCluster::start(1).await;
+    let mut cluster = cluster_with_access_control().await;
     cluster.create("red").await;
-    for line in ["user add root --no-password", "user grant-role root root", "auth enable"] {
-        cluster.kvctl(line).await.assert_prints(&[]);
-    }
     let (main, red) = (cluster.root(1), cluster.root(1).naming("red"));
-    let mut kv = guest(&cluster, &red).await;
+    let mut kv = KvClient::new(guest(&cluster, &red).await);
     // More than the windows of the connection, in both directions.
     for letter in ["a", "b", "c", "d", "e", "f"] {
         write_and_read(&mut kv, &letter.repeat(1 << 20)).await;
@@ -57,7 +59,7 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
     assert!(main.ask("Range", r#"{"key": 'key'}"#).await["kvs"].is_null(), "the calls went to `etcd`");
     drop(kv);
 
-    let mut kv = guest(&cluster, &red).await;
+    let mut kv = KvClient::new(guest(&cluster, &red).await);
     cluster.kvctl("keyspace delete red --yes").await.assert_prints(&[]);
     let refused = kv.put(put("key", "late")).await.expect_err("its keyspace is gone");
     assert_ne!(refused.code(), Code::DeadlineExceeded, "{refused}");
@@ -70,7 +72,7 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
     }
     drop(filler);
     let before = metric(&cluster, RETURNED);
-    let (mut kv, has_returned) = (guest(&cluster, &main).await, Cell::new(false));
+    let (mut kv, has_returned) = (KvClient::new(guest(&cluster, &main).await), Cell::new(false));
     let sort = async |mut kv: KvClient<Channel>| {
         let sort_target = pb::range_request::SortTarget::Value.into();
         while !has_returned.get() {
@@ -87,8 +89,22 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
     write_and_read(&mut kv, "back").await;
     drop(kv);
 
-    let _open = guest(&cluster, &main).await;
-    assert_eq!(cluster.0.terminate(1).await.code, Some(0));
+    // A call that is open at a shutdown may finish.
+    let channel = guest(&cluster, &main).await;
+    let stop = async {
+        write_and_read(&mut KvClient::new(channel.clone()), "after the headers").await;
+        cluster.0.node(1).process().signal("TERM");
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    };
+    let late = code_of_late_message(
+        channel.clone(),
+        "/etcdserverpb.KV/Put",
+        put("key", "last").encode_to_vec(),
+        stop,
+    );
+    assert_eq!(late.await, Code::Ok);
+    let process = cluster.0.nodes[0].process.as_mut().expect("it ran");
+    assert_eq!(process.wait_for_exit().await.code, Some(0));
 }
 
 #[tokio::test]

@@ -130,6 +130,16 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         self.0.group
     }
 
+    /// The last change that this core has answered.
+    pub(crate) fn last_change(&self) -> Index {
+        self.0.changed.get()
+    }
+
+    /// Makes stale reads wait for a change that was answered, so that a client reads its own writes.
+    pub(crate) fn note_change(&self, index: Index) {
+        self.0.changed.set(self.0.changed.get().max(index));
+    }
+
     /// Raises the limit of the memory that one command may take on each replica.
     pub(crate) fn set_delete_memory(&self, bytes: u32) {
         self.0.cost_max.set(bytes.max(DELETE_COST_MAX as u32));
@@ -218,7 +228,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         };
         served(outcome)?.try_map(|body| {
             let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
-            self.0.changed.set(self.0.changed.get().max(index));
+            self.note_change(index);
             outcome.map_err(KeyspaceError::Refused)
         })
     }

@@ -251,7 +251,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         let deadline = self.inner.env.now() + timeout;
         self.inner.default.drain.begin(deadline);
         self.inner.tenants.drain(deadline);
-        while self.inner.connections.get() > 0 {
+        while self.inner.connections.get() + self.inner.moves.guests() > 0 {
             self.inner.connection_ended.wait().await;
         }
         self.inner.audit.leak();

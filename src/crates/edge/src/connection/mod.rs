@@ -46,6 +46,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use distribkv_base::http2::frame::Code;
+use distribkv_base::ids::Index;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -77,6 +78,8 @@ pub(crate) struct Paused {
     session: PausedSession,
     /// The received bytes that the session has not seen.
     input: Vec<u8>,
+    /// No answered change of the connection is newer.
+    last_change: Index,
 }
 
 /// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
@@ -173,21 +176,21 @@ where
         let drain: &Drain = edge.closing();
         let budget = edge.served.budget.connection(limits.connection_bytes_max);
         let mut transport = Buffered::new(io);
-        let session = if let Some(paused) = paused {
+        let mut session = if let Some(paused) = paused {
             transport.input = edge.inner.input_buffers.take(&limits);
             transport.received = paused.input.len();
             transport.input[..paused.input.len()].copy_from_slice(&paused.input);
+            edge.keyspace().note_change(paused.last_change);
             paused.session.resume(budget.clone())
         } else {
-            let mut session = Session::new(limits, budget.clone());
-            // With full initial windows, a few calls fill the connection's window before the server can
-            // throttle them. Such connections may together send a quarter of the core's bytes in flight.
-            let others = edge.connections().saturating_sub(1);
-            if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
-                session.reduce_initial_window();
-            }
-            session
+            Session::new(limits, budget.clone())
         };
+        // With full initial windows, a few calls fill the connection's window before the server can throttle
+        // them. Such connections may together send a quarter of the core's bytes in flight.
+        let others = (edge.connections() + edge.inner.moves.guests()).saturating_sub(1);
+        if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
+            session.reduce_initial_window();
+        }
         let is_brief = web.is_brief(&edge);
         Self {
             transport,
@@ -219,9 +222,10 @@ where
 
     fn pause(self) -> (IO, Box<Paused>) {
         let Buffered { io, input, received, .. } = self.transport;
+        let last_change = self.edge.keyspace().last_change();
         let session =
             self.channel.into_session().expect("`is_idle` has checked that no stream has it").pause();
-        (io, Box::new(Paused { session, input: input[..received].to_vec() }))
+        (io, Box::new(Paused { session, input: input[..received].to_vec(), last_change }))
     }
 
     /// Whether nothing of a call is left on this core.

@@ -8,10 +8,10 @@
 //! ```
 //!
 //! Invariants:
-//! - The accepting core keeps the connection's places in its limits, so a guest can always return, and a
-//!   shutdown waits for it.
+//! - The accepting core keeps the connection's places in its limits, so a guest can always return. The
+//!   shutdown of either core waits for it.
 //! - A move is invisible to the other side. A connection that cannot move stays.
-//! - A guest selects its keyspace again, and returns unless that results in the same one.
+//! - A guest returns at once unless both cores have the same catalog, and its keyspace in the same group.
 
 use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, SocketAddr};
@@ -58,8 +58,7 @@ impl Passage {
 #[derive(Default)]
 pub(crate) struct Moves {
     senders: OnceCell<Arc<[mpsc::Sender<Arrival>]>>,
-    /// One reference for each guest, plus this one.
-    guests: Rc<()>,
+    guests: Cell<usize>,
     load: Rc<Load>,
     /// The links that have arrived, and the guests that have left a busy core.
     links: Cell<u64>,
@@ -67,8 +66,13 @@ pub(crate) struct Moves {
 }
 
 impl Moves {
+    /// The connections of other cores that this one serves.
+    pub(crate) fn guests(&self) -> usize {
+        self.guests.get()
+    }
+
     pub(crate) fn measure(&self, readings: &mut Readings) {
-        readings.add(Metric::MovedConnections, &[], Rc::strong_count(&self.guests) as u64 - 1);
+        readings.add(Metric::MovedConnections, &[], self.guests() as u64);
         readings.add(Metric::ReturnedConnections, &[], self.returns.get());
         readings.add(Metric::MovedLinks, &[], self.links.get());
     }
@@ -84,15 +88,18 @@ enum Arrival {
     Guest(Box<Guest>),
 }
 
+/// An HTTP/2 connection between two cores.
+type Moving = (MovingIo, Box<Paused>);
+
 struct Guest {
-    connection: (MovingIo, Box<Paused>),
+    connection: Moving,
     keyspace: Choice,
     role: Role,
     address: Option<IpAddr>,
     common_name: Option<String>,
     is_tls: bool,
     /// It is dropped if the connection ends.
-    way_back: oneshot::Sender<(MovingIo, Box<Paused>)>,
+    way_back: oneshot::Sender<Moving>,
 }
 
 impl<E: Env, S: Store> Edge<E, S> {
@@ -114,7 +121,7 @@ impl<E: Env, S: Store> Edge<E, S> {
                         edge.inner.moves.links.update(|links| links + 1);
                         on_link(io);
                     }
-                    Arrival::Guest(guest) => edge.env().spawn(edge.clone().serve_guest(*guest)),
+                    Arrival::Guest(guest) => edge.env().spawn(edge.clone().receive_guest(*guest)),
                 }
             }
         });
@@ -191,30 +198,41 @@ impl<E: Env, S: Store> Edge<E, S> {
         Some((io, paused))
     }
 
-    /// Serves a connection of another core until it ends or returns.
-    async fn serve_guest(self, guest: Guest) {
-        let Guest { mut connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
-        let Moves { guests, load, returns, .. } = &self.inner.moves;
-        let has_room = Rc::strong_count(guests) <= GUESTS_MAX && !load.is_busy(self.env());
-        if let Some(edge) = self.chosen(keyspace).filter(|_| has_room) {
-            let _place = Rc::clone(guests);
+    /// Serves a connection of another core if there is room, and sends it back unless it ends here.
+    async fn receive_guest(self, guest: Guest) {
+        let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
+        let Moves { guests, load, .. } = &self.inner.moves;
+        let has_room = guests.get() < GUESTS_MAX && !load.is_busy(self.env());
+        let leaving = if let Some(edge) = self.chosen(keyspace).filter(|_| has_room) {
             let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
-            let web = Rc::new(WebStreams::new(info, role));
-            let (mut io, mut paused) = (TcpIo::from(connection.0), connection.1);
-            let mut placement = Placement::guest(Rc::clone(load), self.env().now());
-            connection = loop {
-                let Some(left) = serve(&edge, io, Rc::clone(&web), placement, Some(paused)).await else {
-                    return;
-                };
-                match left.0.detach() {
-                    Ok((io, _)) => break (io, left.1),
-                    Err(stays) => (io, paused) = (*stays, left.1),
-                }
-                placement = Placement::detained(Rc::clone(load), self.env().now());
-            };
-            returns.update(|returns| returns + 1);
+            guests.update(|guests| guests + 1);
+            let leaving = edge.serve_guest(connection, Rc::new(WebStreams::new(info, role))).await;
+            guests.update(|guests| guests - 1);
+            self.inner.connection_ended.raise();
+            leaving
+        } else {
+            Some(connection)
+        };
+        if let Some(connection) = leaving {
+            // If the accepting core has stopped, the connection is closed.
+            let _ = way_back.send(connection);
         }
-        // If the accepting core has stopped, the connection is closed.
-        let _ = way_back.send(connection);
+    }
+
+    /// Returns the connection when the core is too busy for it. `None`: it has ended.
+    async fn serve_guest(&self, (io, mut paused): Moving, web: Rc<WebStreams>) -> Option<Moving> {
+        let Moves { load, returns, .. } = &self.inner.moves;
+        let (mut io, mut placement) = (TcpIo::from(io), Placement::guest(Rc::clone(load), self.env().now()));
+        loop {
+            (io, paused) = serve(self, io, Rc::clone(&web), placement, Some(paused)).await?;
+            match io.detach() {
+                Ok((io, _)) => {
+                    returns.update(|returns| returns + 1);
+                    return Some((io, paused));
+                }
+                Err(staying) => io = *staying,
+            }
+            placement = Placement::detained(Rc::clone(load), self.env().now());
+        }
     }
 }

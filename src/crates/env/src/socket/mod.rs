@@ -81,6 +81,7 @@ impl Drop for Socket {
     }
 }
 
+/// Convert a stream before the task that made it waits. Otherwise its first request is cancelled.
 impl From<glommio::net::TcpStream> for Socket {
     fn from(stream: glommio::net::TcpStream) -> Self {
         os::net::release(stream).into()
