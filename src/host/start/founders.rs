@@ -14,7 +14,7 @@ use distribkv_shard::config::{CLUSTER_NODES_MAX, Cluster, Settings};
 use distribkv_shard::members::Founding;
 
 use super::setup::{Founders, Listed, Origin, PEER_ADDRESS_DEFAULT, PEER_URL_DEFAULT, Setup, peer_url};
-use super::url::{Url, texts};
+use super::url::{Url, is_name, texts};
 
 const NEEDS_TCP: &str = "--initial-cluster: every member needs a URL with http or https";
 
@@ -152,7 +152,6 @@ fn has_address(urls: &[Url], address: &str) -> bool {
 /// An advertised address that `listed` lacks. etcd compares the two after it has resolved their names.
 /// Without a resolver, a name matches any address.
 fn unlisted<'a>(listed: &[Url], advertised: &'a [Url]) -> Option<&'a str> {
-    let is_name = |address: &str| address.parse::<std::net::SocketAddr>().is_err();
     let may_be_same = |one: &str, other: &str| are_same(one, other) || is_name(one) || is_name(other);
     let is_listed = |it: &&str| listed.iter().filter_map(Url::address).any(|own| may_be_same(own, it));
     advertised.iter().filter_map(Url::address).find(|address| !is_listed(address))

@@ -68,3 +68,8 @@ fn address_of(text: &str) -> Result<String, String> {
     };
     parsed.map_err(|fault| fault.reason)
 }
+
+/// Whether an address has a name in place of an IP address.
+pub(super) fn is_name(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_err()
+}
