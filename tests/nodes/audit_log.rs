@@ -72,9 +72,7 @@ async fn changes_snapshots_and_refused_logins_have_one_line_each() {
     let node = cluster.node(1);
     let (etcd, blue) = (&node.address, &create_blue(node).await);
     assert_one(node, json!({"call": "ChangeKeyspace", "keyspace": "blue", "result": "ok"})).await;
-    let port = blue.rsplit_once(':').expect("it has a port").1;
-    assert_one(node, json!({"detail": format!("create, port {port}, quota 1048576 bytes, 9000 calls/s")}))
-        .await;
+    assert_one(node, json!({"call": "SetRateLimits", "keyspace": "blue", "detail": "9000 calls/s"})).await;
     cluster.back_up(1).await;
     assert_one(node, json!({"call": "Backup", "result": "ok", "from": "127.0.0.1"})).await;
     exceed_quota(blue).await;

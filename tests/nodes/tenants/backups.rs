@@ -32,8 +32,6 @@ impl At<'_> {
             port: Some(port.into()),
             quota_bytes: Some(QUOTA),
             retention: None,
-            calls_per_second: Some(CALL_RATE),
-            bytes_per_second: None,
         });
         let request_id = if matches!(change, Change::Create(_)) { 1 } else { 2 };
         let request =
@@ -327,6 +325,9 @@ async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_res
 async fn a_restore_lists_its_ports_or_leaves_them_out() {
     let mut fleet = Fleet::plain(1).await;
     At(&fleet, 1).create("blue", &["/a"]).await;
+    let limits = v1::RateLimits { calls_per_second: Some(CALL_RATE), bytes_per_second: None };
+    let request = v1::SetRateLimitsRequest { keyspace: "blue".into(), limits: Some(limits) };
+    fleet.cluster.node(1).maintenance().set_rate_limits(request).await.expect("blue exists");
     let settings_in = async |fleet: &Fleet| {
         At(fleet, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
     };
@@ -346,6 +347,7 @@ async fn a_restore_lists_its_ports_or_leaves_them_out() {
         fleet.start_ready(&[1]).await;
         let settings = settings_in(&fleet).await;
         assert_eq!((settings.port(), settings.quota_bytes), (0, Some(QUOTA)));
-        assert_eq!(settings.calls_per_second, Some(CALL_RATE));
+        let kept = fleet.cluster.node(1).maintenance().list_rate_limits(v1::ListRateLimitsRequest {}).await;
+        assert_eq!(kept.expect("the node serves").into_inner().keyspaces["blue"], limits);
     }
 }

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::change_keyspace_request::Change;
 use distribkv_client::wire::v1::{
-    ChangeKeyspaceRequest, KeyspaceInfo, KeyspaceSettings, ListKeyspacesRequest,
+    ChangeKeyspaceRequest, KeyspaceInfo, KeyspaceSettings, ListKeyspacesRequest, SetRateLimitsRequest,
 };
 use distribkv_client::{Cause, Clerk, Error};
 use serde_json::Value;
 
+use super::args::Configured;
 use super::fault::{KeyspaceFault, failure_of};
 use crate::args::Format;
 use crate::failure::{Failure, last_attempt};
@@ -73,6 +74,19 @@ impl Admin {
         self.clerk.keyspaces().change(request).await.map_err(failure_of)
     }
 
+    /// Sets the rate limits that a command names, if any.
+    pub(super) async fn set_limits(&self, target: &Configured) -> Result<(), Error> {
+        let Some(limits) = target.limits() else { return Ok(()) };
+        let request = SetRateLimitsRequest { keyspace: target.name.clone(), limits: Some(limits) };
+        self.clerk.keyspaces().set_rate_limits(request).await
+    }
+
+    /// Like [`Self::set_limits`], after the command has made another change.
+    pub(super) async fn add_limits(&self, target: &Configured) -> Result<(), KeyspaceFault> {
+        let set = self.set_limits(target).await;
+        set.map_err(|error| KeyspaceFault::LimitsNotSet(target.name.clone(), last_attempt(&error)))
+    }
+
     /// Waits until a keyspace has left a state that needs its leader.
     pub(super) async fn wait_while(
         &self,
@@ -108,6 +122,6 @@ impl Admin {
     }
 }
 
-fn is_unknown_call(error: &Error) -> bool {
+pub(super) fn is_unknown_call(error: &Error) -> bool {
     ["unknown method", "unknown service"].iter().any(|text| last_attempt(error).contains(text))
 }

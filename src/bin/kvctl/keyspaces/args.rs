@@ -10,7 +10,7 @@ use distribkv_archive::point::Target;
 use distribkv_base::input::{path, size};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
-use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings};
+use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings, RateLimits};
 use distribkv_shard::config::{CompactionMode, Retention};
 
 use super::fault::KeyspaceFault;
@@ -166,13 +166,14 @@ impl Configured {
     pub fn settings(&self) -> Result<KeyspaceSettings, KeyspaceFault> {
         let retention =
             self.auto_compaction_retention.as_deref().map(|text| self.retention(text)).transpose()?;
-        Ok(KeyspaceSettings {
-            port: self.port,
-            quota_bytes: self.quota,
-            retention,
-            calls_per_second: self.calls_per_second,
-            bytes_per_second: self.bytes_per_second,
-        })
+        Ok(KeyspaceSettings { port: self.port, quota_bytes: self.quota, retention })
+    }
+
+    /// `None`: it changes no rate limit.
+    pub fn limits(&self) -> Option<RateLimits> {
+        let limits =
+            RateLimits { calls_per_second: self.calls_per_second, bytes_per_second: self.bytes_per_second };
+        (limits != RateLimits::default()).then_some(limits)
     }
 
     /// Refuses a number without a mode, which could turn a keyspace's revisions into hours.

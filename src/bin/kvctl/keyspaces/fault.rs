@@ -17,6 +17,11 @@ pub enum KeyspaceFault {
     NotUpgraded(String),
     #[error("node {0} runs a version without rate limits: upgrade it first. Nothing was changed")]
     NoRateLimits(u32),
+    #[error(
+        "keyspace {0} has every change but its rate limits, which may not be set: {1}. Set them with \
+         `kvctl keyspace update {0}`"
+    )]
+    LimitsNotSet(String, String),
     #[error("there is no keyspace {0}; see `kvctl keyspace list`")]
     NotFound(String),
     #[error("keyspace {0} exists already; --replace replaces its keys")]
@@ -65,7 +70,7 @@ impl KeyspaceFault {
     /// The exit status.
     pub fn code(&self) -> u8 {
         match self {
-            Self::Unknown(_) | Self::NoLeader(..) => UNKNOWN,
+            Self::Unknown(_) | Self::NoLeader(..) | Self::LimitsNotSet(..) => UNKNOWN,
             Self::Import(Error::ChangeRequest { .. }) => USAGE,
             Self::Received(_) | Self::Import(_) => UNAVAILABLE,
             _ => USAGE,

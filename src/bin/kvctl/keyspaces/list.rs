@@ -6,7 +6,7 @@ use distribkv::tune::page::bytes_text;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{
-    KeyspaceInfo, KeyspaceReplica, ListKeyspacesRequest, ListKeyspacesResponse,
+    KeyspaceInfo, KeyspaceReplica, ListKeyspacesRequest, ListKeyspacesResponse, ListRateLimitsResponse,
 };
 use distribkv_client::{Clerk, Error};
 use serde::Serialize;
@@ -79,7 +79,9 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
     if let Some(replica) = default_replica(&clerk, &answers).await {
         default.measure(&replica);
     }
-    let rows = [default].into_iter().chain(catalog.keyspaces.into_iter().map(|it| Row::of(it, &answers)));
+    let limits = nodes.rate_limits(Some(catalog.node_id)).await;
+    let created = catalog.keyspaces.into_iter().map(|it| Row::of(it, &answers, &limits));
+    let rows = [default].into_iter().chain(created);
     let mut rows =
         rows.map(|row| Row { shared_certificates: names.as_ref().map(|it| it.shared_by(&row.name)), ..row });
     if admin.format == Format::Json {
@@ -124,7 +126,8 @@ async fn default_replica(clerk: &Clerk, answers: &Answers) -> Option<KeyspaceRep
 }
 
 impl Row {
-    fn of(keyspace: KeyspaceInfo, answers: &Answers) -> Self {
+    fn of(keyspace: KeyspaceInfo, answers: &Answers, limits: &ListRateLimitsResponse) -> Self {
+        let limits = limits.keyspaces.get(&keyspace.name).copied().unwrap_or_default();
         let settings = keyspace.settings.unwrap_or_default();
         let mut row = Self {
             name: keyspace.name,
@@ -132,8 +135,8 @@ impl Row {
             port: settings.port,
             quota_bytes: settings.quota_bytes,
             retention: settings.retention.and_then(|it| it.kept).map(text_of_retention),
-            calls_per_second: settings.calls_per_second,
-            bytes_per_second: settings.bytes_per_second,
+            calls_per_second: limits.calls_per_second,
+            bytes_per_second: limits.bytes_per_second,
             ..Self::default()
         };
         let mut replicas = Vec::new();

@@ -14,12 +14,13 @@ mod upload;
 
 use std::time::Duration;
 
+use distribkv_client::wire::v1::KeyspaceSettings;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Delete, Plain};
 use serde_json::json;
 
 use crate::failure::Failure;
 use args::{ClusterCommand, Configured, KeyspaceCommand};
-use fault::KeyspaceFault;
+use fault::{KeyspaceFault, failure_of};
 use nodes::Nodes;
 use report::Outcome;
 
@@ -67,9 +68,16 @@ async fn configure(
 ) -> Result<(), Failure> {
     let (name, settings) = (&target.name, target.settings()?);
     let mut nodes = Nodes::discover(admin).await?;
-    nodes.check(name, settings).await?;
-    let keyspace = admin.change(name, Some(settings), change).await?;
-    let keyspace = keyspace.ok_or_else(|| KeyspaceFault::NotFound(name.clone()))?;
+    nodes.check(target).await?;
+    let keyspace = if outcome == Outcome::Updated && settings == KeyspaceSettings::default() {
+        admin.set_limits(target).await.map_err(failure_of)?;
+        admin.existing(name).await?
+    } else {
+        let keyspace = admin.change(name, Some(settings), change).await?;
+        let keyspace = keyspace.ok_or_else(|| KeyspaceFault::NotFound(name.clone()))?;
+        admin.add_limits(target).await?;
+        keyspace
+    };
     report::report(admin, &nodes, &keyspace, outcome).await
 }
 

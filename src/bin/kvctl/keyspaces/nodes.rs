@@ -9,7 +9,8 @@ use distribkv_client::keyspace::Keyspaces;
 use distribkv_client::wire::v1;
 use tokio::task::JoinSet;
 
-use super::admin::Admin;
+use super::admin::{Admin, is_unknown_call};
+use super::args::Configured;
 use super::fault::{KeyspaceFault, failure_of};
 use crate::failure::Failure;
 use crate::output::{note, reason_of};
@@ -75,9 +76,10 @@ impl Nodes {
     }
 
     /// Fails if a member cannot serve such a keyspace. A member that does not answer is not asked again.
-    pub async fn check(&mut self, name: &str, settings: v1::KeyspaceSettings) -> Result<(), Failure> {
+    pub async fn check(&mut self, target: &Configured) -> Result<(), Failure> {
+        let settings = target.settings()?;
         let check = |client: Keyspaces, address: String| {
-            let name = name.to_owned();
+            let name = target.name.clone();
             async move { client.check_at(&address, name, settings).await }
         };
         for (node, checked) in self.ask(check).await {
@@ -90,16 +92,28 @@ impl Nodes {
                 checked => checked?,
             }
         }
-        // An earlier version would report success, and ignore the limits.
-        if settings.calls_per_second() > 0 || settings.bytes_per_second() > 0 {
-            let request = v1::ListKeyspacesRequest { name: name.into(), ..Default::default() };
-            for (node, listed) in self.list(&request).await {
-                if listed.is_ok_and(|listed| !listed.rate_limits) {
+        if target.limits().is_some() {
+            for (node, listed) in self.ask(rate_limits_at).await {
+                if listed.is_err_and(|error| is_unknown_call(&error)) {
                     return Err(KeyspaceFault::NoRateLimits(node.id).into());
                 }
             }
         }
         Ok(())
+    }
+
+    /// The rate limits as the preferred member knows them, or else another one. Earlier versions have none.
+    pub async fn rate_limits(&self, preferred: Option<u32>) -> v1::ListRateLimitsResponse {
+        let mut answers = self.ask(rate_limits_at).await;
+        answers.retain(|(_, listed)| !listed.as_ref().is_err_and(is_unknown_call));
+        match answers.into_iter().max_by_key(|(node, listed)| (listed.is_ok(), Some(node.id) == preferred)) {
+            Some((_, Ok(listed))) => return listed,
+            Some((_, Err(error))) => {
+                note(format_args!("warning: the rate limits are not known: {}", reason_of(&error)));
+            }
+            None => {}
+        }
+        v1::ListRateLimitsResponse::default()
     }
 
     /// The keyspaces as each member knows them.
@@ -127,6 +141,10 @@ impl Nodes {
         answers.sort_by_key(|(node, _)| node.id);
         answers
     }
+}
+
+async fn rate_limits_at(client: Keyspaces, address: String) -> Result<v1::ListRateLimitsResponse, Error> {
+    client.rate_limits_at(&address).await
 }
 
 async fn first_answer(client: &Keyspaces, endpoints: &[String]) -> Option<(String, v1::MembersResponse)> {

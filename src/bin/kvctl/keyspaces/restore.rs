@@ -38,7 +38,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     let snapshot = snapshot_of(admin, path, args).await?;
     let contents = &snapshot.contents;
     let mut nodes = Nodes::discover(admin).await?;
-    nodes.check(name, settings).await?;
+    nodes.check(&args.target).await?;
     let old = admin.find(name).await.map_err(failure_of)?;
     if old.as_ref().is_none_or(|it| it.group == 0)
         && !contents.policy.users.is_empty()
@@ -54,7 +54,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
         None if Policy::default().with_accounts(1, contents.policy.accounts_of(None)).is_err() => {
             return Err(KeyspaceFault::Accounts.into());
         }
-        _ if args.dry_run => return report_dry_run(admin, args, old, contents),
+        _ if args.dry_run => return report_dry_run(admin, &nodes, args, old, contents).await,
         Some(old) => prepare_replacement(admin, args, old, contents).await?,
         None => {}
     }
@@ -93,6 +93,7 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     {
         names.warn(Some(&accounts));
     }
+    admin.add_limits(&args.target).await?;
     let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users };
     report(admin, &nodes, &keyspace, outcome).await
 }
@@ -131,8 +132,9 @@ async fn snapshot_of(admin: &Admin, path: &Path, args: &RestoreArgs) -> Result<S
     Ok(snapshot)
 }
 
-fn report_dry_run(
+async fn report_dry_run(
     admin: &Admin,
+    nodes: &Nodes,
     args: &RestoreArgs,
     old: Option<KeyspaceInfo>,
     contents: &Contents,
@@ -143,6 +145,8 @@ fn report_dry_run(
     // 0 removes a setting.
     let port = given.port.or(kept.port).filter(|it| *it != 0);
     let quota = given.quota_bytes.or(kept.quota_bytes).filter(|it| *it != 0);
+    let given = args.target.limits().unwrap_or_default();
+    let kept = nodes.rate_limits(None).await.keyspaces.remove(name).unwrap_or_default();
     let call_rate = given.calls_per_second.or(kept.calls_per_second).filter(|it| *it != 0);
     let byte_rate = given.bytes_per_second.or(kept.bytes_per_second).filter(|it| *it != 0);
     let (keys, leases) = (contents.key_count(), contents.leases.len());

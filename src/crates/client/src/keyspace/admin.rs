@@ -91,6 +91,16 @@ impl Keyspaces {
         self.0.call(Access::Idempotent, request, send).await.map(drop)
     }
 
+    /// Changes the rate limits of a created keyspace.
+    ///
+    /// # Errors
+    /// The request was refused, or no node answered in time. It may be repeated.
+    pub async fn set_rate_limits(&self, request: v1::SetRateLimitsRequest) -> Result<(), Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).set_rate_limits(request).await };
+        self.0.call(Access::Idempotent, request, send).await.map(drop)
+    }
+
     /// Starts a backup of the native keys. The next call asks another node, in case this one fails.
     #[doc(hidden)]
     pub async fn backup_shards(&self) -> Result<BackupStream, Error> {
@@ -131,6 +141,12 @@ impl Keyspaces {
         request: v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, Error> {
         let send = |channel| async { MaintenanceClient::new(channel).list_keyspaces(request).await };
+        self.0.call_at(address, send).await
+    }
+
+    pub async fn rate_limits_at(&self, address: &str) -> Result<v1::ListRateLimitsResponse, Error> {
+        let request = v1::ListRateLimitsRequest {};
+        let send = |channel| async move { MaintenanceClient::new(channel).list_rate_limits(request).await };
         self.0.call_at(address, send).await
     }
 

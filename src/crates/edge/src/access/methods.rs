@@ -41,6 +41,7 @@ impl Requirement {
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
+            | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),

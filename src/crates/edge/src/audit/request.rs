@@ -38,6 +38,7 @@ impl Request {
             }
             Method::Unary(Unary::ChangeMembers) => of_native_member(decode(message)?),
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
+            Method::Unary(Unary::SetRateLimits) => decode(message).map(of_rate_limits),
             Method::Unary(Unary::SetCertificate) => {
                 let v1::SetCertificateRequest { keyspace, user, allowed } = decode(message)?;
                 let request = named(&user).with(if allowed { "allow" } else { "deny" });
@@ -147,6 +148,18 @@ fn of_native_member(request: v1::ChangeMembersRequest) -> Option<Request> {
     })
 }
 
+fn of_rate_limits(request: v1::SetRateLimitsRequest) -> Request {
+    let v1::SetRateLimitsRequest { keyspace, limits } = request;
+    let (limits, mut parts) = (limits.unwrap_or_default(), Vec::new());
+    for (unit, rate) in [("calls", limits.calls_per_second), ("bytes", limits.bytes_per_second)] {
+        parts.extend(rate.map(|rate| match rate {
+            0 => format!("no limit on {unit}"),
+            rate => format!("{rate} {unit}/s"),
+        }));
+    }
+    Request { keyspace: Some(shortened(&keyspace)), ..Request::default().with(&parts.join(", ")) }
+}
+
 fn of_keyspace(request: v1::ChangeKeyspaceRequest) -> Option<Request> {
     use v1::change_keyspace_request::Change;
     use v1::keyspace_retention::Kept;
@@ -173,12 +186,6 @@ fn of_keyspace(request: v1::ChangeKeyspaceRequest) -> Option<Request> {
         Some(Kept::Revisions(count)) => format!("retention {count} revisions"),
         None => "default retention".to_owned(),
     }));
-    for (unit, rate) in [("calls", settings.calls_per_second), ("bytes", settings.bytes_per_second)] {
-        parts.extend(rate.map(|rate| match rate {
-            0 => format!("no limit on {unit}"),
-            rate => format!("{rate} {unit}/s"),
-        }));
-    }
     Some(Request {
         name: None,
         keyspace: Some(shortened(&request.name)),

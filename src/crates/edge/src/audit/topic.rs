@@ -42,12 +42,12 @@ impl Topic {
         use Unary::*;
         match method {
             ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
-            ChangeKeyspace | ImportKeys => Some(Self::Keyspaces),
+            ChangeKeyspace | ImportKeys | SetRateLimits => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
-            ClusterIdentify | ListKeyspaces | HealthCheck | HealthList => None,
+            ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }
 

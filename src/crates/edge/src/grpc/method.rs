@@ -101,6 +101,10 @@ pub(crate) enum Unary {
     ExportAccounts,
     /// `distribkv.v1.Maintenance/SetCertificate`.
     SetCertificate,
+    /// `distribkv.v1.Maintenance/SetRateLimits`.
+    SetRateLimits,
+    /// `distribkv.v1.Maintenance/ListRateLimits`.
+    ListRateLimits,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -202,6 +206,8 @@ impl Method {
             "BackupShards" => Some(Self::BackupShards),
             "ExportAccounts" => Some(Self::Unary(Unary::ExportAccounts)),
             "SetCertificate" => Some(Self::Unary(Unary::SetCertificate)),
+            "SetRateLimits" => Some(Self::Unary(Unary::SetRateLimits)),
+            "ListRateLimits" => Some(Self::Unary(Unary::ListRateLimits)),
             "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
             _ => None,
         }

@@ -387,8 +387,11 @@ async fn serve_unary<E: Env, S: Store>(
         | Unary::ChangeMembers
         | Unary::ChangeKeyspace
         | Unary::ImportKeys
+        | Unary::SetRateLimits
         | Unary::SetCertificate => None,
-        Unary::ListKeyspaces | Unary::ExportSettings | Unary::ExportAccounts => Some(deadline),
+        Unary::ListKeyspaces | Unary::ListRateLimits | Unary::ExportSettings | Unary::ExportAccounts => {
+            Some(deadline)
+        }
         Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
             Some(deadline)
         }

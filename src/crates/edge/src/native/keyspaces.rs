@@ -1,4 +1,4 @@
-//! `Maintenance/ListKeyspaces`, `ChangeKeyspace`, `ImportKeys` and `SetCertificate`, all for operators.
+//! The methods of `Maintenance` that list, change and fill keyspaces, all for operators.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -56,7 +56,6 @@ pub(super) async fn list<E: Env, S: Store>(
         domain: catalog.keyspaces().domain.clone(),
         node_id: edge.store().identity().node.0,
         access_control: edge.access().node().policy().is_some_and(|stored| stored.policy.is_enabled()),
-        rate_limits: true,
     };
     encode(edge, &response)
 }
@@ -185,6 +184,42 @@ pub(super) async fn set_certificate<E: Env, S: Store>(
     encode(edge, &v1::SetCertificateResponse {})
 }
 
+pub(super) async fn set_rate_limits<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::SetRateLimitsRequest { keyspace, limits }, _reserved) = message.decode()?;
+    require_operator(edge, caller, deadline).await?;
+    let limits = limits.unwrap_or_default();
+    let change = KeyspaceChange::Update(SettingsChange {
+        calls_per_second: limits.calls_per_second.map(NonZeroU64::new),
+        bytes_per_second: limits.bytes_per_second.map(NonZeroU64::new),
+        ..SettingsChange::default()
+    });
+    KeyspaceAdmin::new(edge.env(), edge.store(), deadline).change(&keyspace, &change).await?;
+    encode(edge, &v1::SetRateLimitsResponse {})
+}
+
+pub(super) fn list_rate_limits<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::ListRateLimitsRequest {}, _reserved) = message.decode()?;
+    edge.access().check(caller, |rights| rights.root())?;
+    let (catalog, mut response) = (edge.store().catalog(), v1::ListRateLimitsResponse::default());
+    for keyspace in catalog.keyspaces().all().iter().filter(|it| it.settings.has_rate_limit()) {
+        let limits = v1::RateLimits {
+            calls_per_second: keyspace.settings.calls_per_second.map(NonZeroU64::get),
+            bytes_per_second: keyspace.settings.bytes_per_second.map(NonZeroU64::get),
+        };
+        response.keyspaces.insert(keyspace.name.clone(), limits);
+    }
+    encode(edge, &response)
+}
+
 /// The request may arrive long after the check of its headers.
 async fn require_operator<E: Env, S: Store>(
     edge: &Edge<E, S>,
@@ -195,8 +230,9 @@ async fn require_operator<E: Env, S: Store>(
     Ok(edge.access().check(caller, |rights| rights.root())?)
 }
 
-fn settings_of(settings: v1::KeyspaceSettings) -> Result<SettingsChange, Status> {
-    let v1::KeyspaceSettings { port, quota_bytes, retention, calls_per_second, bytes_per_second } = settings;
+fn settings_of(
+    v1::KeyspaceSettings { port, quota_bytes, retention }: v1::KeyspaceSettings,
+) -> Result<SettingsChange, Status> {
     let port = port.map(u16::try_from).transpose().map_err(|_| Status::invalid("a port is at most 65535"))?;
     let kept_of = |kept| match kept {
         Kept::PeriodMs(0) | Kept::Revisions(0) => Ok(KeptHistory::All),
@@ -208,8 +244,7 @@ fn settings_of(settings: v1::KeyspaceSettings) -> Result<SettingsChange, Status>
         port: port.map(|port| (port != 0).then_some(port)),
         quota_bytes: quota_bytes.map(|bytes| (bytes != 0).then_some(bytes)),
         retention: retention.map(|it| it.kept.map(kept_of).transpose()).transpose()?,
-        calls_per_second: calls_per_second.map(NonZeroU64::new),
-        bytes_per_second: bytes_per_second.map(NonZeroU64::new),
+        ..SettingsChange::default()
     })
 }
 
@@ -239,8 +274,6 @@ fn info_of(keyspace: &Keyspace, readings: Option<&KeyspaceReadings>) -> v1::Keys
             port: settings.port.map(u32::from),
             quota_bytes: settings.quota_bytes,
             retention: kept.map(|kept| v1::KeyspaceRetention { kept: Some(kept) }),
-            calls_per_second: settings.calls_per_second.map(NonZeroU64::get),
-            bytes_per_second: settings.bytes_per_second.map(NonZeroU64::get),
         }),
         group: keyspace.group.as_ref().map_or(0, |group| group.id().0),
         staged_group: keyspace.staged.as_ref().map_or(0, |group| group.id().0),

@@ -78,6 +78,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
         Unary::ImportKeys => Box::pin(keyspaces::import(edge, caller, message, deadline)).await,
         Unary::SetCertificate => Box::pin(keyspaces::set_certificate(edge, caller, message, deadline)).await,
+        Unary::SetRateLimits => Box::pin(keyspaces::set_rate_limits(edge, caller, message, deadline)).await,
+        Unary::ListRateLimits => keyspaces::list_rate_limits(edge, caller, message),
         Unary::ExportAccounts => Box::pin(settings::export_accounts(edge, caller, message, deadline)).await,
         Unary::ExportSettings => Box::pin(settings::export(edge, caller, message, deadline)).await,
         Unary::Snapshot => {
