@@ -23,6 +23,8 @@ use crate::tables::Table;
 
 /// The longest wait for a quorum.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
+const TITLES: [&str; 10] =
+    ["NAME", "STATE", "PORT", "LEADER", "KEYS", "SIZE", "QUOTA", "RETENTION", "PROBLEMS", "LIMITS"];
 
 type Answers = [(Node, ListKeyspacesResponse)];
 
@@ -87,20 +89,11 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
     if admin.format == Format::Json {
         return rows.try_for_each(|row| print_json(&json!(row)));
     }
-    let mut table = Table::new(&[
-        "NAME",
-        "STATE",
-        "PORT",
-        "LEADER",
-        "KEYS",
-        "SIZE",
-        "QUOTA",
-        "RETENTION",
-        "LIMITS",
-        "PROBLEMS",
-    ]);
+    // Without a rate limit, the table ends with the problems, as scripts for earlier versions expect.
+    let columns = TITLES.len() - usize::from(limits.keyspaces.is_empty());
+    let mut table = Table::new(&TITLES[..columns]);
     for row in rows {
-        table.row(row.into_cells());
+        table.row(row.into_cells()[..columns].to_vec());
     }
     if !catalog.domain.is_empty() {
         note(format_args!("keyspace-domain={}", catalog.domain));
@@ -180,8 +173,8 @@ impl Row {
             self.bytes.map(bytes_text),
             self.quota_bytes.map(bytes_text),
             Some(self.retention.unwrap_or_else(|| "default".into())),
-            text_of_limits(self.calls_per_second, self.bytes_per_second),
             Some(problems).filter(|text| !text.is_empty()),
+            text_of_limits(self.calls_per_second, self.bytes_per_second),
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".into())).into()
     }
