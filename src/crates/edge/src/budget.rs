@@ -61,6 +61,8 @@ struct Counter {
     /// For a core: the reserved bytes that created keyspaces have above their halves.
     excess: Cell<usize>,
     bytes_max: Cell<usize>,
+    /// The reserved bytes of calls that wait for a rate limit.
+    delayed: Cell<usize>,
     /// Tasks that wait for free bytes, in order of their tickets.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
@@ -74,8 +76,8 @@ impl Counter {
     fn new(bytes_max: usize, keyspace: Option<Rc<Counter>>) -> Rc<Self> {
         let (reserved, waiting, last_ticket) = (Cell::new(0), RefCell::default(), Cell::new(0));
         let uploads = Arc::new(Semaphore::new(upload_bytes_max(bytes_max)));
-        let (excess, bytes_max) = (Cell::new(0), Cell::new(bytes_max));
-        Rc::new(Self { reserved, excess, bytes_max, waiting, last_ticket, uploads, keyspace })
+        let (excess, delayed, bytes_max) = (Cell::new(0), Cell::new(0), Cell::new(bytes_max));
+        Rc::new(Self { reserved, excess, bytes_max, delayed, waiting, last_ticket, uploads, keyspace })
     }
 
     /// The bytes that count against every client.
@@ -262,6 +264,22 @@ impl Budget {
         (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
     }
 
+    /// Counts the reserved bytes of a call that waits for a rate limit. Such calls get a quarter of the limits
+    /// of their connection, keyspace and core, so they leave half of the spare bytes.
+    pub(super) fn try_delay(&self, bytes: usize) -> Option<Delayed<'_>> {
+        if self.counters().any(|counter| counter.delayed.get() + bytes > counter.bytes_max.get() / 4) {
+            return None;
+        }
+        for counter in self.counters() {
+            counter.delayed.update(|all| all + bytes);
+        }
+        Some(Delayed { budget: self, bytes })
+    }
+
+    fn counters(&self) -> impl Iterator<Item = &Rc<Counter>> {
+        [&self.connection, &self.core].into_iter().chain(&self.connection.keyspace)
+    }
+
     /// Reserves bytes regardless of the limits. For answers.
     pub(super) fn force_reserve(&self, bytes: usize) -> Reservation {
         for counter in [&self.connection, &self.core] {
@@ -276,6 +294,20 @@ impl Budget {
     /// A reservation whose bytes count in a pool of the node, and not as in flight.
     pub(super) fn of_pool(&self, memory: Allocation) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)), upload: None }
+    }
+}
+
+/// The bytes of [`Budget::try_delay`].
+pub(super) struct Delayed<'a> {
+    budget: &'a Budget,
+    bytes: usize,
+}
+
+impl Drop for Delayed<'_> {
+    fn drop(&mut self) {
+        for counter in self.budget.counters() {
+            counter.delayed.update(|all| all - self.bytes);
+        }
     }
 }
 
@@ -475,5 +507,18 @@ mod tests {
         assert!(grown.try_grow(1) && !grown.try_grow(3), "8 of 10 bytes are reserved");
         drop(grown);
         assert!(other.try_reserve(8).is_some(), "all bytes were released");
+    }
+
+    #[test]
+    fn delayed_calls_get_a_quarter_of_each_limit() {
+        let core = CoreBudget::new(800);
+        let [small, second, third] = [200, 800, 800].map(|bytes| core.of_keyspace().connection(bytes));
+        let first = small.try_delay(50);
+        assert!(first.is_some() && small.try_delay(1).is_none(), "the limit of a connection");
+        let other = second.try_delay(100);
+        assert!(other.is_some() && second.try_delay(1).is_none(), "the limit of a keyspace");
+        assert!(third.try_delay(50).is_some() && third.try_delay(51).is_none(), "the limit of the core");
+        drop(first);
+        assert!(third.try_delay(100).is_some());
     }
 }

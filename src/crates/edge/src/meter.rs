@@ -19,16 +19,14 @@ pub(crate) struct Meter {
     clock: Box<dyn Fn() -> Instant>,
     pub(crate) work: RefCell<KeyspaceWork>,
     limiter: RefCell<Option<Arc<RateLimiter>>>,
-    /// The memory of its waiting calls.
-    pub(crate) waiting_bytes: Cell<usize>,
     /// The key that health checks read has a large value, so these reads have to wait like others.
     pub(crate) is_probe_large: Cell<bool>,
 }
 
 impl Meter {
     pub(crate) fn new(env: impl Env) -> Rc<Self> {
-        let (work, limiter, waiting_bytes, is_probe_large) = Default::default();
-        Rc::new(Self { clock: Box::new(move || env.now()), work, limiter, waiting_bytes, is_probe_large })
+        let (work, limiter, is_probe_large) = Default::default();
+        Rc::new(Self { clock: Box::new(move || env.now()), work, limiter, is_probe_large })
     }
 
     /// Follows the limits of the keyspace with this id. They also apply to open streams and waiting calls.
@@ -50,11 +48,10 @@ impl Meter {
         self.limiter.borrow().as_ref().map_or(Some(0), |limiter| limiter.try_take(cost, (self.clock)()))
     }
 
-    /// Like [`Self::try_take`], but waits for the limits, with this memory.
-    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, bytes: usize) -> u64 {
+    /// Like [`Self::try_take`], but waits for the limits.
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
         let Some(limiter) = self.limiter.borrow().clone() else { return 0 };
-        self.waiting_bytes.update(|all| all + bytes);
-        let _waiting = Waiting { meter: self, since: env.now(), bytes };
+        let _waiting = Waiting { meter: self, since: env.now() };
         limiter.take(env, cost).await
     }
 
@@ -68,12 +65,10 @@ impl Meter {
 struct Waiting<'a> {
     meter: &'a Meter,
     since: Instant,
-    bytes: usize,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.meter.waiting_bytes.update(|all| all - self.bytes);
         let waited = (self.meter.clock)().since(self.since);
         let mut work = self.meter.work.borrow_mut();
         work.delays += 1;

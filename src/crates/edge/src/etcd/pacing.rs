@@ -11,8 +11,8 @@
 //! - A call waits after its request is read, so it blocks no flow control window of its connection. It takes
 //!   none of the concurrent streams either. So a renewal on the same connection always passes.
 //! - It waits before its handler starts, so it has no turn, upload permit or memory for an answer.
-//! - It waits only while half of the core's bytes in flight are free, and its keyspace's waiting calls have
-//!   less than an eighth.
+//! - It waits only while half of the bytes in flight are free. All waiting calls have at most a quarter of
+//!   those of their connection and their core, and the calls of one keyspace an eighth of the core's.
 
 use distribkv_env::Env;
 use futures_lite::future::or;
@@ -21,6 +21,7 @@ use super::call::Call;
 use super::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
 use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::long_calls::SHORT_CALL_BYTES;
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::Reply;
 use crate::grpc::status::Status;
@@ -28,10 +29,8 @@ use crate::meter::Meter;
 use crate::rate_limit::Cost;
 use crate::store::Store;
 
-/// The memory of a waiting call without its request: its task, its stream and its timer.
+/// The memory that a wait adds to the task and the request of a call.
 const WAITER_BYTES: usize = 8 << 10;
-/// The waiting calls of a keyspace get the core's bytes in flight divided by this number.
-const WAITING_PART: usize = 8;
 /// The Range of `etcdctl endpoint health`, which has only the key `health`.
 const HEALTH_REQUEST: &[u8] = b"\x0a\x06health";
 /// The reason in the log.
@@ -107,14 +106,13 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         reply: &mut Reply,
     ) -> Result<Option<u64>, ReadError> {
         let env = self.edge.env();
-        if meter.waiting_bytes.get() >= self.edge.limits().core_bytes_max / WAITING_PART {
-            return Ok(None);
-        }
+        let bytes = SHORT_CALL_BYTES + WAITER_BYTES + cost.request_bytes;
+        let Some(_delayed) = self.budget.try_delay(bytes) else { return Ok(None) };
         let Some(_memory) = self.budget.try_reserve_spare(WAITER_BYTES) else { return Ok(None) };
         message.reserved.keep_permit(None);
         reply.mark_long_lived();
         let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;
-        let taking = async { Ok(meter.take(env, cost, WAITER_BYTES + cost.request_bytes).await) };
+        let taking = async { Ok(meter.take(env, cost).await) };
         let waiting = Box::pin(or(async { Err::<_, Status>(self.interrupted().await) }, taking));
         let waited = guard(env, Some(due), |context| reply.poll_gone(context), waiting).await;
         // The latency of the node does not include the delays that an operator has asked for.
@@ -133,7 +131,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             && !self.is_operator()
             && tenant.meter.try_take(cost).is_none()
         {
-            Box::pin(tenant.meter.take(self.edge.env(), cost, 0)).await;
+            Box::pin(tenant.meter.take(self.edge.env(), cost)).await;
         }
     }
 }

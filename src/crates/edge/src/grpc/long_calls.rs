@@ -29,7 +29,7 @@ const STREAM_BYTES: usize = 20 << 10;
 /// The same for a Lock or Campaign call.
 const WAITER_BYTES: usize = 32 << 10;
 /// The memory of the task of any other call.
-const SHORT_CALL_BYTES: usize = 4 << 10;
+pub(crate) const SHORT_CALL_BYTES: usize = 4 << 10;
 /// The memory that a call keeps of its request, as a multiple of the message. Keys and ranges repeat a name.
 const MEMORY_PER_REQUEST_BYTE: usize = 8;
 /// The half-closed streams that end for each new call. More than one, so that their memory falls.
