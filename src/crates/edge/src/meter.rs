@@ -9,7 +9,7 @@ use std::sync::Arc;
 use distribkv_env::metrics::keyspaces::{KeyspaceWork, RateLimits};
 use distribkv_env::{Env, Instant};
 
-use crate::rate_limit::{Cost, RateLimiter, RateLimiters};
+use crate::rate_limit::{Cost, Queue, RateLimiter, RateLimiters};
 
 /// The longest answer to a health check that is exempt from waiting.
 const PROBE_BYTES_MAX: u64 = 1 << 10;
@@ -49,10 +49,10 @@ impl Meter {
     }
 
     /// Like [`Self::try_take`], but waits for the limits.
-    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, queue: Queue) -> u64 {
         let Some(limiter) = self.limiter.borrow().clone() else { return 0 };
         let _waiting = Waiting { meter: self, since: env.now() };
-        limiter.take(env, cost).await
+        limiter.take(env, cost, queue).await
     }
 
     /// Counts a call that names keys.

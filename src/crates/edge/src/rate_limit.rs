@@ -6,7 +6,8 @@
 //! The size of an answer is unknown at the start of its call. So a call for keys prepays the average of the
 //! latest answers, or else all waiting lists would start at the same moment.
 //!
-//! Invariant: waiting work starts in order of arrival, and only the first in the queue has a timer.
+//! Invariant: calls and streams each wait in order of arrival, and the two queues alternate. Only the work
+//! that is next has a timer.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -104,13 +105,22 @@ impl Buckets {
     }
 }
 
-/// The buckets of one keyspace, and the queue of its waiting work.
+/// A stream waits before each response. In the queue of the calls, it would fall far behind.
+#[derive(Clone, Copy)]
+pub(crate) enum Queue {
+    Calls,
+    Streams,
+}
+
+/// The buckets of one keyspace, and the queues of its waiting work.
 #[derive(Default)]
 pub(crate) struct RateLimiter {
     buckets: Mutex<Buckets>,
-    /// The lock is fair. Each waiting task has a reference.
-    queue: Arc<tokio::sync::Mutex<()>>,
-    /// Wakes the first in the queue after a refund or a change of the limits.
+    /// One fair lock for each [`Queue`]. Each waiting task has a reference.
+    queues: [Arc<tokio::sync::Mutex<()>>; 2],
+    /// Only the first of each queue asks for this fair lock, so the queues alternate.
+    next: tokio::sync::Mutex<()>,
+    /// Wakes the next work after a refund or a change of the limits.
     changed: Notify,
 }
 
@@ -122,17 +132,17 @@ impl RateLimiter {
         self.changed.notify_one();
     }
 
-    /// Charges work that need not wait, and returns its prepaid bytes. No call overtakes the queue.
+    /// Charges work that need not wait, and returns its prepaid bytes. No call overtakes a queue.
     pub(crate) fn try_take(&self, cost: Cost, now: Instant) -> Option<u64> {
-        if cost.is_call && Arc::strong_count(&self.queue) > 1 {
+        if cost.is_call && self.queues.iter().any(|queue| Arc::strong_count(queue) > 1) {
             return None;
         }
         self.buckets().try_take(cost, now).ok()
     }
 
-    /// Like [`Self::try_take`], but waits in the queue. Nothing is charged if the future is dropped.
-    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
-        let _first = Arc::clone(&self.queue).lock_owned().await;
+    /// Like [`Self::try_take`], but waits in a queue. Nothing is charged if the future is dropped.
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, queue: Queue) -> u64 {
+        let _turn = self.turn(queue).await;
         loop {
             let taken = self.buckets().try_take(cost, env.now());
             match taken {
@@ -140,6 +150,11 @@ impl RateLimiter {
                 Err(delay) => or(self.changed.notified(), env.sleep(delay)).await,
             }
         }
+    }
+
+    async fn turn(&self, queue: Queue) -> impl Sized + '_ {
+        let first = Arc::clone(&self.queues[queue as usize]).lock_owned().await;
+        (self.next.lock().await, first)
     }
 
     /// Charges bytes that are sent.
@@ -176,6 +191,8 @@ impl RateLimiters {
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::{block_on, poll_once};
+
     use super::*;
 
     const CALL: Cost = Cost { is_call: true, request_bytes: 0, prepays: false };
@@ -241,5 +258,21 @@ mod tests {
         assert!((990..=1000).contains(&prepaid), "{prepaid}");
         buckets.settle(prepaid, 0);
         assert_eq!(burst(&mut buckets, READ, at(0)), 2, "the refund has emptied the bucket");
+    }
+
+    #[test]
+    fn a_stream_waits_for_only_one_call() {
+        let limiter = RateLimiter::default();
+        let mut current = block_on(limiter.turn(Queue::Calls));
+        let queues = [Queue::Calls, Queue::Calls, Queue::Streams, Queue::Streams];
+        let mut waiting = queues.map(|queue| Box::pin(limiter.turn(queue)));
+        let mut left = vec![0, 1, 2, 3];
+        for expected in [2, 0, 3, 1] {
+            assert!(left.iter().all(|index| block_on(poll_once(&mut waiting[*index])).is_none()));
+            assert_eq!(limiter.try_take(CALL, at(0)), None, "no call overtakes them");
+            drop(current);
+            current = block_on(poll_once(&mut waiting[expected])).expect("it is next");
+            left.retain(|index| *index != expected);
+        }
     }
 }

@@ -26,7 +26,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::Reply;
 use crate::grpc::status::Status;
 use crate::meter::Meter;
-use crate::rate_limit::Cost;
+use crate::rate_limit::{Cost, Queue};
 use crate::store::Store;
 
 /// The memory that a wait adds to the task and the request of a call.
@@ -112,7 +112,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         message.reserved.keep_permit(None);
         reply.mark_long_lived();
         let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;
-        let taking = async { Ok(meter.take(env, cost).await) };
+        let taking = async { Ok(meter.take(env, cost, Queue::Calls).await) };
         let waiting = Box::pin(or(async { Err::<_, Status>(self.interrupted().await) }, taking));
         let waited = guard(env, Some(due), |context| reply.poll_gone(context), waiting).await;
         // The latency of the node does not include the delays that an operator has asked for.
@@ -131,7 +131,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             && !self.is_operator()
             && tenant.meter.try_take(cost).is_none()
         {
-            Box::pin(tenant.meter.take(self.edge.env(), cost)).await;
+            Box::pin(tenant.meter.take(self.edge.env(), cost, Queue::Streams)).await;
         }
     }
 }

@@ -82,7 +82,7 @@ async fn relay<E: Env, S: Store>(
     let mut policy_changed = pin!(policy_change(call));
     let mut had_user = has_user(call);
     let mut requests = pin!(requests(call, messages));
-    let (mut is_half_closed, mut was_denied, unpaid) = (false, false, Cell::default());
+    let (mut is_half_closed, mut was_denied, unpaid) = (false, false, Cell::new(None));
     loop {
         if is_half_closed && watches.is_exhausted() {
             if answers.is_for_c_client() {
@@ -102,8 +102,7 @@ async fn relay<E: Env, S: Store>(
             pending().await
         };
         let work = async {
-            call.pace(unpaid.get()).await;
-            unpaid.take();
+            pay(call, &unpaid).await;
             or(request, async { Step::Hub(watches.step().await) }).await
         };
         let work = or(policy_changed.as_mut(), work);
@@ -124,7 +123,7 @@ async fn relay<E: Env, S: Store>(
             Step::Request(Err(ReadError::Gone)) => return None,
             Step::HalfClosed => is_half_closed = true,
             Step::Request(Ok(message)) => match submit(call, &mut watches, message).await {
-                Ok(cost) => unpaid.set(cost),
+                Ok(cost) => unpaid.set(Some(cost)),
                 Err(status) => return Some(status),
             },
             Step::Hub(Err(failure)) => return Some(error::of_failure(&failure)),
@@ -132,7 +131,7 @@ async fn relay<E: Env, S: Store>(
             Step::Hub(Ok(Some(response))) => {
                 was_denied = is_denial(&response);
                 match send(call, answers, response, interrupted.as_mut()).await {
-                    Ok(()) => {}
+                    Ok(()) => unpaid.set(Some(Cost::default())),
                     Err(SendError::Failed(status)) => return Some(status),
                     Err(SendError::Gone) => return None,
                 }
@@ -141,6 +140,14 @@ async fn relay<E: Env, S: Store>(
     }
     drop(watches);
     Box::pin(wait_for_reset(call, answers, requests.next())).await
+}
+
+/// Waits for the rate limits after a request or a response. A step without either keeps the stream's turn.
+async fn pay<E: Env, S: Store>(call: &Call<'_, E, S>, unpaid: &Cell<Option<Cost>>) {
+    if let Some(cost) = unpaid.get() {
+        call.pace(cost).await;
+        unpaid.set(None);
+    }
 }
 
 /// Whether a new watcher lacks the permission. jetcd then logs in, and tries again.
