@@ -1,7 +1,8 @@
 //! The limits of a created keyspace on calls and bytes a second, which all cores of a node share.
 //!
 //! Each limit is a leaky bucket that holds the amount of one second. Work starts when the buckets have room,
-//! and is charged even if it overfills them. Later work then waits until that debt has drained.
+//! and is charged even if it overfills them. Later work then waits until that debt has drained. Many large
+//! answers can start together, so the debt is capped, and they block their keyspace for at most a minute.
 //!
 //! The size of an answer is unknown at the start of its call. So a call for keys prepays the average of the
 //! latest answers, or else all waiting lists would start at the same moment.
@@ -20,6 +21,8 @@ use futures_lite::future::or;
 use tokio::sync::Notify;
 
 const MICROS_PER_SECOND: u128 = 1_000_000;
+/// The time in which a full bucket drains.
+const DEBT_SECONDS_MAX: u128 = 60;
 /// The newest answer has this fraction of the weight in the average.
 const AVERAGED_ANSWERS: u64 = 4;
 
@@ -56,9 +59,10 @@ impl Bucket {
     }
 
     fn add(&mut self, units: u64, now: Instant) {
-        if self.rate.is_some() {
+        if let Some(rate) = self.rate {
             self.drain(now);
-            self.level += u128::from(units) * MICROS_PER_SECOND;
+            let level_max = u128::from(rate.get()) * DEBT_SECONDS_MAX * MICROS_PER_SECOND;
+            self.level = level_max.min(self.level + u128::from(units) * MICROS_PER_SECOND);
         }
     }
 
@@ -274,5 +278,15 @@ mod tests {
             current = block_on(poll_once(&mut waiting[expected])).expect("it is next");
             left.retain(|index| *index != expected);
         }
+    }
+
+    #[test]
+    fn a_debt_ends_within_a_minute() {
+        let mut buckets = buckets(0, 10 << 20);
+        for _ in 0..200 {
+            buckets.bytes.add(50_000_000, at(0));
+        }
+        assert!(buckets.try_take(CALL, at(58_000)).is_err());
+        assert!(buckets.try_take(CALL, at(60_000)).is_ok());
     }
 }
