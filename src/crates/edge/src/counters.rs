@@ -371,8 +371,15 @@ impl CallTimer {
         }
     }
 
+    fn note_success(&mut self) {
+        if let Some(meter) = &mut self.meter {
+            meter.has_succeeded = true;
+        }
+    }
+
     /// Ends a call whose whole answer is in the output buffer of its connection.
     pub(super) fn succeed(&mut self) {
+        self.note_success();
         if self.stop.is_some() {
             self.end(None);
         } else if let Some(counters) = self.counters.take() {
@@ -383,6 +390,9 @@ impl CallTimer {
     /// Ends any other call, with its failure if it has one.
     pub(super) fn end(&mut self, failure: Option<&Status>) {
         self.end_audit(failure);
+        if failure.is_none() {
+            self.note_success();
+        }
         if let Some(counters) = self.counters.take() {
             counters.end(self.begun, failure.map_or(OK, |status| status.code() as usize), self.stopped_at());
             if let Some(meter) = &self.meter

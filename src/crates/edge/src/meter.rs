@@ -48,6 +48,10 @@ impl Meter {
         self.limiter.borrow().as_ref().map_or(Some(0), |limiter| limiter.try_take(cost, (self.clock)()))
     }
 
+    pub(crate) fn exempts_health_check(&self) -> bool {
+        self.limiter.borrow().as_ref().is_none_or(|limiter| limiter.exempts_health_check((self.clock)()))
+    }
+
     /// Like [`Self::try_take`], but waits for the limits.
     pub(crate) async fn take(&self, env: &impl Env, cost: Cost, queue: Queue) -> u64 {
         let Some(limiter) = self.limiter.borrow().clone() else { return 0 };
@@ -84,12 +88,21 @@ pub(crate) struct CallMeter {
     /// Whether it reads the key of health checks.
     pub(crate) is_probe: bool,
     pub(crate) prepaid: Option<u64>,
+    /// Only a successful call gets a refund. A cancelled list has done its work without sending it.
+    pub(crate) has_succeeded: bool,
     sent: u64,
 }
 
 impl CallMeter {
     pub(crate) fn new(keyspace: &Rc<Meter>) -> Self {
-        Self { keyspace: Rc::clone(keyspace), is_charged: false, is_probe: false, prepaid: None, sent: 0 }
+        Self {
+            keyspace: Rc::clone(keyspace),
+            is_charged: false,
+            is_probe: false,
+            prepaid: None,
+            has_succeeded: false,
+            sent: 0,
+        }
     }
 
     pub(crate) fn add_sent(&mut self, bytes: usize) {
@@ -110,10 +123,33 @@ impl Drop for CallMeter {
         if self.is_probe && self.sent > 0 {
             self.keyspace.is_probe_large.set(self.sent > PROBE_BYTES_MAX);
         }
-        if let Some(prepaid) = self.prepaid
+        if self.has_succeeded
+            && let Some(prepaid) = self.prepaid
             && let Some(limiter) = &*self.keyspace.limiter.borrow()
         {
             limiter.settle(prepaid, self.sent);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU64;
+
+    use super::*;
+
+    #[test]
+    fn a_cancelled_call_gets_no_refund() {
+        for has_succeeded in [false, true] {
+            let (work, limiter, is_probe_large) = Default::default();
+            let meter = Rc::new(Meter { clock: Box::new(|| Instant(0)), work, limiter, is_probe_large });
+            let limits = RateLimits { calls: None, bytes: NonZeroU64::new(1000) };
+            meter.set_limits(&RateLimiters::default(), 1, limits);
+            assert!(meter.try_take(Cost { request_bytes: 1000, ..Cost::default() }).is_some());
+            let mut call = CallMeter::new(&meter);
+            (call.prepaid, call.has_succeeded) = (Some(1000), has_succeeded);
+            drop(call);
+            assert_eq!(meter.try_take(Cost::default()).is_some(), has_succeeded);
         }
     }
 }

@@ -23,6 +23,8 @@ use tokio::sync::Notify;
 const MICROS_PER_SECOND: u128 = 1_000_000;
 /// The time in which a full bucket drains.
 const DEBT_SECONDS_MAX: u128 = 60;
+/// The health checks of a second that need not wait.
+const HEALTH_CHECKS_MAX: u64 = 10;
 /// The newest answer has this fraction of the weight in the average.
 const AVERAGED_ANSWERS: u64 = 4;
 
@@ -84,6 +86,7 @@ pub(crate) struct Cost {
 struct Buckets {
     calls: Bucket,
     bytes: Bucket,
+    health_checks: Bucket,
     average_answer: u64,
 }
 
@@ -133,6 +136,7 @@ impl RateLimiter {
         let mut buckets = self.buckets();
         buckets.calls.set_rate(limits.calls);
         buckets.bytes.set_rate(limits.bytes);
+        buckets.health_checks.set_rate(NonZeroU64::new(HEALTH_CHECKS_MAX));
         self.changed.notify_one();
     }
 
@@ -142,6 +146,14 @@ impl RateLimiter {
             return None;
         }
         self.buckets().try_take(cost, now).ok()
+    }
+
+    /// Whether a health check may pass the queues.
+    pub(crate) fn exempts_health_check(&self, now: Instant) -> bool {
+        let checks = &mut self.buckets().health_checks;
+        let has_room = checks.delay(now).is_zero();
+        checks.add(has_room.into(), now);
+        has_room
     }
 
     /// Like [`Self::try_take`], but waits in a queue. Nothing is charged if the future is dropped.
@@ -166,7 +178,7 @@ impl RateLimiter {
         self.buckets().bytes.add(bytes, now);
     }
 
-    /// Ends a call that has prepaid.
+    /// Ends a successful call that has prepaid.
     pub(crate) fn settle(&self, prepaid: u64, answer_bytes: u64) {
         self.buckets().settle(prepaid, answer_bytes);
         if prepaid > answer_bytes {
@@ -288,5 +300,13 @@ mod tests {
         }
         assert!(buckets.try_take(CALL, at(58_000)).is_err());
         assert!(buckets.try_take(CALL, at(60_000)).is_ok());
+    }
+
+    #[test]
+    fn only_a_few_health_checks_are_exempt() {
+        let limiter = RateLimiter::default();
+        limiter.set(RateLimits { calls: NonZeroU64::new(1), bytes: None });
+        let exempt = |now| (0..100).filter(|_| limiter.exempts_health_check(now)).count();
+        assert_eq!([exempt(at(0)), exempt(at(100)), exempt(at(9000))], [10, 1, 10]);
     }
 }

@@ -35,6 +35,10 @@ struct Place {
 }
 
 impl Place {
+    fn is_wanted(&self) -> bool {
+        self.queue.places.load(Ordering::Relaxed) > self.queue.turns_max
+    }
+
     async fn wait_in(queue: Arc<Queue>) -> Self {
         queue.places.fetch_add(1, Ordering::Relaxed);
         let mut place = Self { queue, permit: None };
@@ -49,13 +53,18 @@ impl Drop for Place {
     }
 }
 
-/// The right to run a snapshot.
+/// The right to run a snapshot. Its first place is in the queue that keyspaces share.
 pub(crate) struct Turn(Vec<Place>);
 
 impl Turn {
     /// Whether another snapshot waits for it.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.0.iter().any(|place| place.queue.places.load(Ordering::Relaxed) > place.queue.turns_max)
+        self.0.iter().any(Place::is_wanted)
+    }
+
+    /// Whether a snapshot of another keyspace waits for it.
+    pub(crate) fn is_wanted_by_others(&self) -> bool {
+        self.0.first().is_some_and(Place::is_wanted)
     }
 }
 
@@ -86,5 +95,25 @@ impl SnapshotTurns {
         let queue = keyspaces.get(&keyspace).and_then(Weak::upgrade).unwrap_or_else(|| Queue::new(1));
         keyspaces.insert(keyspace, Arc::downgrade(&queue));
         queue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
+
+    #[test]
+    fn a_second_snapshot_of_a_keyspace_is_not_that_of_another_one() {
+        let turns = SnapshotTurns::default();
+        let running = [1, 2, 3].map(|id| block_on(turns.wait(Some(id))));
+        let (mut own, mut other) = (pin!(turns.wait(Some(1))), pin!(turns.wait(Some(4))));
+        assert!(block_on(poll_once(&mut own)).is_none());
+        assert!(running[0].is_wanted() && !running[0].is_wanted_by_others());
+        assert!(block_on(poll_once(&mut other)).is_none());
+        assert!(running[0].is_wanted_by_others());
     }
 }

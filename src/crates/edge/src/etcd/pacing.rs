@@ -4,8 +4,8 @@
 //! |---|---|
 //! | a call with one request | waits for 3/4 of its time, and is then refused |
 //! | a Watch or Observe stream | pauses between its messages, and is never refused |
-//! | a snapshot | the same, but not while another one needs its turn |
-//! | renewals of leases, logins, health and status; all calls of operators | never wait |
+//! | a snapshot | the same, but not while another keyspace needs its turn |
+//! | renewals of leases, logins, status, ten health checks a second; all calls of operators | never wait |
 //!
 //! Invariants:
 //! - A call waits after its request is read, so it blocks no flow control window of its connection. It takes
@@ -76,7 +76,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             let lists_alarms =
                 self.method == EtcdMethod::Maintenance(MaintenanceCall::Alarm) && message.bytes.is_empty();
             let is_health_check = lists_alarms || (is_probe && !meter.is_probe_large.get());
-            if !is_health_check {
+            if !(is_health_check && meter.exempts_health_check()) {
                 let prepays = matches!(self.method, EtcdMethod::Kv(_) | EtcdMethod::RangeStream);
                 let cost = Cost { is_call: true, request_bytes: PREFIX_BYTES + message.bytes.len(), prepays };
                 let mut taken = meter.try_take(cost);

@@ -5,6 +5,7 @@
 //! second one loads the values and sends the file. The revision is pinned meanwhile.
 
 use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +34,10 @@ use crate::etcd_snapshot::record::Record;
 use crate::etcd_snapshot::sorter::{Place, Sorter};
 use crate::etcd_snapshot::{Plan, SnapshotWriter};
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, SendError};
+use crate::grpc::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
 use crate::grpc::status::{Code, Status};
 use crate::rate_limit::Cost;
+use crate::snapshot_turns::Turn;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
@@ -56,6 +58,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 struct Export<'a, E: Env, S: Store> {
     call: &'a Call<'a, E, S>,
     answers: &'a mut Answers<E>,
+    turn: Rc<Turn>,
     header: Option<pb::ResponseHeader>,
     pin: Pin,
     revision: Revision,
@@ -73,9 +76,10 @@ pub(super) async fn send<E: Env, S: Store>(
     call.authorize(|rights| rights.root())?;
     let tenant = call.edge.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
     let waiting = async { Ok(call.edge.inner.memory.snapshots.wait(tenant).await) };
-    let turn = answers.unless_gone(lock_queue::interruptible(call, waiting)).await?;
+    let turn = Rc::new(answers.unless_gone(lock_queue::interruptible(call, waiting)).await?);
     // The stream keeps the turn until it ends.
-    answers.give_way(PATIENCE, move || turn.is_wanted());
+    let kept = Rc::clone(&turn);
+    answers.give_way(PATIENCE, move || kept.is_wanted());
     let store = call.edge.store();
     let others = store.catalog().keyspaces().all().len();
     if others > 0 && call.edge.keyspace().group().0 == store.identity().shards {
@@ -93,8 +97,19 @@ pub(super) async fn send<E: Env, S: Store>(
     let Answer::Grants(mut leases) = served.value else { return Err(error::mismatch().into()) };
     let negative = leases.partition_point(|(lease, _)| lease.0 < 0);
     leases.rotate_left(negative);
-    let mut export = Export { call, answers, header, pin, revision, remaining: None };
+    let mut export = Export { call, answers, turn, header, pin, revision, remaining: None };
     or(delay_compactions_on_full_disk(call, revision), export.run(&leases)).await
+}
+
+/// Waits for the rate limits, unless another keyspace would wait for the turn meanwhile.
+async fn pace<E: Env, S: Store>(call: &Call<'_, E, S>, turn: &Turn) -> Result<(), Status> {
+    let wanted = async {
+        while !turn.is_wanted_by_others() {
+            call.edge.env().sleep(RIVALS_CHECK_INTERVAL).await;
+        }
+    };
+    or(call.pace(Cost::default()), wanted).await;
+    Ok(())
 }
 
 /// A node that is short of disk space releases its pins, but a backup must still be possible. Never returns.
@@ -297,12 +312,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         self.call.authorize(|rights| rights.root())?;
         let mut output = Bytes::from(output.unwrap_or_default());
         while let Some(remaining) = self.remaining.as_mut().filter(|_| !output.is_empty()) {
-            let paced = or(self.call.pace(Cost::default()), self.answers.contested());
-            let paced = async {
-                paced.await;
-                Ok(())
-            };
-            self.answers.unless_gone(paced).await?;
+            self.answers.unless_gone(pace(self.call, &self.turn)).await?;
             let blob = output.split_to(output.len().min(BLOB_BYTES));
             *remaining = remaining.saturating_sub(blob.len() as u64);
             let (remaining_bytes, version) = (*remaining, CLUSTER_VERSION.to_owned());

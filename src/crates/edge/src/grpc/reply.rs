@@ -228,16 +228,6 @@ impl<E: Env> Answers<E> {
         self.rivals = Some(Rivals { patience, are_waiting: Rc::new(are_waiting) });
     }
 
-    /// Waits until others need what this answer holds.
-    pub(crate) fn contested(&self) -> impl Future<Output = ()> + use<E> {
-        let (env, rivals) = (self.env.clone(), self.rivals.clone());
-        async move {
-            while !rivals.as_ref().is_some_and(|rivals| (rivals.are_waiting)()) {
-                env.sleep(RIVALS_CHECK_INTERVAL).await;
-            }
-        }
-    }
-
     /// Whether the client uses gRPC's C library.
     pub(crate) fn is_for_c_client(&mut self) -> bool {
         self.stream.http2().is_some_and(|sender| sender.is_c_client())
