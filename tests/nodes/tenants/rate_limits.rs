@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use distribkv::wire::etcdserverpb::kv_client::KvClient;
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 use tonic::Request;
 
 use super::secure_cluster::{Client, SecureCluster};
@@ -22,34 +23,67 @@ async fn listed_limits(cluster: &SecureCluster) -> Value {
     json!([row["calls_per_second"], row["bytes_per_second"]])
 }
 
-/// On a slow host the client's own timer may end a read first, so the timeout grows.
-async fn wait_for_refusal(client: &Client, key: &str) {
-    let (mut kv, mut timeout) = (KvClient::new(client.channel()), Duration::from_millis(200));
-    wait_until("a read is refused", async || {
+const REFUSED: &str = "etcdserver: too many requests";
+
+/// Repeats a read until it has this outcome: the message of a failure, or `None` for a success.
+async fn wait_for_read(client: &Client, key: &str, outcome: Option<&str>) {
+    let (mut kv, mut timeout) = (KvClient::new(client.channel()), Some(Duration::from_secs(1)));
+    wait_until(&format!("a read ends with {outcome:?}"), async || {
         let mut request = Request::new(get(key));
-        timeout = (timeout * 2).min(WAIT_MAX / 4);
-        request.set_timeout(timeout);
-        kv.range(request).await.is_err_and(|status| status.message() == "etcdserver: too many requests")
+        if let Some(timeout) = timeout {
+            request.set_timeout(timeout);
+        }
+        let failure = tokio::time::timeout(WAIT_MAX, kv.range(request)).await.expect("an outcome").err();
+        let message = failure.as_ref().map(tonic::Status::message);
+        // On a slow host the client's timer ends a read first. Without a deadline, only the node has one.
+        if message.is_some_and(|message| message != REFUSED) {
+            timeout = None;
+        }
+        message == outcome
     })
     .await;
+}
+
+/// Sends ten reads at once, and returns the number of served ones. Any core may accept their connections.
+async fn burst(client: &Client, is_json: bool) -> u32 {
+    let mut reads = JoinSet::new();
+    for _ in 0..10 {
+        if is_json {
+            let client = client.clone();
+            reads.spawn_blocking(move || {
+                client.post("/v3/kv/range", r#"{"key": 'a'}"#)[0]["header"].is_object()
+            });
+        } else {
+            let mut kv = KvClient::new(client.channel());
+            reads.spawn(async move { kv.range(get("a")).await.is_ok() });
+        }
+    }
+    let served = tokio::time::timeout(WAIT_MAX, reads.join_all()).await.expect("the reads end");
+    served.into_iter().map(u32::from).sum()
 }
 
 #[tokio::test]
 async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
     let cluster = SecureCluster::start(1).await;
-    cluster.kvctl("keyspace create red --calls-per-second 10").await.assert_prints(&[]);
-    assert_eq!(listed_limits(&cluster).await, json!([10, null]));
-    cluster.kvctl("keyspace list").await.assert_prints(&["10 calls/s"]);
-    // Each call has its own connection, which any core may accept.
+    cluster.kvctl("keyspace create red --calls-per-second 4").await.assert_prints(&[]);
+    assert_eq!(listed_limits(&cluster).await, json!([4, null]));
+    cluster.kvctl("keyspace list").await.assert_prints(&["RETENTION  PROBLEMS  LIMITS", "4 calls/s"]);
     let red = cluster.root(1).naming("red");
     red.wait_for("/readyz", 200, "ok").await;
-    let began = Instant::now();
-    for _ in 0..15 {
-        red.ask("Range", r#"{"key": 'a'}"#).await;
-        assert!(red.post("/v3/kv/range", r#"{"key": 'a'}"#)[0]["header"].is_object());
+    let (began, mut served) = (Instant::now(), 0);
+    for is_json in [false, true] {
+        let delays = metric(&cluster, "delays_total");
+        wait_until("a call is delayed", async || {
+            served += burst(&red, is_json).await;
+            wait_until("the calls are counted", async || {
+                metric(&cluster, "kv_calls_total") >= f64::from(served)
+            })
+            .await;
+            metric(&cluster, "delays_total") > delays
+        })
+        .await;
     }
-    assert!(began.elapsed() >= Duration::from_secs(2), "only the first ten calls need no time");
-    wait_until("the calls are counted", async || metric(&cluster, "kv_calls_total") >= 30.0).await;
+    assert!(f64::from(served) <= 4.0 * (1.0 + began.elapsed().as_secs_f64()), "{served} calls were served");
     for series in ["received_bytes_total", "sent_bytes_total", "kv_seconds_total", "call_rate_limit"] {
         assert!(metric(&cluster, series) > 0.0, "{series}");
     }
@@ -63,8 +97,8 @@ async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
     red.ask("LeaseGrant", r#"{"ID": 7, "TTL": 600}"#).await;
     cluster.kvctl("keyspace update red --bytes-per-second 100").await.assert_prints(&[]);
     assert_eq!(listed_limits(&cluster).await, json!([null, 100]));
-    // The first answer is sent, and is paid off after some hours.
-    wait_for_refusal(&red, "big").await;
+    // The first answer is sent, and is paid off after a minute.
+    wait_for_read(&red, "big", Some(REFUSED)).await;
     wait_until("the refusal is counted", async || metric(&cluster, "refused_calls_total") > 0.0).await;
     assert!(metric(&cluster, "delay_seconds_total") > 0.0 && metric(&cluster, "sent_bytes_total") > 1e6);
 
@@ -75,22 +109,25 @@ async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
         red.ask(method, request).await;
     }
 
-    // A new limit ends the debt, and wakes a watch. Its event is the next debt.
+    // A new limit ends the debt, and wakes a watch. Its event is the next debt. On a slow host the first debt
+    // may have ended by now, so only the second watch is sure to wait.
     let create = r#"{"create_request": {"key": 'big', "start_revision": 2}}"#;
-    let mut watch = red.open("Watch", create).await.expect("a stream is never refused");
-    cluster.kvctl("keyspace update red --bytes-per-second 200").await.assert_prints(&[]);
-    for response in ["the watcher is created", "its event follows"] {
-        tokio::time::timeout(WAIT_MAX, watch.next::<()>()).await.expect(response).expect(response);
+    for rate in [200, 300] {
+        let mut watch = red.open("Watch", create).await.expect("a stream is never refused");
+        cluster.kvctl(&format!("keyspace update red --bytes-per-second {rate}")).await.assert_prints(&[]);
+        for response in ["the watcher is created", "its event follows"] {
+            tokio::time::timeout(WAIT_MAX, watch.next::<()>()).await.expect(response).expect(response);
+        }
     }
-    wait_for_refusal(&red, "small").await;
+    wait_for_read(&red, "small", Some(REFUSED)).await;
 
     for line in ["user add root --no-password", "auth enable"] {
         cluster.kvctl(line).await.assert_prints(&[]);
     }
-    let is_served = async || red.call("Range", r#"{"key": 'small'}"#).await[0]["code"].is_null();
-    wait_until("an operator reads", is_served).await;
+    wait_for_read(&red, "small", None).await;
     cluster.kvctl("auth disable --yes").await.assert_prints(&[]);
     cluster.kvctl("keyspace update red --bytes-per-second none").await.assert_prints(&[]);
     assert_eq!(listed_limits(&cluster).await, json!([null, null]));
-    red.ask("Range", r#"{"key": 'big'}"#).await;
+    assert!(!cluster.kvctl("keyspace list").await.output.contains("LIMITS"));
+    wait_for_read(&red, "big", None).await;
 }
