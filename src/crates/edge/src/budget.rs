@@ -264,8 +264,8 @@ impl Budget {
         (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
     }
 
-    /// Counts the reserved bytes of a call that waits for a rate limit. Such calls get a quarter of the limits
-    /// of their connection, keyspace and core, so they leave half of the spare bytes.
+    /// Counts the reserved bytes of a call that waits for a rate limit. Such calls get a quarter of the
+    /// limits of their connection, keyspace and core, so they leave half of the spare bytes.
     pub(super) fn try_delay(&self, bytes: usize) -> Option<Delayed<'_>> {
         if self.counters().any(|counter| counter.delayed.get() + bytes > counter.bytes_max.get() / 4) {
             return None;
