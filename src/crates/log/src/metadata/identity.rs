@@ -504,10 +504,16 @@ impl<E: Env> IdentityStore<E> {
 }
 
 impl Identity {
-    /// The version in the file, which also tells whether the directory is spread.
+    /// The version in the file, which also tells whether the directory is spread. Panics if a spread one has
+    /// a version outside 4 to 6, because it would be read with another layout.
     #[must_use]
     pub fn stored_format(&self) -> u32 {
-        if self.is_spread { self.format + SPREAD_OFFSET } else { self.format }
+        if !self.is_spread {
+            return self.format;
+        }
+        let format = self.format;
+        assert!((DIRECTORY_FORMAT..=FORMAT_WITH_KEYSPACES).contains(&format), "spread with format {format}");
+        format + SPREAD_OFFSET
     }
 
     /// Whether the directory has replicas of the additional groups.
