@@ -13,6 +13,8 @@ const OF_PROCESS: u64 = 64;
 /// The executor, the listeners, and a link in each direction for ten other members. Members may be added
 /// while clients hold all their files.
 const OF_CORE: u64 = 32;
+/// The files that a lane writes, beside those that it reads. [`OF_CORE`] includes them for one lane.
+const OF_LANE: u64 = 4;
 const OF_SHARD: u64 = 4;
 /// A small keyspace with a port.
 const OF_KEYSPACE: u64 = 4;
@@ -33,6 +35,13 @@ impl OpenFiles {
         let of_lanes = settings.node.log_segments_max.saturating_mul(cores);
         let of_shards = OF_SHARD * u64::from(settings.cluster.shards);
         Self { cores: cores.max(1), own: OF_PROCESS + OF_CORE * cores + of_lanes + of_shards }
+    }
+
+    /// Adds the files of a directory that was created on more cores, and so has more lanes.
+    #[must_use]
+    pub fn with_lanes(self, settings: &Settings, lanes: u32) -> Self {
+        let further = u64::from(lanes).saturating_sub(self.cores);
+        Self { own: self.own + further * (settings.node.log_segments_max + OF_LANE), ..self }
     }
 
     /// The connections that each core may accept, at least one. Its further sockets fit too.

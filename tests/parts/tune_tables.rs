@@ -275,6 +275,9 @@ fn clients_and_keyspaces_leave_the_files_of_each_core() {
     let small = OpenFiles::new(&Settings::default(), 2);
     assert_eq!([1024, 17_024].map(|limit| small.keyspaces(limit)), [64, 1000]);
     assert_eq!([2, 1024, 20_000].map(|limit| small.connections_per_core(limit)), [1, 233, 7116]);
+    let on_lanes = |lanes| small.with_lanes(&Settings::default(), lanes).connections_per_core(20_000);
+    assert_eq!([0, 1, 2].map(on_lanes), [7116; 3]);
+    assert!(on_lanes(64) < 7116 - 62 * 8 / 2, "further lanes need their segments: {}", on_lanes(64));
 }
 
 #[test]

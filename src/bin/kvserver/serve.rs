@@ -87,11 +87,13 @@ pub struct Host {
     pub tls: NodeTls,
     /// Whether the members of the cluster have changed.
     pub has_members: bool,
+    /// The lanes of its directory; 0 if that is new.
+    pub lanes: u32,
 }
 
 /// Runs a node in its locked store until it stops.
 pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
-    let Host { process, placements, bound, tls, has_members } = host;
+    let Host { process, placements, bound, tls, has_members, lanes } = host;
     let Process { starting, stop_signal, open_files_max } = process;
     start_reloading(&tls).map_err(|source| Exit::Io { what: "watching the TLS files".into(), source })?;
     let listeners = bound.advertise(&mut setup);
@@ -115,7 +117,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
     heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
     heap::trim_when_due(&settings);
-    let files = OpenFiles::new(&settings, cores.into());
+    let files = OpenFiles::new(&settings, cores.into()).with_lanes(&settings, lanes);
     let by_files = files.connections_per_core(open_files_max);
     let server = ServerOptions {
         profile: options.profile,

@@ -87,7 +87,9 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
                     replacement::set_forced(&store, given.is_forced).map_err(failure(&store))?;
                 }
                 log(&setup.warnings);
-                return serve::run(setup, options, Host { process, placements, bound, tls, has_members });
+                let lanes = directory.node().map_or(0, |it| it.identity.lanes);
+                let host = Host { process, placements, bound, tls, has_members, lanes };
+                return serve::run(setup, options, host);
             }
         }
         directory = Directory::peek(&store, None);
