@@ -280,10 +280,16 @@ pub(super) fn fresh_layout(settings: &Settings, cores: u32) -> Layout {
     Layout { nodes, shards, lanes, is_spread, cores }
 }
 
-/// The size of a lane's first segment. A lane without groups ignores a raised setting, because a large host
-/// has dozens of them.
-pub(super) fn first_segment_bytes(settings: &Settings, has_groups: bool) -> u64 {
-    if has_groups { settings.node.segment_bytes_min } else { config::Node::default().segment_bytes_min }
+/// The size of a lane's first segment. A lane without groups or on demand ignores a raised setting, because
+/// a large host has dozens of them.
+pub(super) fn first_segment_bytes(
+    settings: &Settings,
+    layout: &Layout,
+    lane: LaneId,
+    has_groups: bool,
+) -> u64 {
+    let is_full = has_groups && !layout.is_on_demand(lane);
+    if is_full { settings.node.segment_bytes_min } else { config::Node::default().segment_bytes_min }
 }
 
 /// Opens one core's lanes and creates its replicas.
@@ -313,7 +319,7 @@ pub async fn open_core<E: Env>(
             ..lane_config(settings, &layout, lane, identity.entitled, node.planted)
         };
         let path = dir.join(lane_dir(lane));
-        let first_bytes = first_segment_bytes(settings, groups.in_lane(lane).next().is_some());
+        let first_bytes = first_segment_bytes(settings, &layout, lane, groups.in_lane(lane).next().is_some());
         let open = async || {
             Lane::open_without(env.clone(), &path, lane_config.clone(), first_bytes, &is_deleted).await
         };
@@ -333,6 +339,9 @@ pub async fn open_core<E: Env>(
             replica_starts(env, has_peers, groups.in_lane(lane), standing, &opened, recovery).await?;
         report.add_shards(&lane_starts, env.now().since(recovered));
         starts.extend(lane_starts);
+        if layout.is_on_demand(lane) {
+            opened.use_small_cache();
+        }
         lanes.insert(lane, opened);
     }
     let place = Place { node: identity.node, core };

@@ -11,7 +11,7 @@ use distribkv_shard::config::Settings;
 
 use crate::access::support::kvctl;
 use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, SHARDS, get, key_of, put};
+use crate::processes::{Cluster, SHARDS, get, key_of, put, web};
 
 /// The lanes of the shards, of `etcd`, of the system group and of one created keyspace, on three cores.
 const EARLIER: [u32; 11] = [0, 0, 0, 1, 1, 1, 2, 2, 2, 0, 0];
@@ -88,4 +88,41 @@ async fn an_earlier_directory_keeps_its_lanes_beside_new_ones_until_it_is_replac
             async || cluster.node(1).kv().get(get(&key)).await.is_ok_and(|it| it.get_ref().kv.is_some());
         wait_until("the key is read", is_read).await;
     }
+}
+
+/// The watermark of node 1, once it is above a value.
+async fn watermark_above(cluster: &Cluster, bytes: f64) -> f64 {
+    let watermark = |scrape: &str| web::sum(scrape, "distribkv_disk_watermark_bytes");
+    watermark(&web::wait_for(cluster.node(1), "/metrics", 200, |scrape| watermark(scrape) > bytes).await)
+}
+
+#[tokio::test]
+async fn a_keyspace_in_an_unused_lane_takes_little_space_and_survives_a_kill() {
+    const MIB: f64 = 1_048_576.0;
+    // The shards and `etcd` take nine lanes. Each has two segments of 12 MiB, and reserves two more, 64 MiB
+    // for changes and 1 MiB for small files.
+    let mut cluster = Cluster::with_small_files(1, "snapshot_bytes_max = 33554432\n", &[]);
+    let lane = cluster.node(1).data_dir.join(format!("{LANE_DIR_PREFIX}9"));
+    let before = (9.0 * (24.0 + 64.0 + 1.0) + 1.0) * MIB;
+    start(&mut cluster, 1, "10");
+    cluster.wait_until_ready(1).await;
+    kvctl(&cluster, "keyspace create red").await.assert_prints(&[]);
+    for line in ["--keyspace red put one first-value", "--keyspace red put two second-value"] {
+        wait_until(line, async || kvctl(&cluster, line).await.code == Some(0)).await;
+    }
+    let added = watermark_above(&cluster, before + 4.0 * MIB).await - before;
+    assert!(added < 30.0 * MIB, "the keyspace reserves {added} bytes");
+
+    cluster.kill(1);
+    let files = || fs::read_dir(&lane).expect("the lane exists").flatten();
+    let has_value = |bytes: Vec<u8>| bytes.windows(12).any(|part| part == b"second-value");
+    assert!(files().any(|file| fs::read(file.path()).is_ok_and(has_value)), "the keyspace is in lane 9");
+    start(&mut cluster, 1, "2");
+    cluster.wait_until_ready(1).await;
+    let read = async || kvctl(&cluster, "--keyspace red get one").await.code == Some(0);
+    wait_until("the keyspace serves", read).await;
+    kvctl(&cluster, "--keyspace red get one").await.assert_prints(&["first-value"]);
+    kvctl(&cluster, "--keyspace red get two").await.assert_prints(&["second-value"]);
+    let largest = files().filter_map(|file| Some(file.metadata().ok()?.len())).max();
+    assert!(largest <= Some(4 << 20), "the lane ignores segment_bytes_min: {largest:?}");
 }

@@ -93,7 +93,7 @@ pub(super) async fn create_lane<E: Env>(
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
     let groups = groups_in(layout, id, keyspaces);
-    let first_bytes = first_segment_bytes(settings, !groups.is_empty());
+    let first_bytes = first_segment_bytes(settings, layout, id, !groups.is_empty());
     let (lane, _) = Lane::open_growing(env.clone(), &dir, config, first_bytes).await?;
     let ended = Signal::default();
     let (running, raised) = (lane.clone(), ended.clone());

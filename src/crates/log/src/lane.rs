@@ -333,6 +333,12 @@ impl<E: Env> Lane<E> {
         2 * self.segment_bytes() - self.shared.current_bytes() - self.shared.spare_bytes()
     }
 
+    /// Caches fewer of the batches that it reads from now on.
+    #[doc(hidden)]
+    pub fn use_small_cache(&self) {
+        self.shared.batch_cache.borrow_mut().is_small = true;
+    }
+
     /// Reports whether the disk has space to keep released files for reuse.
     pub fn note_room(&self, is_enough: bool) {
         if self.shared.segments.borrow_mut().note_free_space(is_enough) {

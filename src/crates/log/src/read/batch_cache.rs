@@ -17,6 +17,8 @@ use crate::format::batch::SegmentId;
 
 /// Maximum size of all cached batches.
 pub(crate) const CACHE_BYTES_MAX: usize = 16 << 20;
+/// The same for a small cache. It holds several reads ahead.
+const SMALL_CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// Position of a batch: its segment and offset.
 pub(crate) type BatchAt = (SegmentId, u64);
@@ -28,6 +30,7 @@ pub(crate) struct BatchCache {
     /// The cached batches, oldest first.
     order: VecDeque<BatchAt>,
     bytes: usize,
+    pub(crate) is_small: bool,
     /// Batches that are being read, with the readers that wait for them.
     loading: BTreeMap<BatchAt, Vec<AnswerSender<()>>>,
 }
@@ -80,13 +83,14 @@ impl BatchCache {
     }
 
     fn insert(&mut self, at: BatchAt, bytes: &Rc<Vec<u8>>) {
-        if bytes.len() > CACHE_BYTES_MAX / 2 {
+        let bytes_max = if self.is_small { SMALL_CACHE_BYTES_MAX } else { CACHE_BYTES_MAX };
+        if bytes.len() > bytes_max / 2 {
             return;
         }
         self.bytes += bytes.len();
         self.batches.insert(at, Rc::clone(bytes));
         self.order.push_back(at);
-        while self.bytes > CACHE_BYTES_MAX {
+        while self.bytes > bytes_max {
             let Some(oldest) = self.order.pop_front() else { return };
             self.bytes -= self.batches.remove(&oldest).map_or(0, |bytes| bytes.len());
         }
@@ -136,6 +140,15 @@ mod tests {
         cache.insert_prefetched(other, &[2; 20]);
         cache.finish_load(other, Some(&batch(20)));
         assert_eq!((cache.batches.len(), cache.order.len(), cache.bytes), (2, 2, 30));
+    }
+
+    #[test]
+    fn a_small_cache_keeps_fewer_batches() {
+        let mut cache = BatchCache { is_small: true, ..BatchCache::default() };
+        for number in 0..6 {
+            cache.insert_prefetched((SegmentId(number), 4096), &batch(SMALL_CACHE_BYTES_MAX / 4));
+        }
+        assert_eq!(cache.bytes, SMALL_CACHE_BYTES_MAX);
     }
 
     #[test]

@@ -117,6 +117,9 @@ pub fn legend(group: ShardId, shards: u32) -> Option<String> {
     }
 }
 
+/// The number of cores and lanes that get the full minimum of memory and disk space for created keyspaces.
+pub(crate) const FULL_SHARES: u32 = 8;
+
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
@@ -189,6 +192,19 @@ impl Layout {
     #[must_use]
     pub fn cores_with_groups(&self, keyspaces: u32) -> u32 {
         self.cores_with_lanes().min(self.shards + 1 + keyspaces)
+    }
+
+    /// Whether a lane takes and reserves disk space only as it gets data. A large host has dozens of these,
+    /// which hold nothing but created keyspaces.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_on_demand(&self, lane: LaneId) -> bool {
+        lane.0 >= self.full_lanes()
+    }
+
+    /// The lanes below this number are not on demand. They include those of the shards and of `etcd`.
+    pub(crate) fn full_lanes(&self) -> u32 {
+        FULL_SHARES.max(self.shards + 1)
     }
 
     /// The core that owns a lane.
@@ -277,7 +293,8 @@ mod tests {
                     assert_even(layout, (node..shards).step_by(nodes as usize).collect());
                 }
                 let used: BTreeSet<_> = lanes(&layout, 0..layout.groups() + 3).into_iter().collect();
-                assert!(used.len() <= layout.cores_with_groups(3) as usize, "{layout:?}");
+                assert!(used.iter().all(|lane| *lane < layout.cores_with_groups(3)), "{layout:?}");
+                assert!((0..layout.groups()).all(|id| !layout.is_on_demand(layout.lane_of(ShardId(id)))));
             }
         }
     }

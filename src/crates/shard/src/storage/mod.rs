@@ -34,7 +34,7 @@ pub(crate) mod shares;
 mod stored;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -215,7 +215,9 @@ impl<E: Env> Storage<E> {
     /// The free space below which the node refuses writes. A core without lanes reserves none.
     pub(crate) fn watermark(&self) -> u64 {
         let config = &self.shared.config;
-        self.gauge.borrow().watermark(config.cores_with_groups(), config.disk_reserve_bytes)
+        // Groups take the cores in order. A lane on demand may need far less than this core.
+        let alike = (0..config.cores_with_groups().min(config.layout.full_lanes())).map(CoreId);
+        self.gauge.borrow().watermark(alike.filter(|core| *core != config.core()), config.disk_reserve_bytes)
     }
 
     pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {
@@ -343,22 +345,30 @@ impl<E: Env> Storage<E> {
     fn reserve(&self) -> Reserve {
         let Shared { config, lanes, replicas, .. } = &*self.shared;
         let (mut largest, mut written, mut changes) = (0, 0, 0);
-        let mut used = BTreeSet::new();
+        let mut held = BTreeMap::new();
         for group in replicas.borrow_mut().groups() {
-            used.insert(config.layout.lane_of(group.storage.shard));
+            let lane = config.layout.lane_of(group.storage.shard);
+            if config.layout.is_on_demand(lane) {
+                *held.entry(lane).or_insert_with(|| lanes[&lane].status().log_bytes) +=
+                    group.stored().table_bytes();
+            } else {
+                held.insert(lane, u64::MAX);
+            }
             largest = group.stored().reserve_bytes(&config.snapshots).max(largest);
             // The written part of a new table already uses the reserve.
             written += group.storage.merges.written_bytes();
             changes += group.stored().unmerged_bytes() + group.stored().spilled_bytes();
         }
-        let used_lanes = || lanes.iter().filter(|(id, _)| used.contains(id)).map(|(_, lane)| lane);
-        let changes_min =
-            if used.is_empty() { 0 } else { config.snapshots.changes_bytes_max.saturating_mul(2) };
+        // No part for a lane on demand exceeds the size of its files.
+        let sum = |part: &dyn Fn(&Lane<E>) -> u64| -> u64 {
+            held.iter().map(|(id, bytes)| part(&lanes[id]).min(*bytes)).sum()
+        };
+        let changes_min = config.snapshots.changes_bytes_max.saturating_mul(2) as u64;
         Reserve {
             table: largest.saturating_sub(written),
-            changes: changes.max(changes_min as u64),
-            segments: used_lanes().map(Lane::segment_bytes).sum(),
-            growth: used_lanes().map(Lane::growth_bytes).sum(),
+            changes: changes.max(sum(&|_| changes_min).min(changes_min)),
+            segments: sum(&Lane::segment_bytes),
+            growth: sum(&Lane::growth_bytes),
             lanes: lanes.len() as u64,
         }
     }

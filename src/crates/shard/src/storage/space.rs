@@ -33,6 +33,10 @@
 //! many deleted bytes is merged early, and the log keeps no more segments than it needs. A merge whose
 //! output does not fit is not started, because it would fill the space that the log needs, and fail.
 //!
+//! For a lane on demand (`Layout::is_on_demand`), a segment, the growth and the least
+//! changes each count with at most the size of its log and tables. So an empty keyspace reserves little. The
+//! sum still covers the lane's next segment, and the deletes of all its keys.
+//!
 //! # Followers
 //!
 //! A follower refuses nothing, because the entries that it gets may already be committed. It writes them,
@@ -207,10 +211,10 @@ impl Gauge {
         self.others.insert(core, bytes);
     }
 
-    /// The sum of the reserves of all cores that have lanes, and of `extra`. A core that has not reported
-    /// yet is assumed to need as much space as this one.
-    pub(crate) fn watermark(&self, cores: u32, extra: u64) -> u64 {
-        let missing = u64::from(cores).saturating_sub(1 + self.others.len() as u64);
+    /// The sum of the reserves of all cores that have lanes, and of `extra`. Each core of `alike` that has
+    /// not reported yet is assumed to need as much space as this one.
+    pub(crate) fn watermark(&self, alike: impl Iterator<Item = CoreId>, extra: u64) -> u64 {
+        let missing = alike.filter(|core| !self.others.contains_key(core)).count() as u64;
         let reported = self.others.values().fold(extra, |sum, bytes| sum.saturating_add(*bytes));
         reported.saturating_add(self.own.saturating_mul(1 + missing))
     }

@@ -79,12 +79,15 @@ fn the_watermark_counts_every_core() {
     assert_eq!(reserve.bytes(), (5 + 7 + 40 + 2) * MIB);
     let mut gauge = Gauge::new();
     assert!(gauge.set_own(10) && !gauge.set_own(10), "changes are returned");
-    assert_eq!(gauge.watermark(1, 3), 13);
-    assert_eq!(gauge.watermark(3, 3), 33, "cores that have not reported count as this one");
+    let others = |cores| (1..cores).map(CoreId);
+    assert_eq!(gauge.watermark(others(1), 3), 13);
+    assert_eq!(gauge.watermark(others(3), 3), 33, "cores that have not reported count as this one");
     gauge.set_other(CoreId(2), 4);
     gauge.set_other(CoreId(2), 5);
-    assert_eq!(gauge.watermark(3, 3), 28);
-    assert_eq!(gauge.watermark(3, u64::MAX), u64::MAX);
+    assert_eq!(gauge.watermark(others(3), 3), 28);
+    gauge.set_other(CoreId(3), 1);
+    assert_eq!(gauge.watermark(others(3), 3), 29, "a core without groups does not report for core 1");
+    assert_eq!(gauge.watermark(others(3), u64::MAX), u64::MAX);
 }
 
 #[test]
