@@ -81,8 +81,8 @@ table! {
 /// as two further shards:
 /// - Changes that no table holds yet: twice `snapshot_bytes_max` for each shard, or four times for a follower
 ///   that writes tables more slowly than its leader. About the same again for each core that flushes. The
-///   sum of a core is flushed at an eighth of its part of `memory_bytes`, but not below `snapshot_bytes_max`.
-///   Busy shards refuse writes at twice that sum, and it stays below seven times.
+///   sum of a core is flushed at an eighth of its part of `memory_bytes`, but not below `snapshot_bytes_max`
+///   (less with over eight cores). Busy shards refuse writes at twice that sum. It stays below seven times.
 /// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24

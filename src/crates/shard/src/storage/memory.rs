@@ -6,6 +6,9 @@
 //!
 //! The limits for clients and for data add up to more than the node's memory, because few loads reach them
 //! all. The caches give way if one does.
+//!
+//! The sizes that a core gets beside its equal part hold for up to eight cores with data. More cores divide
+//! the sum of eight, so further keyspaces do not raise it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +17,7 @@ use distribkv_base::ids::CoreId;
 use distribkv_env::{Env, Instant};
 use distribkv_state::machine::WINDOW_BYTES_MIN;
 
-use crate::route::place::GroupKind;
+use crate::route::place::{FULL_SHARES, GroupKind};
 use crate::runner_config::Config;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
@@ -75,8 +78,25 @@ impl MemoryBudget {
         self.withheld.store(withheld.min(self.bytes), Ordering::Relaxed);
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    /// Reduces a size for each core, so that its sum over the cores with data is at most that of eight.
+    fn scaled(&self, bytes: usize) -> usize {
+        let cores = self.used.iter().filter(|used| used.load(Ordering::Relaxed) > 0).count();
+        let full = FULL_SHARES as usize;
+        if cores > full { bytes.div_ceil(cores) * full } else { bytes }
+    }
+
+    /// The limits of each of the cores with groups.
+    fn limits(&self, cores: u32, config: &Config) -> CoreLimits {
+        let (of_core, changes) = (self.bytes / cores as usize, config.snapshots.changes_bytes_max);
+        CoreLimits {
+            memtables: (of_core / MEMTABLE_SHARE).max(self.scaled(changes)),
+            bulk: (of_core / BULK_SHARE).max(self.scaled(BULK_BYTES_MIN)),
+            entries: (of_core / ENTRY_SHARE).max(self.scaled(config.limits.cache_bytes_max)),
+            // Small settings keep the windows small, so that values are collected with little data.
+            windows_min: self.scaled(WINDOW_BYTES_MIN.min(changes)),
+            windows_max: self.scaled(self.bytes / WINDOW_SHARE_MAX),
+            cache_min: self.scaled(CACHE_BYTES_MIN),
+        }
     }
 
     /// Publishes the use of a core. Returns the most that it may use.
@@ -86,6 +106,16 @@ impl MemoryBudget {
         let bytes = self.bytes - self.withheld.load(Ordering::Relaxed);
         bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
     }
+}
+
+/// The limits of one core, in bytes.
+struct CoreLimits {
+    memtables: usize,
+    bulk: usize,
+    entries: usize,
+    windows_min: usize,
+    windows_max: usize,
+    cache_min: usize,
 }
 
 /// The memory of one core.
@@ -109,7 +139,7 @@ impl CoreMemory {
 
     /// The most memory of the views of pinned readers.
     pub(super) fn view_bytes_max(&self) -> usize {
-        self.budget.as_ref().map_or(usize::MAX, |budget| (budget.bytes() / 2).max(VIEW_BYTES_MIN))
+        self.budget.as_ref().map_or(usize::MAX, |it| it.scaled((it.bytes / 2).max(VIEW_BYTES_MIN)))
     }
 
     /// Adjusts the limits to the present use.
@@ -121,8 +151,7 @@ impl CoreMemory {
         now: Instant,
     ) {
         let Some(budget) = &self.budget else { return };
-        let of_core = budget.bytes() / config.cores_with_groups() as usize;
-        let bytes = (of_core / MEMTABLE_SHARE).max(config.snapshots.changes_bytes_max);
+        let limits = budget.limits(config.cores_with_groups(), config);
         let budget_of = |bytes| MemtableBudget { bytes, equal_part: bytes / groups.len().max(1) };
         // No flush frees the memtable of a damaged group, so the others must not wait for that.
         let intact = || groups.iter().filter(|it| !it.is_damaged());
@@ -131,17 +160,15 @@ impl CoreMemory {
             bulk_bytes: intact().map(|it| it.state.bulk_bytes()).sum(),
             answer_bytes: intact().map(|it| it.state.answer_bytes()).sum(),
             largest_answer: intact().max_by_key(|it| it.state.answer_bytes()).map(|it| it.storage.shard),
-            budget: Some(budget_of(bytes)),
-            bulk_budget: Some(budget_of((of_core / BULK_SHARE).max(BULK_BYTES_MIN))),
+            budget: Some(budget_of(limits.memtables)),
+            bulk_budget: Some(budget_of(limits.bulk)),
         });
-        let mut used = share_entries(groups, of_core / ENTRY_SHARE, config, now);
+        let mut used = share_entries(groups, limits.entries, config, now);
         share_leases(groups, budget, config.core());
-        // Small settings keep the windows small, so that values are collected with little data.
-        let least = WINDOW_BYTES_MIN.min(config.snapshots.changes_bytes_max);
         if is_disk_short {
-            share_windows(groups, least.min(WINDOW_BYTES_IF_SHORT), 0, now);
+            share_windows(groups, limits.windows_min.min(WINDOW_BYTES_IF_SHORT), 0, now);
         } else {
-            share_windows(groups, least, budget.bytes() / WINDOW_SHARE_MAX, now);
+            share_windows(groups, limits.windows_min, limits.windows_max, now);
         }
         let mut cache = cache.borrow_mut();
         for group in groups {
@@ -152,7 +179,7 @@ impl CoreMemory {
                 + group.storage.merges.marks().map_or(0, |it| it.memory_bytes());
         }
         let left = budget.claim(config.core(), used + cache.bytes()).saturating_sub(used);
-        cache.resize(self.cache_bytes.unwrap_or(left.max(CACHE_BYTES_MIN)));
+        cache.resize(self.cache_bytes.unwrap_or(left.max(limits.cache_min)));
     }
 }
 
@@ -172,7 +199,6 @@ fn share_entries<E: Env>(
         })
         .collect();
     let highest = rates.iter().copied().max().unwrap_or(0);
-    let bytes = bytes.max(config.limits.cache_bytes_max);
     let light = 1..highest / LIGHT_FACTOR;
     let has_light_keyspace =
         groups.iter().zip(&rates).any(|(it, rate)| it.kind == GroupKind::Etcd && light.contains(rate));
@@ -228,6 +254,31 @@ mod tests {
         assert_eq!(budget.claim(CoreId(0), 900), 900);
         assert_eq!(budget.claim(CoreId(1), 400), 500);
         assert_eq!(budget.claim(CoreId(0), 900), 600);
+    }
+
+    /// The sums in MiB over the busy cores of 64: memtables, bulk deletes, entries, the least windows and
+    /// caches, the largest windows, and the views of one keyspace for each core.
+    fn sums(memory_mib: u64, busy: u32) -> [usize; 7] {
+        let budget = MemoryBudget::of_node(memory_mib << 20, 64);
+        for core in 0..64 {
+            budget.claim(CoreId(core), usize::from(core < busy));
+        }
+        let it = budget.limits(busy, &Config::for_tests(1));
+        let views = CoreMemory { budget: Some(budget), cache_bytes: None }.view_bytes_max();
+        [it.memtables, it.bulk, it.entries, it.windows_min, it.cache_min, it.windows_max, views]
+            .map(|bytes| (bytes * busy as usize + (1 << 19)) >> 20)
+    }
+
+    #[test]
+    fn more_than_eight_busy_cores_divide_the_memory_of_eight() {
+        assert_eq!(sums(512, 1), [64, 32, 32, 16, 8, 32, 128]);
+        assert_eq!(sums(512, 8), [256, 32, 64, 128, 64, 256, 1024]);
+        assert_eq!(sums(4096, 8), [512, 256, 256, 128, 64, 2048, 8192]);
+        for memory_mib in [128, 512, 4096, 65_536] {
+            for busy in 9..=64 {
+                assert_eq!(sums(memory_mib, busy), sums(memory_mib, 8), "{memory_mib} MiB, {busy} cores");
+            }
+        }
     }
 
     #[test]
