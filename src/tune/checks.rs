@@ -52,6 +52,7 @@ pub fn findings(host: &Host, settings: &Settings, measured: &Measured) -> Vec<Fi
         direct_io(host),
         free_space(host, settings),
     ];
+    found.extend(keyspaces(host, settings));
     found.extend(iowait(host, settings));
     if let Some(facts) = &host.device {
         found.extend(device(facts, measured.disk.as_ref()));
@@ -316,6 +317,22 @@ fn free_space(host: &Host, settings: &Settings) -> Finding {
     let wanted = format!("{}, and twice the data", bytes_text(wanted));
     Finding::of("free space", state, bytes_text(host.dir.free_bytes), &wanted)
         .or_change("use a larger disk, or lower segment_bytes and log_segments_max")
+}
+
+/// The other findings count only the cores that have groups before a keyspace is created.
+fn keyspaces(host: &Host, settings: &Settings) -> Option<Finding> {
+    let node = &settings.node;
+    let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
+    let further = cores.saturating_sub(cores_with_lanes(settings, cores));
+    // The log, and the reserve for two segments and the changes.
+    let segments = node.segment_bytes.saturating_mul(node.log_segments_max.saturating_add(4));
+    let disk = bytes_text(segments.saturating_add(node.snapshot_bytes_max.saturating_mul(2)));
+    let wanted = match node.block_cache_bytes {
+        0 => format!("{disk} more free space for each busy one"),
+        cache => format!("{disk} more free space and {} of cache for each busy one", bytes_text(cache)),
+    };
+    let found = format!("may use {further} more executor{}", if further == 1 { "" } else { "s" });
+    (further > 0).then(|| Finding::of("keyspaces", State::Ok, found, &wanted))
 }
 
 fn device(device: &Device, disk: Option<&Disk>) -> Vec<Finding> {
