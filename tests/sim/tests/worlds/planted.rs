@@ -11,19 +11,19 @@ const TRIES: u64 = 150;
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 34] = [
     ("HeaderDamageIgnored", 178),
-    ("ReachIgnored", 352),
+    ("ReachIgnored", 419),
     ("SummariesOmitted", 8),
     ("FragmentsDropped", 121),
     ("EntriesNeverCopied", 121),
     ("ReplyFromDeposedLeader", 4),
     ("ResentWithoutAnswer", 8),
-    ("RepeatsAdmitted", 53),
+    ("RepeatsAdmitted", 65),
     ("ReadBeforeApplied", 38),
     ("ReadServedByAnyNode", 6),
     ("AcknowledgeBeforeWrite", 9),
-    ("OwnCopyCountedEarly", 13),
-    ("ReadBeforeFirstCommit", 9),
-    ("CommitBeyondMatch", 20),
+    ("OwnCopyCountedEarly", 27),
+    ("ReadBeforeFirstCommit", 10),
+    ("CommitBeyondMatch", 42),
     ("SessionsLostOnRestart", 1),
     ("WipedVotesInForgottenTerm", 223),
     ("StartRecordedAfterWelcome", 1),
@@ -38,9 +38,9 @@ const PLANTED: [(&str, u64); 34] = [
     ("StaleBatchAccepted", 1),
     ("AnswerNotStored", 3),
     ("AppendNotIdempotent", 3),
-    ("RecoveryActsOnUnsynced", 746),
+    ("RecoveryActsOnUnsynced", 749),
     ("CutNotRecorded", 1),
-    ("CompletedBeforeWrite", 68),
+    ("CompletedBeforeWrite", 84),
     ("BlockRewritten", 201),
     ("ClerkNotExecutedAfterLostSending", 3),
     ("ClerkResendWithNewSequence", 3),
@@ -60,19 +60,19 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 64), ("EnablingTakenForOff", 9)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 9)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
-    ("EarlierSettlingAccepted", 77),
+    ("EarlierSettlingAccepted", 95),
     ("StaleMemberList", 2),
     ("MembershipNotWritten", 1),
     ("RestampOmitted", 1),
     ("StampAcknowledgedEarly", 1),
     ("ChangeBeforeStampQuorum", 2),
     ("ReplicaIdUnchecked", 1),
-    ("ForgetfulKeepsId", 30),
+    ("ForgetfulKeepsId", 53),
     ("LearnerCounted", 1),
     ("VoterDroppedAtOnce", 1),
 ];
