@@ -58,9 +58,13 @@ impl<'de> Visitor<'de> for Addresses {
 }
 
 /// An item of an array: a type of its own, so that an error has the position of the item.
-#[derive(Deserialize)]
-#[serde(transparent)]
-struct Item(#[serde(deserialize_with = "addresses")] Vec<String>);
+struct Item(Vec<String>);
+
+impl<'de> Deserialize<'de> for Item {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_str(Addresses).map(Self)
+    }
+}
 
 pub(super) fn micros<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     time(from, Unit::Micros)
