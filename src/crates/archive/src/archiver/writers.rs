@@ -83,7 +83,8 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
             if let Some(ended) = or(key_added, or(self.tasks.join_next(), due)).await {
                 ended.expect("a task does not panic")?;
             }
-            match (self.list)().await {
+            let key_added = async { self.heartbeat.join_next().await.and(None) };
+            match or(key_added, async { Some((self.list)().await) }).await.ok_or(Fault::KeyAdded)? {
                 Ok(names) => {
                     retries.succeeded();
                     archiver.unlisted_since.set(None);
@@ -102,7 +103,10 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
     /// # Errors
     /// The archive may lack an acknowledged write.
     pub async fn stop(&mut self) -> Result<(), Fault> {
-        if self.heartbeat.is_empty() {
+        // Any other failure of the store shows in the uploads.
+        if self.heartbeat.is_empty()
+            || matches!(header::check_key(&self.archiver).await, Err(Fault::KeyAdded))
+        {
             // The last changes would be plain.
             self.tasks.shutdown().await;
             return Err(Fault::KeyAdded);
