@@ -129,7 +129,7 @@ Node {
     /// A token stays valid for this long after its login or use at this node.
     auth_token_ttl_s: u64 = 3600 => "read::seconds", in 1..=YEAR_S;
     /// See [`Cores`].
-    cores: String = "auto".into();
+    cores: String = "auto".into() => "read::text";
     /// Whether each executor is pinned to its CPU.
     pin: bool = true;
     io: Io = Io::Auto;

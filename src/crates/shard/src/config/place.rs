@@ -15,7 +15,8 @@ pub(super) fn describe(text: &str, error: &Error) -> String {
 /// The message of an error, without the words of Rust.
 pub(super) fn reason(error: &Error) -> String {
     let whole = |text: String, name| text.replace(&format!("expected {name}"), "expected a whole number");
-    let message = ["u64", "u32", "u16"].into_iter().fold(error.message().to_owned(), whole);
+    let message = error.message().replace("expected u16", "expected a whole number up to 65535");
+    let message = ["u64", "u32"].into_iter().fold(message, whole);
     unknown_key(&message).unwrap_or(message)
 }
 

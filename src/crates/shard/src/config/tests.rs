@@ -24,7 +24,8 @@ fn a_later_layer_overrides_single_keys() {
 #[test]
 fn an_error_has_file_line_column_and_key_and_an_unknown_key_has_a_suggestion() {
     for (text, want) in [
-        ("[node]\nid = 1\n  cores = 4\n", "line 3, column 11: node.cores: invalid type"),
+        ("[node]\ncores = 4\n  pin = 4\n", "line 3, column 9: node.pin: invalid type"),
+        ("[node]\nkeyspace_port_offset = 70000", "expected a whole number up to 65535"),
         ("[cluster]\nshards = \"8\"", "line 2, column 10: cluster.shards: invalid type"),
         ("[cluster]\r\nshards = -8", "line 2, column 10: cluster.shards: invalid value"),
         ("[cluster]\npeers = [\n  \"a:1\",\n  \"b\"]", "line 4, column 3: cluster.peers: \"b\":"),
