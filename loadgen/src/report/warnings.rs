@@ -91,7 +91,8 @@ pub fn of_run(settings: &Settings, total: &Total) -> Vec<String> {
 /// Warnings for an interval while a run is in progress.
 pub fn of_point(point: &Point) -> Vec<String> {
     let mut warnings: Vec<String> = of_usage(&point.usage).into_iter().collect();
-    let calls = (point.operations + point.errors).max(1) as f64;
+    // A call that was sent late may end in a later interval.
+    let calls = (point.operations + point.errors).max(point.late).max(1) as f64;
     let percent = 100.0 * point.late as f64 / calls;
     if percent > LATE_PERCENT_MAX {
         warnings.push(format!("{percent:.0} % of the calls were sent more than 1 ms late"));
