@@ -214,6 +214,16 @@ fn the_loss_of_the_newest_objects_or_of_a_keyspace_is_noticed() {
         fs::rename(source.path("away"), path).expect("it exists");
     }
     source.kvctl("archive verify archive", 0, "");
+
+    // The next timeline has a record, and no snapshot yet.
+    let (before, next) =
+        (timeline.newest().time, source.path(&format!("archive/_cluster/etcd/{}", TimelineId(7))));
+    let name =
+        RecordName { time: Time(before.0 + 1), version: 1, previous: Time(0), has_all_keyspaces: true };
+    fs::create_dir(&next).and_then(|()| fs::write(next.join(name.to_string()), "")).expect("it is writable");
+    source.restore("", 2, "try again");
+    source.restore(&format!("--to-time {}", name.time), 2, "is missing");
+    source.restore(&format!("--to-time {before}"), 0, "");
 }
 
 #[test]

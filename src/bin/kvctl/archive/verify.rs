@@ -73,7 +73,7 @@ impl Verifier {
         for error in std::mem::take(&mut markers.damaged) {
             self.failed(error)?;
         }
-        match refuse_lost_timeline(&store, only.unwrap_or(DEFAULT_NAME)).await {
+        match refuse_lost_timeline(&store, only.unwrap_or(DEFAULT_NAME), None).await {
             Err(ArchiveError::NoPoint(reason)) => self.report("gap", &store.url_of(""), reason)?,
             result => result?,
         }

@@ -78,16 +78,28 @@ pub(crate) fn native_path(folder: &str, time: Time) -> String {
 }
 
 /// # Errors
-/// A timeline of the keyspace has records, but has lost its own folder.
-pub async fn refuse_lost_timeline(store: &Store, keyspace: &str) -> Result<(), ArchiveError> {
+/// A timeline of the keyspace has records, but no folder of its own. One that began after `until` is ignored:
+/// a new timeline has its first record before its first snapshot.
+pub async fn refuse_lost_timeline(
+    store: &Store,
+    keyspace: &str,
+    until: Option<Time>,
+) -> Result<(), ArchiveError> {
     let recorded = timelines_in(store, &format!("_cluster/{keyspace}")).await?;
     let stored = timelines_in(store, keyspace).await?;
-    let Some(lost) = recorded.into_iter().find(|id| !stored.contains(id)) else { return Ok(()) };
-    Err(ArchiveError::NoPoint(format!(
-        "{}/{lost} is missing. To restore another timeline, pass --timeline or remove {}",
-        store.url_of(keyspace),
-        store.url_of(&folder_of(keyspace, lost))
-    )))
+    for lost in recorded.into_iter().filter(|id| !stored.contains(id)) {
+        let objects = ClusterObjects::list(store, keyspace, lost).await?;
+        let began = objects.records.first().filter(|first| first.previous == Time(0));
+        if began.zip(until).is_none_or(|(began, until)| began.time <= until) {
+            return Err(ArchiveError::NoPoint(format!(
+                "{}/{lost} is missing. If an archiver has just begun it, try again. To restore another \
+                 timeline, pass --timeline or remove {}",
+                store.url_of(keyspace),
+                store.url_of(&objects.folder)
+            )));
+        }
+    }
+    Ok(())
 }
 
 impl ClusterObjects {

@@ -113,7 +113,7 @@ impl Target {
     ) -> Result<String, ArchiveError> {
         let wanted = self.from_keyspace.as_deref().unwrap_or(name);
         if self.timeline.is_none() {
-            refuse_lost_timeline(store, wanted).await?;
+            refuse_lost_timeline(store, wanted, self.to_time).await?;
         }
         if !timelines_in(store, wanted).await?.is_empty() {
             return Ok(wanted.into());
