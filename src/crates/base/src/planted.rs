@@ -105,6 +105,8 @@ planted_bugs! {
         /// A lease counts from the receipt of a heartbeat's acknowledgement, not from the send of the
         /// heartbeat.
         LeaseFromReceipt,
+        /// A leader keeps its lease while it sleeps, although its clock stands still.
+        ReadLeaseKeptThroughSleep,
         /// A leader that cannot reach a quorum keeps leading.
         QuorumNeverChecked,
         /// A replica that may have lost votes and entries votes and acknowledges entries as if it was whole.
@@ -287,6 +289,10 @@ planted_bugs! {
         LeaseRevokedEarlyAfterFailover,
         /// A leader answers a KeepAlive without confirming that it still leads.
         LeaseKeptByDeposedLeader,
+        /// A sleeping group is not woken when a node becomes silent.
+        WakeUpMissed,
+        /// The times of leases start again whenever their group wakes.
+        LeaseNeverExpiresInSleep,
         /// Writes and linearizable reads are checked against the access policy that the node polled last.
         PolicyNotConfirmed,
         /// A request uses a read of the access policy that began before it arrived.

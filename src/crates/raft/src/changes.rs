@@ -80,6 +80,16 @@ impl Raft {
         (is_met && self.is_settled(own)).then_some(target.revision)
     }
 
+    /// Whether a leader has no step towards its target left.
+    pub(super) fn has_met_target(&self) -> bool {
+        let current = self.configuration();
+        let is_met = |target: &Target| match current.stamp.version {
+            0 => Some(target.revision) == self.members.founding_revision,
+            _ => target.revision < current.revision || target.is_met_by(current),
+        };
+        self.members.target.as_ref().is_none_or(is_met)
+    }
+
     /// The members that could vote now, as far as a leader knows: those that have answered in its term, are
     /// whole, active and caught up. Empty on other replicas.
     #[must_use]

@@ -73,7 +73,7 @@ impl Timer {
         if is_lost > 0 { campaigns.min(is_lost) } else { campaigns }
     }
 
-    fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.elapsed += 1;
         self.silent_ticks = self.silent_ticks.saturating_add(1);
         self.promise_ticks = self.promise_ticks.saturating_sub(1);

@@ -102,6 +102,7 @@ mod snapshot;
 mod recovering;
 mod copying;
 mod transfer;
+mod sleep;
 mod membership;
 mod changes;
 mod writes;

@@ -46,6 +46,8 @@ pub(super) struct Progress {
     fetch: FetchState,
     /// The highest commit index that was sent to the follower.
     pub(super) commit_sent: Index,
+    /// The ticks for which it gets the commit index only with appends and regular heartbeats.
+    pub(super) deferred_ticks: u32,
     /// The latest round that the follower acknowledged.
     pub(super) round_acked: u64,
     /// With leases: the tick at which that round was sent.
@@ -114,6 +116,7 @@ impl Progress {
             window_bytes: 0,
             fetch: FetchState::Idle,
             commit_sent: Index(0),
+            deferred_ticks: 0,
             round_acked: 0,
             lease_tick: None,
             contact_ticks: 0,
@@ -197,6 +200,12 @@ impl Progress {
     pub(super) fn tick(&mut self) {
         self.contact_ticks = self.contact_ticks.saturating_add(1);
         self.counted_ticks = self.counted_ticks.saturating_add(1);
+        self.deferred_ticks = self.deferred_ticks.saturating_sub(1);
+    }
+
+    /// Whether the follower waits for a heartbeat with this commit index.
+    pub(super) fn awaits_commit(&self, commit: Index) -> bool {
+        self.deferred_ticks == 0 && self.commit_sent < commit.min(self.matched)
     }
 
     /// Records that the follower's log is durable and equal up to `matched`. `round` is the latest round.

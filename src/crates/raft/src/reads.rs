@@ -53,6 +53,10 @@ impl Reads {
         !self.waiting.is_empty() && self.rounds.len() < ROUNDS_MAX
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending == 0
+    }
+
     fn push(&mut self, token: u64) {
         self.waiting.push(token);
         self.pending += 1;

@@ -4,7 +4,8 @@
 //! - The leader sends an append in parallel with its own write. Each copy counts once it is durable.
 //! - A follower advances its commit index only up to the last index that is known to match the leader's log.
 //! - Each [`crate::Ready`] holds at most one append per follower, unless byte limits split it.
-//! - If no append carries a new commit index, the followers receive it by heartbeat at the next tick.
+//! - If no append carries a new commit index, the followers receive it by heartbeat at the next tick,
+//!   unless the driver defers that.
 //! - Replies that do not count towards a quorum ([`QuorumStatus`]) only tell the leader which entries to send
 //!   next.
 //!
@@ -78,8 +79,7 @@ impl Leader {
 
     /// See [`Raft::ticks_until_due`].
     pub(super) fn ticks_until_due(&self, config: &Config, now_tick: u64, commit: Index) -> u32 {
-        let is_untold = |progress: &Progress| progress.commit_sent < commit.min(progress.matched());
-        if self.transfer.is_some() || self.peers.values().any(is_untold) {
+        if self.transfer.is_some() || self.peers.values().any(|progress| progress.awaits_commit(commit)) {
             return 1;
         }
         let every = config.heartbeat_ticks;
@@ -168,7 +168,17 @@ impl Raft {
     /// whose followers serve reads calls it earlier.
     pub fn announce_commit(&mut self) {
         let commit = self.commit;
-        self.send_heartbeats(|progress| progress.commit_sent < commit.min(progress.matched()));
+        self.send_heartbeats(|progress| progress.awaits_commit(commit));
+    }
+
+    /// Omits these announcements to a follower for T, or resumes them. Appends and regular heartbeats still
+    /// carry the commit index.
+    pub fn defer_commits(&mut self, follower: NodeId, is_deferred: bool) {
+        if let RoleState::Leader(own) = &mut self.role
+            && let Some(progress) = own.peers.get_mut(&follower)
+        {
+            progress.deferred_ticks = if is_deferred { self.config.election_ticks } else { 0 };
+        }
     }
 
     /// Sends a heartbeat with the latest round to the followers that `is_chosen` selects.
