@@ -9,7 +9,7 @@
 //! - With more than 256 of them, a wheel first steps through every millisecond since the start of the
 //!   executor (`timer/timing_wheel.rs:227`), which stops the core for seconds.
 //!
-//! Invariant: an executor on io_uring never sleeps longer than [`PARK_MAX`], even if no task sleeps.
+//! Invariant: an executor on io_uring never sleeps longer than [`SLEEP_MAX`], even if no task sleeps.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -23,13 +23,16 @@ use rustix::time::{
 use crate::Instant;
 use crate::signal::Signal;
 
-/// The longest time between two turns of an executor.
+/// The longest time from the expiry of a timer to a turn of its executor.
 ///
 /// glommio can park with runnable tasks: if its preemption timer expires or another thread wakes it between
 /// the poll for completions and the first task of a turn, it takes the turn for an idle one
 /// (`executor/mod.rs:1455` and `1617`). The next timer or completion then continues those tasks, so there is
 /// always a next timer, even when the first one has fired and the task that would set another is one of them.
 pub(super) const PARK_MAX: Duration = Duration::from_millis(200);
+
+/// The longest time until the next timer. It exceeds the sleep of an idle runner, which then needs no other.
+const SLEEP_MAX: Duration = Duration::from_millis(1100);
 
 /// Creates a timer that is not set.
 pub(super) fn create() -> io::Result<OwnedFd> {
@@ -74,12 +77,12 @@ impl Timers {
 
     /// Makes sure that a timer expires at `due` or before. `due` is after `now`.
     pub(super) fn expire_by(&mut self, due: Instant, now: Instant) {
-        let due = due.min(now + PARK_MAX);
+        let due = due.min(now + SLEEP_MAX);
         if self.next.1 <= now || due < self.next.1 {
             set(&self.next.0, due, now);
             self.next.1 = due;
         }
-        if self.spare.1 < self.next.1 + PARK_MAX / 4 {
+        if !(PARK_MAX / 4..=2 * PARK_MAX).contains(&self.spare.1.since(self.next.1)) {
             self.spare.1 = self.next.1 + PARK_MAX;
             set(&self.spare.0, self.spare.1, now);
         }
@@ -98,13 +101,13 @@ mod tests {
         let mut random = 1_u64;
         for now in (0..3_000_000).step_by(700).map(Instant) {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let due = Instant(now.0 + 1 + (random >> 44));
+            let due = Instant(now.0 + 1 + (random >> 42));
             timers.expire_by(due, now);
             let (next, spare) = (timers.next.1, timers.spare.1);
-            assert!(now < next && next <= due && next <= now + PARK_MAX, "{now:?} {due:?} {next:?}");
-            assert!(next < spare && spare <= now + 2 * PARK_MAX, "{now:?} {next:?} {spare:?}");
+            assert!(now < next && next <= due && next <= now + SLEEP_MAX, "{now:?} {due:?} {next:?}");
+            assert!(next < spare && spare <= next + 2 * PARK_MAX, "{now:?} {next:?} {spare:?}");
         }
         let left = timerfd_gettime(&timers.next.0).expect("it is a timer").it_value;
-        assert!(Duration::try_from(left).is_ok_and(|left| left <= PARK_MAX), "{left:?}");
+        assert!(Duration::try_from(left).is_ok_and(|left| left <= SLEEP_MAX), "{left:?}");
     }
 }
