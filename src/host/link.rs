@@ -60,6 +60,9 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// The shortest election timeout that the settings allow.
 const ELECTION_MIN: Duration = Duration::from_millis(50);
 
+/// After an empty frame, both ends of a link wait this many times as long, so that their cores can sleep.
+const IDLE_FACTOR: u32 = 10;
+
 /// The capacity of the send buffer that is kept after a large frame.
 const OUT_BYTES_KEPT: usize = 1 << 20;
 
@@ -381,6 +384,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
                 has_group && parcel.minor_version() <= peer.minor
             };
             let mut parcels = links.runner.take_link(peer.node).into_iter().filter(is_known).peekable();
+            let is_idle = parcels.peek().is_none() && peer.knows(Feature::Scheduling);
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
                 frame::encode(&mut parcels, &mut out);
@@ -393,7 +397,7 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
                     break;
                 }
             }
-            or(waiting.wait(), links.env.sleep(idle_max)).await;
+            or(waiting.wait(), links.env.sleep(idle_max * if is_idle { IDLE_FACTOR } else { 1 })).await;
         }
     };
     or(watch, send).await
@@ -469,13 +473,15 @@ async fn receive_parcels<E: Env>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), LinkEnd> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
+    let mut is_idle = false;
     loop {
-        let read = within(links, "a frame", stream.read_buf(&mut buffer)).await?;
+        let limit = links.election * 3 * if is_idle { IDLE_FACTOR } else { 1 };
+        let read = in_time(links, limit, "a frame", stream.read_buf(&mut buffer)).await?;
         if read == 0 {
             return Ok(());
         }
         check_peer(links, from, introduction)?;
-        deliver_frames(links, from.node, &mut buffer)?;
+        is_idle = deliver_frames(links, from.node, &mut buffer)? && from.knows(Feature::Scheduling);
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
         }
@@ -501,9 +507,11 @@ fn check_peer<E: Env>(links: &Links<E>, peer: &Hello, introduction: Option<Intro
     Ok(())
 }
 
-fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut) -> io::Result<()> {
-    let mut parcels = VecDeque::new();
+/// Returns whether the buffer has ended with an empty frame.
+fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut) -> io::Result<bool> {
+    let (mut parcels, mut was_empty) = (VecDeque::new(), false);
     while let Some(frame) = frame::decode(buffer).map_err(|error| invalid(&error.to_string()))? {
+        was_empty = frame.is_empty();
         parcels.extend(frame);
     }
     if !parcels.iter().all(|parcel| is_from(parcel, from)) {
@@ -515,7 +523,7 @@ fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut)
             parcel => links.runner.deliver(parcel),
         }
     }
-    Ok(())
+    Ok(was_empty && buffer.is_empty())
 }
 
 /// Whether the sender of a parcel, if it names one, is the node `from`.
@@ -529,6 +537,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Report(report) => report.from == from,
         Parcel::LeaseTimes(times) => times.from == from,
         Parcel::ApplyLag(lag) => lag.from == from,
+        Parcel::Hint(hint) => hint.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) | Parcel::Members(_) => true,
     }
 }

@@ -25,6 +25,8 @@ pub enum Feature {
     Isolation = 10,
     /// The rate limits of keyspaces. An earlier node would ignore them, and drop them from the catalog.
     RateLimits = 11,
+    /// Sleeping groups, deferred commits, idle links, and the weights of keyspaces.
+    Scheduling = 12,
 }
 
 impl Feature {

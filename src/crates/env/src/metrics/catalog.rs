@@ -235,6 +235,8 @@ catalog! {
     ReplicasLearning: Gauge distribkv_replicas_learning(group);
     /// Replicas without a vote that have not caught up since the start.
     ReplicasFilling: Gauge distribkv_replicas_filling(group);
+    /// Replicas of idle groups, which exchange no heartbeats.
+    ReplicasAsleep: Gauge distribkv_replicas_asleep(group);
     /// The received bytes of the tables that are being fetched.
     FetchedBytes: Gauge distribkv_table_fetch_progress_bytes(group);
     /// Members of the cluster: voter, learner, unstarted, joining, promoting or leaving.

@@ -25,7 +25,7 @@ pub(crate) mod directory;
 pub(crate) mod peer_versions;
 pub(crate) mod term_end;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::hint::black_box;
 use std::pin::Pin;
@@ -84,6 +84,12 @@ fn is_local_read(request: &Request) -> bool {
     matches!(request, Request::Ordered(request) if matches!(**request, etcd::Request::Read { .. }))
 }
 
+/// Whether a request waits for the next revision, as a watch does all the time.
+fn is_poll(request: &Request) -> bool {
+    let Request::Ordered(request) = request else { return false };
+    matches!(**request, etcd::Request::Read { after: etcd::After::RevisionOrTimeout(_), .. })
+}
+
 /// A call to send, and its destination.
 pub(crate) type Sending = (NodeId, Call);
 
@@ -130,6 +136,8 @@ pub(crate) struct Calls {
     config: Rc<Config>,
     last_number: u64,
     count: usize,
+    /// The part of `count` that waits for the next revision.
+    polls: usize,
     /// The part of `count` that each group of a created keyspace has. Calls to any other such group fail.
     created: BTreeMap<ShardId, usize>,
     sent: HashMap<u64, Held, BuildHasherDefault<IdHasher>>,
@@ -153,6 +161,7 @@ impl Calls {
             last_number: 0,
             created: BTreeMap::new(),
             count: 0,
+            polls: 0,
             sent: HashMap::default(),
             attention_at: Instant::MAX,
             parked: BTreeMap::new(),
@@ -164,6 +173,17 @@ impl Calls {
     /// The number of calls that have no answer yet.
     pub(crate) fn len(&self) -> usize {
         self.count
+    }
+
+    /// Whether no call is in flight, other than those of idle watches.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.count == self.polls
+    }
+
+    /// The groups whose leaders on other nodes have not answered a call that was sent before this time.
+    pub(crate) fn unanswered(&self, sent_before: Instant) -> BTreeSet<ShardId> {
+        let late = self.sent.values().filter(|it| it.to != self.config.node() && it.sent_at < sent_before);
+        late.map(|pending| pending.shard).collect()
     }
 
     /// The earliest time at which [`Self::tick`] is needed. A call that is not sent needs every tick.
@@ -207,6 +227,7 @@ impl Calls {
             return sender.send(Err(Failure::of(kind)));
         }
         self.count += 1;
+        self.polls += usize::from(is_poll(&request));
         let member = stream.map(|stream| self.streams.join(stream, shard));
         assert!(
             self.count <= self.config.limits.calls_max,
@@ -541,7 +562,7 @@ impl Calls {
             return self.pump(member, moment, out);
         }
         pending.refused_by = Some((pending.to, pending.term));
-        pending.retry_at = moment.now + self.config.times.tick * self.config.times.heartbeat_ticks;
+        pending.retry_at = moment.now + self.config.times.heartbeat();
         self.send_or_park(pending, moment, out);
     }
 
@@ -625,6 +646,7 @@ impl Calls {
     fn finish(&mut self, pending: Held, outcome: Outcome) {
         assert!(self.count > 0, "finished a call that was not counted");
         self.count -= 1;
+        self.polls -= usize::from(is_poll(&pending.request));
         if let Some(own) = self.created.get_mut(&pending.shard) {
             *own -= 1;
         }

@@ -79,6 +79,17 @@ impl LeadershipBalance {
         (self.held_by, self.is_hold_renewed) = (Some(follower), true);
     }
 
+    /// The time until which no transfer is due. `None`: one may be due now.
+    pub(crate) fn idle_until(&self, shard: ShardId, raft: &Raft, config: &Config) -> Option<Instant> {
+        if self.is_draining {
+            None
+        } else if raft.role() != Role::Leader || preferred_leader(shard, &config.members.get()) == raft.id() {
+            Some(Instant::MAX)
+        } else {
+            self.moved_at.map(|at| at + config.times.spread_rest)
+        }
+    }
+
     fn is_time(&mut self, now: Instant, rest: Duration) -> bool {
         if now.since(self.checked_at) < CHECK_EVERY {
             return false;

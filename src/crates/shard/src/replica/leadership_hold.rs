@@ -24,6 +24,10 @@ impl LeadershipHold {
         self.ask_at = Some(now);
     }
 
+    pub(super) fn is_active(&self) -> bool {
+        self.ask_at.is_some()
+    }
+
     pub(super) fn tick(&mut self, raft: &Raft, now: Instant, preferred: impl FnOnce() -> NodeId) {
         let Some(ask_at) = self.ask_at else { return };
         if raft.leader().is_some_and(|leader| leader == raft.id() || leader == preferred()) {

@@ -8,6 +8,7 @@
 //! | `proposals`, `by_index`, `applying` | the callers of entries; applying committed entries |
 //! | `transfers`, `leadership_balance` | moving leadership, on request and to the preferred node |
 //! | `leadership_hold` | keeping a leadership that was moved on request |
+//! | `sleep` | the agreement of an idle group to stop its heartbeats |
 //! | `repair` | digests, and the repair of a damaged replica |
 //! | `reporter`, `lag`, `replication_timer` | reports to the other cores, health checks and metrics |
 
@@ -23,6 +24,7 @@ mod proposals;
 mod repair;
 mod replication_timer;
 mod reporter;
+mod sleep;
 mod throttle;
 mod transfers;
 pub(crate) mod start;

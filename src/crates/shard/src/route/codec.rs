@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
-//!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…
+//!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…,
+//!                                  36 hint: see `hint`
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -47,6 +48,7 @@ use distribkv_state::mvcc::{self, LeaseId};
 use crate::members::{Catalog, GroupReport};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use crate::route::etcd::{self, LeaseTime, Question};
+use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
     PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
@@ -102,6 +104,7 @@ const REPORT: u8 = 32;
 const LEASE_TIMES: u8 = 33;
 const APPLY_LAG: u8 = 34;
 const MEMBERS: u8 = 35;
+const HINT: u8 = 36;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -150,6 +153,10 @@ impl Parcel {
                 out.push(MEMBERS);
                 out.append(&mut catalog.encode());
             }
+            Self::Hint(hint) => {
+                out.push(HINT);
+                encode_hint(hint, out);
+            }
             Self::Report(report) => {
                 out.push(REPORT);
                 encode_report(report, out);
@@ -173,6 +180,7 @@ impl Parcel {
             REBUILD => Ok(Self::Rebuild(decode_rebuild(reader)?)),
             LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
             APPLY_LAG => Ok(Self::ApplyLag(decode_apply_lag(reader)?)),
+            HINT => Ok(Self::Hint(decode_hint(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
             MEMBERS => match Catalog::decode(&reader.into_rest()) {
                 Some(catalog) => Ok(Self::Members(catalog.into())),
@@ -283,6 +291,41 @@ fn decode_apply_lag(mut reader: Reader) -> Result<ApplyLag, DecodeError> {
     let lag = Duration::from_micros(reader.u64()?);
     reader.end()?;
     Ok(ApplyLag { shard, from, lag })
+}
+
+fn encode_hint(hint: &Hint, out: &mut Vec<u8>) {
+    let (kind, fields): (u8, &[u64]) = match hint.kind {
+        HintKind::Sleep { round, commit } => (1, &[round.term.0, round.number, commit.0]),
+        HintKind::Asleep(round) => (2, &[round.term.0, round.number]),
+        HintKind::Wake { silence } => (3, &[micros(silence)]),
+        HintKind::DeferCommits => (4, &[]),
+        HintKind::AnnounceCommits => (5, &[]),
+        HintKind::Alive { incarnation } => (6, &[incarnation]),
+    };
+    out.extend_from_slice(&hint.shard.0.to_le_bytes());
+    out.extend_from_slice(&hint.from.0.to_le_bytes());
+    out.push(kind);
+    for field in fields {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
+}
+
+fn decode_hint(mut reader: Reader) -> Result<Hint, DecodeError> {
+    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let round = |reader: &mut Reader| -> Result<Round, DecodeError> {
+        Ok(Round { term: Term(reader.u64()?), number: reader.u64()? })
+    };
+    let kind = match reader.u8()? {
+        1 => HintKind::Sleep { round: round(&mut reader)?, commit: Index(reader.u64()?) },
+        2 => HintKind::Asleep(round(&mut reader)?),
+        3 => HintKind::Wake { silence: Duration::from_micros(reader.u64()?) },
+        4 => HintKind::DeferCommits,
+        5 => HintKind::AnnounceCommits,
+        6 => HintKind::Alive { incarnation: reader.u64()? },
+        kind => return Err(unknown("kind of hint", kind)),
+    };
+    reader.end()?;
+    Ok(Hint { shard, from, kind })
 }
 
 fn encode_report(report: &Report, out: &mut Vec<u8>) {

@@ -9,6 +9,7 @@ use distribkv_state::kv;
 
 use super::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
 use super::codec::DecodeError;
+use super::hint::{Hint, HintKind, Round};
 use super::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
     TableName, TablePart,
@@ -48,6 +49,10 @@ fn failed(kind: FailureKind) -> Parcel {
 }
 
 /// All kinds of failures.
+fn hint(kind: HintKind) -> Parcel {
+    Parcel::Hint(Hint { shard: ShardId(3), from: NodeId(2), kind })
+}
+
 fn kinds() -> [FailureKind; 11] {
     [
         FailureKind::NotProposed,
@@ -136,6 +141,12 @@ fn parcels() -> Vec<Parcel> {
             from: NodeId(2),
             lag: Duration::from_millis(250),
         }),
+        hint(HintKind::Sleep { round: Round { term: Term(3), number: 4 }, commit: Index(5) }),
+        hint(HintKind::Asleep(Round { term: Term(3), number: 4 })),
+        hint(HintKind::Wake { silence: Duration::from_millis(350) }),
+        hint(HintKind::DeferCommits),
+        hint(HintKind::AnnounceCommits),
+        hint(HintKind::Alive { incarnation: 6 }),
         Parcel::LeaseTimes(super::parcel::LeaseTimes {
             shard: ShardId(8),
             from: NodeId(2),

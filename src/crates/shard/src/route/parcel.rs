@@ -15,6 +15,7 @@ use distribkv_state::mvcc::LeaseId;
 use crate::feature::Feature;
 use crate::members::Catalog;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
+use crate::route::hint::Hint;
 
 /// A message between cores or nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +45,9 @@ pub enum Parcel {
     /// A committed catalog of members.
     #[doc(hidden)]
     Members(Arc<Catalog>),
+    /// A message about sleep or deferred commits.
+    #[doc(hidden)]
+    Hint(Hint),
 }
 
 /// How long a follower takes to apply entries that it knows to be committed.
@@ -258,6 +262,7 @@ impl Parcel {
             | Self::Digests(DigestReport { shard, .. })
             | Self::Rebuild(Rebuild { shard, .. })
             | Self::LeaseTimes(LeaseTimes { shard, .. })
+            | Self::Hint(Hint { shard, .. })
             | Self::ApplyLag(ApplyLag { shard, .. }) => Some(*shard),
             Self::Reply(_) | Self::Report(_) | Self::Members(_) => None,
         }
@@ -270,6 +275,7 @@ impl Parcel {
             Self::Members(catalog) => catalog.required_feature(),
             Self::Call(Call { request: Request::Members, .. }) => Feature::Members,
             Self::Raft { message, .. } if message.envelope != Envelope::default() => Feature::Members,
+            Self::Hint(_) => Feature::Scheduling,
             Self::ApplyLag(_) => Feature::Runs,
             Self::LeaseTimes(_) => Feature::LimitedCommands,
             Self::Report(_) => Feature::AdditionalGroups,
@@ -316,7 +322,11 @@ impl Parcel {
                     Ok(answered) => answered.weight(),
                     Err(_) => 0,
                 },
-                Self::TableAsk(_) | Self::Digests(_) | Self::Rebuild(_) | Self::ApplyLag(_) => 0,
+                Self::TableAsk(_)
+                | Self::Digests(_)
+                | Self::Rebuild(_)
+                | Self::ApplyLag(_)
+                | Self::Hint(_) => 0,
                 Self::LeaseTimes(times) => size_of_val(&times.remaining[..]),
                 Self::Members(catalog) => {
                     FIXED * (catalog.members.len() + 2 * catalog.keyspaces().all().len())

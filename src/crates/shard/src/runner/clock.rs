@@ -1,9 +1,10 @@
 //! The tick clock of a core: counts Raft's ticks, and sleeps through those without effect.
 //!
 //! Most ticks of an idle core change only counters. So each turn computes the next tick that can have an
-//! effect, and the clock sleeps until then. The turn that it wakes counts all ticks that have passed. So an
-//! idle core wakes for its heartbeats, and not for every tick between them. All cores of a node send their
-//! heartbeats at the same time, so that the other nodes wake once for all of them.
+//! effect, and the clock sleeps until then. The turn that it wakes counts all ticks that have passed. So a
+//! core wakes for its heartbeats, and not for every tick between them. All cores of a node send their
+//! heartbeats at the same time, so that the other nodes wake once for all of them. A core whose groups all
+//! sleep wakes once a second.
 //!
 //! ```text
 //!  counted_to            due_at       now
@@ -32,6 +33,8 @@ use crate::runner_config::Times;
 
 /// The longest sleep. It bounds the delay of work that depends on the time and not on ticks.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
+/// The same on a core whose groups sleep, and that has no other work.
+const IDLE_SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// The counted ticks of a core, and the next tick that can have an effect.
 pub(super) struct Clock {
@@ -75,8 +78,9 @@ impl Clock {
     }
 
     /// The most ticks of one sleep.
-    pub(super) fn sleep_ticks_max(&self) -> u32 {
-        (SLEEP_MAX.as_micros() / self.tick.as_micros()).try_into().unwrap_or(u32::MAX)
+    pub(super) fn sleep_ticks_max(&self, is_idle: bool) -> u32 {
+        let time = if is_idle { IDLE_SLEEP_MAX } else { SLEEP_MAX };
+        (time.as_micros() / self.tick.as_micros()).try_into().unwrap_or(u32::MAX)
     }
 
     /// Sets the next tick that can have an effect.

@@ -12,12 +12,16 @@ use distribkv_raft::{ReadMode, SnapshotOffer};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
 
+use super::presence::{Presence, silence_at_absence};
 use super::routes::Routes;
 use crate::calls::Calls;
 use crate::calls::peer_versions::PeerVersions;
+use crate::feature::Feature;
 use crate::replica::Replica;
 use crate::route::call::{Failure, FailureKind};
+use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Call, Parcel, Reply};
+use crate::route::place::system_group;
 use crate::route::window::Windows;
 use crate::runner::clock::Clock;
 use crate::runner::event::{Event, MeshItem};
@@ -33,7 +37,7 @@ use crate::storage::snapshot_requests::{SnapshotAnswer, SnapshotAsk, SnapshotRep
 use crate::storage::space::Level;
 use crate::storage::transfer::receiver::FetchedSnapshot;
 use crate::turn::end::RunEnd;
-use crate::turn::{Output, Turn, Watch};
+use crate::turn::{Notice, Output, Turn, Watch};
 
 pub(super) const LOG_TARGET: &str = "distribkv::shard::runner";
 
@@ -51,6 +55,10 @@ pub(super) struct Core<E: Env> {
     /// The data directory, which decides whether a new replica is a founder.
     pub(super) identity: Option<Identity>,
     pub(super) clock: Clock,
+    /// Only on the core of the system group.
+    presence: Option<Presence>,
+    /// The next check for calls that a sleeping group may have to wake for.
+    suspect_at: Instant,
     swept_at: Instant,
     /// Raised when there is work for a turn.
     pub(super) wake: Signal,
@@ -76,6 +84,7 @@ impl<E: Env> Core<E> {
         if members.is_activated() {
             routes.note_members(&members);
         }
+        let has_system_group = shards.get(system_group(config.layout.shards)).is_some();
         Self {
             shards,
             routes,
@@ -83,6 +92,8 @@ impl<E: Env> Core<E> {
             offers: Offers::default(),
             identity: None,
             clock: Clock::new(env.now(), &config.times),
+            presence: has_system_group.then(|| Presence::new(&config.times)),
+            suspect_at: env.now(),
             swept_at: env.now(),
             wake: Signal::default(),
             outgoing: Signal::default(),
@@ -110,6 +121,8 @@ impl<E: Env> Core<E> {
         if self.count_ticks(now, idle_ticks, &mut turn) > 0 {
             self.routes.with_calls(now, Calls::tick);
             self.sweep(now);
+            self.tick_presence(&mut turn);
+            self.suspect_leaders(now);
         }
         self.shards.drive(&mut turn);
         self.routes.route(&mut out, now);
@@ -123,8 +136,11 @@ impl<E: Env> Core<E> {
                 Event::Parcel(parcel) => self.take_parcel(parcel, turn),
                 Event::LinkDown(node) => {
                     turn.out.storage.lost_links.push(node);
+                    self.shards.suspect(node, self.config.times.heartbeat());
                     self.routes.with_calls(turn.now, |calls, moment, out| calls.link_down(node, moment, out));
                 }
+                Event::Presence { node, is_present } => self.note_presence(node, is_present),
+                Event::MemoryShort => turn.out.storage.is_memory_short = true,
                 Event::BlocksRead { shard, waiter, result } => {
                     if let Some(replica) = self.shards.change(shard) {
                         replica.blocks_read(waiter, result, turn);
@@ -171,6 +187,16 @@ impl<E: Env> Core<E> {
                     replica.follower_lags(turn.now);
                 }
             }
+            Parcel::Hint(Hint { from, kind: HintKind::Alive { incarnation }, .. }) => {
+                if let Some(presence) = &mut self.presence {
+                    presence.receive(from, incarnation, turn.now, &mut turn.out.notices);
+                }
+            }
+            Parcel::Hint(hint) => {
+                if let Some(replica) = self.shards.change(hint.shard) {
+                    replica.receive_hint(hint);
+                }
+            }
             Parcel::Members(catalog) => self.offers.add(catalog, &self.config),
             Parcel::TablePart(part) => turn.out.storage.parts.push(part),
             // The link passes it to the monitor, if there is one.
@@ -188,12 +214,67 @@ impl<E: Env> Core<E> {
             return;
         }
         if let Some(replica) = self.shards.change(call.shard) {
-            replica.calls(turn).accept(call);
+            replica.accept(call, turn);
         } else {
             // One of the two catalogs is behind.
             let outcome = Err(Failure::of(FailureKind::NotProposed));
             turn.out.parcels.push((call.id.node, Parcel::Reply(Reply { id: call.id, outcome })));
         }
+    }
+
+    fn tick_presence(&mut self, turn: &mut Turn<'_>) {
+        if self.presence.as_mut().is_some_and(|presence| presence.tick(turn.now, &mut turn.out.notices)) {
+            for member in &self.config.members.get().members {
+                self.send_alive(member.id);
+            }
+        }
+    }
+
+    fn send_alive(&mut self, to: NodeId) {
+        let Config { incarnation, layout, .. } = *self.config;
+        let (shard, from) = (system_group(layout.shards), self.config.node());
+        if to != from && self.is_entitled && self.routes.directory().peers().knows(to, Feature::Scheduling) {
+            self.routes
+                .try_link(to, Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } }));
+        }
+    }
+
+    fn note_presence(&mut self, node: NodeId, is_present: bool) {
+        if self.config.planted.is(PlantedBug::WakeUpMissed) && !is_present {
+            return;
+        }
+        self.shards.set_present(node, is_present);
+        if !is_present {
+            self.shards.suspect(node, silence_at_absence(&self.config.times));
+            // An idle link notices a lost peer only when it sends.
+            self.send_alive(node);
+        }
+    }
+
+    /// Wakes the local replicas of groups whose leaders do not answer, although their nodes may be present.
+    fn suspect_leaders(&mut self, now: Instant) {
+        let (silence, from) = (self.config.times.election() / 4, self.config.node());
+        if now < self.suspect_at || self.routes.calls().is_idle() {
+            return;
+        }
+        self.suspect_at = now + silence / 2;
+        for shard in self.routes.calls().unanswered(Instant(now.0.saturating_sub(silence.as_micros() as u64)))
+        {
+            self.routes.deliver(Parcel::Hint(Hint { shard, from, kind: HintKind::Wake { silence } }));
+        }
+    }
+
+    /// Wakes a replica in the next turn.
+    pub(super) fn disturb(&mut self, shard: ShardId) {
+        if let Some(replica) = self.shards.change(shard) {
+            replica.disturb();
+        }
+        self.wake.raise();
+    }
+
+    /// Whether all groups sleep, and no call is in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.shards.has_awake() && self.routes.calls().is_idle()
     }
 
     /// Drops expired waiters and idle streams.
@@ -236,17 +317,27 @@ impl<E: Env> Core<E> {
         before + counted
     }
 
-    /// The ticks until the next one that can have an effect.
-    pub(super) fn ticks_until_due(&self, level: Level, now: Instant) -> u32 {
+    /// Plans the next tick that can have an effect. `is_idle` includes the work of the storage.
+    pub(super) fn plan_tick(&mut self, level: Level, is_idle: bool, now: Instant) {
         let is_short =
             level != Level::Enough || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
-        if self.config.permits.snapshots.are_awaited() || self.is_draining || is_short {
-            return 1;
+        if is_short {
+            self.shards.check_sleepers();
+        }
+        let is_urgent = self.config.permits.snapshots.are_awaited() || self.is_draining || is_short;
+        self.clock.plan(if is_urgent { 1 } else { self.ticks_until_due(is_idle, now) }, now);
+    }
+
+    fn ticks_until_due(&self, is_idle: bool, now: Instant) -> u32 {
+        let presence_at = self.presence.as_ref().map_or(Instant::MAX, Presence::due_at);
+        let due_at = self.routes.calls().due_at(now).min(self.shards.alarm_at()).min(presence_at);
+        let ticks = self.clock.sleep_ticks_max(is_idle).min(self.clock.ticks_until(due_at)).max(1);
+        if is_idle {
+            return ticks;
         }
         // Never more ticks than may be counted at once.
-        let max = self.clock.sleep_ticks_max().min(self.shards.ticks_at_once_max());
-        let max = max.min(self.clock.ticks_until(self.routes.calls().due_at(now))).max(1);
-        if self.is_entitled { self.shards.ticks_until_due().min(max) } else { max }
+        let ticks = ticks.min(self.shards.ticks_at_once_max());
+        if self.is_entitled { self.shards.ticks_until_due().min(ticks) } else { ticks }
     }
 
     /// Runs an action on a replica that may leave work for the next turn, and routes its output.
@@ -329,6 +420,15 @@ impl<E: Env> Replicas<E> for Core<E> {
     fn publish_reserve(&mut self, bytes: u64) {
         self.routes.broadcast(&MeshItem::Reserve { from: self.config.core(), bytes });
         self.outgoing.raise();
+    }
+
+    fn report_memory_short(&mut self) {
+        self.routes.broadcast(&MeshItem::Notice(Notice::MemoryShort));
+        self.outgoing.raise();
+    }
+
+    fn request_turn(&self) {
+        self.wake.raise();
     }
 
     fn blocks_read(&mut self, load: BlockLoad, result: Result<Vec<Block>, TableReadError>) {

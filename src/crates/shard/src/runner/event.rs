@@ -20,6 +20,10 @@ pub(crate) enum Event {
     Parcel(Parcel),
     /// The link to a node went down: unanswered calls that were sent over it are lost.
     LinkDown(NodeId),
+    /// Signs of life from a peer have begun or ended.
+    Presence { node: NodeId, is_present: bool },
+    /// Another core needs memory.
+    MemoryShort,
     /// The result of reading blocks of a shard's table.
     BlocksRead {
         shard: ShardId,

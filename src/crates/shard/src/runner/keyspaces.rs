@@ -7,6 +7,7 @@ use distribkv_raft as raft;
 
 use super::Runner;
 use super::core::LOG_TARGET;
+use super::shards::phase_of;
 use crate::replica::Replica;
 use crate::replica::start::{ReplicaStart, StartTable, initial_standing};
 use crate::route::groups::Groups;
@@ -28,7 +29,9 @@ impl<E: Env> Runner<E> {
         let mut core = self.core.borrow_mut();
         for (shard, group) in resources.lanes.keys().flat_map(|lane| groups.in_lane(*lane)) {
             if let Some(replica) = core.shards.get_mut(shard) {
-                replica.service.follow(group, &config, now);
+                if replica.service.follow(group, &config, now) {
+                    core.disturb(shard);
+                }
                 continue;
             }
             let identity = core.identity.as_ref().expect("a node sets it when it opens a core");
@@ -38,7 +41,7 @@ impl<E: Env> Runner<E> {
             let replica = Replica::new(&config, start, group, &resources, now, self.env.random());
             let mut replica = replica.expect("an empty log contradicts nothing");
             if core.is_entitled {
-                replica.align((core.clock.ticks() % u64::from(config.times.heartbeat_ticks)) as u32);
+                replica.align(phase_of(core.clock.ticks(), &config));
             }
             if core.is_draining {
                 replica.drain();

@@ -12,9 +12,11 @@ mod keyspaces;
 mod monitoring;
 mod peers;
 pub(crate) mod pipeline;
+mod presence;
 pub(crate) mod questions;
 mod routes;
 mod shards;
+mod sleepers;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -209,7 +211,7 @@ impl<E: Env> Runner<E> {
             }
             MeshItem::SnapshotAsk(ask) => {
                 self.storage.request_snapshot(ask);
-                self.wake.raise();
+                self.storage.expect_work();
             }
             MeshItem::SnapshotReply { number, answer } => {
                 self.core.borrow_mut().snapshot_questions.answer(number, answer)
@@ -386,6 +388,7 @@ impl<E: Env> Runner<E> {
         for group in self.core.borrow_mut().groups() {
             group.storage.flushes.request();
         }
+        self.storage.expect_work();
     }
 
     /// Requests a durable table of a shard of this node. The answer comes within `patience` and one tick. The
@@ -410,9 +413,11 @@ impl<E: Env> Runner<E> {
     /// Corrupts the state of a shard in memory, as a hardware fault would. For tests.
     #[cfg(debug_assertions)]
     pub fn corrupt(&self, shard: ShardId) {
-        if let Some(group) = self.core.borrow_mut().group(shard) {
+        let mut core = self.core.borrow_mut();
+        if let Some(group) = core.group(shard) {
             group.state.corrupt();
         }
+        core.disturb(shard);
     }
 
     /// Starts a backup of all shards.
@@ -441,6 +446,7 @@ impl<E: Env> Runner<E> {
         core.is_draining = true;
         core.routes.directory_mut().touch();
         core.shards.iter_mut().for_each(|(_, replica)| replica.drain());
+        core.shards.check_sleepers();
         drop(core);
         self.wake.raise();
     }
@@ -504,12 +510,12 @@ impl<E: Env> Runner<E> {
 
         let resumes = core.shards.are_held_back() && !std::mem::replace(&mut core.is_resuming, true);
 
-        let end = core.end.take().or(out.end);
+        let (end, is_idle) = (core.end.take().or(out.end), core.is_idle());
         drop(core);
         out.reads.into_iter().for_each(|read| self.read_log(read));
-        self.storage.turn(out.storage, now, random);
-        let ticks = self.core.borrow().ticks_until_due(self.storage.space().level, now);
-        self.core.borrow_mut().clock.plan(ticks, now);
+        self.storage.turn(out.storage, is_idle, now, random);
+        let is_idle = is_idle && !self.storage.is_busy(now);
+        self.core.borrow_mut().plan_tick(self.storage.space().level, is_idle, now);
         if resumes {
             self.env.spawn(self.clone().resume());
         }

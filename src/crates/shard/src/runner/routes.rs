@@ -208,6 +208,8 @@ impl Routes {
                 self.with_calls(now, |calls, moment, out| calls.term_ended(end, moment, out));
             }
             Notice::Lag { shard, is_lagging } => self.directory.note_lag(*shard, *is_lagging),
+            &Notice::Presence { node, is_present } => self.enter(Event::Presence { node, is_present }),
+            Notice::MemoryShort => self.enter(Event::MemoryShort),
         }
     }
 

@@ -1,16 +1,19 @@
 //! The replicas of a core, with the lanes that hold their logs.
 //!
-//! A core may have a thousand of them. So a turn without a tick visits only those that have changed.
+//! A core may have a thousand of them. So a turn without a tick visits only those that have changed, and
+//! a tick only those that are awake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
-use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_base::ids::{LaneId, NodeId, ShardId};
 use distribkv_env::metrics::Totals;
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Damage, DamageNews, Lane};
 use distribkv_raft::ReadMode;
 
+use super::sleepers::Sleepers;
 use crate::replica::Replica;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
@@ -34,6 +37,9 @@ pub(super) struct Shards<E: Env> {
     held_back: BTreeSet<ShardId>,
     /// The replicas whose state was damaged when they were last driven.
     damaged: BTreeSet<ShardId>,
+    sleepers: Sleepers,
+    /// The peers that send signs of life.
+    present: BTreeSet<NodeId>,
     /// The least that any replica has reported since the last tick.
     ticks_until_due: u32,
 }
@@ -44,20 +50,23 @@ impl<E: Env> Shards<E> {
         lanes: BTreeMap<LaneId, Lane<E>>,
         replicas: BTreeMap<ShardId, Replica<E>>,
     ) -> Self {
-        let changed = replicas.keys().copied().collect();
-
-        let (held_back, damaged, deleted, deleted_counters) = Default::default();
-        Self {
+        let mut shards = Self {
             config,
             lanes,
-            replicas,
-            deleted,
-            deleted_counters,
-            changed,
-            held_back,
-            damaged,
+            replicas: BTreeMap::new(),
+            deleted: BTreeMap::new(),
+            deleted_counters: Box::default(),
+            changed: Vec::new(),
+            held_back: BTreeSet::new(),
+            damaged: BTreeSet::new(),
+            sleepers: Sleepers::default(),
+            present: BTreeSet::new(),
             ticks_until_due: 1,
+        };
+        for (shard, replica) in replicas {
+            shards.add(shard, replica);
         }
+        shards
     }
 
     /// The replica of a shard, to change it. The next turn drives it.
@@ -83,6 +92,7 @@ impl<E: Env> Shards<E> {
 
     pub(super) fn add(&mut self, shard: ShardId, replica: Replica<E>) {
         assert!(self.replicas.insert(shard, replica).is_none(), "shard {shard} is started twice");
+        self.sleepers.set_asleep(shard, Instant::MAX);
         self.changed.push(shard);
     }
 
@@ -95,6 +105,7 @@ impl<E: Env> Shards<E> {
             self.changed.retain(|changed| changed != shard);
             self.held_back.remove(shard);
             self.damaged.remove(shard);
+            self.sleepers.remove(*shard);
         }
         self.deleted_counters.retain_counters();
         stopped
@@ -147,24 +158,57 @@ impl<E: Env> Shards<E> {
     /// Advances the clocks of all replicas.
     pub(super) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
         self.ticks_until_due = u32::MAX;
-        for (shard, replica) in &mut self.replicas {
+        for shard in self.sleepers.tick(ticks) {
+            let replica = self.replicas.get_mut(&shard).expect("a deletion removes it from both");
             turn.random = turn.random.rotate_left(7).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             if let Some(left) = replica.tick_quietly(ticks, turn) {
                 self.ticks_until_due = self.ticks_until_due.min(left);
             } else {
                 replica.tick(ticks, turn);
-                self.changed.push(*shard);
+                self.changed.push(shard);
             }
         }
+    }
+
+    /// Records whether a peer sends signs of life.
+    pub(super) fn set_present(&mut self, node: NodeId, is_present: bool) {
+        if is_present {
+            self.present.insert(node)
+        } else {
+            self.present.remove(&node)
+        };
+    }
+
+    /// Wakes the replicas that depend on a node, which has been silent for this time.
+    pub(super) fn suspect(&mut self, node: NodeId, silence: Duration) {
+        for shard in self.sleepers.asleep() {
+            self.replicas.entry(shard).and_modify(|replica| replica.suspect(node, silence));
+            self.changed.push(shard);
+        }
+    }
+
+    /// Lets the sleeping replicas check in the next turn whether they are still idle.
+    pub(super) fn check_sleepers(&mut self) {
+        self.changed.extend(self.sleepers.asleep());
+    }
+
+    pub(super) fn has_awake(&self) -> bool {
+        self.sleepers.has_awake()
+    }
+
+    /// The time at which a sleeping replica has to be driven.
+    pub(super) fn alarm_at(&self) -> Instant {
+        self.sleepers.due_at()
     }
 
     /// Aligns the heartbeats of this core with those of the others, after ticks that its replicas did not
     /// count.
     pub(super) fn align(&mut self, ticks: u64) {
-        let ticks = ticks % u64::from(self.config.times.heartbeat_ticks);
-        let ticks = u32::try_from(ticks).expect("a remainder of a u32");
+        let ticks = phase_of(ticks, &self.config);
         self.replicas.values_mut().for_each(|replica| replica.align(ticks));
-        self.ticks_until_due = 1;
+        if self.has_awake() {
+            self.ticks_until_due = 1;
+        }
     }
 
     /// Drives the changed replicas.
@@ -172,12 +216,20 @@ impl<E: Env> Shards<E> {
         // Any turn may end their common wait.
         self.resume();
         let mut changed = std::mem::take(&mut self.changed);
+        changed.extend(self.sleepers.due(turn.now));
         changed.sort_unstable();
         changed.dedup();
         for shard in changed {
             let Some(replica) = self.replicas.get_mut(&shard) else { continue };
             replica.drive(turn);
-            self.ticks_until_due = self.ticks_until_due.min(replica.ticks_until_due());
+            if let Some(alarm_at) = replica.settle_sleep(&self.present, turn) {
+                self.sleepers.set_asleep(shard, alarm_at);
+            } else {
+                if let Some(missed) = self.sleepers.set_awake(shard) {
+                    replica.align(phase_of(missed, turn.config));
+                }
+                self.ticks_until_due = self.ticks_until_due.min(replica.ticks_until_due());
+            }
             if replica.is_held_back() {
                 self.held_back.insert(shard);
             }
@@ -259,4 +311,9 @@ impl<E: Env> Shards<E> {
         };
         self.lanes.iter().map(report).collect()
     }
+}
+
+/// The shift of the heartbeats after this number of ticks.
+pub(super) fn phase_of(ticks: u64, config: &Config) -> u32 {
+    u32::try_from(ticks % u64::from(config.times.heartbeat_ticks)).expect("a remainder of a u32")
 }

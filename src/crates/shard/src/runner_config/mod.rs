@@ -118,6 +118,10 @@ impl Times {
     pub fn election(&self) -> Duration {
         self.tick * self.election_ticks
     }
+
+    pub(crate) fn heartbeat(&self) -> Duration {
+        self.tick * self.heartbeat_ticks
+    }
 }
 
 /// The background verification of a core's files.

@@ -57,6 +57,18 @@ impl Demand {
     }
 }
 
+/// Whether a request needs more than the local state, and so a group that is awake.
+pub(crate) fn needs_leader(request: &Request) -> bool {
+    match request {
+        Request::Query { consistency, .. } => *consistency != Consistency::Stale,
+        Request::Ordered(request) => match **request {
+            etcd::Request::Read { after, .. } => matches!(after, After::ConfirmedWithin(_)),
+            etcd::Request::Change(_) | etcd::Request::Leader(_) => true,
+        },
+        Request::Command(_) | Request::Transfer { .. } | Request::Members => true,
+    }
+}
+
 /// The entry of a change, by which its sender recognizes it. Native ones lie next to each other in `buffer`.
 pub(crate) fn entry_of(request: &Request, buffer: &mut BytesMut) -> Option<Bytes> {
     if let Request::Command(command) = request {

@@ -16,7 +16,7 @@ use distribkv_base::ids::{Revision, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::metrics::{Readings, Totals};
-use distribkv_raft::{Entry, Message, Raft, ReadState};
+use distribkv_raft::{Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::kv::{self, Peek};
@@ -104,11 +104,10 @@ impl Service {
         either!(self, it => it.state.retire())
     }
 
-    /// Takes the settings of its group from the catalog.
-    pub(crate) fn follow(&mut self, group: &Group, config: &Config, now: Instant) {
-        if let (Self::Etcd(etcd), Some(created)) = (self, &group.created) {
-            etcd.follow(created, config, now);
-        }
+    /// Takes the settings of its group from the catalog. Returns whether its timers have changed.
+    pub(crate) fn follow(&mut self, group: &Group, config: &Config, now: Instant) -> bool {
+        let (Self::Etcd(etcd), Some(created)) = (self, &group.created) else { return false };
+        etcd.follow(created, config, now)
     }
 
     /// Prefetches the keys of entries into the CPU cache.
@@ -240,6 +239,34 @@ impl Service {
     /// Advances the timers. A leader that `may_propose` ends sessions and leases, and compacts.
     pub(crate) fn tick(&mut self, raft: &mut Raft, may_propose: bool, now: Instant) {
         either!(self, it => it.tick(raft, may_propose, now));
+    }
+
+    /// The time until which its timers need no tick. `None`: they need every one.
+    pub(crate) fn idle_until(&self, raft: &Raft, now: Instant) -> Option<Instant> {
+        match self {
+            _ if raft.role() != Role::Leader => Some(Instant::MAX),
+            // A client renews its session until it closes it.
+            Self::Native(native) => native.state.sessions().next().is_none().then_some(Instant::MAX),
+            Self::Etcd(etcd) => Some(etcd.idle_until(now)),
+        }
+    }
+
+    /// The time at which the wait of a read ends.
+    pub(crate) fn reads_due_at(&self) -> Instant {
+        if let Self::Etcd(etcd) = self { etcd.reads_due_at() } else { Instant::MAX }
+    }
+
+    /// Prepares for a time without ticks, which should end at `until` or before.
+    pub(crate) fn sleep(&mut self, until: Instant) {
+        if let Self::Etcd(etcd) = self {
+            etcd.sleep(until);
+        }
+    }
+
+    pub(crate) fn wake(&mut self, now: Instant) {
+        if let Self::Etcd(etcd) = self {
+            etcd.wake(now);
+        }
     }
 
     /// Handles gained or lost leadership.

@@ -94,6 +94,12 @@ impl<E: Env> GroupWork<'_, E> {
         self.repair_from.is_some()
     }
 
+    /// Whether a job runs, or a request waits for one.
+    pub(super) fn has_work(&self) -> bool {
+        let GroupStorage { flushes, merges, requests, .. } = &*self.storage;
+        flushes.is_busy() || merges.kinds().next().is_some() || !requests.is_empty()
+    }
+
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
     /// continue.
     fn is_starting(&self, config: &Config) -> bool {

@@ -137,6 +137,14 @@ impl CoreMemory {
         self.budget.as_ref().is_some_and(|budget| budget.withheld.load(Ordering::Relaxed) > 0)
     }
 
+    /// Whether the cores together use more than the budget.
+    pub(super) fn is_exceeded(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| {
+            let used: usize = budget.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
+            used + budget.withheld.load(Ordering::Relaxed) > budget.bytes
+        })
+    }
+
     /// The most memory of the views of pinned readers.
     pub(super) fn view_bytes_max(&self) -> usize {
         self.budget.as_ref().map_or(usize::MAX, |it| it.scaled((it.bytes / 2).max(VIEW_BYTES_MIN)))

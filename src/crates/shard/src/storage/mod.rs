@@ -64,6 +64,8 @@ use crate::storage::transfer::served::{Source, no_part, read_part};
 
 /// The interval between two checks whether a job is due.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// The same on an idle core. The checks stay frequent for this time after any work.
+const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The most requests for parts of tables that a turn answers. The requesters retry the others.
 const PART_REQUESTS_MAX: usize = 32;
 
@@ -78,6 +80,8 @@ pub(crate) struct StorageWork {
     pub(crate) parts: Vec<TablePart>,
     /// The peers whose links went down.
     pub(crate) lost_links: Vec<NodeId>,
+    /// Another core needs memory.
+    pub(crate) is_memory_short: bool,
 }
 
 /// The owner of a core's storage work.
@@ -88,6 +92,10 @@ pub(crate) struct Storage<E: Env> {
     gauge: RefCell<Gauge>,
     /// When a lane last began a segment, as of the last turn.
     segment_began: Cell<Option<Instant>>,
+    checked_at: Cell<Instant>,
+    busy_until: Cell<Instant>,
+    /// When this core may ask the others for memory again.
+    report_at: Cell<Instant>,
 }
 
 impl<E: Env> Storage<E> {
@@ -117,6 +125,9 @@ impl<E: Env> Storage<E> {
             memory,
             gauge: Gauge::new().into(),
             segment_began,
+            checked_at: Cell::default(),
+            busy_until: Cell::default(),
+            report_at: Cell::default(),
         })
     }
 
@@ -146,8 +157,22 @@ impl<E: Env> Storage<E> {
         self.shared.env.spawn(deletion::run(Rc::clone(&self.shared), shard));
     }
 
-    /// Starts the work of a turn, and any other that is due.
-    pub(crate) fn turn(self: &Rc<Self>, work: StorageWork, now: Instant, random: u64) {
+    /// Whether jobs run or are expected, so that the core has to check for due ones often.
+    pub(crate) fn is_busy(&self, now: Instant) -> bool {
+        now < self.busy_until.get()
+    }
+
+    /// Ends the long sleeps of an idle core.
+    pub(crate) fn expect_work(&self) {
+        self.busy_until.set(self.shared.env.now() + IDLE_CHECK_EVERY);
+        self.shared.replicas.borrow().request_turn();
+    }
+
+    /// Starts the work of a turn, and any other that is due. `is_idle`: the groups sleep and have no calls.
+    pub(crate) fn turn(self: &Rc<Self>, work: StorageWork, is_idle: bool, now: Instant, random: u64) {
+        if work.is_memory_short {
+            self.busy_until.set(now + IDLE_CHECK_EVERY);
+        }
         for part in work.parts {
             self.fetcher.part_received(part);
         }
@@ -166,7 +191,7 @@ impl<E: Env> Storage<E> {
             self.shared.check_at.set(None);
             self.gauge.borrow_mut().check_soon();
         }
-        let due = self.due_jobs(now, random);
+        let due = self.due_jobs(is_idle, now, random);
         self.fetcher.turn(now);
         for (shard, offer) in work.offers {
             self.fetcher.offered(shard, offer, now);
@@ -176,7 +201,7 @@ impl<E: Env> Storage<E> {
         }
         let is_unused = || self.shared.replicas.borrow_mut().groups().is_empty();
         if let Some(lane) = self.shared.lanes.values().next()
-            && self.gauge.borrow_mut().begin_check(now, is_unused)
+            && self.gauge.borrow_mut().begin_check(now, is_idle && !self.is_busy(now), is_unused)
         {
             self.shared.env.spawn(Rc::clone(self).check_disk(lane.dir().to_path_buf()));
         }
@@ -235,11 +260,15 @@ impl<E: Env> Storage<E> {
         }
     }
 
-    fn due_jobs(&self, now: Instant, random: u64) -> Vec<Job<E>> {
+    fn due_jobs(&self, is_idle: bool, now: Instant, random: u64) -> Vec<Job<E>> {
         let shared = &*self.shared;
-        if Some(now) < shared.check_at.get() {
+        // The core may wake a little early.
+        let rests =
+            is_idle && !self.is_busy(now) && now < self.checked_at.get() + (IDLE_CHECK_EVERY - CHECK_EVERY);
+        if shared.check_at.get().is_some_and(|at| now < at || rests) {
             return Vec::new();
         }
+        self.checked_at.set(now);
         let is_filling = shared.memtables.get().is_half_full() || self.memory.borrow().is_short();
         shared.check_at.set(Some(now + if is_filling { CHECK_EVERY / 4 } else { CHECK_EVERY }));
         shared.settle_requests(now);
@@ -249,9 +278,20 @@ impl<E: Env> Storage<E> {
             shared.config.permits.snapshots.withdraw(shared.config.core());
             return Vec::new();
         }
+        if !is_idle && self.report_at.get() <= now && self.memory.borrow().is_exceeded() {
+            self.report_at.set(now + IDLE_CHECK_EVERY / 2);
+            replicas.report_memory_short();
+        }
         let mut groups = replicas.groups();
         self.memory.borrow_mut().adjust(&mut groups, shared, level != Level::Enough, now);
-        Scheduler { shared, groups, level, now }.next_jobs(&context)
+        let has_work = self.memory.borrow().is_short()
+            || shared.fetching.get().is_some()
+            || groups.iter().any(GroupWork::has_work);
+        let jobs = Scheduler { shared, groups, level, now }.next_jobs(&context);
+        if has_work || !jobs.is_empty() {
+            self.busy_until.set(now + IDLE_CHECK_EVERY);
+        }
+        jobs
     }
 
     /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one
@@ -314,6 +354,7 @@ impl<E: Env> Storage<E> {
         }
         if before.is_some() {
             space.log(config.core(), &dir);
+            self.expect_work();
         }
         self.release_views();
     }

@@ -35,7 +35,7 @@ use crate::storage::shared::{Shared, StateDamage};
 const LOG_TARGET: &str = "distribkv::shard::runner::scrub";
 
 /// The longest sleep, and so the longest delay until a scrub ends after its runner.
-const SLEEP_MAX: Duration = Duration::from_secs(1);
+const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 /// The first round begins after this fraction of the interval.
 const FIRST_ROUND: u32 = 60;

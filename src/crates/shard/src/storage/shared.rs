@@ -50,6 +50,9 @@ pub(crate) trait Replicas<E: Env> {
     fn answer(&mut self, replies: Vec<SnapshotReply>);
     /// Sends the disk space that this core reserves to the other cores.
     fn publish_reserve(&mut self, bytes: u64);
+    /// Asks the other cores to adjust their caches, even if they are idle.
+    fn report_memory_short(&mut self);
+    fn request_turn(&self);
     fn blocks_read(&mut self, load: BlockLoad, result: Result<Vec<Block>, TableReadError>);
     /// Reports that a job has replaced files of a group.
     fn files_changed(&mut self, shard: ShardId);

@@ -64,7 +64,8 @@
 //! - A check of the disk decides only which requests are refused. Whether a write succeeds depends on
 //!   whether it fits.
 //!
-//! This module does no I/O. The storage checks the free space several times a second, and with each segment.
+//! This module does no I/O. The storage checks the free space several times a second while it works, and
+//! with each segment.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -82,7 +83,8 @@ const LOG_TARGET: &str = "distribkv::shard::space";
 /// The interval between two checks of the disk.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// The same on a core without groups, while the disk has space.
+/// The same on a core whose groups sleep, and on one without groups, while the disk has space.
+const CHECK_IDLE_EVERY: Duration = Duration::from_secs(2);
 const CHECK_UNUSED_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the space has to suffice before the level returns to `Enough`, so that it does not oscillate.
@@ -190,10 +192,18 @@ impl Gauge {
     }
 
     /// Starts a check if one is due and none is running. `is_unused` tells whether the core has no groups.
-    pub(crate) fn begin_check(&mut self, now: Instant, is_unused: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn begin_check(
+        &mut self,
+        now: Instant,
+        is_idle: bool,
+        is_unused: impl FnOnce() -> bool,
+    ) -> bool {
         let age = self.checked_at.map_or(Duration::MAX, |at| now.since(at));
-        let is_due = age >= CHECK_UNUSED_EVERY
-            || (age >= CHECK_EVERY && (self.space.level != Level::Enough || !is_unused()));
+        let every = if is_idle { CHECK_IDLE_EVERY } else { CHECK_EVERY };
+        let is_due = match self.space.level {
+            Level::Enough => age >= CHECK_UNUSED_EVERY || (age >= every && !is_unused()),
+            Level::Reserved | Level::Exhausted => age >= CHECK_EVERY,
+        };
         if is_due && !self.is_checking {
             (self.is_checking, self.checked_at) = (true, Some(now));
             return true;

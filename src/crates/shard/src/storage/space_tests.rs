@@ -13,7 +13,7 @@ fn levels(checks: &[DiskCheck]) -> Vec<Level> {
     let mut gauge = Gauge::new();
     let times = (0u64..).map(|at| Instant(at * 200_000));
     let judge = |(now, check): (Instant, &DiskCheck)| {
-        assert!(gauge.begin_check(now, || false), "a check is due at {now:?}");
+        assert!(gauge.begin_check(now, false, || false), "a check is due at {now:?}");
         let before = gauge.space().level;
         let changed = gauge.note(*check, now);
         assert_eq!(changed.is_some(), before != gauge.space().level, "changes are returned");
@@ -56,21 +56,24 @@ fn the_level_stays_if_the_free_space_is_unknown() {
 #[test]
 fn only_one_check_runs_at_a_time() {
     let mut gauge = Gauge::new();
-    assert!(gauge.begin_check(Instant(0), || false));
-    assert!(!gauge.begin_check(Instant(900_000), || false), "the first has not ended");
+    assert!(gauge.begin_check(Instant(0), false, || false));
+    assert!(!gauge.begin_check(Instant(900_000), false, || false), "the first has not ended");
     gauge.note(check(900, Level::Enough), Instant(900_000));
-    assert!(gauge.begin_check(Instant(900_000), || false));
+    assert!(gauge.begin_check(Instant(900_000), false, || false));
 }
 
 #[test]
 fn a_core_without_groups_checks_rarely_while_the_disk_has_space() {
     let mut gauge = Gauge::new();
-    assert!(gauge.begin_check(Instant(0), || true));
+    assert!(gauge.begin_check(Instant(0), false, || true));
     gauge.note(check(900, Level::Enough), Instant(0));
-    assert!(!gauge.begin_check(Instant(4_900_000), || true));
-    assert!(gauge.begin_check(Instant(5_000_000), || true));
+    assert!(!gauge.begin_check(Instant(4_900_000), false, || true));
+    assert!(gauge.begin_check(Instant(5_000_000), false, || true));
     gauge.note(check(10, Level::Enough), Instant(5_000_000));
-    assert!(gauge.begin_check(Instant(5_200_000), || true), "its alarm must end with that of the others");
+    assert!(
+        gauge.begin_check(Instant(5_200_000), false, || true),
+        "its alarm must end with that of the others"
+    );
 }
 
 #[test]

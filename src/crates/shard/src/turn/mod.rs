@@ -70,7 +70,7 @@ pub(crate) enum ReadPurpose {
     Copy(CopyRead),
 }
 
-/// A report of a replica to all cores of its node, other than a change of its leader.
+/// A report to all cores of a node, other than a change of a leader.
 #[derive(Clone, Debug)]
 pub enum Notice {
     /// The entries of earlier terms are final.
@@ -81,4 +81,8 @@ pub enum Notice {
         /// Whether it is behind.
         is_lagging: bool,
     },
+    /// Signs of life from a peer have begun or ended.
+    Presence { node: NodeId, is_present: bool },
+    /// A busy core needs the memory that the caches of idle ones hold.
+    MemoryShort,
 }

@@ -99,9 +99,13 @@ impl<E: Env> Replica<E> {
     /// Sends the digests to the leader, if they are due.
     pub(super) fn send_digests(&mut self, turn: &mut Turn<'_>) {
         let has_state = !self.repair.is_state_damaged() && self.applied() > Index(0);
-        if !has_state || !self.digests.begin_sending(turn.now) {
-            return;
+        if has_state && self.digests.begin_sending(turn.now) {
+            self.report_digests(turn);
         }
+    }
+
+    /// Sends the digests of an intact state to the leader.
+    pub(super) fn report_digests(&mut self, turn: &mut Turn<'_>) {
         let (shard, node) = (self.shard, turn.config.node());
         if let Some(leader) = self.raft.leader().filter(|leader| *leader != node) {
             self.digests.forget_others();

@@ -18,6 +18,7 @@
 //!   agree.
 
 mod damage;
+mod idle;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +40,7 @@ use super::leadership_hold::LeadershipHold;
 use super::log_writer::{LogWriter, own_entries};
 use super::replication_timer::ReplicationTimer;
 use super::reporter::Reporter;
+use super::sleep::Sleep;
 use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use super::throttle::Throttle;
 use crate::counters::RaftCounters;
@@ -50,11 +52,12 @@ use crate::replica::repair::digests::Digests;
 use crate::replica::repair::leaderless::Leaderless;
 use crate::replica::transfers::Transfers;
 use crate::route::groups::Group;
-use crate::route::parcel::Parcel;
+use crate::route::parcel::{Call, Parcel};
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::service::Service;
 use crate::service::caller::Context;
+use crate::service::demand::needs_leader;
 use crate::service::streams::Streams;
 use crate::status::{self, Damages, ReplicaStatus};
 use crate::storage::files::TableReadError;
@@ -93,6 +96,7 @@ pub(crate) struct Replica<E: Env> {
 
     balance: LeadershipBalance,
     hold: LeadershipHold,
+    sleep: Sleep,
 
     replication: ReplicationTimer,
     counters: RaftCounters,
@@ -140,6 +144,7 @@ impl<E: Env> Replica<E> {
 
             balance: LeadershipBalance::new(shard, config, now),
             hold: LeadershipHold::default(),
+            sleep: Sleep::new(now),
 
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
@@ -173,6 +178,7 @@ impl<E: Env> Replica<E> {
             _ => self.leaderless.observe(&message, &self.raft),
         }
         self.reporter.observe(&message);
+        self.sleep.observe(&message);
         let sender = message.from;
         self.raft.step(message);
         self.hold.received_from(sender, &mut self.raft);
@@ -181,6 +187,7 @@ impl<E: Env> Replica<E> {
     /// Sets the nodes that the group should have.
     pub(crate) fn set_target(&mut self, members: &Catalog) {
         super::start::set_target(&mut self.raft, members);
+        self.disturb();
     }
 
     /// Counts ticks that have no effect on a created keyspace, so that it need not be driven. Returns the
@@ -448,7 +455,8 @@ impl<E: Env> Replica<E> {
 
     /// Whether the next turn can apply entries or continue reads without waiting.
     pub(crate) fn has_more_work(&self, config: &Config) -> bool {
-        (!self.applying.is_fetching() && !self.is_paced && self.can_apply(config)) || self.service.has_work()
+        let can_apply = !self.applying.is_fetching() && !self.is_paced && self.can_apply(config);
+        can_apply || self.service.has_work() || self.raft.has_ready()
     }
 
     /// Whether the replica is still applying the entries that were committed at its start.
@@ -559,8 +567,15 @@ impl<E: Env> Replica<E> {
 
     // ---- calls ----
 
+    pub(crate) fn accept(&mut self, call: Call, turn: &mut Turn<'_>) {
+        if needs_leader(&call.request) {
+            self.disturb();
+        }
+        self.calls(turn).accept(call);
+    }
+
     /// The parts that serve calls.
-    pub(crate) fn calls<'a, 't>(&'a mut self, turn: &'a mut Turn<'t>) -> ReplicaCalls<'a, 't, E> {
+    fn calls<'a, 't>(&'a mut self, turn: &'a mut Turn<'t>) -> ReplicaCalls<'a, 't, E> {
         let Self { raft, streams, service, proposals, transfers, throttle, applying, storage, .. } = self;
         let cx = Context { shard: self.shard, raft, streams, storage, turn };
         let (lag, lane, is_damaged) =
@@ -684,6 +699,7 @@ impl<E: Env> Replica<E> {
         self.storage.measure(self.service.state(), totals);
         totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());
+        totals.add(Metric::ReplicasAsleep, self.is_asleep());
         totals.add(Metric::WritesThrottled, self.throttle.delayed);
         self.raft.peers()
     }

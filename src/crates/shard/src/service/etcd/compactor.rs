@@ -36,11 +36,24 @@ impl Compactor {
         Self { mode, check_at: now, samples: VecDeque::new(), kept: BTreeMap::new() }
     }
 
-    pub(super) fn set_mode(&mut self, mode: AutoCompaction, now: Instant) {
-        if std::mem::replace(&mut self.mode, mode) != mode {
+    /// Returns whether the mode has changed.
+    pub(super) fn set_mode(&mut self, mode: AutoCompaction, now: Instant) -> bool {
+        let has_changed = std::mem::replace(&mut self.mode, mode) != mode;
+        if has_changed {
             self.check_at = now;
             self.samples.clear();
         }
+        has_changed
+    }
+
+    /// The next check, if there is history that it may have to discard.
+    pub(super) fn idle_until(&self, revision: Revision, compacted: Revision) -> Instant {
+        let has_history = match self.mode {
+            AutoCompaction::Off => false,
+            AutoCompaction::Revisions(kept) => revision.0.saturating_sub(kept) > compacted.0,
+            AutoCompaction::Periodic(_) => revision > compacted,
+        };
+        if has_history { self.check_at } else { Instant::MAX }
     }
 
     /// Keeps a revision readable for [`HISTORY_KEPT_FOR`].

@@ -60,6 +60,11 @@ impl Counters {
         self.led_at = (raft.role() == Role::Leader).then_some(now);
     }
 
+    /// A sleeping leader owes no heartbeats.
+    pub(super) fn sleep(&mut self) {
+        self.led_at = None;
+    }
+
     pub(super) fn measure(&self, readings: &mut Readings) {
         readings.add_histogram(Metric::EtcdLeaseTtls, &[], &self.granted_ttls);
         for (metric, value) in [

@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A lease may live longer than its time to live, never shorter. A new leader restarts the time of every
 //!   lease. Time in which this process was stopped does not count: KeepAlives may still be unread.
+//! - The time in which the group sleeps counts, although it may hide such a stop. So a sleep takes at most
+//!   half of the remaining time of each lease, and does not count if it ends late.
 //! - After a planned transfer, the restarted time is shortened to the previous leader's time, unless
 //!   this leader has granted or renewed the lease, or reported its time to a client.
 //! - A lease does not expire while a Revoke of its id is in the log and not applied. A second Revoke could
@@ -32,6 +34,8 @@ pub(super) struct LeaseClock {
     /// The running time of the process at `read_at`. Deadlines are on this scale.
     elapsed: Duration,
     read_at: Instant,
+    /// While the group sleeps: the planned end of that.
+    sleeps_until: Option<Instant>,
     leases: BTreeMap<LeaseId, Lease>,
     /// The leases without a proposed Revoke.
     by_deadline: BTreeSet<(Duration, LeaseId)>,
@@ -63,6 +67,7 @@ impl LeaseClock {
             is_running: false,
             elapsed: Duration::ZERO,
             read_at: now,
+            sleeps_until: None,
             leases: BTreeMap::new(),
             by_deadline: BTreeSet::new(),
             revokes: BTreeMap::new(),
@@ -178,6 +183,24 @@ impl LeaseClock {
         (*deadline <= at && self.revokes.len() < REVOKES_MAX).then_some(*id)
     }
 
+    /// The latest end of a sleep that begins now.
+    pub(super) fn idle_until(&self, now: Instant) -> Instant {
+        let remaining = self.by_deadline.first().map(|(deadline, _)| deadline.saturating_sub(self.elapsed));
+        remaining.map_or(Instant::MAX, |remaining| now + remaining / 2)
+    }
+
+    pub(super) fn sleep(&mut self, until: Instant) {
+        self.sleeps_until = Some(until);
+    }
+
+    pub(super) fn wake(&mut self, now: Instant) {
+        self.read(now);
+        self.sleeps_until = None;
+        if self.planted.is(PlantedBug::LeaseNeverExpiresInSleep) {
+            self.stop();
+        }
+    }
+
     /// Records a Revoke in the log.
     pub(super) fn revoke_proposed(&mut self, id: LeaseId, index: Index) {
         self.unschedule(id);
@@ -209,7 +232,8 @@ impl LeaseClock {
     }
 
     fn read(&mut self, now: Instant) -> Duration {
-        self.elapsed += now.since(self.read_at).min(GAP_MAX);
+        let is_planned = self.sleeps_until.is_some_and(|until| now <= until + GAP_MAX);
+        self.elapsed += now.since(self.read_at).min(if is_planned { Duration::MAX } else { GAP_MAX });
         self.read_at = now;
         self.elapsed
     }

@@ -187,6 +187,12 @@ impl LocalReads {
         self.by_revision.retain(|_, reads| keep(reads));
     }
 
+    /// The time at which [`Self::run`] has to end a wait.
+    pub(super) fn due_at(&self) -> Instant {
+        let waiting = self.by_index.values().chain(self.by_revision.values()).flatten();
+        waiting.map(|read| read.until).min().map_or(Instant::MAX, |until| until.max(self.check_at))
+    }
+
     /// Whether [`Self::run`] can continue without waiting.
     pub(super) fn has_work(&self) -> bool {
         self.queues.iter().any(Queue::has_work)

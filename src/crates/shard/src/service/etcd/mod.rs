@@ -8,10 +8,12 @@
 //! | `lease_clock` | the deadlines of leases |
 //! | `lease_transfer` | their remaining times at a transfer of leadership |
 //! | `compactor` | automatic compaction |
+//! | `deferral` | commits that a follower without readers learns later |
 //! | `counters` | counts for the metrics |
 
 mod compactor;
 mod counters;
+mod deferral;
 mod lease_clock;
 mod lease_transfer;
 mod read_queue;
@@ -44,6 +46,7 @@ use crate::service::etcd::questions::LeaderRead;
 use crate::storage::files::cache::CachedBlocks;
 use compactor::Compactor;
 use counters::Counters;
+use deferral::Deferral;
 use lease_clock::LeaseClock;
 use lease_transfer::LeaseTransfer;
 use local_reads::LocalReads;
@@ -60,6 +63,7 @@ pub(crate) struct Etcd {
     leases: LeaseClock,
     transfer: LeaseTransfer,
     compactor: Compactor,
+    deferral: Deferral,
     counters: Counters,
     /// Whether a restore still fills it. The time of its leases begins afterwards.
     is_staged: bool,
@@ -80,17 +84,20 @@ impl Etcd {
             leases: LeaseClock::new(now, config.planted),
             transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
-            counters: Counters::new(config.times.tick * config.times.heartbeat_ticks),
+            counters: Counters::new(config.times.heartbeat()),
+            deferral: Deferral::default(),
             is_staged: false,
             is_created: false,
             answered_round: None,
         }
     }
 
-    pub(super) fn follow(&mut self, created: &Created, config: &Config, now: Instant) {
-        self.is_staged = created.is_staged;
+    /// Returns whether its timers have changed.
+    pub(super) fn follow(&mut self, created: &Created, config: &Config, now: Instant) -> bool {
         self.is_created = true;
-        self.compactor.set_mode(created.retention.map_or(config.auto_compaction, Into::into), now);
+        let was_staged = std::mem::replace(&mut self.is_staged, created.is_staged);
+        let mode = created.retention.map_or(config.auto_compaction, Into::into);
+        self.compactor.set_mode(mode, now) || was_staged != self.is_staged
     }
 
     /// Whether a message answers a round of heartbeats again. A leader announces each commit index with a
@@ -107,7 +114,13 @@ impl Etcd {
             Request::Read { query, after: After::ConfirmedWithin(wait) } => {
                 self.questions.accept_read(LeaderRead { caller, query, wait_until: now + wait })
             }
-            Request::Read { query, after } => self.reads.accept(caller, query, after, cx),
+            Request::Read { query, mut after } => {
+                let deferred = self.deferral.read(cx);
+                if let After::AppliedOrTimeout(index) = &mut after {
+                    *index = deferred.max(*index);
+                }
+                self.reads.accept(caller, query, after, cx);
+            }
             Request::Leader(question) => {
                 match question {
                     // The lease must not expire while the answer waits for the followers.
@@ -249,6 +262,7 @@ impl Etcd {
         cx.turn.out.parcels.extend(self.transfer.take_outgoing());
         self.questions.request(cx);
         self.questions.answer(&self.state, &mut self.leases, cx);
+        self.deferral.advance(cx);
         // A follower's late acknowledgement causes no other output.
         cx.raft.announce_commit();
     }
@@ -289,6 +303,25 @@ impl Etcd {
             // If the proposal fails, the next interval compacts more.
             propose(&Command::Compact { revision }, raft);
         }
+    }
+
+    /// The time until which a leader needs no tick.
+    pub(super) fn idle_until(&self, now: Instant) -> Instant {
+        let compaction = self.compactor.idle_until(self.state.revision(), self.state.compacted());
+        if self.leases.is_running() { compaction.min(self.leases.idle_until(now)) } else { Instant::MAX }
+    }
+
+    pub(super) fn reads_due_at(&self) -> Instant {
+        self.reads.due_at()
+    }
+
+    pub(super) fn sleep(&mut self, until: Instant) {
+        self.leases.sleep(until);
+        self.counters.sleep();
+    }
+
+    pub(super) fn wake(&mut self, now: Instant) {
+        self.leases.wake(now);
     }
 
     pub(super) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
