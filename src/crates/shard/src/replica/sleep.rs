@@ -64,7 +64,7 @@ pub(super) struct Sleep {
     disturbance: Option<Disturbance>,
     /// The latest round that this replica has received.
     received: Round,
-    /// The leader's request in this turn: its round and its commit index.
+    /// The leader's request, with its commit index. It may overtake the heartbeat of its round.
     request: Option<(Round, Index)>,
 }
 
@@ -133,7 +133,8 @@ impl Sleep {
         (times, now): (&Times, Instant),
         send: impl FnMut(NodeId, HintKind),
     ) -> Transition {
-        let (disturbance, request) = (self.disturbance.take(), self.request.take());
+        let disturbance = self.disturbance.take();
+        let request = self.request.take_if(|(round, _)| *round <= self.received);
         let idle_until = |raft: &Raft| raft.is_idle().then(|| idle_until(raft)).flatten();
         let mut step = Step { raft, times, now, send };
         if disturbance.is_some() {
