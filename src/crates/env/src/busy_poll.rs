@@ -143,19 +143,30 @@ async fn poll_for(limit: Duration) -> Found {
 }
 
 /// Submits all requests and takes all completions.
-async fn reactor_turn() {
+pub(super) async fn reactor_turn() {
     if Backend::of_thread() == Backend::Epoll {
         return tokio::task::yield_now().await;
     }
-    // The timer is polled once, and ends by expiring: it needs no removal, see `timers`.
+    // A timer that has expired before its first poll does not wait for the reactor.
+    let mut time = NEXT_TURN;
+    while !wait_for_timer(time).await {
+        time *= 2;
+    }
+}
+
+/// Returns whether the timer was pending. It is polled once, and ends by expiring: it needs no removal, see
+/// `timers`.
+async fn wait_for_timer(time: Duration) -> bool {
     let mut is_set = false;
-    let mut timer = pin!(glommio::timer::sleep(NEXT_TURN));
+    let mut timer = pin!(glommio::timer::sleep(time));
     poll_fn(|context| {
-        let is_over = is_set || timer.as_mut().poll(context).is_ready();
+        if is_set || timer.as_mut().poll(context).is_ready() {
+            return Poll::Ready(is_set);
+        }
         is_set = true;
-        if is_over { Poll::Ready(()) } else { Poll::Pending }
+        Poll::Pending
     })
-    .await;
+    .await
 }
 
 /// Waits until no other task is ready.

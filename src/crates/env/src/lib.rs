@@ -126,6 +126,11 @@ pub trait Env: Clone + 'static {
     fn random(&self) -> u64;
     /// Waits.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static;
+    /// Waits until the other runnable tasks have run, and the executor has submitted their requests and taken
+    /// its completions. A yield does not achieve the latter.
+    fn poll_io(&self) -> impl Future<Output = ()> + 'static {
+        self.sleep(Duration::from_micros(20))
+    }
     /// Runs a task on this core until it ends.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
     /// Runs a computation that would block this core's other tasks on another thread.

@@ -69,6 +69,10 @@ impl Env for RingEnv {
         self.sleeps.sleep(duration)
     }
 
+    fn poll_io(&self) -> impl Future<Output = ()> + 'static {
+        crate::busy_poll::reactor_turn()
+    }
+
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         spawn(task);
     }
