@@ -17,6 +17,7 @@ use distribkv_edge::{SERVICES, is_etcd_service};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
+use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::etcd_group;
@@ -253,6 +254,10 @@ impl<E: Env> Store for NodeStore<E> {
             lanes,
             stages,
         }
+    }
+
+    fn account(&self, group: ShardId) -> Option<Account> {
+        Some(self.runner.account(group))
     }
 
     fn stages(&self) -> &Stages {

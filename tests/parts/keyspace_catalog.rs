@@ -136,7 +136,7 @@ fn a_thousand_of_the_largest_entries_fit() {
             "id": max - u64::from(number),
             "name": name(number),
             "settings": {"port": 20_000 + number, "quota_bytes": max, "retention": retention,
-                         "calls_per_second": max, "bytes_per_second": max},
+                         "calls_per_second": max, "bytes_per_second": max, "weight": 10_000},
             "group": {"id": id, "start": 1u64 << 51, "request": max, "founders": founders},
         })
     };
@@ -162,7 +162,7 @@ fn a_catalog_without_keyspaces_keeps_its_released_bytes() {
 }
 
 #[test]
-fn only_a_catalog_with_a_rate_limit_needs_a_later_version() {
+fn only_a_catalog_with_a_rate_limit_or_a_weight_needs_a_later_version() {
     let update = |catalog: &Catalog, calls: Option<u64>, bytes: Option<u64>| {
         let [calls_per_second, bytes_per_second] = [calls, bytes].map(|rate| rate.map(NonZeroU64::new));
         let change = SettingsChange { calls_per_second, bytes_per_second, ..SettingsChange::default() };
@@ -185,6 +185,9 @@ fn only_a_catalog_with_a_rate_limit_needs_a_later_version() {
     assert_eq!([settings.calls_per_second, settings.bytes_per_second], [5, 7].map(NonZeroU64::new));
     assert_eq!(update(&both, Some(0), None).required_feature(), Feature::RateLimits);
     assert_eq!(update(&both, Some(0), Some(0)).keyspaces(), two_keyspaces().keyspaces());
+    let weight = SettingsChange { weight: Some(300.try_into().ok()), ..SettingsChange::default() };
+    let weighted = both.changed_keyspace("a", &Update(weight)).expect("it exists");
+    assert_eq!(weighted.required_feature(), Feature::Scheduling);
 }
 
 #[test]

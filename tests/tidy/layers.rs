@@ -31,6 +31,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("shard::route", "raft state::kv state::mvcc state::machine shard::members"),
     ("shard::runner_config", "raft state::kv shard::members shard::route"),
     ("shard::counters", "raft env::metrics"),
+    ("shard::fair_queue", "env"),
     ("shard::calls", "raft env state::kv shard::members shard::route shard::runner_config"),
     (
         "shard::storage::files",
@@ -51,26 +52,26 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "shard::service",
         "raft env env::metrics state::engine state::kv state::mvcc state::machine shard::route \
-         shard::runner_config shard::storage shard::storage::files shard::turn",
+         shard::runner_config shard::storage shard::storage::files shard::turn shard::fair_queue",
     ),
     // It names neither `kv` nor `mvcc`.
     (
         "shard::replica",
         "raft log env env::metrics state::engine state::machine shard::members shard::route \
          shard::runner_config shard::counters shard::calls shard::storage shard::storage::files \
-         shard::status shard::turn shard::service",
+         shard::status shard::turn shard::service shard::fair_queue",
     ),
     // The runner, and the exports of the crate.
     (
         "shard",
         "raft log env env::metrics state::engine state::kv state::mvcc state::machine shard::members \
          shard::admission shard::route shard::runner_config shard::calls shard::storage \
-         shard::storage::files shard::status shard::turn shard::replica",
+         shard::storage::files shard::status shard::turn shard::replica shard::fair_queue",
     ),
     (
         "edge",
         "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
-         shard::config shard::members state::etcd_snapshot",
+         shard::config shard::members shard::fair_queue state::etcd_snapshot",
     ),
     (
         "archive",
@@ -88,7 +89,7 @@ const LAYERS: &[(&str, &str)] = &[
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
          state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
-         shard::members state::etcd_snapshot archive distribkv::inspect",
+         shard::members shard::fair_queue state::etcd_snapshot archive distribkv::inspect",
     ),
 ];
 

@@ -123,6 +123,7 @@ fn keyspace(name: &str, keys: u64, revision: Revision, all: &Keyspaces, policy: 
     text.extend(settings.quota_bytes.map(|bytes| format!(", quota {}", bytes_text(bytes))));
     text.extend(settings.calls_per_second.map(|calls| format!(", {calls} calls/s")));
     text.extend(settings.bytes_per_second.map(|bytes| format!(", {}/s", bytes_text(bytes.get()))));
+    text.extend(settings.weight.map(|weight| format!(", weight {weight}")));
     text.extend(settings.retention.map(|kept| match kept {
         KeptHistory::All => ", retention all".into(),
         KeptHistory::Millis(millis) => format!(", retention {:?}", Duration::from_millis(millis)),

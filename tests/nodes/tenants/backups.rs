@@ -325,7 +325,8 @@ async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_res
 async fn a_restore_lists_its_ports_or_leaves_them_out() {
     let mut fleet = Fleet::plain(1).await;
     At(&fleet, 1).create("blue", &["/a"]).await;
-    let limits = v1::RateLimits { calls_per_second: Some(CALL_RATE), bytes_per_second: None };
+    let limits =
+        v1::RateLimits { calls_per_second: Some(CALL_RATE), bytes_per_second: None, weight: Some(250) };
     let request = v1::SetRateLimitsRequest { keyspace: "blue".into(), limits: Some(limits) };
     fleet.cluster.node(1).maintenance().set_rate_limits(request).await.expect("blue exists");
     let settings_in = async |fleet: &Fleet| {

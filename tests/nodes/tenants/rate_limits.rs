@@ -65,9 +65,12 @@ async fn burst(client: &Client, is_json: bool) -> u32 {
 #[tokio::test]
 async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
     let cluster = SecureCluster::start(1).await;
-    cluster.kvctl("keyspace create red --calls-per-second 4").await.assert_prints(&[]);
+    cluster.kvctl("keyspace create red --calls-per-second 4 --weight 300").await.assert_prints(&[]);
     assert_eq!(listed_limits(&cluster).await, json!([4, null]));
-    cluster.kvctl("keyspace list").await.assert_prints(&["RETENTION  PROBLEMS  LIMITS", "4 calls/s"]);
+    cluster
+        .kvctl("keyspace list")
+        .await
+        .assert_prints(&["RETENTION  PROBLEMS  LIMITS", "4 calls/s, weight 300"]);
     let red = cluster.root(1).naming("red");
     red.wait_for("/readyz", 200, "ok").await;
     let (began, mut served) = (Instant::now(), 0);
@@ -84,7 +87,13 @@ async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
         .await;
     }
     assert!(f64::from(served) <= 4.0 * (1.0 + began.elapsed().as_secs_f64()), "{served} calls were served");
-    for series in ["received_bytes_total", "sent_bytes_total", "kv_seconds_total", "call_rate_limit"] {
+    for series in [
+        "received_bytes_total",
+        "sent_bytes_total",
+        "kv_seconds_total",
+        "core_seconds_total",
+        "call_rate_limit",
+    ] {
         assert!(metric(&cluster, series) > 0.0, "{series}");
     }
 }

@@ -12,12 +12,13 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{KeyspaceRetention, KeyspaceSettings, RateLimits};
 use distribkv_shard::config::{CompactionMode, Retention};
+use distribkv_shard::fair_queue::WEIGHT_MAX;
 
 use super::fault::KeyspaceFault;
 use crate::values::created_name;
 
-const SETTINGS: [&str; 5] =
-    ["port", "quota", "auto_compaction_retention", "calls_per_second", "bytes_per_second"];
+const SETTINGS: [&str; 6] =
+    ["port", "quota", "auto_compaction_retention", "calls_per_second", "bytes_per_second", "weight"];
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -146,6 +147,9 @@ pub struct Configured {
     /// The same for the bytes of requests and responses: 10MiB, 500kB, a number of bytes, or `none`
     #[arg(long, value_parser = byte_rate, value_name = "SIZE")]
     bytes_per_second: Option<u64>,
+    /// Its share of a core that several busy keyspaces use: 1 to 10000, or `default` for 100
+    #[arg(long, value_parser = weight, value_name = "NUMBER")]
+    weight: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -169,10 +173,10 @@ impl Configured {
         Ok(KeyspaceSettings { port: self.port, quota_bytes: self.quota, retention })
     }
 
-    /// `None`: it changes no rate limit.
+    /// `None`: it changes neither a rate limit nor the weight.
     pub fn limits(&self) -> Option<RateLimits> {
-        let limits =
-            RateLimits { calls_per_second: self.calls_per_second, bytes_per_second: self.bytes_per_second };
+        let Self { calls_per_second, bytes_per_second, weight, .. } = *self;
+        let limits = RateLimits { calls_per_second, bytes_per_second, weight };
         (limits != RateLimits::default()).then_some(limits)
     }
 
@@ -234,6 +238,11 @@ fn call_rate(text: &str) -> Result<u64, &'static str> {
 
 fn byte_rate(text: &str) -> Result<u64, &'static str> {
     rate(text, size::parse(text).ok()).ok_or("expected a size above 0 like 10MiB or 500kB, or none")
+}
+
+fn weight(text: &str) -> Result<u32, &'static str> {
+    let weight = text.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
+    weight.or((text == "default").then_some(0)).ok_or("expected a whole number from 1 to 10000, or default")
 }
 
 /// A request removes a limit with 0. An operator who writes 0 may expect it to block all calls.

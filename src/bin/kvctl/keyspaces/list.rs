@@ -43,6 +43,7 @@ struct Row {
     retention: Option<String>,
     calls_per_second: Option<u64>,
     bytes_per_second: Option<u64>,
+    weight: Option<u32>,
     alarm: bool,
     port_errors: Vec<String>,
     shared_certificates: Option<Vec<String>>,
@@ -130,6 +131,7 @@ impl Row {
             retention: settings.retention.and_then(|it| it.kept).map(text_of_retention),
             calls_per_second: limits.calls_per_second,
             bytes_per_second: limits.bytes_per_second,
+            weight: limits.weight,
             ..Self::default()
         };
         let mut replicas = Vec::new();
@@ -174,17 +176,20 @@ impl Row {
             self.quota_bytes.map(bytes_text),
             Some(self.retention.unwrap_or_else(|| "default".into())),
             Some(problems).filter(|text| !text.is_empty()),
-            text_of_limits(self.calls_per_second, self.bytes_per_second),
+            text_of_limits(self.calls_per_second, self.bytes_per_second, self.weight),
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".into())).into()
     }
 }
 
-/// `None`: there is no rate limit.
-pub fn text_of_limits(calls_per_second: Option<u64>, bytes_per_second: Option<u64>) -> Option<String> {
-    let calls = calls_per_second.map(|calls| format!("{calls} calls/s"));
-    let bytes = bytes_per_second.map(|bytes| format!("{}/s", bytes_text(bytes)));
-    calls.into_iter().chain(bytes).reduce(|calls, bytes| format!("{calls}, {bytes}"))
+/// `None`: there is neither a rate limit nor a weight.
+pub fn text_of_limits(calls: Option<u64>, bytes: Option<u64>, weight: Option<u32>) -> Option<String> {
+    let parts = [
+        calls.map(|calls| format!("{calls} calls/s")),
+        bytes.map(|bytes| format!("{}/s", bytes_text(bytes))),
+        weight.map(|weight| format!("weight {weight}")),
+    ];
+    parts.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))
 }
 
 fn text_of_retention(kept: Kept) -> String {

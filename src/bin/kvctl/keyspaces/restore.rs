@@ -149,18 +149,19 @@ async fn report_dry_run(
     let kept = nodes.rate_limits(None).await.keyspaces.remove(name).unwrap_or_default();
     let call_rate = given.calls_per_second.or(kept.calls_per_second).filter(|it| *it != 0);
     let byte_rate = given.bytes_per_second.or(kept.bytes_per_second).filter(|it| *it != 0);
+    let weight = given.weight.or(kept.weight).filter(|it| *it != 0);
     let (keys, leases) = (contents.key_count(), contents.leases.len());
     let (verb, users) = if replaces { ("replace", 0) } else { ("create", contents.policy.users.len()) };
     let mut text = format!("dry run: would {verb} keyspace {name}: {keys} keys, {leases} leases, ");
     text += &if replaces { "its present users".into() } else { format!("{users} users") };
     text.extend(port.map(|port| format!(", port {port}")));
     text.extend(quota.map(|bytes| format!(", quota {}", bytes_text(bytes))));
-    text.extend(text_of_limits(call_rate, byte_rate).map(|limits| format!(", {limits}")));
+    text.extend(text_of_limits(call_rate, byte_rate, weight).map(|limits| format!(", {limits}")));
     admin.report(
         &format!("{text}. Nothing was changed"),
         &json!({"result": "dry_run", "name": name, "replaces": replaces, "keys": keys, "leases": leases,
                 "users": users, "port": port, "quota_bytes": quota,
-                "calls_per_second": call_rate, "bytes_per_second": byte_rate}),
+                "calls_per_second": call_rate, "bytes_per_second": byte_rate, "weight": weight}),
     )
 }
 

@@ -15,6 +15,7 @@ use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
+use distribkv_shard::fair_queue::{Account, Cost};
 use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 use distribkv_shard::route::etcd::{self, After, Body, Question, Request};
@@ -29,6 +30,9 @@ pub use distribkv_shard::route::etcd::LeaseTime;
 
 /// The pause before an overloaded leader gets a change again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+
+/// A larger answer waits for its share of the core before it is encoded. Its memory is reserved.
+const UNSHARED_ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// The additional time for a delete of millions of keys.
 const LARGE_DELETE_TIME: Duration = Duration::from_secs(120);
@@ -74,6 +78,7 @@ struct Inner<E, S> {
     env: E,
     store: S,
     group: ShardId,
+    account: Option<Account>,
     planted: Planted,
     /// The limit of the writes of a revised command.
     cost_max: Cell<u32>,
@@ -111,6 +116,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     pub fn of_group(env: E, store: S, group: ShardId, planted: Planted) -> Self {
         Self(Rc::new(Inner {
             env,
+            account: store.account(group),
             store,
             group,
             planted,
@@ -128,6 +134,13 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     #[must_use]
     pub fn group(&self) -> ShardId {
         self.0.group
+    }
+
+    /// Waits until the keyspace's share of the core allows work of this cost.
+    pub(crate) async fn wait_for_share(&self, cost: Cost) {
+        if let Some(turn) = self.0.account.as_ref().and_then(|it| it.admit(cost, self.0.env.now())) {
+            turn.await;
+        }
     }
 
     /// The last change that this core has answered.
@@ -186,6 +199,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         writable: Option<KeySet>,
         deadline: Instant,
     ) -> Outcome<Answer> {
+        self.wait_for_share(Cost::of_call(command.encoded_len())).await;
         let may_answer_much = match &command {
             Command::DeleteRange(delete) => delete.wants_previous,
             other => matches!(other, Command::Txn(_)),
@@ -241,6 +255,27 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     /// Like [`Self::read`], but waits for the cluster only until `wait_until`.
     pub(crate) async fn read_long(
+        &self,
+        query: Query,
+        consistency: Consistency,
+        wait_until: Instant,
+        deadline: Instant,
+    ) -> Outcome<Answer> {
+        // The renewal of a lease waits for this check.
+        if !matches!(query, Query::CheckLeases { .. }) {
+            self.wait_for_share(Cost::of_call(0)).await;
+        }
+        let served = self.read_now(query, consistency, wait_until, deadline).await?;
+        let bytes = served.value.weight();
+        if bytes > UNSHARED_ANSWER_BYTES_MAX {
+            self.wait_for_share(Cost::of_encoding(bytes)).await;
+        } else if let Some(account) = &self.0.account {
+            account.charge(Cost::of_encoding(bytes), self.0.env.now());
+        }
+        Ok(served)
+    }
+
+    async fn read_now(
         &self,
         query: Query,
         mut consistency: Consistency,

@@ -21,6 +21,7 @@ use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
+use distribkv_shard::fair_queue::Account;
 use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Failure, Request};
@@ -116,6 +117,12 @@ pub trait Store: Clone + 'static {
     #[doc(hidden)]
     fn disk_watermark(&self) -> u64 {
         0
+    }
+
+    /// The account of a keyspace on this core. `None`: the store does not share its core.
+    #[doc(hidden)]
+    fn account(&self, _group: ShardId) -> Option<Account> {
+        None
     }
 
     /// The deliberate bug.

@@ -44,6 +44,7 @@
 //! | `turn` | what a turn gives its replicas, and the work that they leave |
 //! | `storage` | flushes, merges, transfers, the scrub, the cache, memory and disk space |
 //! | `calls` | the calls of this core's edge on their way to a leader; the known leaders and versions |
+//! | `fair_queue` | the shares of keyspaces in the time of the core |
 //! | `runner_config`, `counters` | the configuration of a runner; counters for the metrics |
 //! | [`route`] | the table of groups, placement, and the messages between cores and nodes (pure) |
 //! | [`admission`], [`members`] | which nodes may join and vote; the catalog and its changes |
@@ -53,6 +54,8 @@
 
 pub mod admission;
 pub mod config;
+#[doc(hidden)]
+pub mod fair_queue;
 pub mod feature;
 pub mod members;
 pub mod route;

@@ -25,6 +25,7 @@ fn mistakes_are_refused_before_any_call() {
         ("keyspace create a --auto-compaction-retention 5ms", "at least 1s"),
         ("keyspace update a", "--quota"),
         ("keyspace update a --calls-per-second 0", "above 0, or none"),
+        ("keyspace update a --weight 10001", "from 1 to 10000"),
         ("keyspace update a --bytes-per-second fast", "like 10MiB"),
         ("keyspace restore a --cancel --replace", "cannot be used"),
         ("cluster set domain=a", "keyspace-domain=DOMAIN"),

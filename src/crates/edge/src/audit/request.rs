@@ -157,6 +157,10 @@ fn of_rate_limits(request: v1::SetRateLimitsRequest) -> Request {
             rate => format!("{rate} {unit}/s"),
         }));
     }
+    parts.extend(limits.weight.map(|weight| match weight {
+        0 => "default weight".to_owned(),
+        weight => format!("weight {weight}"),
+    }));
     Request { keyspace: Some(shortened(&keyspace)), ..Request::default().with(&parts.join(", ")) }
 }
 

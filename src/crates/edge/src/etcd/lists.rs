@@ -188,7 +188,7 @@ impl List {
         answers.send([&[0], &length.to_be_bytes()[..], &self.head].concat().into()).await?;
         while let Some((page, _memory)) = self.kept.pop_front() {
             self.bytes -= page.len();
-            answers.send(page).await?;
+            call.send(answers, page).await?;
         }
         while let Some(pages) = self.rest.as_mut().filter(|pages| !pages.is_complete()) {
             let (page, _memory) = answers.unless_gone(pages.next(call)).await?;
@@ -196,7 +196,7 @@ impl List {
             let page = encode(self.field, &kvs, message::encoded_len_repeated(self.field, &kvs));
             drop(kvs);
             self.bytes = self.bytes.checked_sub(page.len()).ok_or_else(error::mismatch)?;
-            answers.send(page).await?;
+            call.send(answers, page).await?;
         }
         if self.bytes > 0 {
             return Err(error::mismatch().into());

@@ -14,7 +14,9 @@
 //! - It waits only while half of the bytes in flight are free. All waiting calls have at most a quarter of
 //!   those of their connection and their core, and the calls of one keyspace an eighth of the core's.
 
+use bytes::Bytes;
 use distribkv_env::Env;
+use distribkv_shard::fair_queue;
 use futures_lite::future::or;
 
 use super::call::Call;
@@ -23,7 +25,7 @@ use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::long_calls::SHORT_CALL_BYTES;
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::Reply;
+use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::meter::Meter;
 use crate::rate_limit::{Cost, Queue};
@@ -31,6 +33,8 @@ use crate::store::Store;
 
 /// The memory that a wait adds to the task and the request of a call.
 const WAITER_BYTES: usize = 8 << 10;
+/// The most bytes that are sent without a wait. Slow clients are recognized by their progress with as many.
+const PIECE_BYTES_MAX: usize = 256 << 10;
 /// The Range of `etcdctl endpoint health`, which has only the key `health`.
 const HEALTH_REQUEST: &[u8] = b"\x0a\x06health";
 /// The reason in the log.
@@ -122,6 +126,16 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             Guarded::TimedOut => Ok(None),
             Guarded::Gone => Err(ReadError::Gone),
         }
+    }
+
+    /// Sends a part of a long answer, in pieces that each wait for the keyspace's share of the core.
+    pub(super) async fn send(&self, answers: &mut Answers<E>, mut bytes: Bytes) -> Result<(), SendError> {
+        while !bytes.is_empty() {
+            let piece = bytes.split_to(bytes.len().min(PIECE_BYTES_MAX));
+            self.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(piece.len())).await;
+            answers.send(piece).await?;
+        }
+        Ok(())
     }
 
     /// Waits until a stream may continue, for any time.

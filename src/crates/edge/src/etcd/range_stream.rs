@@ -35,7 +35,7 @@ pub(super) async fn send<E: Env, S: Store>(
             true => pb::RangeResponse { header, kvs, more: served.value.has_more, count },
             false => pb::RangeResponse { kvs, ..Default::default() },
         };
-        answers.send(encode(&pb::RangeStreamResponse { range_response: Some(part) })?).await?;
+        call.send(answers, encode(&pb::RangeStreamResponse { range_response: Some(part) })?).await?;
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::etcdserverpb::watch_create_request::FilterType;
 use distribkv_client::wire::etcdserverpb::watch_request::RequestUnion;
 use distribkv_env::Env;
+use distribkv_shard::fair_queue;
 use distribkv_shard::route::call::Failure;
 use distribkv_state::auth::{Action, Rights};
 use distribkv_state::mvcc::KeyRange;
@@ -304,6 +305,7 @@ async fn send<E: Env, S: Store>(
     for mut part in encode(call, response).map_err(SendError::Failed)? {
         while !part.is_empty() {
             let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
+            call.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(chunk.len())).await;
             let stalled = async {
                 call.edge.env().sleep(STALL).await;
                 Err(SendError::Failed(or(interrupted.as_mut(), short_of_memory(call)).await))

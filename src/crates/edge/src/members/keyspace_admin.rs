@@ -38,7 +38,9 @@ pub enum AdminError {
     Refused(#[from] KeyspaceRefusal),
     #[error("node {0} runs a version without keyspaces: upgrade it first, or stop it")]
     EarlierVersion(NodeId),
-    #[error("rate limits need a version with them on every member: upgrade or start the others first")]
+    #[error(
+        "rate limits and weights need a version with them on every member: upgrade or start the others first"
+    )]
     RateLimitsUnknown,
     #[error("the keys or leases cannot be imported: {0:?}")]
     InvalidImport(Refusal),
@@ -117,9 +119,8 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         if next.revision == catalog.revision {
             return Ok(Some(stored.catalog));
         }
-        let [was_limited, is_limited] =
-            [&catalog, &next].map(|it| it.required_feature() == Feature::RateLimits);
-        if is_limited && !was_limited && !self.store.all_know(Feature::RateLimits) {
+        let [before, needed] = [&catalog, &next].map(|it| it.required_feature().minor());
+        if needed > before.max(Feature::Keyspaces.minor()) && !self.store.all_know_minor(needed) {
             return Err(AdminError::RateLimitsUnknown);
         }
         if !catalog.keyspaces().are_enabled() {

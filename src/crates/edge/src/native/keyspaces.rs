@@ -1,6 +1,6 @@
 //! The methods of `Maintenance` that list, change and fill keyspaces, all for operators.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{self, Reason};
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::{Env, Instant};
+use distribkv_shard::fair_queue::WEIGHT_MAX;
 use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
@@ -193,7 +194,11 @@ pub(super) async fn set_rate_limits<E: Env, S: Store>(
     let (v1::SetRateLimitsRequest { keyspace, limits }, _reserved) = message.decode()?;
     require_operator(edge, caller, deadline).await?;
     let limits = limits.unwrap_or_default();
+    if limits.weight > Some(WEIGHT_MAX) {
+        return Err(Status::invalid(format!("the weight exceeds {WEIGHT_MAX}")));
+    }
     let change = KeyspaceChange::Update(SettingsChange {
+        weight: limits.weight.map(NonZeroU32::new),
         calls_per_second: limits.calls_per_second.map(NonZeroU64::new),
         bytes_per_second: limits.bytes_per_second.map(NonZeroU64::new),
         ..SettingsChange::default()
@@ -210,12 +215,15 @@ pub(super) fn list_rate_limits<E: Env, S: Store>(
     let (v1::ListRateLimitsRequest {}, _reserved) = message.decode()?;
     edge.access().check(caller, |rights| rights.root())?;
     let (catalog, mut response) = (edge.store().catalog(), v1::ListRateLimitsResponse::default());
-    for keyspace in catalog.keyspaces().all().iter().filter(|it| it.settings.has_rate_limit()) {
+    for keyspace in catalog.keyspaces().all().iter() {
         let limits = v1::RateLimits {
             calls_per_second: keyspace.settings.calls_per_second.map(NonZeroU64::get),
             bytes_per_second: keyspace.settings.bytes_per_second.map(NonZeroU64::get),
+            weight: keyspace.settings.weight.map(NonZeroU32::get),
         };
-        response.keyspaces.insert(keyspace.name.clone(), limits);
+        if limits != v1::RateLimits::default() {
+            response.keyspaces.insert(keyspace.name.clone(), limits);
+        }
     }
     encode(edge, &response)
 }

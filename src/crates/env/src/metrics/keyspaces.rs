@@ -34,6 +34,9 @@ pub struct KeyspaceReadings {
     pub port_error: Option<String>,
     pub watchers: u64,
     pub connections: u64,
+    /// The estimated CPU time of its work, and the time that this has waited for its share of a core.
+    pub core_micros: u64,
+    pub core_wait_micros: u64,
     #[serde(flatten)]
     pub work: KeyspaceWork,
     #[serde(skip)]
@@ -92,6 +95,8 @@ impl KeyspaceReadings {
         }
         self.watchers += other.watchers;
         self.connections += other.connections;
+        self.core_micros += other.core_micros;
+        self.core_wait_micros += other.core_wait_micros;
         self.work.merge(&other.work);
     }
 }
@@ -99,7 +104,7 @@ impl KeyspaceReadings {
 type Value = fn(&KeyspaceReadings) -> u64;
 
 /// The end of the name, the help text and the value of each series. Times are in microseconds.
-const SERIES: [(&str, &str, Value); 22] = [
+const SERIES: [(&str, &str, Value); 24] = [
     ("has_leader", "1 if this node reaches its leader.", |it| it.leader.is_some().into()),
     ("is_leader", "1 if this node leads it.", |it| it.is_leader.into()),
     ("current_revision", "Its newest revision.", |it| it.revision),
@@ -120,6 +125,8 @@ const SERIES: [(&str, &str, Value); 22] = [
     ("kv_seconds_total", "The time that they took, including delays.", |it| it.work.kv_micros),
     ("delays_total", "The waits of its calls and streams for a rate limit.", |it| it.work.delays),
     ("delay_seconds_total", "The time of these waits.", |it| it.work.delay_micros),
+    ("core_seconds_total", "The estimated CPU time of its work.", |it| it.core_micros),
+    ("core_wait_seconds_total", "The waits of that work for its share of a core.", |it| it.core_wait_micros),
     ("call_rate_limit", "Its limit on calls a second; 0: none.", |it| it.limits.calls.map_or(0, u64::from)),
     ("byte_rate_limit", "Its limit on bytes a second; 0: none.", |it| it.limits.bytes.map_or(0, u64::from)),
 ];

@@ -264,7 +264,9 @@ impl Catalog {
     /// What a node has to know to follow this catalog.
     #[must_use]
     pub fn required_feature(&self) -> Feature {
-        if self.keyspaces.all().iter().any(|keyspace| keyspace.settings.has_rate_limit()) {
+        if self.keyspaces.all().iter().any(|keyspace| keyspace.settings.weight.is_some()) {
+            Feature::Scheduling
+        } else if self.keyspaces.all().iter().any(|keyspace| keyspace.settings.has_rate_limit()) {
             Feature::RateLimits
         } else if self.keyspaces.are_enabled() {
             Feature::Keyspaces

@@ -13,7 +13,7 @@
 //! Invariant: a change that is repeated has no further effect.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use distribkv_base::ids::{NodeId, ShardId};
@@ -94,6 +94,7 @@ pub struct SettingsChange {
     pub retention: Option<Option<KeptHistory>>,
     pub calls_per_second: Option<Option<NonZeroU64>>,
     pub bytes_per_second: Option<Option<NonZeroU64>>,
+    pub weight: Option<Option<NonZeroU32>>,
 }
 
 /// Why a change of a keyspace is refused. Nothing was changed.
@@ -310,6 +311,7 @@ impl Catalog {
             retention: change.retention.unwrap_or(old.retention),
             calls_per_second: change.calls_per_second.unwrap_or(old.calls_per_second),
             bytes_per_second: change.bytes_per_second.unwrap_or(old.bytes_per_second),
+            weight: change.weight.unwrap_or(old.weight),
         })
     }
 

@@ -11,7 +11,7 @@
 //!   return will need a list of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::keyspace::{is_name, is_reserved};
@@ -82,6 +82,9 @@ pub struct KeyspaceSettings {
     /// The rate limit of its requests and answers on each node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<NonZeroU64>,
+    /// Its share of a busy core, relative to that of other keyspaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<NonZeroU32>,
 }
 
 impl KeyspaceSettings {

@@ -1,5 +1,8 @@
 //! Starts and stops the replicas of created keyspaces. Only the adopted catalog does so, never a message.
 
+use std::time::Duration;
+
+use distribkv_base::ids::ShardId;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::Identity;
@@ -8,6 +11,7 @@ use distribkv_raft as raft;
 use super::Runner;
 use super::core::LOG_TARGET;
 use super::shards::phase_of;
+use crate::fair_queue::Account;
 use crate::replica::Replica;
 use crate::replica::start::{ReplicaStart, StartTable, initial_standing};
 use crate::route::groups::Groups;
@@ -17,6 +21,23 @@ impl<E: Env> Runner<E> {
     #[doc(hidden)]
     pub fn set_identity(&self, identity: Identity) {
         self.core.borrow_mut().identity = Some(identity);
+    }
+
+    /// The account of a keyspace on this core.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn account(&self, group: ShardId) -> Account {
+        let account = self.core.borrow().shards.fair_queue.account(group);
+        let catalog = self.members();
+        let listed = catalog.keyspaces().groups().find(|(_, listed)| listed.id() == group);
+        account.set_weight(listed.and_then(|(keyspace, _)| keyspace.settings.weight));
+        account
+    }
+
+    /// Shortens the slices of the core, so that a simulated load makes keyspaces wait.
+    #[doc(hidden)]
+    pub fn set_short_slice(&self, slice: Duration) {
+        self.core.borrow().shards.fair_queue.set_short_slice(slice);
     }
 
     /// Gives this core the replicas that the adopted catalog lists.
@@ -53,6 +74,7 @@ impl<E: Env> Runner<E> {
             true => core.shards.delete(|shard| groups.get(shard).is_err()),
             false => core.shards.delete(catalog.deleted_groups()),
         };
+        core.shards.follow_weights(&catalog);
         drop(core);
         for shard in deleted {
             self.storage.delete(shard);

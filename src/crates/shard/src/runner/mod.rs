@@ -57,9 +57,6 @@ use crate::turn::end::RunEnd;
 use crate::turn::{LogRead, ReadPurpose, Watch};
 use shards::Shards;
 
-/// The pause between two steps of long work. Unlike a yield, it lets the executor poll for IO.
-const PAUSE: Duration = Duration::from_micros(20);
-
 /// The time until a replica that delays entries or calls is driven again.
 const HELD_BACK_PAUSE: Duration = Duration::from_millis(1);
 
@@ -152,6 +149,7 @@ impl<E: Env> Runner<E> {
             });
         }
         self.env.spawn(self.clone().keep_time());
+        self.env.spawn(self.core.borrow().shards.fair_queue.clone().run(self.env.clone()));
         self.storage.start();
         loop {
             self.wake.wait().await;
@@ -166,7 +164,7 @@ impl<E: Env> Runner<E> {
             }
             // Work that takes many turns must not starve the links and the edge.
             if self.core.borrow().shards.have_etcd_work() {
-                self.env.sleep(PAUSE).await;
+                self.env.poll_io().await;
             }
         }
     }

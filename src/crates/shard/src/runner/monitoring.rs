@@ -61,6 +61,10 @@ pub(super) fn measure<E: Env>(
 fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
     for keyspace in core.config.members.get().keyspaces().all() {
         let Some(group) = keyspace.groups().next() else { continue };
+        if let Some((work, waited)) = core.shards.fair_queue.totals(group.id()) {
+            let own = readings.keyspaces.entry(keyspace.name.clone()).or_default();
+            (own.core_micros, own.core_wait_micros) = (work.as_micros() as u64, waited.as_micros() as u64);
+        }
         let Some(replica) = core.shards.get(group.id()) else { continue };
         let known = core.routes.directory().known(group.id());
         let leader = known.leader.filter(|_| known.is_serving);

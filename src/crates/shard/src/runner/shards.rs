@@ -14,6 +14,8 @@ use distribkv_log::{Damage, DamageNews, Lane};
 use distribkv_raft::ReadMode;
 
 use super::sleepers::Sleepers;
+use crate::fair_queue::{Account, Cost, FairQueue};
+use crate::members::Catalog;
 use crate::replica::Replica;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
@@ -37,6 +39,7 @@ pub(super) struct Shards<E: Env> {
     held_back: BTreeSet<ShardId>,
     /// The replicas whose state was damaged when they were last driven.
     damaged: BTreeSet<ShardId>,
+    pub(super) fair_queue: FairQueue,
     sleepers: Sleepers,
     /// The peers that send signs of life.
     present: BTreeSet<NodeId>,
@@ -59,6 +62,7 @@ impl<E: Env> Shards<E> {
             changed: Vec::new(),
             held_back: BTreeSet::new(),
             damaged: BTreeSet::new(),
+            fair_queue: FairQueue::default(),
             sleepers: Sleepers::default(),
             present: BTreeSet::new(),
             ticks_until_due: 1,
@@ -66,6 +70,7 @@ impl<E: Env> Shards<E> {
         for (shard, replica) in replicas {
             shards.add(shard, replica);
         }
+        shards.follow_weights(&shards.config.members.get());
         shards
     }
 
@@ -90,7 +95,12 @@ impl<E: Env> Shards<E> {
         self.replicas.get(&shard)
     }
 
-    pub(super) fn add(&mut self, shard: ShardId, replica: Replica<E>) {
+    pub(super) fn add(&mut self, shard: ShardId, mut replica: Replica<E>) {
+        replica.account = match replica.service.kind() {
+            GroupKind::Hashed => Some(self.fair_queue.account(ShardId(0))),
+            GroupKind::Etcd => Some(self.fair_queue.account(shard)),
+            GroupKind::System => None,
+        };
         assert!(self.replicas.insert(shard, replica).is_none(), "shard {shard} is started twice");
         self.sleepers.set_asleep(shard, Instant::MAX);
         self.changed.push(shard);
@@ -109,6 +119,16 @@ impl<E: Env> Shards<E> {
         }
         self.deleted_counters.retain_counters();
         stopped
+    }
+
+    /// Gives the accounts the weights of their keyspaces, and drops those of deleted groups.
+    pub(super) fn follow_weights(&self, catalog: &Catalog) {
+        let weights: BTreeMap<_, _> =
+            catalog.keyspaces().groups().map(|(keyspace, it)| (it.id(), keyspace.settings.weight)).collect();
+        self.fair_queue.retain(|group, account| {
+            account.set_weight(weights.get(&group).copied().flatten());
+            weights.contains_key(&group) || group.0 < self.config.layout.groups()
+        });
     }
 
     pub(super) fn deleted_counters(&self) -> &Totals {
@@ -219,9 +239,23 @@ impl<E: Env> Shards<E> {
         changed.extend(self.sleepers.due(turn.now));
         changed.sort_unstable();
         changed.dedup();
+        let now = turn.now;
+        // Heavy keyspaces come last, and the least charged of them gets the slice first.
+        changed.sort_by_cached_key(|shard| Some(heavy_account(self.replicas.get(shard)?, now)?.charged()));
+        let mut left = self.fair_queue.slice(now);
         for shard in changed {
             let Some(replica) = self.replicas.get_mut(&shard) else { continue };
-            replica.drive(turn);
+            let is_heavy = heavy_account(replica, now).is_some();
+            let cost = replica.drive(if is_heavy { left } else { Cost::MAX }, turn);
+            match &replica.account {
+                Some(_) if cost == Cost::default() => {}
+                Some(account) if replica.service.kind() == GroupKind::Etcd => account.charge(cost, now),
+                Some(account) => account.count(cost, now),
+                None => {}
+            }
+            if is_heavy {
+                left = left.saturating_sub(cost);
+            }
             if let Some(alarm_at) = replica.settle_sleep(&self.present, turn) {
                 self.sleepers.set_asleep(shard, alarm_at);
             } else {
@@ -316,4 +350,9 @@ impl<E: Env> Shards<E> {
 /// The shift of the heartbeats after this number of ticks.
 pub(super) fn phase_of(ticks: u64, config: &Config) -> u32 {
     u32::try_from(ticks % u64::from(config.times.heartbeat_ticks)).expect("a remainder of a u32")
+}
+
+/// The account of a replica whose work has to fit into a slice.
+fn heavy_account<E: Env>(replica: &Replica<E>, now: Instant) -> Option<&Account> {
+    replica.account.as_ref().filter(|it| it.is_heavy(now) && replica.service.kind() == GroupKind::Etcd)
 }

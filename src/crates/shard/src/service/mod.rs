@@ -22,6 +22,7 @@ use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::kv::{self, Peek};
 use distribkv_state::machine::{Machine, State};
 
+use crate::fair_queue::Cost;
 use crate::route::call::{Body, FailureKind, Request};
 use crate::route::groups::Group;
 use crate::route::parcel::{CallId, LeaseTimes};
@@ -206,11 +207,9 @@ impl Service {
         either!(self, it => it.advance(cx));
     }
 
-    /// Does one turn's work on the reads that take many steps.
-    pub(crate) fn run_reads(&mut self, cx: &mut Context<'_, '_>) {
-        if let Self::Etcd(etcd) = self {
-            etcd.run_reads(cx);
-        }
+    /// Does one turn's work on the reads that take many steps. Returns its cost.
+    pub(crate) fn run_reads(&mut self, cost_max: Cost, cx: &mut Context<'_, '_>) -> Cost {
+        if let Self::Etcd(etcd) = self { etcd.run_reads(cost_max, cx) } else { Cost::default() }
     }
 
     /// Whether such reads can continue in the next turn.

@@ -44,6 +44,7 @@ use super::sleep::Sleep;
 use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
 use super::throttle::Throttle;
 use crate::counters::RaftCounters;
+use crate::fair_queue::{Account, Cost};
 use crate::members::Catalog;
 use crate::replica::applying::AppliedEntry;
 use crate::replica::proposals::Proposals;
@@ -80,6 +81,8 @@ pub(crate) struct Replica<E: Env> {
     /// The name of the group, for the log.
     name: Arc<str>,
     pub(crate) lane: LaneId,
+    /// `None`: it is the system group, or its runner has not added it yet.
+    pub(crate) account: Option<Account>,
     raft: Raft,
     log: LogWriter<E>,
     pub(crate) service: Service,
@@ -101,6 +104,8 @@ pub(crate) struct Replica<E: Env> {
     replication: ReplicationTimer,
     counters: RaftCounters,
     reporter: Reporter,
+    /// The work since the replica was last driven.
+    cost: Cost,
     /// Whether applying waits for the core's merges.
     is_paced: bool,
     /// The ticks that only Raft has counted.
@@ -129,6 +134,7 @@ impl<E: Env> Replica<E> {
             shard,
             name: Arc::clone(&group.name),
             lane: group.lane,
+            account: None,
             log: LogWriter::new(shard, lane.clone()),
             applying: Applying::new(shard, state.applied(), raft.commit()),
             service: Service::new(state, shard, config, now),
@@ -149,6 +155,7 @@ impl<E: Env> Replica<E> {
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
             reporter: Reporter::new(group.kind),
+            cost: Cost::default(),
             is_paced: false,
             quiet_ticks: 0,
             led_term: None,
@@ -257,8 +264,9 @@ impl<E: Env> Replica<E> {
         self.raft.persisted(done.completion);
     }
 
-    /// Does all work that is possible without waiting.
-    pub(crate) fn drive(&mut self, turn: &mut Turn<'_>) {
+    /// Does the work that is possible without waiting, and returns its cost. Applying and scans each end at
+    /// `cost_max`.
+    pub(crate) fn drive(&mut self, cost_max: Cost, turn: &mut Turn<'_>) -> Cost {
         self.log.write();
         self.calls(turn).serve_throttled();
         loop {
@@ -266,7 +274,7 @@ impl<E: Env> Replica<E> {
                 let ready = self.raft.ready();
                 self.handle(ready, turn);
             }
-            self.apply(turn);
+            self.apply(cost_max, turn);
             // Both an entry and a read may find the index lost. No call may use the state afterwards.
             self.check_index(turn);
             self.serve(turn, Service::advance);
@@ -276,10 +284,13 @@ impl<E: Env> Replica<E> {
                 break;
             }
         }
-        self.serve(turn, Service::run_reads);
+        let mut calls = self.calls(turn);
+        let of_reads = calls.service.run_reads(cost_max, &mut calls.cx);
+        self.cost += of_reads;
         self.report_leadership(turn);
         let is_readable = !self.repair.is_state_damaged() && !self.is_replaying();
         self.reporter.lag(self.shard, is_readable.then(|| self.applied()), &self.raft, turn);
+        std::mem::take(&mut self.cost)
     }
 
     fn handle(&mut self, mut ready: raft::Ready, turn: &mut Turn<'_>) {
@@ -376,7 +387,7 @@ impl<E: Env> Replica<E> {
     // ---- applying ----
 
     /// Applies the committed entries that are in memory, up to the limit of one turn.
-    fn apply(&mut self, turn: &mut Turn<'_>) {
+    fn apply(&mut self, cost_max: Cost, turn: &mut Turn<'_>) {
         let before = self.applied();
         let logged = self.storage.flushes.changed_bytes();
         let watch = turn.watch.filter(|_| before < self.applying.committed());
@@ -390,7 +401,7 @@ impl<E: Env> Replica<E> {
             && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
 
         for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
-            if !self.can_apply(turn.config) || !self.apply_next(turn) {
+            if self.cost >= cost_max || !self.can_apply(turn.config) || !self.apply_next(turn) {
                 break;
             }
         }
@@ -412,13 +423,19 @@ impl<E: Env> Replica<E> {
             Some(AppliedEntry::Command { term, bytes, result }) => {
                 proposals.applied(index, term, result, &mut cx);
                 self.storage.flushes.add(bytes);
+                self.cost += Cost::of_entry(bytes);
             }
             // It begins a term.
             Some(AppliedEntry::Noop { term }) => {
                 proposals.applied(index, term, None, &mut cx);
                 proposals.refuse_older(term, &mut cx);
             }
-            None => return false,
+            None => {
+                if self.service.state().is_applying() {
+                    self.cost += Cost::STEP;
+                }
+                return false;
+            }
         }
         self.digests.record(self.service.state());
         if self.applied() == self.recovered_last {
@@ -490,7 +507,7 @@ impl<E: Env> Replica<E> {
         match waiter {
             BlocksFor::Apply => {
                 self.applying.blocks_loaded(&blocks);
-                self.apply(turn);
+                self.apply(Cost::STEP, turn);
             }
             BlocksFor::Read(load) => self.serve(turn, |service, cx| service.blocks_loaded(load, &blocks, cx)),
         }
@@ -514,14 +531,14 @@ impl<E: Env> Replica<E> {
             }
             (ReadPurpose::Apply, Ok(entries)) => {
                 self.applying.entries_read(entries);
-                self.apply(turn);
+                self.apply(Cost::STEP, turn);
             }
             (ReadPurpose::Apply, Err(source)) => {
                 self.applying.read_failed();
                 match source {
                     // A table replaced the state, and covers the entries that were read.
                     log::ReadError::Released { first } if first <= self.applied().next() => {
-                        self.apply(turn);
+                        self.apply(Cost::STEP, turn);
                     }
                     source => self.mark_damaged(StateDamage::Log(source), turn),
                 }
@@ -570,6 +587,10 @@ impl<E: Env> Replica<E> {
     pub(crate) fn accept(&mut self, call: Call, turn: &mut Turn<'_>) {
         if needs_leader(&call.request) {
             self.disturb();
+        }
+        // The edge charges the calls of etcd's API.
+        if self.service.kind() == GroupKind::Hashed {
+            self.cost += Cost::of_call(0);
         }
         self.calls(turn).accept(call);
     }

@@ -22,6 +22,7 @@ use distribkv_state::machine::Machine;
 use distribkv_state::mvcc::{self, PinnedRead, Progress, Query};
 
 use super::read_queue::{Queue, Read, Started};
+use crate::fair_queue::Cost;
 use crate::route::call::FailureKind;
 use crate::route::etcd::{After, Body};
 use crate::route::parcel::CallId;
@@ -66,6 +67,8 @@ pub(super) struct LocalReads {
     has_proposal: bool,
     /// Whether long scans skip this turn, so that its messages and writes leave at once.
     skips_scans: bool,
+    /// The turns in which scans had a limit.
+    limited_turns: usize,
     by_index: BTreeMap<Index, Vec<Waiting>>,
     by_revision: BTreeMap<Revision, Vec<Waiting>>,
     /// The number of reads in both maps.
@@ -109,6 +112,7 @@ impl LocalReads {
             are_steps_short: false,
             has_proposal: false,
             skips_scans: false,
+            limited_turns: 0,
             by_index: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             waiting: 0,
@@ -203,8 +207,8 @@ impl LocalReads {
         self.queues[SCANS].is_loading(number)
     }
 
-    /// Does the work of one turn.
-    pub(super) fn run(&mut self, state: &mvcc::State, cx: &mut Context<'_, '_>) {
+    /// Does the work of one turn, and returns its cost. No step of a scan begins above `cost_max`.
+    pub(super) fn run(&mut self, state: &mvcc::State, cost_max: Cost, cx: &mut Context<'_, '_>) -> Cost {
         if !self.cancelled.is_empty() {
             self.drop_cancelled();
         }
@@ -212,17 +216,30 @@ impl LocalReads {
         self.waiting -= release(&mut self.by_revision, state.revision(), &mut self.queues);
         self.end_waits(cx);
         self.choose_step_length(state.applied(), cx.turn.now);
+        let mut cost = Cost::default();
         for queue in [LEASE_CHECKS, SHORT, SCANS] {
-            let kinds = [Queue::next_long, Queue::next_loaded, Queue::next_fresh];
-            for next in &kinds[usize::from(queue == SCANS && self.skips_scans)..] {
+            let mut kinds = [Queue::next_long, Queue::next_loaded, Queue::next_fresh];
+            let kinds = &mut kinds[usize::from(queue == SCANS && self.skips_scans)..];
+            let mut left = Cost::MAX;
+            if queue == SCANS && cost_max != Cost::MAX {
+                // The kinds take turns, because the first one may use up the limit.
+                kinds.rotate_left(self.limited_turns % kinds.len());
+                self.limited_turns += usize::from(cost_max != Cost::default());
+                left = cost_max;
+            }
+            for next in kinds {
                 let mut work = 0;
                 while work < WORK_MAX
+                    && Cost::of_reads(work) < left
                     && let Some(started) = next(&mut self.queues[queue])
                 {
                     work += self.step(started, state, cx);
                 }
+                left = left.saturating_sub(Cost::of_reads(work));
+                cost += Cost::of_reads(work);
             }
         }
+        cost
     }
 
     fn choose_step_length(&mut self, applied: Index, now: Instant) {

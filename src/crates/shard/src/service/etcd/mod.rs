@@ -35,6 +35,7 @@ use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::machine::Machine;
 use distribkv_state::mvcc::{self, Command, Progress};
 
+use crate::fair_queue::Cost;
 use crate::route::call::{self, FailureKind};
 use crate::route::etcd::{self, After, Question, Request};
 use crate::route::groups::Created;
@@ -267,8 +268,8 @@ impl Etcd {
         cx.raft.announce_commit();
     }
 
-    pub(super) fn run_reads(&mut self, cx: &mut Context<'_, '_>) {
-        self.reads.run(&self.state, cx);
+    pub(super) fn run_reads(&mut self, cost_max: Cost, cx: &mut Context<'_, '_>) -> Cost {
+        self.reads.run(&self.state, cost_max, cx)
     }
 
     /// Whether reads can continue in the next turn.
