@@ -34,6 +34,7 @@ use distribkv::host::store::{NodeFacts, NodeStore};
 use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
+use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
 use distribkv_shard::members::State;
@@ -166,6 +167,7 @@ struct Inner {
     expects_mistakes: Cell<bool>,
     /// The bits of the disks whose new directories get the layout of earlier versions.
     earlier_layouts: Cell<u64>,
+    short_slice: Cell<Option<Duration>>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
     /// The first instance that a node was seen with.
@@ -221,6 +223,7 @@ impl Cluster {
                 site,
                 expects_mistakes: Cell::new(false),
                 earlier_layouts: Cell::new(0),
+                short_slice: Cell::default(),
                 nodes,
                 observer,
                 instance: OnceCell::new(),
@@ -341,6 +344,21 @@ impl Cluster {
         let process = entry.machine.boot();
         let (cluster, env) = (self.clone(), entry.machine.env(CoreId(0)));
         self.inner.world.spawn(process, async move { cluster.run_node(node, env).await });
+    }
+
+    /// Sets the slices of the cores that start from now on. The default is so long that no keyspace waits.
+    pub fn set_short_slice(&self, slice: Duration) {
+        self.inner.short_slice.set(Some(slice));
+    }
+
+    /// The sum of a metric over the cores of a node.
+    #[must_use]
+    pub fn metric(&self, node: NodeId, metric: Metric) -> u64 {
+        let mut readings = Readings::default();
+        for core in self.node(node).cores.borrow().iter() {
+            core.runner.measure(&mut readings);
+        }
+        readings.total(metric).unwrap_or(0)
     }
 
     /// Kills a node's process, or cuts its power.
@@ -658,6 +676,9 @@ impl Cluster {
 
     /// Spawns the tasks of one core: its runner, its drain and its links.
     fn spawn_core(&self, node: NodeId, core: &NodeCore<SimEnv>, env: &SimEnv) {
+        if let Some(slice) = self.inner.short_slice.get() {
+            core.runner.set_short_slice(slice);
+        }
         let (cluster, running) = (self.clone(), core.clone());
         env.spawn(async move {
             match running.run().await {

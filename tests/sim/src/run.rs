@@ -1,7 +1,7 @@
 //! One simulator run: a cluster under fault injection, then healed, then checked.
 //!
 //! ```text
-//! boot ─► workload and faults ─► heal ─► wait for convergence ─► check the history and the data directories
+//! boot ─► workload and faults ─► heal ─► wait for convergence ─► check the history ─► rest ─► check the directories
 //! ```
 
 use std::fmt;
@@ -120,6 +120,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
+/// Election timeouts within which an idle cluster must notice the loss of a node.
+const REST_TIMEOUTS_MAX: u32 = 5;
 
 /// Runs one seed.
 ///
@@ -134,6 +136,10 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let spares = if options.changes_members { SPARES } else { options.has_tenants.into() };
     let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(&world, options));
+    let mut of_cores = world.random(0x736c_6963_6500);
+    if of_cores.index(2) == 0 {
+        cluster.set_short_slice(Duration::from_micros(of_cores.between(1, 8)));
+    }
     let workload_config = draw_workload(&mut random, options);
     let mut run = Run {
         nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
@@ -187,6 +193,9 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
     };
+    if of_cores.index(4) == 0 {
+        run.fail_at_rest(&mut of_cores)?;
+    }
     run.verify_data_dirs()?;
     Ok(report)
 }
@@ -362,6 +371,27 @@ impl Run {
             self.nemesis.restart_ended();
         }
         Ok(())
+    }
+
+    /// Lets the groups fall asleep, and cuts a node off without closing a link. The others have to elect new
+    /// leaders without any call, and long before the groups wake by themselves.
+    fn fail_at_rest(&mut self, random: &mut Random) -> Result<(), Failure> {
+        let (mut others, election) = (self.cluster.nodes(), self.cluster.config().election);
+        if others.len() < 3 || self.operator.is_some() {
+            return Ok(());
+        }
+        self.run_checked(3 * election)?;
+        let absent = others.remove(random.index(others.len()));
+        self.cluster.partition(&[absent], &others);
+        for _ in 0..REST_TIMEOUTS_MAX {
+            self.run_checked(election)?;
+            let reports = self.cluster.reports();
+            let mut replicas = reports.iter().flat_map(|(_, core)| &core.replicas);
+            if replicas.all(|replica| replica.leader != Some(absent)) {
+                return Ok(());
+            }
+        }
+        Err(Failure::Stuck(format!("node {absent} is cut off, and still the leader of an idle group")))
     }
 
     /// Runs the simulation for `duration` and checks the invariants every [`CHECK_INTERVAL`].

@@ -26,6 +26,7 @@ mod repairs;
 #[cfg(debug_assertions)]
 mod scenarios;
 mod seeds;
+mod sleep;
 mod snapshot_limits;
 mod spills;
 mod storage;

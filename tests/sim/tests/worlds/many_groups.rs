@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::metrics::Metric;
 use distribkv_shard::route::call::Request;
 use distribkv_state::kv::{Command, Previous, Write};
 use sim::disk::{Crash, Latencies};
@@ -34,12 +34,6 @@ fn native_put(key: usize, bytes: usize) -> Request {
     Request::Command(Command::Write { id: None, write })
 }
 
-fn metric(story: &Scenario, metric: Metric) -> u64 {
-    let mut readings = Readings::default();
-    story.cluster.runner_at(NODE, 0).expect("the node runs").0.measure(&mut readings);
-    readings.total(metric).expect("the metric exists")
-}
-
 #[test]
 fn a_busy_group_is_not_refused_while_the_others_release_the_log() {
     let story = begin(0, 128 << 10);
@@ -50,7 +44,7 @@ fn a_busy_group_is_not_refused_while_the_others_release_the_log() {
         succeed(&story, NODE, ShardId(SHARDS), put(&key.to_string(), 4000));
         story.pass(Duration::from_millis(3));
     }
-    let segments = metric(&story, Metric::LogSegments);
+    let segments = story.cluster.metric(NODE, Metric::LogSegments);
     assert!(segments <= 8, "{segments} of 60 segments are kept");
 }
 
@@ -65,12 +59,12 @@ fn the_memtables_of_all_groups_stay_within_the_budget() {
         for call in calls {
             written += u64::from(matches!(within(&story, LONG, call), Some(Ok(_))));
         }
-        let bytes = metric(&story, Metric::MemtableBytes);
+        let bytes = story.cluster.metric(NODE, Metric::MemtableBytes);
         assert!(bytes <= memory_bytes / 2, "{bytes} bytes after {written} puts");
         story.pass(Duration::from_millis(20));
     }
     assert!(written * 1000 > memory_bytes, "only {written} puts succeeded");
     story.cluster.crash(NODE, Crash::Power);
     story.boot(NODE.0);
-    assert_eq!(metric(&story, Metric::Keys), written + 1, "the system group has the instance");
+    assert_eq!(story.cluster.metric(NODE, Metric::Keys), written + 1, "the system group has the instance");
 }

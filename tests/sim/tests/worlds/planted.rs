@@ -9,7 +9,7 @@ use sim::run::{Options, run};
 const TRIES: u64 = 150;
 
 /// The faults, each with the first seed to try.
-const PLANTED: [(&str, u64); 34] = [
+const PLANTED: [(&str, u64); 35] = [
     ("HeaderDamageIgnored", 178),
     ("ReachIgnored", 419),
     ("SummariesOmitted", 8),
@@ -44,11 +44,12 @@ const PLANTED: [(&str, u64); 34] = [
     ("BlockRewritten", 201),
     ("ClerkNotExecutedAfterLostSending", 3),
     ("ClerkResendWithNewSequence", 3),
+    ("WakeUpMissed", 1),
 ];
 
 /// The faults that the clients of the etcd keyspace detect. `leases` has a scenario for
 /// `LeaseKeptByDeposedLeader`, which few seeds find.
-const OF_KEYSPACE: [(&str, u64); 7] = [
+const OF_KEYSPACE: [(&str, u64); 8] = [
     ("WatchEventLostAtLeaderChange", 1),
     ("WatchEventRepeatedAfterResume", 1),
     ("WatchRevisionSplit", 1),
@@ -56,6 +57,7 @@ const OF_KEYSPACE: [(&str, u64); 7] = [
     ("CompactedHistoryServed", 1),
     ("LeaseCheckedOnlyBeforeProposal", 1),
     ("LeaseRevokedEarlyAfterFailover", 3),
+    ("LeaseNeverExpiresInSleep", 1),
 ];
 
 /// The faults that the changes of the access policy detect.

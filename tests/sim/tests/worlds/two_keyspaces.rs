@@ -1,7 +1,9 @@
 //! Two etcd keyspaces on one runner, which share its lane, its cache and its storage work.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, CoreId, Index, LaneId, NodeId, ShardId};
@@ -10,7 +12,8 @@ use distribkv_env::Env;
 use distribkv_log::{Lane, LaneConfig, OnDamage};
 use distribkv_raft::ReadMode;
 use distribkv_shard::config::Cluster;
-use distribkv_shard::members::{Catalog, KeyspaceChange, NewGroup, Roster};
+use distribkv_shard::fair_queue::Cost;
+use distribkv_shard::members::{Catalog, KeyspaceChange, NewGroup, Roster, SettingsChange};
 use distribkv_shard::route::call::{Body, Consistency, FailureKind, Request};
 use distribkv_shard::route::etcd::{self, After, Question};
 use distribkv_shard::route::groups::Groups;
@@ -165,5 +168,32 @@ fn a_request_for_another_api_or_an_unknown_group_is_not_executed() {
             assert_eq!(failure.kind, expected, "group {group}");
         }
         assert!(node.runner.report().replicas.iter().all(|replica| replica.last_index == Index(1)));
+    });
+}
+
+#[test]
+fn busy_keyspaces_share_their_core_by_the_weights_of_the_catalog() {
+    run(async |node| {
+        let weight = SettingsChange { weight: Some(400.try_into().ok()), ..SettingsChange::default() };
+        let catalog = node.runner.members().changed_keyspace("second", &KeyspaceChange::Update(weight));
+        node.runner.set_members(&catalog.expect("it exists"));
+        let done = [FIRST, SECOND].map(|group| {
+            let done = Rc::new(Cell::new(0_u32));
+            for _ in 0..100 {
+                let (account, env, done) = (node.runner.account(group), node.env.clone(), Rc::clone(&done));
+                node.env.spawn(async move {
+                    loop {
+                        if let Some(turn) = account.admit(Cost::of_sending(256 << 10), env.now()) {
+                            turn.await;
+                        }
+                        done.update(|done| done + 1);
+                    }
+                });
+            }
+            done
+        });
+        node.env.sleep(Duration::from_millis(20)).await;
+        let [first, second] = done.map(|done| done.get());
+        assert!(first > 1000 && (first * 38..first * 42).contains(&(second * 10)), "{first} and {second}");
     });
 }
