@@ -77,6 +77,8 @@
 //! | link, mesh | connections between nodes; message queues between the cores of a node |
 //! | parcel | one message on them: Raft messages, calls and replies |
 //! | runner, turn | the loop that drives the replicas of a core; one round of it |
+//! | sleep | the state of an idle group, whose replicas get no ticks and exchange no heartbeats |
+//! | slice | the work that busy keyspaces may do between two polls of their executor |
 //! | admission | deciding which nodes may join and vote |
 //! | drain | stopping in order: leaderships move to other nodes, calls finish |
 //! | archive, archiver | etcd snapshots of keyspaces and the events between them; the kvctl that writes it |
