@@ -39,8 +39,8 @@ const SHORT_SLICE: Cost = Cost(250_000);
 const LONG_SLICE_FACTOR: u64 = 16;
 /// The work of a light keyspace in one burst, in short slices.
 const BURST_SLICES: u64 = 8;
-/// The nanoseconds of work that a light keyspace earns in each microsecond, for each millisecond of a burst.
-const EARNED_PER_MICRO: u64 = 50;
+/// The time in which a keyspace earns a burst again. So a light one uses at most a tenth of the core.
+const BURST_MICROS: u64 = 20_000;
 /// The time for which a keyspace stays heavy, or counts as active.
 const MEMORY: Duration = Duration::from_secs(1);
 /// A keyspace that had no work may catch up by this number of long slices.
@@ -266,14 +266,15 @@ impl Account {
         Some(receiver)
     }
 
-    /// Charges work of a keyspace that has not waited.
+    /// Charges work of a keyspace that has not waited. Only heavy keyspaces compete, so light work is free.
     pub fn charge(&self, cost: Cost, now: Instant) {
-        let (queue, start) = (&self.queue.0, self.charged());
-        self.used.charged.set(start + cost.0 * u64::from(WEIGHT_DEFAULT) / u64::from(self.used.weight.get()));
-        let lag_max = LAG_SLICES_MAX * LONG_SLICE_FACTOR * queue.short_slice.get().0;
-        queue.floor.update(|floor| floor.max(start.saturating_sub(lag_max)));
         self.count(cost, now);
         if self.is_heavy(now) {
+            let (queue, start) = (&self.queue.0, self.charged());
+            let weighted = cost.0 * u64::from(WEIGHT_DEFAULT) / u64::from(self.used.weight.get());
+            self.used.charged.set(start + weighted);
+            let lag_max = LAG_SLICES_MAX * LONG_SLICE_FACTOR * queue.short_slice.get().0;
+            queue.floor.update(|floor| floor.max(start.saturating_sub(lag_max)));
             queue.spent.update(|spent| Cost(spent.0 + cost.0));
         }
     }
@@ -284,8 +285,7 @@ impl Account {
         used.work.update(|work| Cost(work.0 + cost.0));
         let burst = BURST_SLICES * queue.short_slice.get().0;
         let elapsed = now.since(used.credited_at.replace(now)).min(MEMORY).as_micros() as u64;
-        let credit =
-            used.credit.get().saturating_add(elapsed * EARNED_PER_MICRO * burst / 1_000_000).min(burst);
+        let credit = used.credit.get().saturating_add(elapsed * burst / BURST_MICROS).min(burst);
         used.credit.set(credit.saturating_sub(cost.0));
         if credit < cost.0 {
             used.heavy_until.set(now + MEMORY);
@@ -381,6 +381,22 @@ mod tests {
         let [first, second] = waiting.each_mut().map(|waiting| released(waiting));
         assert_eq!(first + second, 16_000);
         assert!((3700..=4000).contains(&first), "{first} against {second}");
+    }
+
+    #[test]
+    fn light_work_does_not_level_the_weights() {
+        let queue = FairQueue::default();
+        let (accounts, light) = ([1, 2].map(|group| heavy(&queue, group)), queue.account(ShardId(3)));
+        accounts[0].set_weight(NonZeroU32::new(WEIGHT_MAX / 4));
+        accounts[1].set_weight(NonZeroU32::new(WEIGHT_MAX));
+        let mut waiting = accounts.each_ref().map(|account| queued(account, PART, 20_000));
+        for slice in 0..2000 {
+            let now = NOW + Duration::from_micros(slice * 300);
+            light.charge(Cost(25_000), now);
+            queue.begin_slice(now);
+        }
+        let [first, second] = waiting.each_mut().map(|waiting| released(waiting));
+        assert!((1900..=2100).contains(&first) && first + second == 10_000, "{first} against {second}");
     }
 
     #[test]
