@@ -23,6 +23,7 @@ use distribkv_state::mvcc::{
     Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
     Refusal, WORK_MAX,
 };
+use futures_lite::future::or;
 
 use crate::store::Store;
 
@@ -143,6 +144,20 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         }
     }
 
+    /// Like [`Self::wait_for_share`], before a request has had any effect. It is refused at its deadline.
+    async fn admit(&self, cost: Cost, deadline: Instant) -> Result<(), KeyspaceError> {
+        let env = &self.0.env;
+        let Some(turn) = self.0.account.as_ref().and_then(|it| it.admit(cost, env.now())) else {
+            return Ok(());
+        };
+        let late = async {
+            env.sleep(deadline.since(env.now())).await;
+            None
+        };
+        let admitted = Box::pin(or(turn, late)).await;
+        admitted.ok_or_else(|| KeyspaceError::Failed(Failure::of(FailureKind::Overloaded)))
+    }
+
     /// The last change that this core has answered.
     pub(crate) fn last_change(&self) -> Index {
         self.0.changed.get()
@@ -199,7 +214,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         writable: Option<KeySet>,
         deadline: Instant,
     ) -> Outcome<Answer> {
-        self.wait_for_share(Cost::of_call(command.encoded_len())).await;
+        self.admit(Cost::of_call(command.encoded_len()), deadline).await?;
         let may_answer_much = match &command {
             Command::DeleteRange(delete) => delete.wants_previous,
             other => matches!(other, Command::Txn(_)),
@@ -263,7 +278,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     ) -> Outcome<Answer> {
         // The renewal of a lease waits for this check.
         if !matches!(query, Query::CheckLeases { .. }) {
-            self.wait_for_share(Cost::of_call(0)).await;
+            self.admit(Cost::of_call(0), deadline).await?;
         }
         let served = self.read_now(query, consistency, wait_until, deadline).await?;
         let bytes = served.value.weight();
