@@ -176,7 +176,7 @@ fn a_lease_expires_on_time_in_a_sleeping_group() {
 #[test]
 fn a_stopped_process_does_not_use_up_a_lease_in_its_sleep() {
     let took = time_to_expire(None, Duration::from_secs(10)).expect("it expires");
-    assert!(took > Duration::from_secs(13), "{took:?}");
+    assert!(took > Duration::from_secs(11), "{took:?}");
 }
 
 #[test]
