@@ -3,8 +3,8 @@
 //! Each of them would wake its core. It learns the commit index from the next append or regular heartbeat
 //! instead. The follower asks for that, so a leader serves peers of earlier versions at once.
 //!
-//! A read ends the deferral. If it is a stale one, it waits for the entries that the follower has. So its
-//! result is as new as without a deferral.
+//! A read ends the deferral. Until the leader can have answered, stale reads wait for the entries that the
+//! follower had then. So their results are as new as without a deferral.
 
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ pub(super) struct Deferral {
     read_index: Index,
     /// The last request to the leader, which lasts for an election timeout.
     asked_at: Option<Instant>,
+    /// After a deferral: the entry that stale reads wait for, and until when they do.
+    awaited: (Index, Instant),
 }
 
 impl Deferral {
@@ -49,7 +51,10 @@ impl Deferral {
         (self.read_at, self.read_index) = (now, last);
         let was_deferred =
             self.asked_at.take().is_some_and(|at| now.since(at) < 2 * cx.turn.config.times.election());
-        if was_deferred && send(HintKind::AnnounceCommits, cx) { last } else { Index(0) }
+        if was_deferred && send(HintKind::AnnounceCommits, cx) {
+            self.awaited = (last, now + cx.turn.config.times.heartbeat());
+        }
+        if now < self.awaited.1 { self.awaited.0 } else { Index(0) }
     }
 }
 
