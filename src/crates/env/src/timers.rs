@@ -23,7 +23,7 @@ use rustix::time::{
 use crate::Instant;
 use crate::signal::Signal;
 
-/// The longest time from the expiry of a timer to a turn of its executor.
+/// The time from the expiry of a timer to that of the spare one, or at most twice that.
 ///
 /// glommio can park with runnable tasks: if its preemption timer expires or another thread wakes it between
 /// the poll for completions and the first task of a turn, it takes the turn for an idle one
@@ -32,6 +32,8 @@ use crate::signal::Signal;
 pub(super) const PARK_MAX: Duration = Duration::from_millis(200);
 
 /// The longest time until the next timer. It exceeds the sleep of an idle runner, which then needs no other.
+///
+/// An idle core meets that fault only if two wake-ups reach it within microseconds, and any third one helps.
 const SLEEP_MAX: Duration = Duration::from_millis(1100);
 
 /// Creates a timer that is not set.

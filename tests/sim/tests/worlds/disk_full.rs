@@ -291,7 +291,8 @@ fn a_completely_full_disk_stops_no_node_and_service_resumes() {
         // Waits until no snapshot is in progress, since the removal of its predecessor would free space.
         story.world.run_for(Duration::from_secs(5));
         (1..=nodes).for_each(|node| story.leave_free(node, 0));
-        story.world.run_for(Duration::from_millis(300));
+        // An idle core checks its disk rarely.
+        story.world.run_for(Duration::from_secs(3));
         assert!(!story.put(200), "the disk is full");
         // Deletes are logged until the preallocated segments are full.
         let deleted = (0..200).take_while(|key| story.delete(*key)).count();

@@ -29,6 +29,8 @@ use crate::runner_config::Times;
 
 /// All leaders of a core wake together at multiples of this number of election timeouts.
 const SLEEP_TIMEOUTS_MAX: u32 = 60;
+/// The further election timeouts that a leader waits after a follower has declined.
+const RETRY_TIMEOUTS: u32 = 4;
 
 #[derive(Default)]
 enum State {
@@ -171,7 +173,7 @@ impl Sleep {
         let missing = match std::mem::take(&mut self.state) {
             State::Asking { round: asked, missing } if asked == round => Some(missing),
             // A follower has declined, or its answer is lost. The next round has woken the others.
-            State::Asking { .. } => return self.busy_at = now,
+            State::Asking { .. } => return self.busy_at = now + election * RETRY_TIMEOUTS,
             _ => None,
         };
         let is_rested = now.since(self.busy_at) >= election;

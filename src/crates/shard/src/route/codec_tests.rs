@@ -48,11 +48,11 @@ fn failed(kind: FailureKind) -> Parcel {
     Parcel::Reply(Reply { id: ID, outcome: Err(Failure { kind, leader, retry_after }) })
 }
 
-/// All kinds of failures.
 fn hint(kind: HintKind) -> Parcel {
     Parcel::Hint(Hint { shard: ShardId(3), from: NodeId(2), kind })
 }
 
+/// All kinds of failures.
 fn kinds() -> [FailureKind; 11] {
     [
         FailureKind::NotProposed,

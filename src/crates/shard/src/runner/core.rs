@@ -72,6 +72,7 @@ pub(super) struct Core<E: Env> {
     pub(super) is_entitled: bool,
     /// Whether a task will drive the replicas that are held back.
     pub(super) is_resuming: bool,
+    is_short_of_space: bool,
     pub(super) is_draining: bool,
     pub(super) is_shutting_down: bool,
     pub(super) has_stopped: bool,
@@ -102,6 +103,7 @@ impl<E: Env> Core<E> {
             end: None,
             is_entitled: config.planted.is(PlantedBug::WipedNodeVotes),
             is_resuming: false,
+            is_short_of_space: false,
             is_draining: false,
             is_shutting_down: false,
             has_stopped: false,
@@ -123,6 +125,9 @@ impl<E: Env> Core<E> {
             self.sweep(now);
             self.tick_presence(&mut turn);
             self.suspect_leaders(now);
+            if self.is_short_of_space {
+                self.shards.check_sleepers();
+            }
         }
         self.shards.drive(&mut turn);
         self.routes.route(&mut out, now);
@@ -321,9 +326,7 @@ impl<E: Env> Core<E> {
     pub(super) fn plan_tick(&mut self, level: Level, is_idle: bool, now: Instant) {
         let is_short =
             level != Level::Enough || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
-        if is_short {
-            self.shards.check_sleepers();
-        }
+        self.is_short_of_space = is_short;
         let is_urgent = self.config.permits.snapshots.are_awaited() || self.is_draining || is_short;
         self.clock.plan(if is_urgent { 1 } else { self.ticks_until_due(is_idle, now) }, now);
     }

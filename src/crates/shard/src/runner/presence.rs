@@ -30,8 +30,8 @@ pub(super) struct Presence {
     peers: BTreeMap<NodeId, Peer>,
 }
 
-/// How long a sleeping replica takes its leader for silent when the node is reported absent: at least as long
-/// as the last heartbeat of a waking leader would be overdue.
+/// The silence that sleeping replicas count when a peer is reported absent. With regular heartbeats, they
+/// would have counted at most as much by then.
 pub(super) fn silence_at_absence(times: &Times) -> Duration {
     times.election() / 4 + times.heartbeat()
 }
