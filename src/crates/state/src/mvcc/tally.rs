@@ -1,6 +1,8 @@
 //! The keys that a memtable adds to the layers below it (+1) or removes from them (−1). The sum over a range
 //! visits one number for every few hundred keys, so a count needs no scan.
 
+use std::cell::Cell;
+
 use crate::engine::memtable::Key;
 
 /// A longer chunk is split.
@@ -11,6 +13,8 @@ const CHUNK_KEYS_MAX: usize = if cfg!(test) { 4 } else { 256 };
 pub(super) struct Tally {
     /// None of them is empty.
     chunks: Vec<Chunk>,
+    /// The chunk of the last search. Large deletes and flushes visit the keys in order.
+    last: Cell<usize>,
     memory_bytes: usize,
 }
 
@@ -78,7 +82,12 @@ impl Tally {
     }
 
     fn chunk_for(&self, key: &[u8]) -> usize {
-        self.chunks.partition_point(|chunk| chunk.deltas[0].0.as_slice() <= key).saturating_sub(1)
+        let is_reached = |chunk: &Chunk| chunk.deltas[0].0.as_slice() <= key;
+        let reaches = |number: usize| self.chunks.get(number).is_some_and(is_reached);
+        if !reaches(self.last.get()) || reaches(self.last.get() + 1) {
+            self.last.set(self.chunks.partition_point(is_reached).saturating_sub(1));
+        }
+        self.last.get()
     }
 }
 
