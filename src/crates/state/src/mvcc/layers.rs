@@ -30,14 +30,26 @@ impl Memory {
 
     /// Stores an entry, which shares the value. `hash` is that of the value. Returns the entry's totals.
     pub(super) fn set(&mut self, key: &[u8], version: &Version, hash: u64) -> Sums {
-        let row = version.row(key, hash);
-        self.of_mut(key).set(key, Record::Live(Entry::shared(&row, version.data.clone())));
-        row.sums()
+        let (record, sums) = record_of(key, version, hash);
+        self.of_mut(key).set(key, record);
+        sums
+    }
+
+    /// Like [`Self::set`] for a change or a history entry that is likely to be above the appended ones.
+    pub(super) fn append(&mut self, key: &[u8], version: &Version, hash: u64) -> Sums {
+        let (record, sums) = record_of(key, version, hash);
+        self.of_mut(key).append(key, record);
+        sums
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         self.memtables.iter().map(Memtable::memory_bytes).sum::<usize>() + self.tally.memory_bytes()
     }
+}
+
+fn record_of(key: &[u8], version: &Version, hash: u64) -> (Record, Sums) {
+    let row = version.row(key, hash);
+    (Record::Live(Entry::shared(&row, version.data.clone())), row.sums())
 }
 
 impl MemoryLayer for Memory {

@@ -25,6 +25,10 @@ use crate::engine::memtable::Record;
 use crate::engine::pins::{Pins, View};
 use crate::engine::table::{Data, Row};
 
+/// A revision with more changes is most likely a delete, whose keys are sorted, so its history is appended.
+/// That of other revisions is not, because one high key would keep all lower ones from being appended.
+const LARGE_REVISION_KEYS: u64 = if cfg!(test) { 1 } else { 256 };
+
 /// Entries, totals and recent events.
 pub(super) struct Store {
     pub(super) layers: Layers,
@@ -136,7 +140,9 @@ impl Store {
         if let Some(old) = &write.old {
             let hash = old.hash();
             ledger.live = ledger.live.minus(old.row(&key, hash).sums());
-            ledger.written = ledger.written.plus(memory.set(&history_key(&write.key, revision), old, hash));
+            let store = if self.changes.keys < LARGE_REVISION_KEYS { Memory::set } else { Memory::append };
+            let ended = history_key(&write.key, revision);
+            ledger.written = ledger.written.plus(store(memory, &ended, old, hash));
         } else {
             self.gaps.remove(&key);
         }
@@ -181,7 +187,7 @@ impl Store {
     fn write_change(&mut self, change: &Change<'_>) -> Bytes {
         let entry = change.encode();
         self.changes =
-            self.changes.plus(self.layers.active.set(&change.internal_key(), &entry, entry.hash()));
+            self.changes.plus(self.layers.active.append(&change.internal_key(), &entry, entry.hash()));
         let Data::Inline(data) = entry.data else { unreachable!("a change is encoded in memory") };
         data.slice(data.len() - change.key.len()..)
     }

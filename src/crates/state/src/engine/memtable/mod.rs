@@ -19,8 +19,11 @@
 //! that would reveal the seed through its outputs, but these never leave the memtable. The index is never
 //! iterated, so the results of commands do not depend on the seed.
 //!
+//! Keys that never change and arrive in order can be [appended](Memtable::append) to a sorted vector instead,
+//! which needs neither index nor tree.
+//!
 //! Invariants:
-//! - Order, index and the cells in use contain the same keys, each once.
+//! - Order, index and the cells in use contain the same keys, each once. No appended key is among them.
 //! - `memory_bytes` is the sum over all keys after every operation.
 //!
 //! The memtable knows nothing about the layers below. The caller decides whether a delete needs a tombstone.
@@ -58,6 +61,8 @@ pub(crate) struct Memtable {
     order: BTreeMap<Key, CellId>,
     index: HashTable<IndexEntry>,
     cells: Slab<Cell>,
+    /// In ascending order.
+    appended: Slab<Cell>,
     hasher: RandomState,
     memory_bytes: usize,
 }
@@ -73,6 +78,12 @@ struct IndexEntry {
 struct Cell {
     key: Key,
     record: Record,
+}
+
+impl Cell {
+    fn pair(&self) -> (&[u8], &Record) {
+        (self.key.as_slice(), &self.record)
+    }
 }
 
 /// Whether the lower layers matter for a key without an entry in the memtable.
@@ -97,15 +108,17 @@ impl Memtable {
         self.find(key, self.hash(key)).map(|cell| &self.cells.get(cell).record)
     }
 
-    /// Like [`Self::get`], with the stored key.
+    /// Like [`Self::get`], with the stored key. It also finds appended keys.
     pub(crate) fn get_key_value(&self, key: &[u8]) -> Option<(&[u8], &Record)> {
-        let cell = self.cells.get(self.find(key, self.hash(key))?);
-        Some((cell.key.as_slice(), &cell.record))
+        match self.find(key, self.hash(key)) {
+            Some(cell) => Some(self.cells.get(cell).pair()),
+            None => self.appended_from(key).next().filter(|(own, _)| *own == key),
+        }
     }
 
     /// The number of entries and tombstones.
     pub(crate) fn len(&self) -> usize {
-        self.index.len()
+        self.index.len() + self.appended.len()
     }
 
     /// Changes the entry of a key, or inserts the entry that `make` creates.
@@ -154,6 +167,16 @@ impl Memtable {
         }
     }
 
+    /// Adds a new key that is never changed or removed. This is faster than [`Self::set`] if the key is above
+    /// all appended ones. Only [`Self::get_key_value`] and [`Self::iter_from`] are sure to find it.
+    pub(crate) fn append(&mut self, key: &[u8], record: Record) {
+        if self.appended.last().is_some_and(|last| last.key.as_slice() >= key) {
+            return self.set(key, record);
+        }
+        self.memory_bytes += size_of::<Cell>() + Key::shared_bytes(key) + record.memory_bytes();
+        self.appended.insert(Cell { key: Key::new(key), record });
+    }
+
     /// Removes a key together with its entry or tombstone.
     pub(crate) fn forget(&mut self, key: &[u8]) {
         let hash = self.hash(key);
@@ -167,7 +190,7 @@ impl Memtable {
         let bytes = key_memory_bytes(key) + self.cells.take(cell, empty).record.memory_bytes();
         assert!(self.memory_bytes >= bytes, "{bytes} bytes removed of {}", self.memory_bytes);
         self.memory_bytes -= bytes;
-        assert!(!self.order.is_empty() || self.memory_bytes == 0, "{} bytes without keys", self.memory_bytes);
+        assert!(self.len() > 0 || self.memory_bytes == 0, "{} bytes without keys", self.memory_bytes);
     }
 
     /// Iterates over the keys between two bounds in either direction.
@@ -186,7 +209,16 @@ impl Memtable {
         start: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a Record)> + use<'a> {
         let cells = self.order.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
-        cells.map(|(key, cell)| (key.as_slice(), &self.cells.get(*cell).record))
+        let mut ordered = cells.map(|(key, cell)| (key.as_slice(), &self.cells.get(*cell).record)).peekable();
+        let mut appended = self.appended_from(start).peekable();
+        std::iter::from_fn(move || {
+            let lower = appended.next_if(|(key, _)| ordered.peek().is_none_or(|(other, _)| key < other));
+            lower.or_else(|| ordered.next())
+        })
+    }
+
+    fn appended_from<'a>(&'a self, start: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Record)> + use<'a> {
+        self.appended.iter_from(&|cell| cell.key.as_slice() < start).map(Cell::pair)
     }
 
     /// Prefetches the data of keys that will be read or changed soon. Several keys are loaded at a time, so
@@ -230,7 +262,7 @@ impl Memtable {
 
     /// Converts it so that a large memtable can be dropped in steps.
     pub(crate) fn into_retired(self) -> RetiredMemtable {
-        RetiredMemtable { order: self.order.into_iter(), cells: self.cells }
+        RetiredMemtable { order: self.order.into_iter(), cells: self.cells, appended: self.appended }
     }
 
     fn hash(&self, key: &[u8]) -> u32 {
@@ -259,13 +291,14 @@ impl Memtable {
 pub(crate) struct RetiredMemtable {
     order: btree_map::IntoIter<Key, CellId>,
     cells: Slab<Cell>,
+    appended: Slab<Cell>,
 }
 
 impl RetiredMemtable {
     /// Drops up to `count` keys. Returns whether any are left.
     pub(crate) fn drop_some(&mut self, count: usize) -> bool {
         self.order.by_ref().take(count).for_each(drop);
-        let has_cells = self.cells.drop_some(count);
+        let has_cells = self.cells.drop_some(count) || self.appended.drop_some(count);
         has_cells || self.order.len() > 0
     }
 }
@@ -333,6 +366,8 @@ const _: () = assert!(size_of::<Cell>() == 88 && size_of::<IndexEntry>() == 8);
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use distribkv_base::ids::Revision;
 
     use super::*;
@@ -371,6 +406,33 @@ mod tests {
         model.keys().for_each(|key| memtable.forget(key));
         assert_eq!(memtable.memory_bytes(), 0, "no key is left");
         assert!(!memtable.into_retired().drop_some(usize::MAX));
+    }
+
+    /// The appended keys fill several chunks. Each odd key arrives too late for them.
+    #[test]
+    fn appended_keys_are_found_among_the_others() {
+        let mut memtable = Memtable::default();
+        let key_of = |number: usize| format!("{number:030}").into_bytes();
+        let numbers = (2..2400).step_by(2).chain((1..2400).step_by(6)).collect::<Vec<_>>();
+        for key in numbers.iter().copied().map(key_of) {
+            memtable.append(&key, Record::Live(Entry::put(&key, b"value", None, Revision(1))));
+        }
+        assert_eq!((memtable.appended.len(), memtable.len()), (1199, numbers.len()));
+        let appended_bytes = size_of::<Cell>() + Key::shared_bytes(&key_of(0));
+        let bytes = 1199 * appended_bytes + 400 * key_memory_bytes(&key_of(0)) + 5 * numbers.len();
+        assert_eq!(memtable.memory_bytes(), bytes);
+
+        let model: BTreeSet<_> = numbers.into_iter().map(key_of).collect();
+        for start in (0..2402).map(key_of) {
+            let found = memtable.get_key_value(&start).map(|(key, _)| key);
+            assert_eq!(found, model.get(&start).map(Vec::as_slice));
+            let later = memtable.iter_from(&start).map(|(key, _)| key);
+            assert!(later.take(20).eq(model.range(start.clone()..).take(20)), "from {start:?}");
+        }
+        let mut retired = memtable.into_retired();
+        let steps =
+            std::iter::repeat_with(|| retired.drop_some(100)).take_while(|has_more| *has_more).count();
+        assert!(steps >= 12 && retired.appended.len() == 0, "{steps} steps");
     }
 
     fn assert_same(memtable: &Memtable, model: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) {

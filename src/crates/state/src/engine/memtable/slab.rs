@@ -57,6 +57,22 @@ impl<T> Slab<T> {
         &mut self.chunks[at / CHUNK_CELLS][at % CHUNK_CELLS]
     }
 
+    /// The number of cells, including free ones.
+    pub(super) fn len(&self) -> usize {
+        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * CHUNK_CELLS + last.len())
+    }
+
+    pub(super) fn last(&self) -> Option<&T> {
+        self.chunks.last()?.last()
+    }
+
+    /// The cells that follow those below a bound. The cells must be sorted, and none may be free.
+    pub(super) fn iter_from(&self, is_below: &dyn Fn(&T) -> bool) -> impl Iterator<Item = &T> + use<'_, T> {
+        let chunks = &self.chunks[self.chunks.partition_point(|chunk| chunk.last().is_some_and(is_below))..];
+        let below = chunks.first().map_or(0, |chunk| chunk.partition_point(is_below));
+        chunks.iter().flatten().skip(below)
+    }
+
     /// Drops up to `count` cells from the end. Returns whether any are left.
     pub(super) fn drop_some(&mut self, count: usize) -> bool {
         for _ in 0..count {
