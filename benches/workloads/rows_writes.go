@@ -1,4 +1,4 @@
-// Updates at a moderate rate, and the stall during a large delete.
+// Updates at a moderate rate, and large deletes.
 
 package main
 
@@ -25,6 +25,10 @@ var writeScenarios = []scenario{
 	{size: 200_000, load: loadItems(objectBytes), rows: []row{
 		{name: "delete-stall", title: "put during a delete of # objects",
 			cost: costLongest, run: deleteStall},
+	}},
+	{size: 20, load: loadItems(hugeBytes), rows: []row{
+		{name: "delete-prev-kv", title: "delete with prev_kv, # values of 1 MB",
+			cost: costMedian, run: attempt(deleteWithPrevious)},
 	}},
 }
 

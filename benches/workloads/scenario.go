@@ -93,7 +93,7 @@ func allScenarios(opts *options) (all []scenario) {
 		}
 	}
 	add(ordinarySet, historyScenarios, watchScenarios, readScenarios, writeScenarios, footprintScenarios,
-		programScenarios)
+		restartScenarios, programScenarios)
 	add("limits", readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
 	add("cores", coreScenarios, tenantScenarios)
 	add("keyspaces", keyspaceScenarios)
