@@ -128,9 +128,8 @@ impl RangeRun {
                     self.count = count;
                     Phase::Finish
                 }
-                Phase::ChooseCount => {
-                    Count::start(reader, keys, revision)?.map_or(Phase::CountByScan, Phase::CountByTotals)
-                }
+                Phase::ChooseCount => Count::start(reader, keys, revision, meter)?
+                    .map_or(Phase::CountByScan, Phase::CountByTotals),
                 Phase::CountByTotals(count) => {
                     let Some(count) = count.finish(reader, keys, meter)? else {
                         self.phase = Phase::CountByScan;

@@ -4,7 +4,6 @@
 //! keys and revisions, which stay valid when entries are applied or tables replaced before the next call.
 
 use std::cmp::Ordering;
-use std::iter::Peekable;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
@@ -223,16 +222,25 @@ impl<'a> Reader<'a> {
         Ok(found.and_then(|found| Change::decode(&found.row())?.checkpoint))
     }
 
+    /// The number of changes and history entries that were written up to the end of a revision.
+    pub(super) fn entries_written(&mut self, revision: Revision) -> Result<Option<u64>, Stop> {
+        let Some(found) = self.get(&change_key(revision, LAST_SUB))? else { return Ok(None) };
+        let written = |last: Change<'_>| Some(last.checkpoint?.obsolete.keys + u64::from(last.at.sub) + 1);
+        Ok(Change::decode(&found.row()).and_then(written))
+    }
+
     /// Iterates over entries and tombstones of one kind from `start` to before `end`. It omits the runs that
     /// have nothing from later than revision `after`.
     pub(super) fn cursor<'k>(&mut self, start: &[u8], end: &'k [u8], after: Revision) -> Cursor<'a, 'k> {
         let layers = self.of.layers;
         self.spend(SEEK_COST + start.len());
-        let records =
-            |memory: &'a Memory| (Box::new(memory.of(start).iter_from(start)) as Records<'a>).peekable();
+        let records = |memory: &'a Memory| {
+            let mut rest = memory.of(start).iter_from(start);
+            Some(Records { first: rest.next()?, rest: Box::new(rest) })
+        };
         let runs = layers.runs.iter().take_while(|run| run.index.meta().revision > after);
         Cursor {
-            memories: layers.memories().map(records).collect(),
+            memories: layers.memories().filter_map(records).collect(),
             runs: RunCursor::new(runs, start),
             start: start.to_vec(),
             end,
@@ -266,12 +274,25 @@ impl<'a> Reader<'a> {
     }
 }
 
-type Records<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a Record)> + 'a>;
+/// The remaining records of a memtable.
+struct Records<'a> {
+    first: (&'a [u8], &'a Record),
+    rest: Box<dyn Iterator<Item = (&'a [u8], &'a Record)> + 'a>,
+}
+
+impl Records<'_> {
+    /// Moves to the next record. Returns whether there is one.
+    fn advance(&mut self) -> bool {
+        let Some(next) = self.rest.next() else { return false };
+        self.first = next;
+        true
+    }
+}
 
 /// A merging iterator over the layers, for one call.
 pub(super) struct Cursor<'a, 'k> {
     /// Topmost first.
-    memories: Vec<Peekable<Records<'a>>>,
+    memories: Vec<Records<'a>>,
     runs: RunCursor,
     start: Vec<u8>,
     end: &'k [u8],
@@ -285,11 +306,7 @@ impl<'a> Cursor<'a, '_> {
             return Err(Stop::Missing);
         }
         // The first of several equal keys is the topmost.
-        let in_memory = self
-            .memories
-            .iter_mut()
-            .filter_map(|records| records.peek().copied())
-            .min_by_key(|(key, _)| *key);
+        let in_memory = self.memories.iter().map(|records| records.first).min_by_key(|(key, _)| *key);
         let order = match (in_memory, self.runs.head()) {
             (Some((key, _)), Some((block, at))) => key.cmp(block.key(at)),
             (Some(_), None) => Ordering::Less,
@@ -297,9 +314,7 @@ impl<'a> Cursor<'a, '_> {
         };
         let found = match in_memory.filter(|_| order.is_le()) {
             Some((key, record)) => {
-                for records in &mut self.memories {
-                    records.next_if(|(own, _)| *own == key);
-                }
+                self.memories.retain_mut(|records| records.first.0 != key || records.advance());
                 Some(Found::Memory(key, record))
             }
             None => self.runs.head().map(|(block, at)| Found::Table(block.clone(), at)),

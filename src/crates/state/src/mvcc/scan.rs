@@ -228,11 +228,12 @@ pub(super) struct Count {
 
 impl Count {
     /// Starts to count a range with several keys. `None` if it has fewer keys than there are later revisions,
-    /// so that a scan is likely to be faster.
+    /// or [`Self::finish`] would give up, so that a scan is likely to be faster.
     pub(super) fn start(
         reader: &mut Reader<'_>,
         range: &KeyRange,
         revision: Revision,
+        meter: &Meter,
     ) -> Result<Option<Self>, Stop> {
         let (start, end) =
             (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
@@ -241,13 +242,18 @@ impl Count {
         let newest = reader.of.newest.revision;
         set_after(&mut changes.end, &change_key(newest, reader.of.newest.sub));
         let later = newest.0.saturating_sub(revision.0);
-        Ok((later <= keys.cast_unsigned()).then_some(Self {
-            keys,
-            revision,
-            newest,
-            visits_left: keys / 2 + 16,
-            changes,
-        }))
+        if later > keys.cast_unsigned() {
+            return Ok(None);
+        }
+        let visits_left = keys / 2 + 16;
+        if later > 0 && !meter.has_limit() {
+            let written = reader.entries_written(newest)?.zip(reader.entries_written(revision)?);
+            // Each change writes at most two entries.
+            if written.is_some_and(|(now, then)| now.saturating_sub(then) / 2 > visits_left.cast_unsigned()) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(Self { keys, revision, newest, visits_left, changes }))
     }
 
     /// Whether a reader lacks changes that the count has to take back.

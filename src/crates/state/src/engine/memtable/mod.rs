@@ -212,8 +212,8 @@ impl Memtable {
         let mut ordered = cells.map(|(key, cell)| (key.as_slice(), &self.cells.get(*cell).record)).peekable();
         let mut appended = self.appended_from(start).peekable();
         std::iter::from_fn(move || {
-            let lower = appended.next_if(|(key, _)| ordered.peek().is_none_or(|(other, _)| key < other));
-            lower.or_else(|| ordered.next())
+            let Some((bound, _)) = appended.peek() else { return ordered.next() };
+            ordered.next_if(|(key, _)| key < bound).or_else(|| appended.next())
         })
     }
 

@@ -75,6 +75,17 @@ fn a_count_at_an_old_revision_reads_no_history() {
 }
 
 #[test]
+fn a_count_before_many_changes_starts_with_the_scan() {
+    let replica = &mut filled(0..1000, 1);
+    let revision = Some(replica.state.revision());
+    for _ in 0..10 {
+        let then = (0..100).map(|number| Op::Put(put(number, 1))).collect();
+        assert!(replica.apply(&Command::Txn(Txn { then, ..Txn::default() })).is_ok());
+    }
+    assert_work(replica, &read(Range { revision, returned: Returned::Count, ..all() }), 1300);
+}
+
+#[test]
 fn the_last_key_needs_one_block_of_keys() {
     let sort = Sort { target: SortTarget::Key, is_descending: true };
     assert_work(&mut filled(0..KEYS, 400), &read(Range { limit: 1, sort, ..all() }), 100);
