@@ -19,9 +19,16 @@ pub(crate) struct RunCursor {
     /// Newest first.
     inputs: Vec<Input>,
     /// The inputs whose next entry is loaded. The last has the lowest key, and is the newest with that key.
-    order: Vec<usize>,
+    order: Vec<Rank>,
     /// The inputs that have advanced since the last [`Self::fill`].
     moved: Vec<usize>,
+}
+
+/// An input in the order of the next keys.
+struct Rank {
+    input: usize,
+    /// Whether the input before it has the same key.
+    is_tied: bool,
 }
 
 struct Input {
@@ -77,10 +84,7 @@ impl RunCursor {
                 }
                 (input.next_block, input.is_seeking) = (next + 1, false);
             }
-            // The search begins at the lowest key, because one large run has most of the entries.
-            let own = (inputs[number].key(), number);
-            let above = order.iter().rposition(|&other| (inputs[other].key(), other) > own);
-            order.insert(above.map_or(0, |at| at + 1), number);
+            insert_ranked(order, inputs, number);
             false
         });
         moved.is_empty()
@@ -88,14 +92,14 @@ impl RunCursor {
 
     /// The newest entry with the lowest key, after a successful [`Self::fill`]. It may be beyond the end.
     pub(crate) fn head(&self) -> Option<(&Block, usize)> {
-        let (block, at) = self.inputs[*self.order.last()?].place.as_ref()?;
+        let (block, at) = self.inputs[self.order.last()?.input].place.as_ref()?;
         Some((block, *at))
     }
 
     /// The entries with the lowest key, newest first, each with its delta.
     pub(super) fn heads(&self) -> impl Iterator<Item = (&Block, usize, i8)> {
-        self.order.iter().rev().take(self.equal_heads()).filter_map(|number| {
-            let Input { run, next_block, place, .. } = &self.inputs[*number];
+        self.order.iter().rev().take(self.equal_heads()).filter_map(|rank| {
+            let Input { run, next_block, place, .. } = &self.inputs[rank.input];
             let (block, at) = place.as_ref()?;
             Some((block, *at, run.facts.counts.delta(next_block - 1, *at)))
         })
@@ -104,7 +108,7 @@ impl RunCursor {
     /// Moves past the lowest key in all runs.
     pub(crate) fn advance(&mut self) {
         let rest = self.order.len() - self.equal_heads();
-        for number in self.order.drain(rest..) {
+        for Rank { input: number, .. } in self.order.drain(rest..) {
             self.inputs[number].place.take_if(|(block, at)| {
                 *at += 1;
                 *at == block.len()
@@ -119,7 +123,26 @@ impl RunCursor {
     }
 
     fn equal_heads(&self) -> usize {
-        let mut keys = self.order.iter().rev().map(|number| self.inputs[*number].key());
-        keys.next().map_or(0, |lowest| 1 + keys.take_while(|key| *key == lowest).count())
+        self.order.iter().rev().position(|rank| !rank.is_tied).map_or(0, |tied| tied + 1)
     }
+}
+
+/// Inserts an input into the order. The search begins at the lowest key, because one large run has most of
+/// the entries.
+fn insert_ranked(order: &mut Vec<Rank>, inputs: &[Input], number: usize) {
+    let key = inputs[number].key();
+    let (mut at, mut is_tied, mut is_next_tied) = (order.len(), false, false);
+    for other in order.iter().rev() {
+        let by_key = inputs[other.input].key().cmp(key);
+        if by_key.then(other.input.cmp(&number)).is_gt() {
+            is_tied = by_key.is_eq();
+            break;
+        }
+        is_next_tied = by_key.is_eq();
+        at -= 1;
+    }
+    if let Some(next) = order.get_mut(at) {
+        next.is_tied = is_next_tied;
+    }
+    order.insert(at, Rank { input: number, is_tied });
 }
