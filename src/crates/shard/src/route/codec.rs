@@ -93,6 +93,10 @@ impl FormatError for DecodeError {
 
 type Reader = codec::Reader<Bytes, DecodeError>;
 
+/// A shorter Raft message is copied. A quiet group caches its entries for days, and as slices each of them
+/// would keep a whole input buffer of the link, which no budget counts.
+const SLICED_BYTES_MIN: usize = 64 << 10;
+
 const RAFT: u8 = 1;
 const CALL: u8 = 2;
 const REPLY: u8 = 3;
@@ -170,7 +174,9 @@ impl Parcel {
         match reader.u8()? {
             RAFT => {
                 let shard = ShardId(reader.u32()?);
-                Ok(Self::Raft { shard, message: raft::Message::decode(reader.into_rest())? })
+                let rest = reader.into_rest();
+                let rest = if rest.len() < SLICED_BYTES_MIN { Bytes::copy_from_slice(&rest) } else { rest };
+                Ok(Self::Raft { shard, message: raft::Message::decode(rest)? })
             }
             CALL => Ok(Self::Call(decode_call(reader)?)),
             REPLY => Ok(Self::Reply(decode_reply(reader)?)),

@@ -296,6 +296,21 @@ fn data_is_not_copied() {
 }
 
 #[test]
+fn only_long_appends_keep_the_input_buffer() {
+    for (length, is_kept) in [(100, false), (100 << 10, true)] {
+        let Parcel::Raft { shard, mut message } = parcels().remove(0) else { panic!("Raft comes first") };
+        let entries = vec![raft::Entry { index: Index(4), term: Term(5), data: vec![7; length].into() }];
+        let (prev_index, prev_term, commit) = (Index(3), Term(2), Index(3));
+        message.body = raft::Body::Append { prev_index, prev_term, commit, entries };
+        let parcel = Parcel::Raft { shard, message };
+        let input = Bytes::from(encoded(&parcel));
+        let received = Parcel::decode(input.clone());
+        assert_eq!(!input.is_unique(), is_kept, "an entry of {length} bytes");
+        assert_eq!(received, Ok(parcel));
+    }
+}
+
+#[test]
 fn reports_round_trip_up_to_their_limit_and_are_withheld_from_old_nodes() {
     use super::parcel::{Report, SUMMARY_BYTES_MAX};
     for length in [0, 1, SUMMARY_BYTES_MAX, SUMMARY_BYTES_MAX + 1] {
