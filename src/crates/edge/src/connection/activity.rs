@@ -1,9 +1,22 @@
-//! Counts the open streams of a connection, for its idle timeout.
+//! Counts the open streams of a connection, for its idle timeout, and aligns its keepalive checks.
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
+
+/// A keepalive check may be late by its interval divided by this.
+const SLACK_DIVISOR: u32 = 64;
+
+/// The end of a wait, rounded up to a time that other connections share. A wake-up of the core costs more
+/// than a ping. Larger steps would make calls wait behind more pings.
+pub(super) fn shared_due(now: Instant, wait: Duration) -> Instant {
+    let slack = (Instant(0) + wait / SLACK_DIVISOR).0;
+    // With powers of two, the steps of different waits coincide.
+    let step = 1 << slack.max(1).ilog2();
+    (now + wait).0.checked_next_multiple_of(step).map_or(Instant::MAX, Instant)
+}
 
 /// The number of open streams, and the time when the last one ended.
 pub(crate) struct Activity<E: Env> {
@@ -42,5 +55,25 @@ impl<E: Env> Drop for ActiveStream<E> {
         if streams.get() == 0 {
             last_end.set(env.now());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn many_connections_share_few_checks_and_none_is_early() {
+        let (wait, mut dues) = (Duration::from_secs(30), BTreeSet::new());
+        for now in (0..10_000).map(|connection| Instant(connection * 3001)) {
+            let due = shared_due(now, wait);
+            assert!(now + wait <= due && due <= now + wait + wait / SLACK_DIVISOR, "{now:?} {due:?}");
+            dues.insert(due);
+        }
+        assert!(dues.len() <= 2 * SLACK_DIVISOR as usize, "{} wake-ups", dues.len());
+        assert_eq!(shared_due(Instant(7), Duration::ZERO), Instant(7));
+        assert_eq!(shared_due(Instant(7), Duration::MAX), Instant::MAX);
     }
 }

@@ -61,7 +61,7 @@ use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
 use crate::http2::{Channel, NewStream, PausedSession, Session};
 use crate::store::Store;
 use crate::web::http2::{WebStreams, is_web};
-use activity::{ActiveStream, Activity};
+use activity::{ActiveStream, Activity, shared_due};
 use buffered::{Buffered, ReadOutcome};
 use graceful_close::close_gracefully;
 use placement::Placement;
@@ -200,7 +200,7 @@ where
             budget,
             activity: Activity::new(edge.env().clone(), now),
             backlog: backlog::Backlog::new(Rc::clone(&edge.served.backlog)),
-            keepalive: Keepalive::Idle(now + limits.keepalive_interval),
+            keepalive: Keepalive::Idle(shared_due(now, limits.keepalive_interval)),
             timer: Box::pin(edge.env().sleep(limits.handshake_timeout.min(limits.keepalive_interval))),
             methods: MethodCache::default(),
             drain_begun: Some(drain.begun()),
@@ -487,13 +487,13 @@ where
         }
         match self.keepalive {
             Keepalive::Idle(_) | Keepalive::PingSent(_) if std::mem::take(&mut self.transport.was_active) => {
-                self.keepalive = Keepalive::Idle(now + limits.keepalive_interval);
+                self.keepalive = Keepalive::Idle(shared_due(now, limits.keepalive_interval));
             }
             Keepalive::PingSent(_) => return false,
             Keepalive::Idle(_) if !session.has_client_settings() => {}
             Keepalive::Idle(_) => {
                 session.send_keepalive_ping();
-                self.keepalive = Keepalive::PingSent(now + limits.keepalive_timeout);
+                self.keepalive = Keepalive::PingSent(shared_due(now, limits.keepalive_timeout));
             }
         }
         true
