@@ -95,7 +95,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add(ordinarySet, historyScenarios, watchScenarios, readScenarios, writeScenarios, footprintScenarios,
 		restartScenarios, programScenarios)
 	add("limits", readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
-	add("cores", coreScenarios, tenantScenarios)
+	add("cores", coreScenarios, tenantScenarios, clientScenarios)
 	add("keyspaces", keyspaceScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
