@@ -34,6 +34,9 @@ const QUIET_CHECKS: u64 = 30;
 /// A heap gets huge pages above this size, which is well above that of an empty node.
 const SMALL_HEAP_BYTES: u64 = 16 << 20;
 const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
+/// An empty keyspace holds about 25 KiB. The rest covers the catalogs that its creation writes and sends,
+/// whose memory would be spread over huge pages that a quiet node cannot return.
+const SMALL_HEAP_BYTES_PER_KEYSPACE: u64 = 192 << 10;
 
 /// The interval between two checks of a small heap.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,6 +113,12 @@ pub fn limit_growth(settings: &Settings, budget: MemoryBudget) {
     drop(thread::Builder::new().name("heap-limit".into()).spawn(check));
 }
 
+fn small_heap_bytes(cores: u32) -> u64 {
+    SMALL_HEAP_BYTES
+        + u64::from(cores) * SMALL_HEAP_BYTES_PER_CORE
+        + heap_level::keyspaces() as u64 * SMALL_HEAP_BYTES_PER_KEYSPACE
+}
+
 /// Resumes huge pages when the heap has grown, or at once if it is prefaulted. A small node gets none.
 pub fn use_huge_pages(settings: &Settings, cores: u32) {
     if settings.node.heap_ready_bytes > 0 {
@@ -118,9 +127,8 @@ pub fn use_huge_pages(settings: &Settings, cores: u32) {
     if is_small_node(settings) {
         return;
     }
-    let small_bytes = SMALL_HEAP_BYTES + u64::from(cores) * SMALL_HEAP_BYTES_PER_CORE;
     let wait = move || {
-        while heap::anonymous_bytes().is_some_and(|bytes| bytes <= small_bytes) {
+        while heap::anonymous_bytes().is_some_and(|bytes| bytes <= small_heap_bytes(cores)) {
             thread::sleep(GROWTH_CHECK_INTERVAL);
         }
         heap::resume_huge_pages();

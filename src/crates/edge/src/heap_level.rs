@@ -2,9 +2,10 @@
 //! node's memory, and a burst of calls outruns the shrinking caches. A created keyspace that already holds
 //! much then gets nothing more.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 static IS_FULL: AtomicBool = AtomicBool::new(false);
+static KEYSPACES: AtomicUsize = AtomicUsize::new(0);
 
 /// Reports a measurement of the heap.
 pub fn set_full(is_full: bool) {
@@ -13,4 +14,14 @@ pub fn set_full(is_full: bool) {
 
 pub(crate) fn is_full() -> bool {
     IS_FULL.load(Ordering::Relaxed)
+}
+
+pub(crate) fn set_keyspaces(count: usize) {
+    KEYSPACES.store(count, Ordering::Relaxed);
+}
+
+/// The number of created keyspaces, which the size of an empty node depends on.
+#[must_use]
+pub fn keyspaces() -> usize {
+    KEYSPACES.load(Ordering::Relaxed)
 }

@@ -32,6 +32,7 @@ pub use ports::KeyspacePorts;
 
 use crate::Edge;
 use crate::etcd::served_keyspace::{ServedKeyspace, Tenant};
+use crate::heap_level;
 use crate::keyspace::Keyspace;
 use crate::meter::Meter;
 use crate::rate_limit::RateLimiters;
@@ -135,6 +136,7 @@ impl<E: Env, S: Store> Edge<E, S> {
             let (seen, catalog) = (store.health_version(), store.catalog());
             if revision != catalog.revision || retry_at.is_some_and(|at| at <= env.now()) {
                 revision = catalog.revision;
+                heap_level::set_keyspaces(catalog.keyspaces().all().len());
                 tenants.follow(&catalog, &self.inner.memory.rate_limiters, env.now());
                 tenants.bindings.follow(&catalog, env);
                 let are_bound = tenants.ports.follow(&self, &catalog);
