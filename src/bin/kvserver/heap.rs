@@ -38,9 +38,6 @@ const SMALL_HEAP_BYTES_PER_CORE: u64 = 4 << 20;
 /// whose memory would be spread over huge pages that a quiet node cannot return.
 const SMALL_HEAP_BYTES_PER_KEYSPACE: u64 = 192 << 10;
 
-/// The interval between two checks of a small heap.
-const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Below this `memory_bytes`, kept memory and huge pages could take a node beyond it.
 const SMALL_NODE_BYTES: u64 = 1 << 30;
 
@@ -89,14 +86,20 @@ pub fn trim_when_due(settings: &Settings) {
 }
 
 /// Shrinks the caches when the heap nears the node's memory, and an eighth later holds busy tenants back.
-pub fn limit_growth(settings: &Settings, budget: MemoryBudget) {
+/// Resumes huge pages when the heap has grown, except on a small node.
+pub fn follow_growth(settings: &Settings, cores: u32, budget: MemoryBudget) {
+    let is_small = is_small_node(settings);
     let memory = settings.memory_bytes(cgroup::memory_bytes) as usize;
-    let bytes_max = memory / 8 * if is_small_node(settings) { 5 } else { 6 };
+    let bytes_max = memory / 8 * if is_small { 5 } else { 6 };
     let full_bytes = (bytes_max + memory / 8).max(FULL_BYTES_MIN);
     let measure = || heap::anonymous_bytes().unwrap_or(0) as usize;
     let check = move || {
         loop {
             let mut bytes = measure();
+            // 0: the kernel does not report the size.
+            if !is_small && (bytes == 0 || bytes as u64 > small_heap_bytes(cores)) {
+                heap::resume_huge_pages();
+            }
             // Kept memory goes first.
             if bytes > bytes_max {
                 heap::trim();
@@ -119,28 +122,15 @@ fn small_heap_bytes(cores: u32) -> u64 {
         + heap_level::keyspaces() as u64 * SMALL_HEAP_BYTES_PER_KEYSPACE
 }
 
-/// Resumes huge pages when the heap has grown, or at once if it is prefaulted. A small node gets none.
-pub fn use_huge_pages(settings: &Settings, cores: u32) {
-    if settings.node.heap_ready_bytes > 0 {
-        return heap::resume_huge_pages();
-    }
-    if is_small_node(settings) {
-        return;
-    }
-    let wait = move || {
-        while heap::anonymous_bytes().is_some_and(|bytes| bytes <= small_heap_bytes(cores)) {
-            thread::sleep(GROWTH_CHECK_INTERVAL);
-        }
-        heap::resume_huge_pages();
-    };
-    // If no thread can be started, the node fails to start as well, and reports the reason.
-    drop(thread::Builder::new().name("heap-growth".into()).spawn(wait));
-}
-
-/// Prefaults the heap in the background, if there is memory to spare.
+/// If the settings ask for a prefaulted heap: resumes huge pages, and prefaults it in the background if there
+/// is memory to spare.
 pub fn make_ready(settings: &Settings) {
     let bytes = settings.node.heap_ready_bytes;
-    if bytes == 0 || !has_spare_memory(settings) {
+    if bytes == 0 {
+        return;
+    }
+    heap::resume_huge_pages();
+    if !has_spare_memory(settings) {
         return;
     }
     let prefault = move || {

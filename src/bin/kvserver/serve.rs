@@ -114,7 +114,6 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
         tracing::warn!("{risk}");
     }
     tune::warn_at_start(&settings);
-    heap::use_huge_pages(&settings, cores);
     heap::make_ready(&settings);
     heap::trim_when_due(&settings);
     let files = OpenFiles::new(&settings, cores.into()).with_lanes(&settings, lanes);
@@ -130,7 +129,7 @@ pub fn run(mut setup: Setup, options: Options, host: Host) -> Result<(), Exit> {
         exit_text: recover::exit_text,
     };
     let mut node = NodeConfig::new(settings, cores);
-    heap::limit_growth(&node.settings, node.budget.clone());
+    heap::follow_growth(&node.settings, cores, node.budget.clone());
     node.recovery = recovery;
     node.planted = options.planted;
     node.keyspaces_max =
