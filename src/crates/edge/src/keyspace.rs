@@ -145,17 +145,19 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     }
 
     /// Like [`Self::wait_for_share`], before a request has had any effect. It is refused at its deadline.
-    async fn admit(&self, cost: Cost, deadline: Instant) -> Result<(), KeyspaceError> {
-        let env = &self.0.env;
-        let Some(turn) = self.0.account.as_ref().and_then(|it| it.admit(cost, env.now())) else {
-            return Ok(());
-        };
-        let late = async {
-            env.sleep(deadline.since(env.now())).await;
-            None
-        };
-        let admitted = Box::pin(or(turn, late)).await;
-        admitted.ok_or_else(|| KeyspaceError::Failed(Failure::of(FailureKind::Overloaded)))
+    /// Returns the time of the wait.
+    async fn admit(&self, cost: Cost, deadline: Instant) -> Result<Duration, KeyspaceError> {
+        let (env, began) = (&self.0.env, self.0.env.now());
+        if let Some(turn) = self.0.account.as_ref().and_then(|account| account.admit(cost, began)) {
+            let late = async {
+                env.sleep(deadline.since(began)).await;
+                None
+            };
+            let refusal = || KeyspaceError::Failed(Failure::of(FailureKind::Overloaded));
+            Box::pin(or(turn, late)).await.ok_or_else(refusal)?;
+            return Ok(env.now().since(began));
+        }
+        Ok(Duration::ZERO)
     }
 
     /// The last change that this core has answered.
@@ -273,12 +275,12 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         &self,
         query: Query,
         consistency: Consistency,
-        wait_until: Instant,
+        mut wait_until: Instant,
         deadline: Instant,
     ) -> Outcome<Answer> {
-        // The renewal of a lease waits for this check.
-        if !matches!(query, Query::CheckLeases { .. }) {
-            self.admit(Cost::of_call(0), deadline).await?;
+        // Renewals of leases, quotas and operators depend on these.
+        if !matches!(query, Query::CheckLeases { .. } | Query::Summary) {
+            wait_until = deadline.min(wait_until + self.admit(Cost::of_call(0), deadline).await?);
         }
         let served = self.read_now(query, consistency, wait_until, deadline).await?;
         let bytes = served.value.weight();

@@ -361,9 +361,9 @@ mod tests {
         for (pause_us, is_heavy) in [(550, false), (450, true)] {
             let queue = FairQueue::default();
             let account = queue.account(ShardId(1));
-            let times = (0..1000).map(|call| NOW + Duration::from_micros(call * pause_us));
+            let times = (0..1000_u64).map(|call| NOW + Duration::from_micros(call * pause_us));
             times.clone().for_each(|now| account.charge(PART, now));
-            let end = times.last().expect("there are calls");
+            let end = times.clone().next_back().expect("there are calls");
             assert_eq!(account.is_heavy(end), is_heavy);
             assert_eq!(queue.slice(end) > SHORT_SLICE, is_heavy, "its own start does not shorten the slices");
         }

@@ -233,7 +233,7 @@ impl LeaseClock {
 
     fn read(&mut self, now: Instant) -> Duration {
         let planned = self.sleeps_until.map_or(Duration::ZERO, |until| until.since(self.read_at));
-        self.elapsed += now.since(self.read_at).min(planned + GAP_MAX);
+        self.elapsed += now.since(self.read_at).min(planned.max(GAP_MAX));
         self.read_at = now;
         self.elapsed
     }

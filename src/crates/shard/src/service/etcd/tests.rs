@@ -78,7 +78,7 @@ impl Leader {
             }
         }
         self.serve(Etcd::advance);
-        self.serve(Etcd::run_reads);
+        self.serve(|etcd, cx| _ = etcd.run_reads(Cost::MAX, cx));
         let body = |(_, parcel)| {
             let Parcel::Reply(reply) = parcel else { panic!("not a reply") };
             let call::Body::Ordered(body) = reply.outcome.expect("no call fails").body else {

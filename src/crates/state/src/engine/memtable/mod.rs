@@ -171,6 +171,7 @@ impl Memtable {
     /// all appended ones. Only [`Self::get_key_value`] and [`Self::iter_from`] are sure to find it.
     pub(crate) fn append(&mut self, key: &[u8], record: Record) {
         if self.appended.last().is_some_and(|last| last.key.as_slice() >= key) {
+            debug_assert!(self.get_key_value(key).is_none(), "a key is appended twice");
             return self.set(key, record);
         }
         self.memory_bytes += size_of::<Cell>() + Key::shared_bytes(key) + record.memory_bytes();
