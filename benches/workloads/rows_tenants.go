@@ -1,4 +1,4 @@
-// Keyspaces: their idle cost, and their effect on each other. All rows have three nodes.
+// Keyspaces: their idle cost, and their effect on each other.
 
 package main
 
@@ -20,6 +20,8 @@ const (
 	secondCluster    = "second cluster"
 	lightPuts        = "--workload put --keys 100 --value-size 100 --rate 100"
 	saturatingWrites = "--workload put --keys 100000 --value-size 4096 --in-flight 96"
+	largeLists       = "--workload scan --keys 10000 --scan-length 500 --in-flight 32"
+	watchedWrites    = "--keys 10000 --value-size 1024 --in-flight 16 --watchers 500"
 )
 
 var tenantScenarios = []scenario{
@@ -32,16 +34,19 @@ var tenantScenarios = []scenario{
 		row{name: "keyspaces-memory", title: "added by # idle keyspaces",
 			cost: costMemory, oursOnly: true, run: idleKeyspaces}),
 	tenantScenario("tenants-8", 8),
-	neighbourScenario("lists", "--workload scan --keys 10000 --scan-length 500 --in-flight 32"),
-	neighbourScenario("writes", saturatingWrites),
-	neighbourScenario("watchers", "--keys 10000 --value-size 1024 --in-flight 16 --watchers 500"),
+	neighbourScenario("lists", largeLists, 2),
+	neighbourScenario("writes", saturatingWrites, 2),
+	neighbourScenario("watchers", watchedWrites, 2),
+	neighbourScenario("lists", largeLists, 0),
+	neighbourScenario("writes", saturatingWrites, 0),
+	neighbourScenario("watchers", watchedWrites, 0),
 }
 
 var keyspaceScenarios = []scenario{
 	manyKeyspaces(row{name: "keyspaces-busy", title: "100 puts a second to # keyspaces, one saturated",
 		cost: costLongest, oursOnly: true, run: busyKeyspace}),
 	tenantScenario("tenants-30", 30),
-	neighbourScenario("nothing", ""),
+	neighbourScenario("nothing", "", 2),
 	{followers: 2, args: "--cores 2", keyspaces: true, pause: 2,
 		load: func(t *trial) error { return t.createKeyspaces(2) },
 		rows: []row{{name: "keyspaces-two", title: "one of two saturated keyspaces",
@@ -198,9 +203,14 @@ func tenants(t *trial) (sample, error) {
 
 // neighbourScenario measures a light keyspace on the core of a busy one. In the control run the light load
 // goes to a second cluster, which shows the cost of sharing only the host. Both runs start both clusters.
-func neighbourScenario(name, busyFlags string) scenario {
+// Three nodes take turns on the first CPU, so their calls also wait for the kernel. A single node has it alone.
+func neighbourScenario(name, busyFlags string, followers int) scenario {
+	prefix, title := "neighbour-", "100 puts a second beside "+name
+	if followers == 0 {
+		prefix, title = "single-", title+", one node"
+	}
 	load := func(t *trial) error {
-		if _, err := t.startCluster(scenario{followers: 2}); err != nil {
+		if _, err := t.startCluster(scenario{followers: followers}); err != nil {
 			return err
 		}
 		if err := t.createKeyspaces(2); err != nil {
@@ -225,10 +235,9 @@ func neighbourScenario(name, busyFlags string) scenario {
 		return t.beside(t.keyspaces.urls[0], busyFlags+spread, measure)
 	}
 	return scenario{
-		followers: 2, args: "--cores 1", control: secondCluster, controlArgs: "--cores 1", keyspaces: true,
+		followers: followers, args: "--cores 1", control: secondCluster, controlArgs: "--cores 1", keyspaces: true,
 		load: load, pause: 2,
-		rows: []row{{name: "neighbour-" + name, title: "100 puts a second beside " + name,
-			cost: costP99, run: run}},
+		rows: []row{{name: prefix + name, title: title, cost: costP99, run: run}},
 	}
 }
 
