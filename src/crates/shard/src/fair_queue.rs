@@ -195,10 +195,14 @@ impl FairQueue {
         accounts.retain(|group, used| keep(*group, &Account { queue: self.clone(), used: Rc::clone(used) }));
     }
 
+    /// Whether a light keyspace is active.
+    pub(crate) fn has_light(&self, now: Instant) -> bool {
+        self.0.lights.get()[0].1.is_some_and(|at| now.since(at) < MEMORY)
+    }
+
     /// The work that heavy keyspaces may do between two polls.
     pub(crate) fn slice(&self, now: Instant) -> Cost {
-        let has_light = self.0.lights.get()[0].1.is_some_and(|at| now.since(at) < MEMORY);
-        Cost(self.0.short_slice.get().0 * if has_light { 1 } else { LONG_SLICE_FACTOR })
+        Cost(self.0.short_slice.get().0 * if self.has_light(now) { 1 } else { LONG_SLICE_FACTOR })
     }
 
     /// Begins the slices while work waits. Runs as long as the core.

@@ -508,6 +508,7 @@ impl<E: Env> Runner<E> {
 
         let resumes = core.shards.are_held_back() && !std::mem::replace(&mut core.is_resuming, true);
 
+        self.storage.set_shared(core.shards.fair_queue.has_light(now));
         let (end, is_idle) = (core.end.take().or(out.end), core.is_idle());
         drop(core);
         out.reads.into_iter().for_each(|read| self.read_log(read));

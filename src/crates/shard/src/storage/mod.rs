@@ -157,6 +157,11 @@ impl<E: Env> Storage<E> {
         self.shared.env.spawn(deletion::run(Rc::clone(&self.shared), shard));
     }
 
+    /// Shortens the steps of jobs while a light keyspace is active.
+    pub(crate) fn set_shared(&self, is_shared: bool) {
+        self.shared.pace.set_shared(is_shared);
+    }
+
     /// Whether jobs run or are expected, so that the core has to check for due ones often.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
         now < self.busy_until.get()

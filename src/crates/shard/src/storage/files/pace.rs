@@ -20,6 +20,8 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 /// The steps of a job with a debt are longer by this factor, and those of an urgent one by the second.
 const DEBT_STEPS: u32 = 20;
 const URGENT_STEPS: u32 = 8;
+/// The greatest factor while a light keyspace is active. Such a step is as long as a short slice.
+const SHARED_STEPS_MAX: u32 = 5;
 /// More jobs take shorter steps, because a call may wait for a step of each.
 const LONG_STEP_JOBS_MAX: usize = 6;
 /// The pause of a job with a debt. Unlike a yield, it lets the executor poll for IO.
@@ -31,6 +33,7 @@ pub(crate) struct Pace {
     jobs: Cell<usize>,
     debt: Cell<u64>,
     is_urgent: Cell<bool>,
+    is_shared: Cell<bool>,
     /// Since when applying waits.
     waits_since: Cell<Option<Instant>>,
     checked_at: Cell<Instant>,
@@ -41,13 +44,19 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) fn new(settings: Snapshots) -> Self {
-        let (jobs, debt, is_urgent, waits_since, checked_at, resumed_at, waited) = Default::default();
-        Self { settings, jobs, debt, is_urgent, waits_since, checked_at, resumed_at, waited }
+        let (jobs, debt, is_urgent, is_shared, waits_since, checked_at, resumed_at, waited) =
+            Default::default();
+        Self { settings, jobs, debt, is_urgent, is_shared, waits_since, checked_at, resumed_at, waited }
     }
 
     /// Sets whether a caller, another core or a full disk waits for the jobs.
     pub(crate) fn set_urgent(&self, is_urgent: bool) {
         self.is_urgent.set(is_urgent);
+    }
+
+    /// Sets whether a light keyspace is active, whose calls would wait for long steps.
+    pub(crate) fn set_shared(&self, is_shared: bool) {
+        self.is_shared.set(is_shared);
     }
 
     /// Records bytes that were added to a memtable.
@@ -101,7 +110,7 @@ impl<'a, E: Env> TimeSlice<'a, E> {
     /// Records processed bytes. Pauses if the slice has used up its time, or its bytes, as a clock may stand
     /// still.
     pub(crate) async fn worked(&mut self, bytes: usize) {
-        let Pace { settings, jobs, debt, is_urgent, .. } = &**self.pace;
+        let Pace { settings, jobs, debt, is_urgent, is_shared, .. } = &**self.pace;
         debt.set(debt.get().saturating_sub(bytes as u64));
         self.bytes += bytes;
         let (steps, rest) = match (debt.get(), is_urgent.get()) {
@@ -109,6 +118,7 @@ impl<'a, E: Env> TimeSlice<'a, E> {
             (0, true) => (URGENT_STEPS, settings.rest),
             (0, false) => (1, settings.rest_calm),
         };
+        let steps = if is_shared.get() { steps.min(SHARED_STEPS_MAX) } else { steps };
         let steps = steps.div_ceil(jobs.get().div_ceil(LONG_STEP_JOBS_MAX) as u32);
         let is_over = self.bytes >= settings.step_bytes * steps as usize
             || self.env.now().since(self.began) >= settings.step_time * steps;
