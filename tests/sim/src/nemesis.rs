@@ -17,7 +17,7 @@ use distribkv_base::ids::NodeId;
 use crate::cluster::{Cluster, EXIT_UNTRUSTED_DISK, Ending};
 use crate::corruption::{Corruption, SilentLoss, corrupt};
 use crate::disk::{Crash, Fault, Kind, Stall};
-use crate::executor::WorldHandle;
+use crate::executor::{WorldHandle, WorldTime};
 use crate::network::LinkState;
 use crate::old_copy::OldCopy;
 use crate::outage::Outage;
@@ -80,6 +80,8 @@ pub struct Nemesis {
     fills_disks: bool,
     /// The outage that the next fault completes.
     outage: Option<Outage>,
+    /// The end of the last fault of the network, at which all links are healed.
+    pub(crate) network_heals_at: WorldTime,
     /// The nodes that outages have damaged.
     damaged: BTreeSet<NodeId>,
     /// The node whose disk was wiped or corrupted last. Only clusters of three or more nodes have one.
@@ -119,6 +121,7 @@ impl Nemesis {
             has_clock_jumped: false,
             fills_disks: false,
             outage: None,
+            network_heals_at: WorldTime(0),
             damaged: BTreeSet::new(),
             victim: None,
             has_corruption: false,
@@ -407,7 +410,8 @@ impl Nemesis {
         self.heal_network_after(duration);
     }
 
-    fn heal_network_after(&self, duration: Duration) {
+    fn heal_network_after(&mut self, duration: Duration) {
+        self.network_heals_at = self.network_heals_at.max(self.world.time() + duration);
         let cluster = self.cluster.clone();
         self.world.after(duration, move || cluster.heal_network());
     }

@@ -380,7 +380,8 @@ impl Run {
         if others.len() < 3 || self.operator.is_some() {
             return Ok(());
         }
-        self.run_checked(3 * election)?;
+        let until_healed = self.nemesis.network_heals_at.0.saturating_sub(self.world.time().0);
+        self.run_checked(Duration::from_micros(until_healed).max(3 * election))?;
         let absent = others.remove(random.index(others.len()));
         self.cluster.partition(&[absent], &others);
         for _ in 0..REST_TIMEOUTS_MAX {
