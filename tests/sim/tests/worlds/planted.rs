@@ -11,19 +11,19 @@ const TRIES: u64 = 150;
 /// The faults, each with the first seed to try.
 const PLANTED: [(&str, u64); 35] = [
     ("HeaderDamageIgnored", 178),
-    ("ReachIgnored", 419),
+    ("ReachIgnored", 428),
     ("SummariesOmitted", 8),
     ("FragmentsDropped", 121),
     ("EntriesNeverCopied", 121),
     ("ReplyFromDeposedLeader", 4),
     ("ResentWithoutAnswer", 8),
-    ("RepeatsAdmitted", 65),
+    ("RepeatsAdmitted", 87),
     ("ReadBeforeApplied", 38),
     ("ReadServedByAnyNode", 6),
     ("AcknowledgeBeforeWrite", 9),
-    ("OwnCopyCountedEarly", 27),
+    ("OwnCopyCountedEarly", 33),
     ("ReadBeforeFirstCommit", 10),
-    ("CommitBeyondMatch", 42),
+    ("CommitBeyondMatch", 67),
     ("SessionsLostOnRestart", 1),
     ("WipedVotesInForgottenTerm", 223),
     ("StartRecordedAfterWelcome", 1),
@@ -40,7 +40,7 @@ const PLANTED: [(&str, u64); 35] = [
     ("AppendNotIdempotent", 3),
     ("RecoveryActsOnUnsynced", 749),
     ("CutNotRecorded", 1),
-    ("CompletedBeforeWrite", 84),
+    ("CompletedBeforeWrite", 97),
     ("BlockRewritten", 201),
     ("ClerkNotExecutedAfterLostSending", 3),
     ("ClerkResendWithNewSequence", 3),
@@ -57,24 +57,24 @@ const OF_KEYSPACE: [(&str, u64); 8] = [
     ("CompactedHistoryServed", 1),
     ("LeaseCheckedOnlyBeforeProposal", 1),
     ("LeaseRevokedEarlyAfterFailover", 3),
-    ("LeaseNeverExpiresInSleep", 1),
+    ("LeaseNeverExpiresInSleep", 2),
 ];
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 9)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 10)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
-    ("EarlierSettlingAccepted", 95),
-    ("StaleMemberList", 2),
+    ("EarlierSettlingAccepted", 123),
+    ("StaleMemberList", 5),
     ("MembershipNotWritten", 1),
     ("RestampOmitted", 1),
     ("StampAcknowledgedEarly", 1),
     ("ChangeBeforeStampQuorum", 2),
     ("ReplicaIdUnchecked", 1),
-    ("ForgetfulKeepsId", 53),
+    ("ForgetfulKeepsId", 54),
     ("LearnerCounted", 1),
     ("VoterDroppedAtOnce", 1),
 ];
