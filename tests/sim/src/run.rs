@@ -1,7 +1,7 @@
 //! One simulator run: a cluster under fault injection, then healed, then checked.
 //!
 //! ```text
-//! boot ─► workload and faults ─► heal ─► wait for convergence ─► check the history ─► rest ─► check the directories
+//! boot ─► workload and faults ─► heal ─► converge ─► check the history ─► rest ─► check the directories
 //! ```
 
 use std::fmt;
@@ -184,11 +184,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     }
     let report = Report {
         trace_hash: run.world.trace().hash(),
-        operations: workload.with_history(|history| history.operations().len())
-            + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
-            + run.tenants.as_ref().map_or(0, TenantWorkload::operations)
-            + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
-            + run.access.as_ref().map_or(0, AccessWorkload::operations),
+        operations: count_operations(&run, &workload),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
@@ -198,6 +194,14 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     }
     run.verify_data_dirs()?;
     Ok(report)
+}
+
+fn count_operations(run: &Run, workload: &Workload) -> usize {
+    workload.with_history(|history| history.operations().len())
+        + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
+        + run.tenants.as_ref().map_or(0, TenantWorkload::operations)
+        + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
+        + run.access.as_ref().map_or(0, AccessWorkload::operations)
 }
 
 fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {

@@ -15,7 +15,7 @@ pub enum KeyspaceFault {
     Refused(String),
     #[error("{0} runs a version without keyspaces: upgrade it first. Nothing was changed")]
     NotUpgraded(String),
-    #[error("node {0} runs a version without rate limits: upgrade it first. Nothing was changed")]
+    #[error("node {0} runs a version without limits and weights: upgrade it first. Nothing was changed")]
     NoRateLimits(u32),
     #[error(
         "keyspace {0} has every change but its rate limits, which may not be set: {1}. Set them with \

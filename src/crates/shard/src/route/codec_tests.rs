@@ -141,12 +141,6 @@ fn parcels() -> Vec<Parcel> {
             from: NodeId(2),
             lag: Duration::from_millis(250),
         }),
-        hint(HintKind::Sleep { round: Round { term: Term(3), number: 4 }, commit: Index(5) }),
-        hint(HintKind::Asleep(Round { term: Term(3), number: 4 })),
-        hint(HintKind::Wake { silence: Duration::from_millis(350) }),
-        hint(HintKind::DeferCommits),
-        hint(HintKind::AnnounceCommits),
-        hint(HintKind::Alive { incarnation: 6 }),
         Parcel::LeaseTimes(super::parcel::LeaseTimes {
             shard: ShardId(8),
             from: NodeId(2),
@@ -171,7 +165,19 @@ fn parcels() -> Vec<Parcel> {
     ];
     parcels.extend(kinds().map(failed));
     parcels.extend(etcd_parcels());
+    parcels.extend(hints());
     parcels
+}
+
+fn hints() -> Vec<Parcel> {
+    vec![
+        hint(HintKind::Sleep { round: Round { term: Term(3), number: 4 }, commit: Index(5) }),
+        hint(HintKind::Asleep(Round { term: Term(3), number: 4 })),
+        hint(HintKind::Wake { silence: Duration::from_millis(350) }),
+        hint(HintKind::DeferCommits),
+        hint(HintKind::AnnounceCommits),
+        hint(HintKind::Alive { incarnation: 6 }),
+    ]
 }
 
 fn encoded(parcel: &Parcel) -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! When a replica is idle, and what its parts do when it falls asleep or wakes; see [`crate::replica::sleep`].
+//! When a replica is idle, and what its parts do when it sleeps or wakes; see [`crate::replica::sleep`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;

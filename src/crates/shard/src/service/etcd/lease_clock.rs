@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A lease may live longer than its time to live, never shorter. A new leader restarts the time of every
 //!   lease. Time in which this process was stopped does not count: KeepAlives may still be unread.
-//! - The planned time of a sleep of the group counts, although it may hide such a stop. So a sleep takes at most
-//!   half of the remaining time of each lease.
+//! - The planned time of a sleep of the group counts, although it may hide such a stop. So a sleep takes
+//!   at most half of the remaining time of each lease.
 //! - After a planned transfer, the restarted time is shortened to the previous leader's time, unless
 //!   this leader has granted or renewed the lease, or reported its time to a client.
 //! - A lease does not expire while a Revoke of its id is in the log and not applied. A second Revoke could
