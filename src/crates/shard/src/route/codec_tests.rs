@@ -99,12 +99,11 @@ fn etcd_parcels() -> impl Iterator<Item = Parcel> {
 /// One parcel of each kind and detail.
 fn parcels() -> Vec<Parcel> {
     let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
-    let status = raft::QuorumStatus::Whole;
     let message = raft::Message {
         from: NodeId(1),
         to: NodeId(2),
         term: Term(5),
-        voice: status,
+        voice: raft::QuorumStatus::Whole,
         envelope: <_>::default(),
         body,
     };
