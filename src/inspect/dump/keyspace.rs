@@ -47,6 +47,9 @@ pub(super) fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
             .number("keys", import.keys.len() as u64)
             .number("leases", import.leases.len() as u64),
         Ok(Command::Close) => named("close"),
+        Ok(Command::Mirror(command)) => {
+            named("mirror").hex("source", command.source).number("epoch", command.epoch)
+        }
         Ok(Command::Advance { revision }) => named("advance").number("revision", revision.0),
         Ok(Command::Alarm { alarm, is_raised }) => {
             named("alarm").hex("member", alarm.member).text("raised", is_raised)

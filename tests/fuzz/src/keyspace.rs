@@ -8,7 +8,7 @@ use distribkv_state::engine::table::EntryRef;
 use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
 use distribkv_state::kv::{Config, Limits};
 use distribkv_state::mvcc::{
-    Answer, Command, Progress, Refusal, State, decode_outcome, describe, encode_outcome,
+    Answer, Command, MirrorStatus, Progress, Refusal, State, decode_outcome, describe, encode_outcome,
 };
 
 /// Runs one input.
@@ -24,6 +24,9 @@ pub fn run(mut data: &[u8]) {
             let mut encoded = Vec::new();
             encode_outcome(&outcome, &mut encoded);
             assert_eq!(encoded, piece, "an outcome has one encoding");
+        }
+        if let Ok(status) = MirrorStatus::decode(Bytes::copy_from_slice(piece)) {
+            assert_eq!(status.encode(), piece, "a status has one encoding");
         }
         if let Ok(command) = Command::decode(Bytes::copy_from_slice(piece)) {
             let mut encoded = Vec::new();

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 11] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 12] = [$(Self::$group,)*];
         }
     };
 }
@@ -351,6 +351,31 @@ planted_bugs! {
         SwitchedBeforeClosing,
         /// A restored keyspace continues above the file, but not above its previous group.
         RestoreRepeatsRevisions,
+    }
+    /// Bugs of mirrors.
+    MIRROR {
+        /// A mirror takes revisions that do not follow its own.
+        MirrorRevisionSkipped,
+        /// A mirror does not skip the revisions that it has.
+        MirrorRevisionAppliedTwice,
+        /// A mirror accepts the commands of an earlier epoch.
+        MirrorOldEpochAccepted,
+        /// The leases of a mirror run, and it accepts their revokes.
+        MirrorExpiresLease,
+        /// A fence copies no leases, so the mirror lacks new ones without keys.
+        MirrorLeaseWithoutKeysLost,
+        /// The final revision is read before the source is fenced.
+        MirrorEndReadBeforeFence,
+        /// The source is opened before the seal is removed.
+        MirrorSourceOpenedBeforeUnseal,
+        /// A mirror answers linearizable reads.
+        MirrorServesLinearizableRead,
+        /// A watch from the base is served, although its events are missing.
+        MirrorWatchFromBaseServed,
+        /// A later load keeps the keys that the source has deleted.
+        MirrorReloadKeepsDeletedKey,
+        /// A forced promotion continues the source's revisions.
+        MirrorForcedWithoutJump,
     }
     /// Bugs of the storage engine.
     STORAGE {

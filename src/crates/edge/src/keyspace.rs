@@ -20,8 +20,8 @@ use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 use distribkv_shard::route::etcd::{self, After, Body, Question, Request};
 use distribkv_state::mvcc::{
-    Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId, Query,
-    Refusal, WORK_MAX,
+    Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId,
+    MirrorQuery, Query, Refusal, WORK_MAX,
 };
 use futures_lite::future::or;
 
@@ -29,7 +29,7 @@ use crate::store::Store;
 
 pub use distribkv_shard::route::etcd::LeaseTime;
 
-/// The pause before an overloaded leader gets a change again.
+/// The pause before an overloaded leader gets a change again, or a mirror gets a client's call again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// A larger answer waits for its share of the core before it is encoded. Its memory is reserved.
@@ -249,19 +249,29 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     }
 
     async fn propose(&self, command: &Command, deadline: Instant) -> Outcome<Answer> {
-        let outcome = loop {
-            match self.call(Request::Change(command.clone()), deadline).await {
-                Err(Failure { kind: FailureKind::Overloaded, .. })
-                    if self.0.env.now() + 4 * OVERLOAD_PAUSE < deadline => {}
-                outcome => break outcome,
+        loop {
+            let served = served(self.call(Request::Change(command.clone()), deadline).await);
+            let outcome = served.and_then(|served| served.try_map(|body| self.answer_of_change(body)));
+            let is_temporary = match &outcome {
+                Err(KeyspaceError::Failed(failure)) => failure.kind == FailureKind::Overloaded,
+                Err(KeyspaceError::Refused(Refusal::Mirror)) => !command.is_for_mirrors(),
+                _ => false,
+            };
+            if !is_temporary || !self.has_time_to_repeat(deadline) {
+                return outcome;
             }
             self.0.env.sleep(OVERLOAD_PAUSE).await;
-        };
-        served(outcome)?.try_map(|body| {
-            let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
-            self.note_change(index);
-            outcome.map_err(KeyspaceError::Refused)
-        })
+        }
+    }
+
+    fn answer_of_change(&self, body: Body) -> Result<Answer, KeyspaceError> {
+        let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
+        self.note_change(index);
+        outcome.map_err(KeyspaceError::Refused)
+    }
+
+    fn has_time_to_repeat(&self, deadline: Instant) -> bool {
+        self.0.env.now() + 4 * OVERLOAD_PAUSE < deadline
     }
 
     /// Executes a query. A stale one waits briefly for the changes that this core has answered, so that a
@@ -279,10 +289,20 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         deadline: Instant,
     ) -> Outcome<Answer> {
         // Renewals of leases, quotas and operators depend on these.
-        if !matches!(query, Query::CheckLeases { .. } | Query::Summary) {
+        if !matches!(
+            query,
+            Query::CheckLeases { .. } | Query::Summary | Query::Mirror(MirrorQuery::Status(_))
+        ) {
             wait_until = deadline.min(wait_until + self.admit(Cost::of_call(0), deadline).await?);
         }
-        let served = self.read_now(query, consistency, wait_until, deadline).await?;
+        let served = loop {
+            match self.read_now(&query, consistency, wait_until, deadline).await {
+                // As in an election, the call waits for the promotion.
+                Err(KeyspaceError::Refused(Refusal::Mirror)) if self.has_time_to_repeat(wait_until) => {}
+                outcome => break outcome?,
+            }
+            self.0.env.sleep(OVERLOAD_PAUSE).await;
+        };
         let bytes = served.value.weight();
         if bytes > UNSHARED_ANSWER_BYTES_MAX {
             self.wait_for_share(Cost::of_encoding(bytes)).await;
@@ -294,7 +314,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     async fn read_now(
         &self,
-        query: Query,
+        query: &Query,
         mut consistency: Consistency,
         wait_until: Instant,
         deadline: Instant,
@@ -327,10 +347,10 @@ impl<E: Env, S: Store> Keyspace<E, S> {
                 After::AppliedWithin(index?, wait())
             }
             // A replica that lags behind this core's changes would delay every page.
-            Consistency::Stale if continues_pin(&query) => After::AppliedOrTimeout(Index(0)),
+            Consistency::Stale if continues_pin(query) => After::AppliedOrTimeout(Index(0)),
             Consistency::Stale => After::AppliedOrTimeout(self.0.changed.get()),
         };
-        let answering = self.call(Request::Read { query, after }, deadline);
+        let answering = self.call(Request::Read { query: query.clone(), after }, deadline);
         served(answering.await)?.try_map(read_answer)
     }
 

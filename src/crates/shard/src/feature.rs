@@ -27,6 +27,8 @@ pub enum Feature {
     RateLimits = 11,
     /// Sleeping groups, deferred commits, idle links, and the weights of keyspaces.
     Scheduling = 12,
+    /// The commands of mirrors, and the trailers with their records.
+    Mirrors = 13,
 }
 
 impl Feature {

@@ -41,7 +41,7 @@ impl Requirement {
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
-            | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits)
+            | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
@@ -97,10 +97,8 @@ impl Method {
         use EtcdMethod::*;
         match self {
             Self::Unary(unary) => {
-                matches!(
-                    unary,
-                    Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify | Unary::ExportSettings
-                )
+                matches!(unary, Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
+                    || matches!(unary, Unary::ExportSettings | Unary::Mirror)
             }
             Self::Scan
             | Self::Pipeline

@@ -1,6 +1,7 @@
 //! The parts of a request that its audit line shows. Fields are chosen by name, so no secret is among them.
 
 use distribkv_client::wire::{etcdserverpb as pb, v1};
+use distribkv_state::mvcc::{Command, Step};
 use prost::Message;
 
 use super::line::shortened;
@@ -39,6 +40,7 @@ impl Request {
             Method::Unary(Unary::ChangeMembers) => of_native_member(decode(message)?),
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
             Method::Unary(Unary::SetRateLimits) => decode(message).map(of_rate_limits),
+            Method::Unary(Unary::Mirror) => decode(message).map(of_mirror),
             Method::Unary(Unary::SetCertificate) => {
                 let v1::SetCertificateRequest { keyspace, user, allowed } = decode(message)?;
                 let request = named(&user).with(if allowed { "allow" } else { "deny" });
@@ -145,6 +147,30 @@ fn of_native_member(request: v1::ChangeMembersRequest) -> Option<Request> {
         Change::Promote(node) => member(node).with("promote"),
         Change::Remove(node) => member(node).with("remove"),
         Change::Update(new) => member(new.node_id).with(&format!("update to {}", new.peer_urls.join(","))),
+    })
+}
+
+fn of_mirror(request: v1::MirrorRequest) -> Request {
+    use v1::mirror_request::Call;
+    let step = match request.call {
+        Some(Call::SetUsers(_)) => return Request::default().with("copy users"),
+        Some(Call::Command(command))
+            if let Ok(Command::Mirror(command)) = Command::decode(command.clone()) =>
+        {
+            Some(command.step)
+        }
+        _ => None,
+    };
+    Request::default().with(match step {
+        Some(Step::Begin { .. }) => "load",
+        Some(Step::Follow { .. }) => "follow",
+        Some(Step::Fence) => "begin or end a fence",
+        Some(Step::Seal { .. }) => "seal",
+        Some(Step::Promote { skipped: 0 }) => "promote",
+        Some(Step::Promote { .. }) => "promote by force",
+        Some(Step::Close { .. }) => "fence",
+        Some(Step::Reopen) => "unfence",
+        _ => return Request { is_routine: true, ..Request::default() },
     })
 }
 

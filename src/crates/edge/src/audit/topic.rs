@@ -42,7 +42,7 @@ impl Topic {
         use Unary::*;
         match method {
             ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
-            ChangeKeyspace | ImportKeys | SetRateLimits => Some(Self::Keyspaces),
+            ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,

@@ -71,6 +71,10 @@ pub(crate) fn of_refusal(refusal: Refusal) -> Status {
         Refusal::TooMany => limit("too many leases or alarms"),
         Refusal::TooMuchWork => limit("txn request examines too many keys: use fewer or smaller ranges"),
         Refusal::Closed => stopped(),
+        Refusal::Mirror | Refusal::Mismatch { .. } => {
+            let text = "the keyspace is a mirror or is fenced: see `kvctl mirror status`";
+            with_reason(Code::Unavailable, Reason::NoLeader, text)
+        }
         Refusal::NotPermitted => etcd(Code::PermissionDenied, "permission denied"),
     }
 }

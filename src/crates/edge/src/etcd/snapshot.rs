@@ -19,7 +19,7 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_shard::route::etcd::HISTORY_KEPT_FOR;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{
-    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Pin, PinnedRead, Position, value_length,
+    Answer, EventKind, EventsQuery, KeyRange, LeaseId, Pin, PinnedRead, Position, Refusal, value_length,
 };
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
@@ -36,6 +36,7 @@ use crate::etcd_snapshot::{Plan, SnapshotWriter};
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
 use crate::grpc::status::{Code, Status};
+use crate::keyspace::KeyspaceError;
 use crate::rate_limit::Cost;
 use crate::snapshot_turns::Turn;
 use crate::store::Store;
@@ -158,10 +159,14 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     async fn read(&mut self, read: PinnedRead) -> Result<Answer, SendError> {
+        Ok(self.try_read(read).await?.map_err(|error| self.call.status_of(&error))?)
+    }
+
+    async fn try_read(&mut self, read: PinnedRead) -> Result<Result<Answer, KeyspaceError>, SendError> {
         let (call, query) = (self.call, read.with(&self.pin));
         let reading =
-            async { call.read_long(query, Consistency::Stale).await.map_err(|it| call.status_of(&it)) };
-        Ok(self.answers.unless_gone(reading).await?.value)
+            async { Ok(call.read_long(query, Consistency::Stale).await.map(|served| served.value)) };
+        self.answers.unless_gone(reading).await
     }
 
     /// Sorts the keys from a place on. These are all of them, unless the disk is full.
@@ -191,9 +196,16 @@ impl<E: Env, S: Store> Export<'_, E, S> {
             let (keys, bytes_max) = (KeyRange::all(), PAGE_BYTES_MAX);
             let query = EventsQuery { from, keys, wants_previous: false, is_live: false, bytes_max };
             let keys = Arc::new([&query.keys].into_iter().collect());
-            let page = match self.read(PinnedRead::Events { query, keys }).await? {
-                Answer::Events(page) if page.next > from => page,
-                _ => return Err(error::mismatch().into()),
+            let page = match self.try_read(PinnedRead::Events { query, keys }).await? {
+                Ok(Answer::Events(page)) if page.next > from => page,
+                Ok(_) => return Err(error::mismatch().into()),
+                // A mirror lacks the events of its base. The keys are complete without them.
+                Err(KeyspaceError::Refused(Refusal::Compacted { compacted }))
+                    if compacted == self.revision.next() =>
+                {
+                    break;
+                }
+                Err(error) => return Err(self.call.status_of(&error).into()),
             };
             for event in page.events {
                 if event.kind == EventKind::Delete && event.kv.mod_revision == self.revision {

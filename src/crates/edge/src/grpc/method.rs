@@ -105,6 +105,8 @@ pub(crate) enum Unary {
     SetRateLimits,
     /// `distribkv.v1.Maintenance/ListRateLimits`.
     ListRateLimits,
+    /// `distribkv.v1.Maintenance/Mirror`.
+    Mirror,
     /// `distribkv.v1.Maintenance/Snapshot`.
     Snapshot,
     /// `grpc.health.v1.Health/Check`.
@@ -208,6 +210,7 @@ impl Method {
             "SetCertificate" => Some(Self::Unary(Unary::SetCertificate)),
             "SetRateLimits" => Some(Self::Unary(Unary::SetRateLimits)),
             "ListRateLimits" => Some(Self::Unary(Unary::ListRateLimits)),
+            "Mirror" => Some(Self::Unary(Unary::Mirror)),
             "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
             _ => None,
         }

@@ -87,7 +87,7 @@ impl Unchecked {
         if let Method::Etcd(_) = method {
             budget.widen();
             deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd::error::message_too_large);
-        } else if method == Method::Unary(Unary::ImportKeys) {
+        } else if matches!(method, Method::Unary(Unary::ImportKeys | Unary::Mirror)) {
             budget.widen();
             deframer.set_limit(edge.inner.options.etcd.import_bytes_max(), etcd::error::message_too_large);
         }
@@ -387,6 +387,7 @@ async fn serve_unary<E: Env, S: Store>(
         | Unary::ChangeMembers
         | Unary::ChangeKeyspace
         | Unary::ImportKeys
+        | Unary::Mirror
         | Unary::SetRateLimits
         | Unary::SetCertificate => None,
         Unary::ListKeyspaces | Unary::ListRateLimits | Unary::ExportSettings | Unary::ExportAccounts => {

@@ -229,7 +229,7 @@ pub(super) fn list_rate_limits<E: Env, S: Store>(
 }
 
 /// The request may arrive long after the check of its headers.
-async fn require_operator<E: Env, S: Store>(
+pub(super) async fn require_operator<E: Env, S: Store>(
     edge: &Edge<E, S>,
     caller: &Caller,
     deadline: Instant,

@@ -32,6 +32,7 @@ pub(super) mod health;
 pub(super) mod maintenance;
 mod keyspaces;
 mod members;
+mod mirror;
 pub(super) mod pipeline;
 pub(super) mod reflection;
 pub(super) mod scan;
@@ -80,6 +81,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::SetCertificate => Box::pin(keyspaces::set_certificate(edge, caller, message, deadline)).await,
         Unary::SetRateLimits => Box::pin(keyspaces::set_rate_limits(edge, caller, message, deadline)).await,
         Unary::ListRateLimits => keyspaces::list_rate_limits(edge, caller, message),
+        Unary::Mirror => Box::pin(mirror::answer(edge, caller, message, deadline)).await,
         Unary::ExportAccounts => Box::pin(settings::export_accounts(edge, caller, message, deadline)).await,
         Unary::ExportSettings => Box::pin(settings::export(edge, caller, message, deadline)).await,
         Unary::Snapshot => {

@@ -34,7 +34,7 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = Feature::Scheduling.minor();
+pub const LINK_MINOR: u16 = Feature::Mirrors.minor();
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;

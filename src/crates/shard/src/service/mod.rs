@@ -159,7 +159,7 @@ impl Service {
         }
     }
 
-    /// The answer to a change that must not be proposed, because the leases have used up their memory.
+    /// The answer to a change that must not be proposed, as in a mirror.
     pub(crate) fn refuse(&self, request: &Request, lease_bytes_max: usize) -> Option<CallResult> {
         let Self::Etcd(etcd) = self else { return None };
         etcd.refuse(demand::etcd_command(request)?, lease_bytes_max)

@@ -23,6 +23,7 @@
 mod certificates;
 mod change;
 mod codec;
+mod mirrored;
 mod parts;
 mod password;
 mod policy;

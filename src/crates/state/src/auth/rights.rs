@@ -213,6 +213,7 @@ impl<'a> Rights<'a> {
                 self.range(Action::Write, &KeyRange::all())
             }
             mvcc::Command::Alarm { .. } | mvcc::Command::Import(_) | mvcc::Command::Close => self.root(),
+            mvcc::Command::Mirror(_) => self.root(),
             mvcc::Command::Limited(_) => self.command(command.inner()),
         }
     }

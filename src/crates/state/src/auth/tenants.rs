@@ -30,8 +30,18 @@ pub struct Terms {
     pub may_divide: bool,
 }
 
+pub(super) fn check_cost(user: &User) -> Result<(), Refusal> {
+    let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
+    within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")
+}
+
 #[doc(hidden)]
 impl Policy {
+    /// Whether a created keyspace has a user with this name.
+    pub(super) fn has_tenant_user(&self, user: &str) -> bool {
+        self.tenants.values().any(|tenant| !tenant.users(|name| name == user).is_empty())
+    }
+
     #[must_use]
     pub fn is_operator(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.roles.contains(ROOT))
@@ -117,8 +127,7 @@ impl Policy {
             } else {
                 new.insert(name.clone());
             }
-            let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
-            within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")?;
+            check_cost(user)?;
         }
         let mut next = self.with_tenant(keyspace, accounts, terms)?;
         next.assign_certificates(Some(keyspace), &new, terms.sharing);
@@ -221,9 +230,7 @@ impl Change {
             && role == ROOT
             && user != ROOT
         {
-            let is_taken =
-                current.tenants.values().any(|tenant| !tenant.users(|name| name == user).is_empty());
-            require(current.is_operator(user) || !is_taken, Refusal::NameOfOperator)?;
+            require(current.is_operator(user) || !current.has_tenant_user(user), Refusal::NameOfOperator)?;
         }
         let Some(keyspace) = keyspace else { return self.apply(current) };
         if let Self::AddUser { user, .. } | Self::SetPassword { user, .. } = self {

@@ -126,6 +126,15 @@ impl Contents {
 
     /// Reads the live keys in order. As in etcd, a key whose lease is missing does not expire.
     pub fn keys(&self, read: ReadAt<'_>) -> impl Iterator<Item = Result<KeyValue, SnapshotError>> {
+        self.keys_of(read)
+    }
+
+    /// Like [`Self::keys`], with a reader that the iterator owns.
+    #[doc(hidden)]
+    pub fn keys_of(
+        &self,
+        read: impl Fn(u64, usize) -> std::io::Result<Vec<u8>>,
+    ) -> impl Iterator<Item = Result<KeyValue, SnapshotError>> {
         self.keys.iter().map(move |(key, (offset, length))| {
             let message = read(*offset, *length).map_err(SnapshotError::Read)?;
             let kv = version_of(decode(message.into(), "a key")?);

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::mirror::MirrorStatus;
 pub use super::request::KeyValue;
 use super::request::{Alarm, LeaseId, Position};
 use crate::engine::table::ValueRef;
@@ -30,6 +31,8 @@ pub enum Answer {
     /// The values of such references.
     #[doc(hidden)]
     Values(Vec<Bytes>),
+    #[doc(hidden)]
+    Mirror(Box<MirrorStatus>),
     /// The hash of the history.
     Hash {
         /// The hash. It is equal on all replicas.
@@ -175,4 +178,10 @@ pub enum Refusal {
     /// The keyspace is being replaced or deleted, or takes no more imports.
     #[doc(hidden)]
     Closed,
+    /// The keyspace is a mirror. For the command of a mirror: it has another stage, epoch or source.
+    #[doc(hidden)]
+    Mirror,
+    /// A revision of the source does not fit the keys of its mirror.
+    #[doc(hidden)]
+    Mismatch { revision: Revision },
 }

@@ -1,6 +1,7 @@
 //! Applies one command in steps: first it is decided, which only reads, then its writes are made.
 
 use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Refusal};
 
@@ -10,6 +11,8 @@ use super::lease_check::LeaseCheck;
 use super::ledger::Ledger;
 use super::limits::TXN_OPS_MAX;
 use super::meter::Meter;
+use super::mirror::{MirrorCommand, Stage, Step};
+use super::mirror_writes::MirrorWrites;
 use super::plan::{WRITE_COST, Write};
 use super::reader::{Reader, Stop};
 use super::request::{Alarm, Command, Import, KeyRange, LeaseId, Limited, Op, Put};
@@ -34,6 +37,7 @@ pub(super) struct Application {
     decided: Option<Decided>,
     /// For each key of an import that was looked up: whether it is new.
     are_new: Vec<bool>,
+    mirror: Option<Box<MirrorWrites>>,
 }
 
 /// A decided command with several writes.
@@ -52,15 +56,30 @@ enum Decision<'a> {
     Compact(Revision, Option<Checkpoint>),
     Advance(Revision),
     Import(&'a Import),
+    Mirror(&'a MirrorCommand),
+    /// It was applied before.
+    Repeated,
     Close,
-    Grant { lease: LeaseId, ttl: u64 },
-    Alarm { alarm: Alarm, is_raised: bool },
+    Grant {
+        lease: LeaseId,
+        ttl: u64,
+    },
+    Alarm {
+        alarm: Alarm,
+        is_raised: bool,
+    },
 }
 
 impl Application {
     /// The digest of the state before the command, if its writes have begun.
     pub(super) fn digest_before(&self) -> Option<u64> {
-        self.decided.as_ref().map(|decided| decided.digest)
+        let of_mirror = || self.mirror.as_ref()?.digest_before;
+        self.decided.as_ref().map(|decided| decided.digest).or_else(of_mirror)
+    }
+
+    /// Whether a mirror has written some of the revisions of its command.
+    pub(super) fn is_replaying(&self) -> bool {
+        self.mirror.as_ref().is_some_and(|writes| writes.digest_before.is_some())
     }
 
     /// The approximate memory of the answer so far. A short key takes about twice its weight.
@@ -81,13 +100,18 @@ impl Application {
         if let Some(decided) = self.decided.take() {
             return self.write(store, decided, source, budget);
         }
+        if let (Command::Mirror(command), true) = (command.inner(), self.is_replaying()) {
+            return self.write_mirror(store, command, budget);
+        }
         let reader = &mut Reader::new(store.readable(), source, &mut self.held, budget);
         reader.has_caller = has_caller;
         let admitted =
-            if self.is_admitted { Ok(()) } else { admit(reader, &store.ledger, command, &mut self.checking) };
+            if self.is_admitted { Ok(()) } else { admit(reader, store, command, &mut self.checking) };
         self.is_admitted = admitted.is_ok();
-        let decision = admitted
-            .and_then(|()| decide(reader, &store.ledger, command, &mut self.execution, &mut self.are_new));
+        let decision = admitted.and_then(|()| match command.inner() {
+            Command::Mirror(command) => decide_mirror(reader, store, command, &mut self.mirror),
+            _ => decide(reader, &store.ledger, command, &mut self.execution, &mut self.are_new),
+        });
         if matches!((&decision, command.inner()), (Err(Stop::Missing), Command::Txn(_))) {
             prefetch(reader, command);
         }
@@ -118,6 +142,8 @@ impl Application {
                 import.write(store, &self.are_new);
                 Ok(Answer::Done)
             }
+            Decision::Mirror(command) => self.write_mirror(store, command, budget),
+            Decision::Repeated => Ok(Answer::Done),
             Decision::Close => {
                 ledger.is_closed = true;
                 Ok(Answer::Done)
@@ -125,6 +151,17 @@ impl Application {
             Decision::Grant { lease, ttl } => Ok(ledger.leases.grant(lease, ttl).map(|()| Answer::Done)?),
             Decision::Alarm { alarm, is_raised } => Ok(Answer::Alarm(ledger.set_alarm(alarm, is_raised)?)),
         }
+    }
+
+    fn write_mirror(
+        &mut self,
+        store: &mut Store,
+        command: &MirrorCommand,
+        budget: usize,
+    ) -> Result<Answer, Stop> {
+        let writes = self.mirror.as_mut().expect("the command is decided");
+        self.cost += writes.write(command, store, budget);
+        if writes.is_done() { Ok(Answer::Done) } else { Err(Stop::Budget) }
     }
 
     fn write(
@@ -146,12 +183,18 @@ impl Application {
 /// Makes the checks that precede the execution of a command.
 fn admit(
     reader: &mut Reader<'_>,
-    ledger: &Ledger,
+    store: &Store,
     command: &Command,
     checking: &mut Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
 ) -> Result<(), Stop> {
+    let ledger = &store.ledger;
     if ledger.is_closed {
         return Err(Refusal::Closed.into());
+    }
+    let expires =
+        matches!(command, Command::Revoke { .. }) && store.planted.is(PlantedBug::MirrorExpiresLease);
+    if ledger.stage() != Stage::Serving && !command.is_for_mirrors() && !expires {
+        return Err(Refusal::Mirror.into());
     }
     if let Command::Limited(limited) = command
         && let Limited { writable: Some(writable), work_max, .. } = &**limited
@@ -179,7 +222,7 @@ fn decide<'a>(
     let plan_bytes = reader.budget() / PLAN_BYTE_COST;
     let start = || Box::new(Execution::of_entry(command, ledger, plan_bytes));
     let (answer, revoked) = match command.inner() {
-        Command::Limited(_) => unreachable!("limits are not nested"),
+        Command::Limited(_) | Command::Mirror(_) => unreachable!("the caller has handled it"),
         Command::Put(put) => {
             let mut write = Write::of_put(reader, ledger, put)?;
             write.load_kept(reader)?;
@@ -199,13 +242,7 @@ fn decide<'a>(
             }
             (Answer::Done, Some(lease))
         }
-        &Command::Compact { revision } => {
-            return match ledger.compaction {
-                Some(compacted) if revision <= compacted => Err(Refusal::Compacted { compacted }.into()),
-                _ if revision > ledger.revision => Err(Refusal::FutureRevision.into()),
-                _ => Ok(Decision::Compact(revision, reader.checkpoint(revision)?)),
-            };
-        }
+        &Command::Compact { revision } => return decide_compaction(reader, ledger, revision),
         &Command::Advance { revision } => return Ok(Decision::Advance(revision)),
         Command::Import(import) => {
             return import.decide(reader, ledger, are_new).map(|()| Decision::Import(import));
@@ -222,6 +259,37 @@ fn decide<'a>(
         answer_weight,
         digest: ledger.digest(),
     }))
+}
+
+fn decide_compaction(
+    reader: &mut Reader<'_>,
+    ledger: &Ledger,
+    revision: Revision,
+) -> Result<Decision<'static>, Stop> {
+    match ledger.compaction {
+        Some(compacted) if revision <= compacted => Err(Refusal::Compacted { compacted }.into()),
+        _ if revision > ledger.revision => Err(Refusal::FutureRevision.into()),
+        _ => Ok(Decision::Compact(revision, reader.checkpoint(revision)?)),
+    }
+}
+
+fn decide_mirror<'a>(
+    reader: &mut Reader<'_>,
+    store: &Store,
+    command: &'a MirrorCommand,
+    writes: &mut Option<Box<MirrorWrites>>,
+) -> Result<Decision<'a>, Stop> {
+    if store.ledger.mirror.as_ref().is_some_and(|mirror| command.is_repeated(mirror)) {
+        return Ok(Decision::Repeated);
+    }
+    let writes = match writes {
+        Some(writes) => writes,
+        None => writes.insert(Box::new(MirrorWrites::begin(command, store)?)),
+    };
+    if let Step::Compact(revision) = command.step {
+        return decide_compaction(reader, &store.ledger, revision);
+    }
+    writes.decide(command, reader, store).map(|()| Decision::Mirror(command))
 }
 
 /// Requests the blocks of the single keys that a command names outside nested transactions.
@@ -250,7 +318,7 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
                 .for_each(|(key, put)| prefetch_key(reader, key, put));
         }
         Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
-        Command::Advance { .. } | Command::Import(_) | Command::Close => {}
+        Command::Advance { .. } | Command::Import(_) | Command::Close | Command::Mirror(_) => {}
     }
 }
 

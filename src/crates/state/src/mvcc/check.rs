@@ -2,7 +2,7 @@
 
 use super::answer::Refusal;
 use super::limits::{ADVANCE_REVISION_MAX, KEY_BYTES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
-use super::request::{Command, KeyRange, Op, Query, Txn};
+use super::request::{Command, KeyRange, Op, PinnedRead, Query, Txn};
 
 impl Command {
     /// Validates a command before it is proposed.
@@ -20,6 +20,7 @@ impl Command {
             Self::Advance { revision } if revision.0 > ADVANCE_REVISION_MAX => Err(Refusal::FutureRevision),
             Self::Advance { .. } | Self::Close => Ok(()),
             Self::Import(import) => import.check(),
+            Self::Mirror(command) => command.check(),
             Self::Limited(limited) => {
                 limited.command.check_within(limited.answer_bytes_max.map_or(ops_max, |_| TXN_PARTS_MAX))
             }
@@ -33,10 +34,18 @@ impl Command {
         match self {
             Self::Put(_) | Self::Grant { .. } | Self::Import(_) => true,
             Self::Limited(limited) => limited.command.grows(),
+            Self::Mirror(command) => command.grows(),
             Self::Txn(txn) => txn.has_op(|op| matches!(op, Op::Put(_))),
             Self::DeleteRange(_) | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => false,
             Self::Advance { .. } | Self::Close => false,
         }
+    }
+
+    /// Whether a mirror accepts it. It refuses the commands of clients.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_for_mirrors(&self) -> bool {
+        matches!(self.inner(), Self::Mirror(_) | Self::Alarm { .. } | Self::Close)
     }
 }
 
@@ -54,6 +63,17 @@ impl Query {
             Self::Txn { txn, .. } => check_txn(txn, ops_max),
             Self::Events(_) | Self::LeaseKeys(_) | Self::Leases | Self::Hash(_) | Self::Summary => Ok(()),
             Self::Grants | Self::Pinned(..) | Self::LeasesWithin(_) | Self::CheckLeases { .. } => Ok(()),
+            Self::Mirror(_) => Ok(()),
+        }
+    }
+
+    /// Whether its answer is right in a mirror, even during a load and if it has to be current.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_for_mirrors(&self) -> bool {
+        match self {
+            Self::Pinned(_, read) => matches!(**read, PinnedRead::Events { .. }),
+            _ => matches!(self, Self::Mirror(_) | Self::Summary | Self::Events(_)),
         }
     }
 }

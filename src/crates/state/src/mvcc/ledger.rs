@@ -17,6 +17,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::answer::Refusal;
 use super::limits::{ALARMS_MAX, LEASE_SIZE_BYTES, LEASES_MAX};
+use super::mirror::{Mirror, MirrorStatus, Stage};
 use super::request::{Alarm, LeaseId};
 use crate::engine::Sums;
 
@@ -38,8 +39,9 @@ pub(super) struct Ledger {
     pub(super) dropped: Sums,
     pub(super) alarms: BTreeSet<Alarm>,
     pub(super) leases: Leases,
-    /// The format of a trailer stores this.
+    /// The trailer stores these two.
     pub(super) is_closed: bool,
+    pub(super) mirror: Option<Box<Mirror>>,
 }
 
 /// All leases.
@@ -82,7 +84,29 @@ impl Ledger {
         parts
             .into_iter()
             .chain(self.alarms.iter().map(|alarm| alarm.member))
+            .chain(self.mirror.iter().flat_map(|it| [it.stage as u64, it.epoch, it.source, it.base.0]))
             .fold(self.hash ^ u64::from(self.is_closed), chain)
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.mirror.as_ref().map_or(Stage::Serving, |mirror| mirror.stage)
+    }
+
+    /// The revision after the base of a mirror, or else 0. No earlier one has its events.
+    pub(super) fn first_replayed(&self) -> Revision {
+        let base = self.mirror.as_ref().map(|mirror| mirror.base).filter(|base| *base > Revision(1));
+        base.map_or(Revision(0), Revision::next)
+    }
+
+    pub(super) fn status(&self, leases: Vec<(LeaseId, u64)>) -> MirrorStatus {
+        MirrorStatus {
+            mirror: self.mirror.as_deref().cloned().unwrap_or_default(),
+            revision: self.revision,
+            compacted: self.compacted(),
+            keys: self.keys,
+            lease_count: self.leases.by_id.len() as u64,
+            leases,
+        }
     }
 
     /// Continues at a revision without any history. This is how a restore opens a closed keyspace.
@@ -131,6 +155,7 @@ impl Ledger {
             alarms: reader.list(Reader::u64)?.into_iter().map(|member| Alarm { member }).collect(),
             leases: Leases::decode(reader)?,
             is_closed: false,
+            mirror: None,
         })
     }
 }
@@ -179,6 +204,22 @@ impl Leases {
         self.digest ^= self.by_id.remove(&id).map_or(0, |lease| digest_of(id, lease.ttl));
     }
 
+    /// Sets the time to live of a lease, which need not exist. 0 removes it, unless it has keys.
+    pub(super) fn set(&mut self, id: LeaseId, ttl: u64) {
+        let load = self.by_id.get(&id).map_or(0, |lease| lease.load);
+        if ttl > 0 || load == 0 {
+            self.remove(id);
+        }
+        if ttl > 0 {
+            self.by_id.insert(id, Lease { ttl, load });
+            self.digest ^= digest_of(id, ttl);
+        }
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.digest
+    }
+
     /// Changes the load of a lease.
     pub(super) fn add_load(&mut self, id: LeaseId, cost: i64) {
         if let Some(lease) = self.by_id.get_mut(&id) {
@@ -197,6 +238,14 @@ impl Leases {
         let by_id = BTreeMap::from_iter(leases);
         let digest = by_id.iter().fold(0, |digest, (id, lease)| digest ^ digest_of(*id, lease.ttl));
         Ok(Self { by_id, digest })
+    }
+}
+
+impl MirrorStatus {
+    /// The digest of distinct leases with their times to live.
+    #[must_use]
+    pub fn digest_of(leases: &[(LeaseId, u64)]) -> u64 {
+        leases.iter().fold(0, |digest, (id, ttl)| digest ^ digest_of(*id, *ttl))
     }
 }
 

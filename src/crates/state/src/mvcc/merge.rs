@@ -50,6 +50,8 @@ impl FrozenContent for Snapshot {
         let mut ledger = self.ledger.clone();
         ledger.restart_at(meta.revision);
         ledger.alarms.clear();
+        // A restored mirror is promoted.
+        ledger.mirror = None;
         (meta.sums, meta.digest) = (ledger.sums(), ledger.digest());
         Rc::new(Self { is_salvage: self.is_salvage, ..Self::new(ledger, Rc::clone(&self.memory)) })
     }

@@ -15,6 +15,7 @@
 //! | `execution`, `plan`, `range`, `last_keys`, `selection` | transactions and their operations |
 //! | `window`, `events`, `changed_revisions` | recent and older events |
 //! | `writing`, `store`, `ledger` | writing keys; revisions, totals and leases |
+//! | `import`; `mirror`, `mirror_writes` | filling a restored keyspace; following a source |
 //! | `layers`, `reader`, `scan`, `history`, `loading` | reading keys and values through memtables and runs |
 //! | `gaps`, `live_cursor`, `deletes` | skipping tombstones, and the history of other times |
 //! | `tally`, `page_counts` | counting keys |
@@ -44,6 +45,7 @@ mod live_cursor;
 mod execution;
 mod import;
 mod key_set;
+mod key_value;
 mod last_keys;
 mod layers;
 mod lease_check;
@@ -53,6 +55,8 @@ mod loading;
 mod limits;
 mod merge;
 mod meter;
+mod mirror;
+mod mirror_writes;
 mod operations;
 mod page_counts;
 mod plan;
@@ -84,6 +88,8 @@ pub use limits::{
     ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, ITEM_BYTES, KEY_BYTES_MAX,
     LEASE_SIZE_BYTES, LEASES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX, WORK_MAX,
 };
+#[doc(hidden)]
+pub use mirror::{Mirror, MirrorCommand, MirrorQuery, MirrorStatus, Stage, Step};
 pub use query::QueryRun;
 pub use request::{
     Alarm, Command, Compare, DeleteRange, EventsQuery, Import, KeyRange, LeaseId, Op, Operand, Position, Put,

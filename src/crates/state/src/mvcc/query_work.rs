@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
+use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Events, KeyValue, OpResult, Refusal};
 
@@ -14,6 +15,7 @@ use super::key_set::KeySet;
 use super::lease_check::LeaseCheck;
 use super::loading::{Item, Items};
 use super::meter::Meter;
+use super::mirror::MirrorQuery;
 use super::range::read_single;
 use super::reader::{Reader, Stop};
 use super::request::{EventsQuery, KeyRange, LeaseId, PinnedRead, Query, Range};
@@ -106,6 +108,14 @@ impl Work {
             }
             Query::Hash(revision) => hash(reader, store, *revision)?,
             Query::Summary => summary(store),
+            // The number of keys is that of no revision.
+            Query::Mirror(MirrorQuery::Status(_)) if store.is_writing() => return Err(Stop::Budget),
+            Query::Mirror(MirrorQuery::Status(leases)) => mirror_status(store, leases.as_deref()),
+            Query::Mirror(MirrorQuery::Keys { start, bytes_max }) => {
+                let keys = KeyRange { key: start.clone(), ..KeyRange::all() };
+                let execution = self.execution(ledger.revision, oldest, *bytes_max, Meter::default());
+                return page(execution, reader, store, &Range { keys, ..Range::default() }, true);
+            }
         };
         Ok((ledger.revision, answer))
     }
@@ -189,8 +199,9 @@ impl Work {
     ) -> Result<Events, Stop> {
         let events = self.events.get_or_insert_with(|| Box::new(EventsRun::new(Arc::clone(keys))));
         let is_recent = events.is_recent(query, &store.window);
-        if query.from.revision < oldest && !(query.is_live && is_recent) {
-            return Err(Refusal::Compacted { compacted: oldest }.into());
+        let first = first_replayed(store);
+        if query.from.revision < first || (query.from.revision < oldest && !(query.is_live && is_recent)) {
+            return Err(Refusal::Compacted { compacted: oldest.max(first) }.into());
         }
         if is_recent {
             return events.run_recent(reader, query, &store.window, &store.ledger);
@@ -240,6 +251,20 @@ fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> R
     };
     // Inverted, because clients take 0, the hash of an empty history, for a missing field.
     Ok(Answer::Hash { hash: !(hash >> 32) as u32, compacted })
+}
+
+fn first_replayed(store: &Store) -> Revision {
+    let serves_base = store.planted.is(PlantedBug::MirrorWatchFromBaseServed);
+    if serves_base { Revision(0) } else { store.ledger.first_replayed() }
+}
+
+fn mirror_status(store: &Store, wanted: Option<&[LeaseId]>) -> Answer {
+    let leases = &store.ledger.leases;
+    let listed = match wanted {
+        Some(ids) => ids.iter().filter_map(|id| Some((*id, leases.get(*id).ok()?.ttl))).collect(),
+        None => leases.iter().collect(),
+    };
+    Answer::Mirror(Box::new(store.ledger.status(listed)))
 }
 
 fn summary(store: &Store) -> Answer {

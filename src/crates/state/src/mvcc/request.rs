@@ -6,24 +6,10 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
 use super::key_set::KeySet;
+pub use super::key_value::{KeyValue, LeaseId};
+use super::mirror::{MirrorCommand, MirrorQuery};
 use crate::engine::Pin;
 use crate::engine::table::ValueRef;
-
-/// The id of a lease. Clients may choose any number except 0, which means "no lease".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseId(pub i64);
-
-impl LeaseId {
-    /// No lease.
-    pub const NONE: Self = Self(0);
-}
-
-/// The form of etcdctl: a sign and the magnitude, not the two's complement.
-impl std::fmt::LowerHex for LeaseId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad_integral(self.0 >= 0, "0x", &format!("{:x}", self.0.unsigned_abs()))
-    }
-}
 
 /// A key or a range of keys, in the notation of the etcd API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -100,6 +86,9 @@ pub enum Command {
     /// Makes a created keyspace refuse all later commands and queries, before it is replaced or deleted.
     #[doc(hidden)]
     Close,
+    /// Changes a mirror. Only nodes with minor version 13 of the link protocol can decode it.
+    #[doc(hidden)]
+    Mirror(Box<MirrorCommand>),
 }
 
 /// A command with its limits. Only nodes with minor version 3 of the link protocol can decode it.
@@ -304,6 +293,8 @@ pub enum Query {
     /// One of several reads that compactions do not interrupt.
     #[doc(hidden)]
     Pinned(Pin, Box<PinnedRead>),
+    #[doc(hidden)]
+    Mirror(MirrorQuery),
 }
 
 /// A read that sets or uses the revisions of a [`Pin`].
@@ -355,21 +346,6 @@ pub struct EventsQuery {
     pub is_live: bool,
     /// The size at which the page ends. The last event may exceed it.
     pub bytes_max: usize,
-}
-
-/// One version of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyValue {
-    pub key: Bytes,
-    pub value: Bytes,
-    /// The revision that created the key.
-    pub create_revision: Revision,
-    /// The revision of this version.
-    pub mod_revision: Revision,
-    /// The number of Puts since the key was created.
-    pub version: u64,
-    /// The lease, or [`LeaseId::NONE`].
-    pub lease: LeaseId,
 }
 
 /// A part of a snapshot.

@@ -12,6 +12,7 @@ use super::apply::{Application, prefetch};
 use super::layers::{Layers, Memory};
 use super::ledger::Ledger;
 use super::merge::Snapshot;
+use super::mirror::{Mirror, Stage};
 use super::operations::Operations;
 use super::query::QueryRun;
 use super::reader::{Reader, STEP_COST, Stop};
@@ -150,7 +151,7 @@ impl State {
     fn of_ledger(config: Config, ledger: Ledger, applied: Index) -> Self {
         Self {
             config,
-            store: Store::new(ledger),
+            store: Store::new(ledger, config.planted),
             applied,
             applying: None,
             frozen_compacted: Revision(0),
@@ -211,7 +212,7 @@ impl State {
     /// Whether an entry is partly written, so that the state cannot be frozen.
     #[must_use]
     pub fn is_applying(&self) -> bool {
-        self.store.is_writing()
+        self.store.is_writing() || self.applying.as_ref().is_some_and(Application::is_replaying)
     }
 
     /// Blocks that a later command is likely to need and that `source` lacks.
@@ -233,6 +234,9 @@ impl State {
     ) -> Progress<Result<(Revision, Answer), Refusal>> {
         if self.is_closed() {
             return Progress::Done(Err(Refusal::Closed));
+        }
+        if self.store.ledger.stage() == Stage::Loading && !query.is_for_mirrors() {
+            return Progress::Done(Err(Refusal::Mirror));
         }
         run.continue_on(self.origin);
         let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
@@ -461,6 +465,13 @@ impl State {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.store.ledger.is_closed
+    }
+
+    /// Its record, while it is a mirror or a fenced source. It then serves no writes of clients.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror(&self) -> Option<&Mirror> {
+        self.store.ledger.mirror.as_deref().filter(|mirror| mirror.stage != Stage::Serving)
     }
 
     /// Lets a closed state answer queries again. Only for a copy outside of its group.

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
+use distribkv_base::planted::Planted;
 
 use super::answer::{Event, EventKind, KeyValue};
 use super::deletes::Deletes;
@@ -36,6 +37,7 @@ pub(super) struct Store {
     pub(super) ledger: Ledger,
     pub(super) window: Window,
     pub(super) page_counts: PageCounts,
+    pub(super) planted: Planted,
     gaps: Gaps,
     deletes: Deletes,
     /// See [`Readable::newest`].
@@ -45,8 +47,9 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(ledger: Ledger) -> Self {
+    pub(super) fn new(ledger: Ledger, planted: Planted) -> Self {
         Self {
+            planted,
             layers: Layers::default(),
             pins: Pins::new(ledger.compacted()),
             window: Window::after(ledger.revision, WINDOW_BYTES_MIN),
@@ -93,12 +96,8 @@ impl Store {
     pub(super) fn write(&mut self, write: Write, is_last: bool) {
         let sub = u32::try_from(self.changes.keys).expect("the cost of the writes is limited");
         let at = Position { revision: self.ledger.revision.next(), sub };
-        let effect = match (&write.old, &write.new) {
-            (None, _) => Effect::Created,
-            (Some(_), Some(_)) => Effect::Replaced,
-            (Some(_), None) => Effect::Deleted,
-        };
-        self.write_versions(&write, effect, at.revision);
+        let effect = effect_of(&write);
+        self.write_versions(&write, effect, Some(at.revision));
         self.write_attachments(&write);
         let checkpoint =
             is_last.then_some(Checkpoint { obsolete: self.ledger.written, hash: self.ledger.hash });
@@ -128,21 +127,27 @@ impl Store {
             mod_revision,
             version,
         };
-        let write = Write { key: kv.key.clone(), old: None, new: Some(new) };
-        self.write_versions(&write, Effect::Created, mod_revision);
-        self.write_attachments(&write);
+        self.load(&Write { key: kv.key.clone(), old: None, new: Some(new) });
     }
 
-    /// Moves the old version to the history, and stores the new one.
-    fn write_versions(&mut self, write: &Write, effect: Effect, revision: Revision) {
+    /// Makes a write without a change, and without history.
+    pub(super) fn load(&mut self, write: &Write) {
+        self.write_versions(write, effect_of(write), None);
+        self.write_attachments(write);
+    }
+
+    /// Stores the new version. If a revision ends the old one, that moves to the history.
+    fn write_versions(&mut self, write: &Write, effect: Effect, revision: Option<Revision>) {
         let (memory, ledger) = (&mut self.layers.active, &mut self.ledger);
         let key = current_key(&write.key);
         if let Some(old) = &write.old {
             let hash = old.hash();
             ledger.live = ledger.live.minus(old.row(&key, hash).sums());
             let store = if self.changes.keys < LARGE_REVISION_KEYS { Memory::set } else { Memory::append };
-            let ended = history_key(&write.key, revision);
-            ledger.written = ledger.written.plus(store(memory, &ended, old, hash));
+            if let Some(revision) = revision {
+                let ended = history_key(&write.key, revision);
+                ledger.written = ledger.written.plus(store(memory, &ended, old, hash));
+            }
         } else {
             self.gaps.remove(&key);
         }
@@ -190,5 +195,13 @@ impl Store {
             self.changes.plus(self.layers.active.append(&change.internal_key(), &entry, entry.hash()));
         let Data::Inline(data) = entry.data else { unreachable!("a change is encoded in memory") };
         data.slice(data.len() - change.key.len()..)
+    }
+}
+
+fn effect_of(write: &Write) -> Effect {
+    match (&write.old, &write.new) {
+        (None, _) => Effect::Created,
+        (Some(_), Some(_)) => Effect::Replaced,
+        (Some(_), None) => Effect::Deleted,
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! trailer  format: u8, 129 or if closed 132 │ base: option of u64 │ ledger │ counts
+//!          or 133 │ closed: flag │ the record of a mirror │ base │ ledger │ counts
 //! ```
 //!
 //! `base` is set only by earlier versions. It is the salt of the full run below their only other one.
@@ -12,6 +13,7 @@ use distribkv_base::codec::{DecodeError, Reader, Sink};
 use distribkv_base::ids::ShardId;
 
 use super::ledger::Ledger;
+use super::mirror::Mirror;
 use crate::engine::Run;
 use crate::engine::counts::Counts;
 use crate::engine::run::{Below, invalid_trailer, split_trailer};
@@ -20,9 +22,17 @@ use crate::engine::table::{TableError, TableIndex};
 /// The format of the trailer. It differs from that of sessions, so neither is taken for the other.
 const FORMAT: u8 = 129;
 const FORMAT_IF_CLOSED: u8 = 132;
+const FORMAT_WITH_MIRROR: u8 = 133;
 
 pub(super) fn encode_trailer(ledger: &Ledger, counts: &Counts) -> Bytes {
-    let mut out = vec![if ledger.is_closed { FORMAT_IF_CLOSED } else { FORMAT }];
+    let mut out = Vec::new();
+    if let Some(mirror) = &ledger.mirror {
+        out.u8(FORMAT_WITH_MIRROR);
+        out.flag(ledger.is_closed);
+        mirror.encode(&mut out);
+    } else {
+        out.u8(if ledger.is_closed { FORMAT_IF_CLOSED } else { FORMAT });
+    }
     out.option(None, |out, salt| out.u64(*salt));
     ledger.encode(&mut out);
     counts.encode(&mut out);
@@ -31,14 +41,13 @@ pub(super) fn encode_trailer(ledger: &Ledger, counts: &Counts) -> Bytes {
 
 /// Decodes the start of a trailer: its base and its ledger.
 fn decode_ledger(reader: &mut Reader) -> Result<(Option<u64>, Ledger), DecodeError> {
-    let tag = reader.u8()?;
-    if tag != FORMAT && tag != FORMAT_IF_CLOSED {
-        return Err(DecodeError::Unknown { what: "format of a keyspace table", tag });
-    }
-    Ok((
-        reader.option(Reader::u64)?,
-        Ledger { is_closed: tag == FORMAT_IF_CLOSED, ..Ledger::decode(reader)? },
-    ))
+    let (is_closed, mirror) = match reader.u8()? {
+        FORMAT => (false, None),
+        FORMAT_IF_CLOSED => (true, None),
+        FORMAT_WITH_MIRROR => (reader.flag()?, Some(Box::new(Mirror::decode(reader)?))),
+        tag => return Err(DecodeError::Unknown { what: "format of a keyspace table", tag }),
+    };
+    Ok((reader.option(Reader::u64)?, Ledger { is_closed, mirror, ..Ledger::decode(reader)? }))
 }
 
 /// Verifies the pages of a trailer, and returns its ledger.

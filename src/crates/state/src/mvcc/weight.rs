@@ -14,6 +14,7 @@ impl Answer {
             Self::LeaseKeys(keys) | Self::Values(keys) => keys.iter().map(|key| ITEM_BYTES + key.len()).sum(),
             Self::Leases(leases) => size_of_val(&leases[..]),
             Self::Grants(leases) => size_of_val(&leases[..]),
+            Self::Mirror(status) => size_of_val(&status.leases[..]),
             Self::Summary { alarms, .. } => size_of_val(&alarms[..]),
             Self::Done | Self::Alarm(_) | Self::Hash { .. } => 0,
         };

@@ -16,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, Revision};
+use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_state::engine::table::Block;
 use distribkv_state::machine::Machine;
-use distribkv_state::mvcc::{self, PinnedRead, Progress, Query};
+use distribkv_state::mvcc::{self, MirrorQuery, PinnedRead, Progress, Query};
 
 use super::read_queue::{Queue, Read, Started};
 use crate::fair_queue::Cost;
@@ -83,9 +84,10 @@ fn queue_of(query: &Query) -> usize {
     match query {
         Query::Range { range, .. } if range.keys.end.is_empty() => SHORT,
         Query::Events(_) | Query::Summary => SHORT,
+        Query::Mirror(MirrorQuery::Status(Some(_))) => SHORT,
         Query::CheckLeases { .. } => LEASE_CHECKS,
         Query::Pinned(_, read) if matches!(**read, PinnedRead::Events { .. } | PinnedRead::Follow) => SHORT,
-        Query::LeasesWithin(_) | Query::Grants | Query::Pinned(..) => SCANS,
+        Query::LeasesWithin(_) | Query::Grants | Query::Pinned(..) | Query::Mirror(_) => SCANS,
         Query::Range { .. } | Query::Txn { .. } | Query::LeaseKeys(_) | Query::Leases | Query::Hash(_) => {
             SCANS
         }
@@ -143,12 +145,14 @@ impl LocalReads {
             Query::Pinned(pin, _) if pin.is_used() && queue_of(&query) == SCANS => Instant(pin.began()),
             _ => cx.turn.now,
         };
+        let is_linearizable = matches!(after, After::AppliedWithin(..))
+            && !cx.turn.config.planted.is(PlantedBug::MirrorServesLinearizableRead);
         self.last_number += 1;
         queue.push(Waiting {
             until: deadline.unwrap_or(timeout),
             is_required: deadline.is_some(),
             is_long: cx.turn.now.since(began) > LONG_AFTER,
-            read: Read { caller, query, began, number: self.last_number },
+            read: Read { caller, query, began, number: self.last_number, is_linearizable },
         });
         self.waiting += 1;
     }
@@ -260,8 +264,13 @@ impl LocalReads {
 
     /// Takes one step of a read, and returns its work.
     fn step(&mut self, mut started: Started, state: &mvcc::State, cx: &mut Context<'_, '_>) -> usize {
-        let Started { read: Read { caller, query, .. }, run, pinned, .. } = &mut started;
+        let Started { read: Read { caller, query, is_linearizable, .. }, run, pinned, .. } = &mut started;
         if caller.deadline <= cx.turn.now {
+            return 1;
+        }
+        // The newest revision is in another cluster.
+        if *is_linearizable && state.mirror().is_some() && !query.is_for_mirrors() {
+            cx.reply_etcd(caller, state.revision(), Body::Read(Err(mvcc::Refusal::Mirror)));
             return 1;
         }
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());

@@ -26,6 +26,7 @@ mod tests;
 use bytes::Bytes;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Instant;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::metrics::{Metric, Readings, Totals};
@@ -72,6 +73,7 @@ pub(crate) struct Etcd {
     is_created: bool,
     /// The last round of heartbeats that this replica has answered.
     answered_round: Option<(Term, u64)>,
+    planted: Planted,
 }
 
 impl Etcd {
@@ -90,6 +92,7 @@ impl Etcd {
             is_staged: false,
             is_created: false,
             answered_round: None,
+            planted: config.planted,
         }
     }
 
@@ -166,7 +169,7 @@ impl Etcd {
                 if let Command::Grant { lease, .. } | Command::Revoke { lease } = *command.inner() {
                     self.leases.applied(lease, self.state.lease_ttl(lease), entry.index, now);
                 }
-                if self.state.is_closed() {
+                if self.leases.is_running() && !self.runs_leases() {
                     self.leases.stop();
                 }
                 let body =
@@ -237,10 +240,15 @@ impl Etcd {
 
     pub(super) fn refuse(&self, command: &Command, lease_bytes_max: usize) -> Option<CallResult> {
         let is_grant = matches!(command.inner(), Command::Grant { .. });
-        if !is_grant || !self.is_created || Machine::lease_bytes(&self.state) < lease_bytes_max {
+        let refusal = if self.state.mirror().is_some() && !command.is_for_mirrors() {
+            // The edge repeats it until the promotion, which must not fill the log.
+            mvcc::Refusal::Mirror
+        } else if is_grant && self.is_created && Machine::lease_bytes(&self.state) >= lease_bytes_max {
+            mvcc::Refusal::TooMany
+        } else {
             return None;
-        }
-        let body = etcd::Body::Changed { index: self.state.applied(), outcome: Err(mvcc::Refusal::TooMany) };
+        };
+        let body = etcd::Body::Changed { index: self.state.applied(), outcome: Err(refusal) };
         Some(Ok((self.state.revision(), call::Body::Ordered(Box::new(body)))))
     }
 
@@ -330,17 +338,28 @@ impl Etcd {
         self.questions.refuse_all(cx);
     }
 
+    /// The leases of a mirror end with the events of its source, and restart at its promotion.
+    fn runs_leases(&self) -> bool {
+        !self.state.is_closed()
+            && (self.state.mirror().is_none() || self.planted.is(PlantedBug::MirrorExpiresLease))
+    }
+
     /// The lease clock runs while this replica leads and has applied the entries of all earlier terms.
     fn follow_leadership(&mut self, raft: &Raft, now: Instant) {
         self.transfer.hand_over(self.shard, &mut self.leases, raft, now);
         self.leases.set_term((raft.role() == Role::Leader).then(|| raft.term()));
         let is_current =
             raft.role() == Role::Leader && raft.term_at(self.state.applied()) == Some(raft.term());
-        if is_current && !self.leases.is_running() && !self.is_staged && !self.state.is_closed() {
+        if is_current && !self.leases.is_running() && !self.is_staged && self.runs_leases() {
             self.leases.forget_revokes(self.state.applied());
             self.leases.start(self.state.leases(), now);
         }
-        self.transfer.take_over(&mut self.leases, raft, now);
+        if self.runs_leases() {
+            self.transfer.take_over(&mut self.leases, raft, now);
+        } else {
+            // These times would be outdated at a promotion.
+            self.transfer = LeaseTransfer::default();
+        }
     }
 }
 

@@ -29,6 +29,7 @@ pub(super) struct Read {
     pub(super) began: Instant,
     /// Orders the reads that began in the same turn.
     pub(super) number: u64,
+    pub(super) is_linearizable: bool,
 }
 
 pub(super) struct Started {

@@ -15,8 +15,8 @@
 //!
 //! Blocks are read through io_uring when they are needed, into the cache of checked blocks; those of a table
 //! that is being made are put there before it is installed. Values exceed memory just when there is least
-//! time to fetch pages, and a page fault stops the core with all its Raft timers. `benches/README.md`
-//! has the measured delays.
+//! time to fetch pages, and a page fault stops the core with all its Raft timers. `benches/page_faults.rs`
+//! measures the delays.
 //!
 //! A locked page can still be lost, if the file is cut short or its memory fails. That is damage of the table
 //! like any other: see [`TableIndex::is_lost`].

@@ -6,6 +6,7 @@
 //!          9 limited: work: u64 │ writable: option of list of span │ any other command
 //!          10 extended: answer: u32 │ the fields of limited   11 revised: cost: u32 │ the fields of extended
 //!          12 import: revision: u64 │ list of (lease: i64 │ ttl: u64) │ list of version   13 close
+//!          14 mirror: see [`super::mirror`]
 //! span     start: blob │ end: option of blob; ascending, not empty, and with keys between them
 //! op       0 range   1 put   2 delete   3 txn
 //! put      key: blob │ value: option of blob │ lease: option of i64 │ previous: flag
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 use distribkv_base::ids::Revision;
 
+use super::mirror::{put_leases, put_mirror_command, take_leases, take_mirror_command};
 use super::outcome::{put_version, take_version};
 use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
 use crate::mvcc::key_set::{End, KeySet};
@@ -84,10 +86,11 @@ impl Command {
             8 => Ok(Self::Advance { revision: Revision(reader.u64()?) }),
             12 => Ok(Self::Import(Box::new(Import {
                 revision: Revision(reader.u64()?),
-                leases: reader.list(|reader| Ok((take_lease(reader)?, reader.u64()?)))?,
+                leases: take_leases(reader)?,
                 keys: reader.list(take_version)?,
             }))),
             13 => Ok(Self::Close),
+            14 => Ok(Self::Mirror(Box::new(take_mirror_command(reader)?))),
             tag => unknown("command", tag),
         }
     }
@@ -125,13 +128,14 @@ fn put_body(sink: &mut impl Sink, command: &Command) {
         Command::Advance { revision } => put_tagged(sink, 8, revision.0.cast_signed()),
         Command::Import(import) => {
             put_tagged(sink, 12, import.revision.0.cast_signed());
-            sink.list(&import.leases, |sink, (lease, ttl)| {
-                sink.u64(lease.0.cast_unsigned());
-                sink.u64(*ttl);
-            });
+            put_leases(sink, &import.leases);
             sink.list(&import.keys, put_version);
         }
         Command::Close => sink.u8(13),
+        Command::Mirror(command) => {
+            sink.u8(14);
+            put_mirror_command(sink, command);
+        }
         Command::Alarm { alarm, is_raised } => {
             sink.u8(7);
             sink.u64(alarm.member);

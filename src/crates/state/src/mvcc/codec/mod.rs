@@ -5,6 +5,7 @@
 //! [`kv`](crate::kv), and its invariants hold here too. The decoder also limits the nesting of transactions.
 
 mod command;
+mod mirror;
 mod outcome;
 mod parts;
 

@@ -44,6 +44,7 @@ pub fn encode_outcome(outcome: &Result<Answer, Refusal>, out: &mut Vec<u8>) {
             | Answer::Grants(_)
             | Answer::Stored(_)
             | Answer::Values(_)
+            | Answer::Mirror(_)
             | Answer::Hash { .. }
             | Answer::Summary { .. },
         ) => panic!("the answer to a query is sent to another node"),
@@ -149,6 +150,8 @@ fn put_refusal(out: &mut Vec<u8>, refusal: Refusal) {
         Refusal::TooMuchWork => (14, 0),
         Refusal::NotPermitted => (15, 0),
         Refusal::Closed => (16, 0),
+        Refusal::Mirror => (17, 0),
+        Refusal::Mismatch { revision } => (18, revision.0),
     };
     out.u8(tag);
     out.u64(number);
@@ -173,6 +176,8 @@ fn take_refusal(reader: &mut Reader) -> Result<Refusal, DecodeError> {
         (14, 0) => Refusal::TooMuchWork,
         (15, 0) => Refusal::NotPermitted,
         (16, 0) => Refusal::Closed,
+        (17, 0) => Refusal::Mirror,
+        (18, revision) => Refusal::Mismatch { revision: Revision(revision) },
         (tag, _) => return unknown("refusal", tag),
     })
 }

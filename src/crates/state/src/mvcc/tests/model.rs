@@ -70,7 +70,7 @@ impl Model {
         let mut draft = self.draft(self.revision);
         let answer = match command {
             Command::Limited(_) => unreachable!("it is handled above"),
-            Command::Import(_) | Command::Close => unreachable!("no client sends it"),
+            Command::Import(_) | Command::Close | Command::Mirror(_) => unreachable!("no client sends it"),
             Command::Put(put) => Answer::Op(self.has_lease(put.lease).and_then(|()| draft.put(put))?),
             Command::DeleteRange(delete) => draft.run(&Op::DeleteRange(delete.clone()))?,
             Command::Txn(txn) => draft.run(&Op::Txn(txn.clone()))?,

@@ -1,0 +1,220 @@
+//! `Maintenance/Mirror`: the commands and reads of `kvctl mirror`, on the keyspace of the connection.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use distribkv_client::wire::v1::mirror_request::{Call, Users};
+use distribkv_client::wire::v1::{self, Reason};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::feature::Feature;
+use distribkv_shard::route::call::Consistency;
+use distribkv_state::auth::{Denied, Policy, Sharing, Terms};
+use distribkv_state::mvcc::{
+    Answer, Command, KeyValue, LeaseId, MirrorCommand, MirrorQuery, MirrorStatus, OpResult, Query, Refusal,
+    Step, encode_outcome,
+};
+
+use super::Edge;
+use super::keyspaces::require_operator;
+use crate::access::{Caller, PolicyStore};
+use crate::etcd::auth_error::of_access;
+use crate::etcd::error::{mismatch, of_refusal, selection_outdated};
+use crate::grpc::frame;
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::{Code, Status};
+use crate::keyspace::KeyspaceError;
+use crate::members::{client_id, wait_for_client_ids};
+use crate::store::Store;
+
+/// The size of a page of keys, and that of a page whose first key is larger.
+const PAGE_BYTES: [usize; 2] = [1 << 20, 16 << 20];
+/// A restore of a created keyspace needs room above its revision.
+const TENANT_REVISION_MAX: u64 = 1 << 50;
+
+struct Service<'a, E: Env, S: Store> {
+    edge: &'a Edge<E, S>,
+    caller: &'a Caller,
+    deadline: Instant,
+}
+
+pub(super) async fn answer<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (request, _reserved) = message.decode::<v1::MirrorRequest>()?;
+    let (service, store) = (Service { edge, caller, deadline }, edge.store());
+    wait_for_client_ids(edge.env(), store, deadline).await.map_err(|failure| Status::of_failure(&failure))?;
+    require_operator(edge, caller, deadline).await?;
+    // A tenant's own user may have the role root in its keyspace.
+    edge.access().check(caller, |rights| {
+        let known = edge.access().node().policy();
+        let is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
+        if is_operator { Ok(()) } else { Err(Denied::NotRoot) }
+    })?;
+    if edge.is_selection_outdated() {
+        return Err(selection_outdated());
+    }
+    let cluster_id = client_id(store, edge.keyspace().group()).expect("the wait has ended");
+    let mut response = v1::MirrorResponse { cluster_id, ..Default::default() };
+    // The client learns from the response that its keyspace was replaced.
+    match request.call.filter(|_| [0, cluster_id].contains(&request.cluster_id)) {
+        Some(Call::Status(leases)) => {
+            let ids = (!leases.all).then(|| leases.ids.into_iter().map(LeaseId).collect());
+            response.result = service.status(ids).await?.encode().into();
+        }
+        Some(Call::KeysFrom(start)) => {
+            response.keys = service.keys(start).await?.into_iter().map(message_of).collect();
+        }
+        Some(Call::Command(command)) => response.result = encoded(service.change(command).await?),
+        Some(Call::GetUsers(_)) => {
+            let policy = service.policies().read().await.map_err(of_access)?.policy;
+            response.result = policy.restorable_accounts(edge.access().keyspace()).encode().into();
+        }
+        Some(Call::SetUsers(users)) => response.result = encoded(service.set_users(users).await?),
+        None => {}
+    }
+    response.time_ms = store.unix_time_ms();
+    frame::encode(&response, i32::MAX as usize)
+}
+
+impl<E: Env, S: Store> Service<'_, E, S> {
+    async fn read(&self, query: MirrorQuery) -> Result<Answer, KeyspaceError> {
+        let read = self.edge.keyspace().read(Query::Mirror(query), Consistency::Linearizable, self.deadline);
+        Ok(read.await?.value)
+    }
+
+    async fn status(&self, leases: Option<Vec<LeaseId>>) -> Result<MirrorStatus, Status> {
+        match self.read(MirrorQuery::Status(leases)).await.map_err(status_of)? {
+            Answer::Mirror(status) => Ok(*status),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn keys(&self, start: Bytes) -> Result<Vec<KeyValue>, Status> {
+        let read = |bytes_max| self.read(MirrorQuery::Keys { start: start.clone(), bytes_max });
+        let page = match read(PAGE_BYTES[0]).await {
+            Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })) => read(PAGE_BYTES[1]).await,
+            page => page,
+        };
+        match page.map_err(status_of)? {
+            Answer::Op(OpResult::Range(page)) => Ok(page.kvs),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn change(&self, command: Bytes) -> Result<Result<(), Refusal>, Status> {
+        let Ok(Command::Mirror(command)) = Command::decode(command) else {
+            return Err(Status::invalid("the request has no command of a mirror"));
+        };
+        if let Step::Begin { base, .. } = command.step {
+            if self.edge.tenant().is_some() && base.0 > TENANT_REVISION_MAX {
+                return Ok(Err(Refusal::FutureRevision));
+            }
+            self.check_first_users().await?;
+        }
+        self.propose(*command).await
+    }
+
+    async fn propose(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, Status> {
+        let (store, minor) = (self.edge.store(), Feature::Mirrors.minor());
+        if !store.all_know_minor(minor) || store.linked_without_minor(minor).is_some() {
+            return Err(refused(
+                "every member must have run a version with mirrors: upgrade all nodes first",
+            ));
+        }
+        let command = Command::Mirror(Box::new(command));
+        if let Err(refusal) = command.check() {
+            return Ok(Err(refusal));
+        }
+        match self.edge.keyspace().change(command, self.deadline).await {
+            Ok(_) => Ok(Ok(())),
+            Err(KeyspaceError::Refused(refusal)) if refusal != Refusal::Closed => Ok(Err(refusal)),
+            Err(error) => Err(status_of(error)),
+        }
+    }
+
+    fn policies(&self) -> PolicyStore<'_, E, S> {
+        PolicyStore::new(self.edge.env(), self.edge.store(), self.edge.access().node(), self.deadline)
+    }
+
+    /// The first copy of the source's users would delete those of the keyspace.
+    async fn check_first_users(&self) -> Result<(), Status> {
+        let policy = self.policies().read().await.map_err(of_access)?.policy;
+        let own = policy.accounts_of(self.edge.access().keyspace()).users;
+        match own.keys().find(|name| !policy.is_operator(name)) {
+            Some(name) if self.status(Some(Vec::new())).await?.is_unused() => Err(refused(&format!(
+                "the keyspace has the user {name:?}, and a mirror has only the users of its source: delete \
+                 the users that are no operators, or create another keyspace"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records the operators before they are added, and their removal afterwards, so a crash leaves none
+    /// that a later copy would keep.
+    async fn set_users(&self, users: Users) -> Result<Result<(), Refusal>, Status> {
+        let accounts =
+            Policy::decode(&users.accounts).map_err(|_| Status::invalid("invalid users and roles"))?;
+        let mirror = self.status(Some(Vec::new())).await?.mirror;
+        let (policies, tenant) = (self.policies(), self.edge.access().keyspace());
+        let policy = policies.read().await.map_err(of_access)?.policy;
+        let mut operators = Vec::new();
+        if tenant.is_none() {
+            operators = policy.mirrored_operators(&accounts, &mirror.operators);
+        }
+        let mut copied = [&mirror.operators[..], &operators].concat();
+        copied.sort_unstable();
+        copied.dedup();
+        let record = |revision, operators| {
+            let step = Step::Users { revision, operators };
+            self.propose(MirrorCommand { source: mirror.source, epoch: users.epoch, token: 0, step })
+        };
+        if let Err(refusal) = record(0, copied.clone()).await? {
+            return Ok(Err(refusal));
+        }
+        if tenant.is_some() && !accounts.users.is_empty() {
+            policies.purge().await.map_err(of_access)?;
+        }
+        let terms = Terms { sharing: Sharing::Unasked, may_divide: true };
+        let edit = Arc::new(move |policy: &Policy| match tenant {
+            Some(id) => policy.with_restored(id, accounts.clone(), terms),
+            None => policy.with_mirrored(accounts.clone(), &copied, terms),
+        });
+        let authorize = |policy: &Arc<Policy>| match tenant {
+            Some(_) => Ok(()),
+            None => self.caller.check(policy, |rights| rights.root()),
+        };
+        policies.edit(edit, &authorize).await.map_err(of_access)?;
+        record(users.revision, operators).await
+    }
+}
+
+fn encoded(outcome: Result<(), Refusal>) -> Bytes {
+    let mut bytes = Vec::new();
+    encode_outcome(&outcome.map(|()| Answer::Done), &mut bytes);
+    bytes.into()
+}
+
+fn message_of(kv: KeyValue) -> v1::import_keys_request::Key {
+    v1::import_keys_request::Key {
+        key: kv.key,
+        value: kv.value,
+        create_revision: kv.create_revision.0,
+        mod_revision: kv.mod_revision.0,
+        version: kv.version,
+        lease: kv.lease.0,
+    }
+}
+
+fn refused(text: &str) -> Status {
+    Status::new(Code::FailedPrecondition, Reason::Unspecified, text.to_owned())
+}
+
+fn status_of(error: KeyspaceError) -> Status {
+    match error {
+        KeyspaceError::Refused(refusal) => of_refusal(refusal),
+        KeyspaceError::Failed(failure) => Status::of_failure(&failure),
+    }
+}
