@@ -5,6 +5,7 @@ mod codec;
 mod costs;
 mod generate;
 mod imports;
+mod mirrors;
 mod pins;
 mod model;
 mod random;
