@@ -39,6 +39,7 @@ mod caller;
 mod history;
 mod lease;
 mod members;
+mod mirror;
 mod pages;
 mod parts;
 mod snapshot;
@@ -60,6 +61,8 @@ use pb::maintenance_client::MaintenanceClient;
 pub use admin::Keyspaces;
 pub use lease::{KeepAlive, LeaseLost};
 pub use members::Members;
+#[doc(hidden)]
+pub use mirror::MirrorCalls;
 pub use pages::Pages;
 pub use parts::Parts;
 pub use snapshot::Snapshot;
