@@ -61,6 +61,19 @@ pub fn push_change(changes: &mut Vec<u8>, event: &mvccpb::Event) {
     }
 }
 
+/// Takes the next one of changes with this total length.
+///
+/// # Errors
+/// It is invalid.
+pub fn take_change(reader: &mut Reader, length: usize) -> Result<Change, Damage> {
+    let is_delete = reader.flag()?;
+    let encoded = reader.blob()?;
+    let end = length - reader.remaining();
+    let message = end - encoded.len()..end;
+    let kv = mvccpb::KeyValue::decode(encoded).map_err(|_| Damage::Invalid("a change is invalid"))?;
+    Ok(Change { is_delete, kv, message })
+}
+
 impl Events {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -123,12 +136,7 @@ impl Events {
         let mut reader: Reader = Reader::new(self.changes.clone());
         let mut revision = self.name.first - 1;
         while reader.remaining() > 0 {
-            let is_delete = reader.flag()?;
-            let encoded = reader.blob()?;
-            let end = self.changes.len() - reader.remaining();
-            let message = end - encoded.len()..end;
-            let kv = mvccpb::KeyValue::decode(encoded).map_err(|_| Damage::Invalid("a change is invalid"))?;
-            let change = Change { is_delete, kv, message };
+            let change = take_change(&mut reader, self.changes.len())?;
             if !(revision.max(self.name.first)..=revision + 1).contains(&change.revision()) {
                 return Err(MISSING);
             }

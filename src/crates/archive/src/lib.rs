@@ -10,6 +10,7 @@
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
+//! | [`follow`] | receives the whole revisions of a keyspace, also for mirrors |
 //! | [`archiver`], [`snapshot_upload`] | copies a cluster to a store |
 //!
 //! Invariants:
@@ -26,6 +27,7 @@ pub mod encryption;
 mod error;
 pub mod events;
 mod fault;
+pub mod follow;
 pub mod history;
 pub mod marker;
 pub mod name;

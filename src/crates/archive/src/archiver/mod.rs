@@ -21,7 +21,6 @@ mod header;
 mod heartbeat;
 mod metrics;
 mod native;
-mod received;
 mod records;
 mod session;
 mod settings;

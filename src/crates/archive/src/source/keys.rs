@@ -31,6 +31,11 @@ impl Snapshot {
         |offset, length| self.file.read_at(offset, length)
     }
 
+    /// Reads the live keys in order.
+    pub fn keys(&self) -> impl Iterator<Item = Result<KeyValue, SnapshotError>> {
+        self.contents.keys_of(self.reader())
+    }
+
     /// Keeps only the keys with a prefix and their leases, and no users.
     pub fn retain_prefix(&mut self, prefix: &[u8]) -> Result<(), SnapshotError> {
         self.contents.retain_prefix(prefix, &|offset, length| self.file.read_at(offset, length))

@@ -16,6 +16,7 @@ use crate::events::push_change;
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
+    #[must_use]
     pub fn with(self, kv: &KeyValue) -> Self {
         let numbers = [kv.create_revision, kv.version, kv.lease].map(i64::to_le_bytes);
         let parts = [&kv.key[..], &kv.value[..], numbers.as_flattened()];
@@ -39,6 +40,10 @@ pub enum Mismatch {
     OtherChanges,
 }
 
+/// etcd sends up to a thousand revisions as fragments of one response. Above this size, its whole revisions
+/// are taken before it ends.
+const HELD_BYTES_MAX: usize = 4 << 20;
+
 pub struct Received {
     /// `None` after the first revision.
     overlap: Option<Overlap>,
@@ -50,6 +55,8 @@ pub struct Received {
     first: Option<u64>,
     changes: Vec<u8>,
     leases: BTreeSet<i64>,
+    /// The last whole revision, its fingerprint, and its end in `changes`.
+    whole: (u64, Fingerprint, usize),
 }
 
 /// Whole revisions.
@@ -62,15 +69,18 @@ pub struct Revisions {
 }
 
 impl Received {
+    #[must_use]
     pub fn from(revision: u64, overlap: Overlap) -> Self {
-        let (fingerprint, first, changes, leases) = Default::default();
-        Self { overlap: Some(overlap), revision, fingerprint, is_open: true, first, changes, leases }
+        let (fingerprint, first, changes, leases, whole) = Default::default();
+        Self { overlap: Some(overlap), revision, fingerprint, is_open: true, first, changes, leases, whole }
     }
 
+    #[must_use]
     pub fn bytes(&self) -> usize {
         self.changes.len()
     }
 
+    #[must_use]
     pub fn has_passed_overlap(&self) -> bool {
         self.overlap.is_none()
     }
@@ -98,6 +108,7 @@ impl Received {
 
     fn end_revision(&mut self) -> Result<(), Mismatch> {
         self.is_open = false;
+        self.whole = (self.revision, self.fingerprint, self.changes.len());
         match self.overlap.take() {
             Some(Overlap::Known(known)) if known != self.fingerprint => Err(Mismatch::OtherChanges),
             _ => Ok(()),
@@ -105,9 +116,17 @@ impl Received {
     }
 
     pub fn take(&mut self) -> Option<Revisions> {
-        let range = self.first.take_if(|_| !self.is_open)?..=self.revision;
-        let (changes, leases) = (std::mem::take(&mut self.changes), std::mem::take(&mut self.leases));
-        Some(Revisions { range, changes, leases, fingerprint: self.fingerprint })
+        let (last, fingerprint, end) = self.whole;
+        let first = self.first.take_if(|_| !self.is_open || end > HELD_BYTES_MAX)?;
+        let open = self.changes.split_off(end);
+        let leases = if self.is_open { self.leases.clone() } else { std::mem::take(&mut self.leases) };
+        (self.first, self.whole.2) = (self.is_open.then_some(self.revision), 0);
+        Some(Revisions {
+            range: first..=last,
+            changes: std::mem::replace(&mut self.changes, open),
+            leases,
+            fingerprint,
+        })
     }
 }
 
@@ -129,6 +148,13 @@ mod tests {
         let taken = received.take().expect("the revision has ended");
         assert_eq!(taken.range, 4..=5);
         assert_eq!(received.add(&events(&[5]), false), Err(Mismatch::NotConsecutive));
+
+        let mut large = events(&[6, 7]);
+        large[0].kv.get_or_insert_default().value = vec![0; HELD_BYTES_MAX].into();
+        assert_eq!(received.add(&large, true), Ok(()));
+        assert_eq!((received.take().map(|it| it.range), received.take().is_none()), (Some(6..=6), true));
+        assert_eq!(received.add(&events(&[7]), false), Ok(()));
+        assert_eq!(received.take().map(|it| (it.range, it.changes.len() < 100)), Some((7..=7, true)));
 
         let resume = |revisions: &[i64]| {
             let mut received = Received::from(5, Overlap::Known(taken.fingerprint));
