@@ -14,6 +14,8 @@ use crate::archive::args::{ArchiveCommand, URL_HELP};
 use crate::failure::Failure;
 use crate::keyspaces::args::{ClusterCommand, KeyspaceCommand};
 use crate::member_args::MemberCommand;
+use crate::mirror::args::MirrorCommand;
+use crate::source_args::SourceFlags;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, created_name, duration};
 
@@ -21,7 +23,8 @@ use crate::values::{ShardName, created_name, duration};
 const GLOBAL_HEADING: &str = "Global options";
 
 /// The commands that work in more than one keyspace.
-const COMMANDS_WITH_KEYSPACE: [&str; 13] = [
+const COMMANDS_WITH_KEYSPACE: [&str; 14] = [
+    "mirror",
     "put",
     "get",
     "delete",
@@ -321,6 +324,13 @@ pub enum Command {
     /// clients that resume a watch read again. The keys get new revisions and versions. Progress goes to
     /// standard error. If the copy fails, the keys so far remain, and the exit status is 4.
     ImportEtcd(ImportArgs),
+    /// Makes an etcd keyspace follow an etcd or another cluster, and switches to it without an outage
+    ///
+    /// A mirror has the keys, revisions, leases and users of its source. It serves only serializable reads
+    /// and watches until it is promoted. A move takes `run`, `fence` and `promote`. The commands need an
+    /// operator of the target, and a user with the role root in the source.
+    #[command(subcommand)]
+    Mirror(MirrorCommand),
     /// Applies a conditional transaction atomically
     #[command(after_long_help = TXN_HELP, after_help = "See `kvctl txn --help` for the file and examples.")]
     Txn {
@@ -476,18 +486,8 @@ pub struct ImportArgs {
     /// Imports although the source has access control and the target has none
     #[arg(long)]
     pub allow_public: bool,
-    /// Like --cacert, for the source
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub source_cacert: Option<PathBuf>,
-    /// Like --cert, for the source
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub source_cert: Option<PathBuf>,
-    /// Like --key, for the source
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    pub source_key: Option<PathBuf>,
-    /// The user in the source. A missing password comes from KVCTL_SOURCE_PASSWORD, or else from a prompt
-    #[arg(long, value_name = "NAME[:PASSWORD]")]
-    pub source_user: Option<String>,
+    #[command(flatten)]
+    pub flags: SourceFlags,
 }
 
 /// The variable that holds the endpoints if the flag is not given.

@@ -25,7 +25,7 @@ use crate::args::{
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::groups::Groups;
-use crate::import::{Import, connect_source};
+use crate::import::Import;
 use crate::keyspaces::Admin;
 use crate::keyspaces::args::KeyspaceCommand;
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
@@ -35,7 +35,9 @@ use crate::selection::{KEYSPACE_VARIABLE, select};
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
-use crate::{access, archive, backup, hint, keyspace, keyspaces, members, space, stages, txn_file, watch};
+use crate::{
+    access, archive, backup, hint, keyspace, keyspaces, members, mirror, space, stages, txn_file, watch,
+};
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
 /// gRPC messages.
@@ -153,6 +155,9 @@ impl Run {
             Command::Watch(args) => self.watch_keys(args).await,
             Command::Usage(args) => self.usage(&args).await,
             Command::ImportEtcd(args) => self.import(args).await,
+            Command::Mirror(command) => {
+                Box::pin(mirror::run(&self.admin(), self.selected.name(), command)).await
+            }
             Command::Txn { file } => self.txn(file).await,
             Command::Alarm(AlarmCommand::List) => self.alarms().await,
             Command::Alarm(AlarmCommand::Disarm) => self.disarm().await,
@@ -363,7 +368,7 @@ impl Run {
 
     /// Copies an etcd cluster, and prints the summary.
     async fn import(&self, args: ImportArgs) -> Result<(), Failure> {
-        let source = connect_source(&args, self.timeout)?;
+        let source = args.flags.connect(&args.source, None, self.timeout)?;
         let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(&args).await?;
         self.report(Ok(()), || summary.text(), || json!(summary))
     }

@@ -15,6 +15,7 @@ use distribkv_state::mvcc::LeaseId;
 
 use crate::escape::{EscapeFault, escape};
 use crate::keyspaces::fault::KeyspaceFault;
+use crate::mirror::fault::MirrorFault;
 use crate::txn_file::TxnFault;
 
 /// The exit status of a negative result.
@@ -104,6 +105,8 @@ pub enum Failure {
     WholeCluster(String, &'static str),
     #[error(transparent)]
     Keyspace(#[from] KeyspaceFault),
+    #[error(transparent)]
+    Mirror(#[from] MirrorFault),
     #[error("cannot count the keys: {}{}", last_attempt(.0), advice_for_count(.0))]
     Count(Error),
     #[error("no follower of the etcd keyspace answers, nothing was changed; see `kvctl status --all`")]
@@ -194,7 +197,7 @@ pub fn is_compacted(error: &Error) -> bool {
     error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
 }
 
-fn advice_for_root(error: &Error) -> &'static str {
+pub fn advice_for_root(error: &Error) -> &'static str {
     let is_denied =
         ["permission denied", "user name is empty"].iter().any(|it| last_attempt(error).contains(it));
     if is_denied { "; pass --user with a user that has the role root" } else { "" }
@@ -255,6 +258,7 @@ impl Failure {
             | Self::MemberRefused(_) => USAGE,
             Self::NoChoice | Self::WholeCluster(..) => USAGE,
             Self::Keyspace(fault) => fault.code(),
+            Self::Mirror(fault) => fault.code(),
             Self::Archive(ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_)) => {
                 UNAVAILABLE
             }

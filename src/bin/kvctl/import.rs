@@ -12,12 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use distribkv::host::restore::AHEAD;
-use distribkv_base::input::{address, password};
+use distribkv_client::Error;
 use distribkv_client::keyspace::{KeepAlive, KeyRange, Keyspace};
-use distribkv_client::tls::TlsArgs;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::mvccpb::KeyValue;
-use distribkv_client::{Clerk, Credentials, Error, Options, Security};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -57,24 +55,6 @@ impl Summary {
              source_revision={source_revision} revision={revision}\n"
         )
     }
-}
-
-/// A client of the source. It gets none of the target's certificates or credentials.
-pub fn connect_source(args: &ImportArgs, timeout: Duration) -> Result<Clerk, Failure> {
-    let endpoints =
-        address::parse_endpoints(&[&args.source]).map_err(|fault| Failure::Address("SOURCE", fault))?;
-    let tls = TlsArgs {
-        cacert: args.source_cacert.clone(),
-        cert: args.source_cert.clone(),
-        key: args.source_key.clone(),
-    };
-    let security = Security::default().with_tls(tls.load(endpoints.scheme).map_err(Failure::Tls)?);
-    let user = args.source_user.as_ref().map(|user| password::of_user(user, "KVCTL_SOURCE_PASSWORD"));
-    let user =
-        user.transpose().map_err(|text| Failure::Password(text.replacen("--user", "--source-user", 1)))?;
-    let security = security.with_credentials(user.map(|(name, password)| Credentials::new(name, password)));
-    let options = Options { timeout, ..Options::default() };
-    Clerk::connect_secure(endpoints.addresses, options, security).map_err(Failure::Endpoint)
 }
 
 pub struct Import {
@@ -123,9 +103,8 @@ impl Import {
 
     /// Refuses to drop the access control of the source, and reports any other protection that is not copied.
     async fn check_protection(&self, args: &ImportArgs) -> Result<(), Failure> {
-        let has_credentials = args.source_user.is_some() || args.source_cert.is_some();
         // A source that was read without credentials is public.
-        if !has_credentials {
+        if !args.flags.has_credentials() {
             return Ok(());
         }
         let in_source = self.source.has_access_control().await.map_err(Failure::Source)?.unwrap_or(true);
@@ -133,7 +112,7 @@ impl Import {
             (true, false) if !args.allow_public => return Err(Failure::Unprotected),
             (true, false) => note("warning: the target has no access control: every client can use the keys"),
             (true, true) => note("users and roles are not copied: those of the target apply to the keys"),
-            (false, false) if args.source_cert.is_some() => note(
+            (false, false) if args.flags.source_cert.is_some() => note(
                 "warning: the source is read with a client certificate, and the target has no access \
                  control: unless its nodes run with --client-cert-auth, every client can use the keys",
             ),
@@ -199,7 +178,7 @@ impl Import {
 /// The distance of the target's revisions from the source's. It grows by 1000 a second, so that a repeated
 /// import into a new cluster also starts above the revisions that the first one has issued at a lower rate.
 /// It stays below the distance of a restore, so that a backup from before the import continues above it.
-fn revision_gap() -> i64 {
+pub fn revision_gap() -> i64 {
     let start_of_2026 = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
     let since = SystemTime::now().duration_since(start_of_2026).unwrap_or_default();
     since.as_millis().clamp(1 << 32, (AHEAD / 2).into()).try_into().expect("it is clamped")

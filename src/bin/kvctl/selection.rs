@@ -40,6 +40,7 @@ fn scope_of(command: &Command) -> Scope {
         Command::Append { .. } | Command::Txn { .. } => Scope::Native,
         Command::Watch(_)
         | Command::ImportEtcd(_)
+        | Command::Mirror(_)
         | Command::Usage(_)
         | Command::Alarm(_)
         | Command::Compact { .. } => Scope::AnyEtcd,

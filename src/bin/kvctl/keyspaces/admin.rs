@@ -110,7 +110,7 @@ impl Admin {
     }
 
     /// Prints the result of a change.
-    pub(super) fn report(&self, text: &str, json: &Value) -> Result<(), Failure> {
+    pub fn report(&self, text: &str, json: &Value) -> Result<(), Failure> {
         let printed = match self.format {
             Format::Text => print(&format!("{text}\n")),
             Format::Json => print_json(json),

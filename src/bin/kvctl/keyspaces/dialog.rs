@@ -19,6 +19,15 @@ pub fn confirm(name: &str, loss: String) -> Result<(), KeyspaceFault> {
     expect_answer(name)
 }
 
+/// Describes an effect, and asks for a yes.
+pub fn confirm_yes(effect: String) -> Result<(), KeyspaceFault> {
+    if !has_terminal() {
+        return Err(KeyspaceFault::NoTerminal(effect));
+    }
+    print_to_stderr(&format!("kvctl: {effect}. Type yes to continue: "));
+    expect_answer("yes")
+}
+
 /// Warns that `auth disable` opens the created keyspaces. It asks only at a terminal.
 pub async fn confirm_opening(admin: &Admin, is_confirmed: bool) -> Result<(), Failure> {
     let request = ListKeyspacesRequest { linearizable: true, ..Default::default() };

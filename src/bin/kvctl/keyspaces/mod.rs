@@ -25,7 +25,7 @@ use nodes::Nodes;
 use report::Outcome;
 
 pub use admin::Admin;
-pub use dialog::confirm_opening;
+pub use dialog::{confirm_opening, confirm_yes};
 
 /// `data_timeout` limits the time for which a node sends no data of a backup.
 pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand) -> Result<(), Failure> {

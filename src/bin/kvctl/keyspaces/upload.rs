@@ -42,7 +42,7 @@ impl Upload {
         }
         self.drain_to(0).await?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for (sent, kv) in contents.keys(&snapshot.reader()).enumerate() {
+        for (sent, kv) in snapshot.keys().enumerate() {
             let kv = kv.map_err(KeyspaceFault::Reread)?;
             let size = kv.key.len() + kv.value.len();
             if batch.len() == Import::ITEMS_MAX || (bytes > 0 && bytes + size > BATCH_BYTES_MAX) {

@@ -1,0 +1,38 @@
+//! What every command on a mirror starts with: the connection to the target.
+
+use distribkv_base::keyspace::DEFAULT_NAME;
+
+use super::args::SourceArgs;
+use super::fault::MirrorFault;
+use super::pair::Pair;
+use super::remote::{Remote, Side};
+use super::source::Source;
+use crate::failure::Failure;
+use crate::keyspaces::Admin;
+
+pub struct Context<'a> {
+    pub admin: &'a Admin,
+    /// The name of the target's keyspace.
+    pub keyspace: &'a str,
+    pub target: Remote,
+}
+
+impl<'a> Context<'a> {
+    pub async fn connect(admin: &'a Admin, keyspace: &'a str) -> Result<Self, Failure> {
+        let target = Remote::connect(&admin.clerk, Side::Target).await?;
+        Ok(Self { admin, keyspace, target: target.ok_or(MirrorFault::OldVersion("target"))? })
+    }
+
+    pub async fn pair(&self, SourceArgs { source, access }: &SourceArgs) -> Result<Pair<'_>, Failure> {
+        let (clerk, address) = (access.connect(source, self.admin.timeout)?, access.text(source));
+        Ok(Pair { target: &self.target, source: Source::connect(clerk, self.target.id).await?, address })
+    }
+
+    /// A command on this mirror, without the flags that reach its cluster.
+    pub fn command(&self, name: &str, arguments: &str) -> String {
+        if self.keyspace == DEFAULT_NAME {
+            return format!("kvctl mirror {name} {arguments}");
+        }
+        format!("kvctl --keyspace {} mirror {name} {arguments}", self.keyspace)
+    }
+}

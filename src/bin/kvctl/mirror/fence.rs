@@ -1,0 +1,163 @@
+//! The fence of a source. This is the only code that changes one.
+//!
+//! An etcd gets a CORRUPT alarm with the mirror's cluster id in place of a member's. It then refuses puts,
+//! deletes, grants, revokes and compactions, also after a restart. NOSPACE lets deletes and expiries pass.
+
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::etcdserverpb::alarm_request::AlarmAction;
+use distribkv_client::wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use distribkv_state::mirroring::{End, Fence, KeyspaceFence, Peer as _};
+use distribkv_state::mvcc::Stage;
+
+use super::args::quoted;
+use super::fault::MirrorFault;
+use super::pair::Pair;
+use super::remote::Remote;
+use super::source::members_at;
+
+/// With more leases, their times are read from the leader. A follower forwards each call over HTTP.
+const FORWARDED_LEASES_MAX: usize = 100;
+/// The oldest version of etcd whose alarm is known to refuse all writes.
+const VERSION_MIN: [u64; 2] = [3, 4];
+const VERSION_WITH_CHECKS: [u64; 2] = [3, 6];
+
+pub struct SourceFence<'a> {
+    pair: &'a Pair<'a>,
+    keyspace: Option<KeyspaceFence<'a, Remote>>,
+}
+
+impl<'a> SourceFence<'a> {
+    /// `target_keyspace` is the name of the mirror in its cluster.
+    pub fn new(pair: &'a Pair<'a>, target_keyspace: &str) -> Self {
+        let endpoints = quoted(&pair.target.clerk.endpoints().join(","));
+        let keyspace = pair.source.remote.as_ref().map(|source| KeyspaceFence {
+            source,
+            mirror_id: pair.target.id,
+            mirror_address: format!("{endpoints} --source-keyspace {target_keyspace}"),
+        });
+        Self { pair, keyspace }
+    }
+
+    /// Fails if the source has a version or an alarm that could lift the fence.
+    pub async fn check(&self) -> Result<(), MirrorFault> {
+        if self.keyspace.is_some() {
+            return self.epoch().await.map(drop);
+        }
+        // A repeated call for the alarm may go to any of these addresses.
+        for (_, status) in members_at(&self.pair.source.clerk, None).await? {
+            self.pair.source.check_id(status.header.unwrap_or_default().cluster_id)?;
+            if version_of(&status.version) < VERSION_MIN {
+                return Err(MirrorFault::NoFence(format!("it has the version {:?}", status.version)));
+            }
+        }
+        let identity = self.pair.source.clerk.keyspaces().export_settings(Default::default()).await;
+        if identity.map_err(MirrorFault::Source)?.is_some() {
+            return Err(MirrorFault::OldVersion("source"));
+        }
+        self.check_alarms().await
+    }
+
+    /// Whether it is an etcd that lets any client change users while it has the alarm.
+    pub async fn exposes_users(&self) -> Result<bool, MirrorFault> {
+        let status = self.pair.source.keyspace.status().await.map_err(MirrorFault::Source)?;
+        Ok(self.keyspace.is_none() && version_of(&status.version) < VERSION_WITH_CHECKS)
+    }
+
+    /// Clearing another alarm lifts the fence in some versions, although that stays listed.
+    async fn check_alarms(&self) -> Result<(), MirrorFault> {
+        let is_own =
+            |it: &AlarmMember| (it.member_id, it.alarm()) == (self.pair.target.id, AlarmType::Corrupt);
+        match self.alarm(AlarmAction::Get).await?.iter().find(|alarm| !is_own(alarm)) {
+            Some(other) => {
+                Err(MirrorFault::Alarm(format!("{} of {:x}", other.alarm().as_str_name(), other.member_id)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn alarm(&self, action: AlarmAction) -> Result<Vec<AlarmMember>, MirrorFault> {
+        let source = &self.pair.source;
+        let mut request = AlarmRequest { action: action.into(), ..Default::default() };
+        if action != AlarmAction::Get {
+            // No other cluster may get the alarm.
+            source.revision().await?;
+            (request.member_id, request.alarm) = (self.pair.target.id, AlarmType::Corrupt.into());
+        }
+        Ok(source.keyspace.alarm(request).await.map_err(MirrorFault::Source)?.alarms)
+    }
+
+    /// Whether the source refuses writes for this mirror. The list of alarms is no evidence of that.
+    pub async fn is_closed(&self) -> Result<bool, MirrorFault> {
+        if let Some(remote) = &self.pair.source.remote {
+            let mirror = remote.summary().await?.mirror;
+            return Ok(mirror.stage == Stage::Fenced && mirror.source == self.pair.target.id);
+        }
+        let tokens = [self.pair.target.token(), self.pair.target.token()];
+        let absent = format!("\0distribkv-fence-{:016x}{:016x}", tokens[0], tokens[1]);
+        self.pair.source.calls.refuses_delete(absent.into()).await.map_err(MirrorFault::Source)
+    }
+}
+
+fn version_of(text: &str) -> [u64; 2] {
+    let mut numbers = text.split('.').map(|number| number.parse().unwrap_or(0));
+    [(); 2].map(|()| numbers.next().unwrap_or(0))
+}
+
+impl Fence for SourceFence<'_> {
+    type Error = MirrorFault;
+
+    async fn close(&self, epoch: u64) -> Result<(), MirrorFault> {
+        if let Some(keyspace) = &self.keyspace {
+            return keyspace.close(epoch).await;
+        }
+        self.alarm(AlarmAction::Activate).await?;
+        self.check_alarms().await?;
+        if self.is_closed().await? {
+            return Ok(());
+        }
+        Err(MirrorFault::NoFence("it takes writes in spite of a CORRUPT alarm".into()))
+    }
+
+    async fn end(&self) -> Result<End, MirrorFault> {
+        if let Some(keyspace) = &self.keyspace {
+            return keyspace.end().await;
+        }
+        let source = &self.pair.source;
+        loop {
+            // A member that has answered a linearizable read has applied the alarm, so its leases are final.
+            let header = source.header().await?;
+            let (ids, member) = source.listed_leases().await?;
+            if ids.len() > FORWARDED_LEASES_MAX {
+                source.calls.prefer_leader(source.clerk.endpoints()).await;
+            }
+            let (count, leases) = (ids.len(), source.ttls(ids).await?);
+            if member == header.member_id && leases.len() == count {
+                return Ok(End { revision: Revision(header.revision.cast_unsigned()), leases });
+            }
+            self.pair.target.pause().await;
+        }
+    }
+
+    async fn users_revision(&self) -> Result<Option<u64>, MirrorFault> {
+        Ok(self.pair.source.protection().await?.map(|protection| protection.revision))
+    }
+
+    async fn epoch(&self) -> Result<u64, MirrorFault> {
+        match &self.keyspace {
+            Some(keyspace) => keyspace.epoch().await,
+            None => Ok(0),
+        }
+    }
+
+    async fn open(&self, epoch: u64) -> Result<bool, MirrorFault> {
+        if let Some(keyspace) = &self.keyspace {
+            return keyspace.open(epoch).await;
+        }
+        self.alarm(AlarmAction::Deactivate).await?;
+        // An alarm whose call had no answer may have arrived only now.
+        if self.is_closed().await? {
+            return self.check_alarms().await.map(|()| false);
+        }
+        Ok(true)
+    }
+}

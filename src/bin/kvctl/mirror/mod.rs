@@ -1,0 +1,76 @@
+//! `kvctl mirror`: makes a keyspace follow an etcd or another cluster, and switches to it.
+//!
+//! | module | content |
+//! |---|---|
+//! | `context`, `remote`, `source`, `pair` | the connections to both sides, and their calls |
+//! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
+//! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
+//! | `status`, `verify` | the commands that only read |
+//! | `args`, `fault`, `log` | the command line; errors; the lines of `run` |
+//!
+//! kvctl is the only client of the source, so no node holds its credentials. The decisions that the
+//! simulator checks are in [`distribkv_state::mirroring`].
+
+pub mod args;
+mod context;
+mod events;
+pub mod fault;
+mod fence;
+mod follow;
+mod load;
+mod log;
+mod pair;
+mod promote;
+mod remote;
+mod run;
+mod source;
+mod status;
+mod switch;
+mod verify;
+
+use distribkv_state::mvcc::Stage;
+
+use crate::failure::Failure;
+use crate::keyspaces::Admin;
+use crate::signals::Signals;
+use args::MirrorCommand;
+use context::Context;
+use log::log;
+use run::Runner;
+
+pub async fn run(admin: &Admin, keyspace: &str, command: MirrorCommand) -> Result<(), Failure> {
+    let context = &Context::connect(admin, keyspace).await?;
+    match command {
+        MirrorCommand::Run { source, allow_public, reload } => {
+            // A service may start again after the promotion, when the source is gone.
+            let status = context.target.summary().await?;
+            let is_former = status.mirror.stage == Stage::Serving && !status.is_unused();
+            if is_former && status.mirror.address == source.access.text(&source.source) {
+                log("the keyspace serves clients, and no longer follows this source");
+                return Ok(());
+            }
+            let pair = context.pair(&source).await?;
+            let runner = Runner::new(&pair, &source.access.flags, allow_public, reload);
+            match Signals::catch().unless_received(Box::pin(runner.run())).await.transpose()? {
+                Some(status) => {
+                    log(format_args!("the keyspace is promoted, at revision {}", status.revision))
+                }
+                None => log("stopped"),
+            }
+            Ok(())
+        }
+        MirrorCommand::Status => status::status(context).await,
+        MirrorCommand::Verify(source) => verify::verify(context, &context.pair(&source).await?).await,
+        MirrorCommand::Fence { source, yes } => {
+            Box::pin(switch::fence(
+                context,
+                &context.pair(&source).await?,
+                yes,
+                source.access.flags.has_credentials(),
+            ))
+            .await
+        }
+        MirrorCommand::Unfence(source) => switch::unfence(context, &context.pair(&source).await?).await,
+        MirrorCommand::Promote(args) => promote::promote(context, &args).await,
+    }
+}

@@ -1,0 +1,75 @@
+//! A mirror with its source, and the checks that the commands share.
+
+use distribkv_archive::source::keys::Snapshot;
+use distribkv_client::wire::v1::mirror_request::Users;
+use distribkv_state::auth::ROOT;
+use distribkv_state::mirroring::Conflict;
+use distribkv_state::mvcc::{MirrorStatus, Stage};
+
+use super::fault::MirrorFault;
+use super::log::log;
+use super::remote::Remote;
+use super::source::{Protection, Source};
+
+pub struct Pair<'a> {
+    pub target: &'a Remote,
+    pub source: Source,
+    /// The arguments that name the source.
+    pub address: String,
+}
+
+impl Pair<'_> {
+    /// Fails unless the target is a mirror of this source.
+    pub fn check_source(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        if status.mirror.stage == Stage::Serving {
+            Err(MirrorFault::NoMirror)
+        } else if status.mirror.source == self.source.id {
+            Ok(())
+        } else {
+            Err(MirrorFault::WrongSource { found: self.source.id, wanted: status.mirror.source })
+        }
+    }
+
+    /// The status of a mirror that takes the revisions of this source.
+    pub async fn following(&self) -> Result<MirrorStatus, MirrorFault> {
+        let status = self.target.summary().await?;
+        self.check_source(&status)?;
+        if status.mirror.stage.follows() {
+            Ok(status)
+        } else {
+            Err(MirrorFault::WrongStage(status.mirror.stage))
+        }
+    }
+
+    pub async fn is_target_protected(&self) -> Result<bool, MirrorFault> {
+        let known = self.target.clerk.keyspace().has_access_control().await.map_err(MirrorFault::Target)?;
+        Ok(known.unwrap_or(false))
+    }
+
+    /// Copies the users and roles. `before` was read before the snapshot.
+    pub async fn copy_users(
+        &self,
+        epoch: u64,
+        before: Option<Protection>,
+        snapshot: Option<&Snapshot>,
+    ) -> Result<(), MirrorFault> {
+        let accounts = self.source.users(snapshot).await?;
+        let revision = before.map_or(0, |before| before.revision);
+        let users = Users { epoch, revision, accounts: accounts.encode().into() };
+        self.target.set_users(users).await?.map_err(Conflict::Refused)?;
+        if !accounts.users.is_empty() {
+            let has_root = accounts.users.contains_key(ROOT) && self.is_target_protected().await?;
+            let root = if has_root {
+                "; root and the target's other operators keep their own passwords"
+            } else {
+                ""
+            };
+            log(format_args!(
+                "copied {} users and {} roles{root}",
+                accounts.users.len(),
+                accounts.roles.len()
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! `kvctl mirror promote`.
+
+use std::time::Duration;
+
+use distribkv_base::input::address::parse_endpoints;
+use distribkv_state::mirroring::{Conflict, Fence as _};
+use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
+use serde_json::json;
+
+use super::args::PromoteArgs;
+use super::context::Context;
+use super::fault::MirrorFault;
+use super::fence::SourceFence;
+use super::pair::Pair;
+use super::source::{Source, members_at};
+use super::status::{age_ms, seconds};
+use crate::failure::Failure;
+use crate::import::revision_gap;
+
+/// While `run` reaches the source, it reports several times within this time.
+const REPORT_WAIT: Duration = Duration::from_millis(1500);
+
+pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Failure> {
+    let status = context.target.summary().await?;
+    match (status.mirror.stage, &args.source) {
+        (Stage::Serving, _) if status.mirror.loads == 0 && status.mirror.source == 0 => {
+            Err(MirrorFault::NoMirror.into())
+        }
+        (Stage::Serving, _) => context.admin.report(
+            "the keyspace serves clients already",
+            &json!({"result": "serving", "revision": status.revision.0}),
+        ),
+        (Stage::Sealed, Some(source)) => {
+            check_source(context, args, source, &status).await?;
+            send(context, &status, 0).await?;
+            context.admin.report(
+                &format!("promoted: the keyspace serves clients from revision {}", status.revision),
+                &json!({"result": "promoted", "revision": status.revision.0, "forced": false}),
+            )
+        }
+        (stage @ Stage::Loading, _) | (stage, Some(_)) => Err(MirrorFault::WrongStage(stage).into()),
+        (_, None) => force(context, status).await,
+    }
+}
+
+async fn send(context: &Context<'_>, status: &MirrorStatus, skipped: u64) -> Result<(), MirrorFault> {
+    let sent = context.target.session(&status.mirror).try_send(Step::Promote { skipped }).await;
+    Ok(sent.map_err(|fault| MirrorFault::MaybePromoted(fault.into()))?.map_err(Conflict::Refused)?)
+}
+
+/// Passes if the source is gone, or if it is still fenced and has no clients.
+async fn check_source(
+    context: &Context<'_>,
+    args: &PromoteArgs,
+    source: &str,
+    status: &MirrorStatus,
+) -> Result<(), Failure> {
+    let (target, wanted) = (&context.target, status.mirror.source);
+    let given = parse_endpoints(&[source]).map_err(|fault| Failure::Address("SOURCE", fault))?.addresses;
+    // A mistyped address must not pass for a stopped source, so those of `run` are asked too.
+    let recorded = status.mirror.address.split(' ').next().unwrap_or_default().trim_matches('\'');
+    let mut all = parse_endpoints(&[recorded]).map(|recorded| recorded.addresses).unwrap_or_default();
+    all.retain(|address| !given.contains(address));
+    all.insert(0, source.into());
+    let (clerk, mut answering) = (args.access.connect(&all.join(","), context.admin.timeout)?, None);
+    for (address, member) in members_at(&clerk, Some(wanted)).await? {
+        let found = member.header.unwrap_or_default().cluster_id;
+        if found == wanted {
+            answering = Some(address);
+        } else if found != target.id && given.contains(&address) {
+            return Err(MirrorFault::WrongSource { found, wanted }.into());
+        }
+    }
+    let Some(address) = answering else { return Ok(()) };
+    clerk.mirror_calls().prefer(&address);
+    let source = Source::connect(clerk, target.id).await?;
+    if source.remote.is_none() && !args.clients_moved {
+        return Err(MirrorFault::SourceAnswers(address).into());
+    }
+    let pair = Pair { target, source, address };
+    pair.check_source(status)?;
+    let fence = SourceFence::new(&pair, context.keyspace);
+    let reason = if !fence.is_closed().await? {
+        "the source takes writes again"
+    } else if pair.source.revision().await? != status.revision {
+        "the source has taken writes since the seal"
+    } else if fence.users_revision().await?.is_some_and(|it| it != status.mirror.users_revision) {
+        "the source's users have changed since the seal: check them before you run `unfence`"
+    } else {
+        return Ok(());
+    };
+    // A later promotion may not reach the source.
+    target.session(&status.mirror).try_send(Step::Fence).await?.ok();
+    Err(MirrorFault::FenceLifted(reason.into()).into())
+}
+
+async fn force(context: &Context<'_>, mut status: MirrorStatus) -> Result<(), Failure> {
+    let target = &context.target;
+    if target.now_ms().saturating_sub(status.mirror.complete_ms) < REPORT_WAIT.as_millis() as u64 {
+        // One report may be on its way from the time before the loss.
+        let called_at = target.now_ms();
+        tokio::time::sleep(REPORT_WAIT).await;
+        status = target.summary().await?;
+        if status.mirror.complete_ms > called_at {
+            let text = "`kvctl mirror run` still reaches the source, so two clusters would take writes. \
+                        Fence the source, or stop it first";
+            return Err(MirrorFault::Refused(text.into()).into());
+        }
+    }
+    let (mirror, now_ms) = (&status.mirror, target.now_ms());
+    let missing = mirror.source_revision.0.saturating_sub(status.revision.0);
+    // It is less than the jump of a restore, so that an earlier backup continues above it.
+    let skipped = missing + revision_gap().cast_unsigned();
+    send(context, &status, skipped).await?;
+    let (written, complete) = (age_ms(mirror.written_ms, now_ms), age_ms(mirror.complete_ms, now_ms));
+    let revision = target.summary().await.map_or(status.revision.0 + skipped, |status| status.revision.0);
+    let mut text = format!("promoted by force: the keyspace serves clients from revision {revision}\n");
+    text += &match written {
+        Some(age) => format!("its last write, revision {}, is {} s old", status.revision, seconds(age)),
+        None => format!("it has had no write since revision {}", status.revision),
+    };
+    text.extend(
+        complete.map(|age| format!("; the source's writes of the last {} s may be lost", seconds(age))),
+    );
+    text.extend((missing > 0).then(|| format!(", and at least {missing} revisions are")));
+    let json = json!({"result": "promoted", "revision": revision, "forced": true,
+                      "last_revision": status.revision.0, "last_write_age_ms": written, "lag_ms": complete,
+                      "missing_revisions": missing});
+    context.admin.report(&format!("{text}\nkeep all clients away from the source if it returns"), &json)
+}

@@ -1,0 +1,161 @@
+//! `kvctl mirror run`. All its state is in the mirror, so it reads that again after every failure.
+
+use std::time::Duration;
+
+use distribkv_archive::follow::PATIENCE_MIN;
+use distribkv_client::Error;
+use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::fault::MirrorFault;
+use super::follow::{End, Follower};
+use super::load::load;
+use super::log::{Retries, log, warn};
+use super::pair::Pair;
+use crate::source_args::SourceFlags;
+
+const RESUME_DELAY: Duration = Duration::from_millis(50);
+/// A load waits this multiple of the last one's duration, because each costs the source a snapshot.
+const LOAD_PAUSE_FACTOR: u32 = 2;
+
+pub struct Runner<'a> {
+    pair: &'a Pair<'a>,
+    flags: &'a SourceFlags,
+    allows_public: bool,
+    /// The next load, and whether the operator has asked for it.
+    reload: Option<bool>,
+    next_load_at: Instant,
+    patience: Duration,
+}
+
+impl<'a> Runner<'a> {
+    pub fn new(pair: &'a Pair<'a>, flags: &'a SourceFlags, allows_public: bool, reloads: bool) -> Self {
+        Self {
+            pair,
+            flags,
+            allows_public,
+            reload: reloads.then_some(true),
+            next_load_at: Instant::now(),
+            patience: PATIENCE_MIN,
+        }
+    }
+
+    /// Returns the status after the promotion.
+    pub async fn run(mut self) -> Result<MirrorStatus, MirrorFault> {
+        let first = self.pair.target.summary().await?;
+        self.check_start(&first).await?;
+        let is_promoted = |status: &MirrorStatus| {
+            status.mirror.stage == Stage::Serving && status.mirror.epoch > first.mirror.epoch
+        };
+        let mut retries = Retries::default();
+        loop {
+            let result = match self.pair.target.summary().await {
+                Ok(status) if is_promoted(&status) => return Ok(status),
+                Ok(status) => self.step(&status).await,
+                Err(fault) => Err(fault),
+            };
+            match result {
+                Ok(()) => sleep(RESUME_DELAY).await,
+                Err(fault) if self.continues_after(&fault).await => retries.after(&fault).await,
+                // A switch makes the source a mirror, or gives its address to another server.
+                Err(fault) => return self.pair.target.summary().await.ok().filter(is_promoted).ok_or(fault),
+            }
+        }
+    }
+
+    /// A target that refuses a load would refuse it again.
+    async fn continues_after(&self, fault: &MirrorFault) -> bool {
+        if !matches!(fault, MirrorFault::Target(Error::ChangeRequest { .. })) {
+            return fault.is_temporary();
+        }
+        let loads = |status: MirrorStatus| self.reload.is_some() || !status.mirror.stage.follows();
+        !self.pair.target.summary().await.is_ok_and(loads)
+    }
+
+    async fn check_start(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        if status.mirror.stage != Stage::Serving {
+            self.pair.check_source(status)?;
+        } else if !status.is_unused() {
+            return Err(MirrorFault::Used(status.revision));
+        }
+        self.pair.source.revision().await?;
+        // An etcd that does not report its setting, and was read without credentials, is public.
+        let in_source =
+            self.pair.source.protection().await?.map_or(self.flags.has_credentials(), |it| it.is_enabled);
+        match (in_source, self.pair.is_target_protected().await?) {
+            (true, false) if !self.allows_public => return Err(MirrorFault::Unprotected),
+            (true, false) => warn("the target has no access control: every client can use the keys"),
+            (false, true) => warn("only the target has access control: the source's clients will need users"),
+            (false, false) if self.flags.source_cert.is_some() => warn(
+                "the source is read with a client certificate, and the target has no access control: unless \
+                 its nodes run with --client-cert-auth, every client can use the keys",
+            ),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn step(&mut self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        let (pair, stage) = (self.pair, status.mirror.stage);
+        if stage != Stage::Serving {
+            pair.check_source(status)?;
+        } else if !status.is_unused() {
+            return Err(MirrorFault::Used(status.revision));
+        }
+        let follow = Step::Follow { address: pair.address.clone() };
+        match stage {
+            Stage::Fenced => {
+                // This fails unless the successor is promoted.
+                pair.source.revision().await?;
+                pair.target.session(&status.mirror).send(follow).await
+            }
+            Stage::Serving | Stage::Loading => self.load(status).await,
+            Stage::Following if self.reload.is_some() => self.load(status).await,
+            // `status` and `promote` use these addresses.
+            Stage::Following if status.mirror.address != pair.address => {
+                pair.target.session(&status.mirror).try_send(follow).await?.ok();
+                self.follow(status).await
+            }
+            Stage::Following | Stage::Fencing | Stage::Sealed => self.follow(status).await,
+        }
+    }
+
+    async fn load(&mut self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        // The status is read again after the pause.
+        if Instant::now() < self.next_load_at {
+            sleep_until(self.next_load_at).await;
+            return Ok(());
+        }
+        let began = Instant::now();
+        let result = load(self.pair, status, self.reload == Some(true)).await;
+        self.next_load_at = Instant::now() + began.elapsed() * LOAD_PAUSE_FACTOR;
+        // The failure may have come after the load, in its events.
+        if self.pair.target.summary().await?.mirror.loads > status.mirror.loads {
+            self.reload = None;
+        }
+        result
+    }
+
+    async fn follow(&mut self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        let (pair, allows_public) = (self.pair, self.allows_public);
+        let check = async || {
+            if allows_public || pair.is_target_protected().await? {
+                Ok(())
+            } else {
+                Err(MirrorFault::Unprotected)
+            }
+        };
+        log(format_args!("following the source from revision {}", status.revision));
+        match Follower::new(pair, status).run(&mut self.patience, check).await? {
+            End::Resume => Ok(()),
+            End::Reload(reason) if pair.target.summary().await?.mirror.stage == Stage::Following => {
+                warn(format_args!("{reason}: beginning load {}", status.mirror.loads + 1));
+                self.reload = Some(false);
+                Ok(())
+            }
+            End::Reload(reason) => {
+                Err(MirrorFault::Later(format!("{reason}; a new load waits for `unfence`")))
+            }
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! `kvctl mirror fence` and `unfence`.
+
+use std::time::Duration;
+
+use distribkv_base::ids::Revision;
+use distribkv_base::planted::Planted;
+use distribkv_state::mirroring::{self, Conflict, Fence as _, Peer as _};
+use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage};
+use serde_json::json;
+use tokio::time::{Instant, timeout};
+
+use super::context::Context;
+use super::fault::MirrorFault;
+use super::fence::SourceFence;
+use super::pair::Pair;
+use super::status::seconds;
+use crate::failure::Failure;
+use crate::keyspaces::confirm_yes;
+use crate::output::note;
+use crate::signals::Signals;
+
+/// A fence is refused if the mirror needs longer to reach the source's present revision.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
+/// It is also refused if `run` has not reported for this time.
+const LAG_MAX_MS: u64 = 5000;
+/// An unfence may take this multiple of the timeout, because both sides may have an election.
+const UNFENCE_TIMEOUTS: u32 = 3;
+
+pub async fn fence(
+    context: &Context<'_>,
+    pair: &Pair<'_>,
+    is_confirmed: bool,
+    has_credentials: bool,
+) -> Result<(), Failure> {
+    let (fence, before) = (SourceFence::new(pair, context.keyspace), pair.following().await?);
+    let unfence = context.command("unfence", &pair.address);
+    if before.mirror.stage == Stage::Sealed && fence.is_closed().await? {
+        return report_seal(context, pair, before.revision, Duration::ZERO);
+    }
+    check(pair, &fence).await?;
+    warn_of_effects(pair, &fence, &before, has_credentials).await?;
+    if !is_confirmed {
+        confirm_yes(format!("the source {:x} will refuse all writes", pair.source.id))?;
+    }
+    if pair.source.protection().await?.is_none() && before.mirror.stage == Stage::Following {
+        pair.copy_users(before.mirror.epoch, None, None).await?;
+    }
+    let status = check(pair, &fence).await?;
+    note(format_args!("to undo the fence, run `{unfence}`"));
+    if pair.source.remote.is_none() {
+        note(
+            "if the target is lost for good, `etcdctl alarm disarm` undoes it too. Until the promotion, \
+             pause all jobs that disarm alarms",
+        );
+    }
+    let (mut signals, source_epoch, began) = (Signals::catch(), fence.epoch().await?, Instant::now());
+    let sealing = mirroring::fence(pair.target.session(&status.mirror), &fence, Planted::NONE);
+    let fault = match signals.unless_received(timeout(context.admin.timeout, sealing)).await {
+        Some(Ok(Ok(revision))) => return report_seal(context, pair, revision, began.elapsed()),
+        Some(Ok(Err(fault))) => fault,
+        Some(Err(_)) => MirrorFault::NotSealed(context.admin.timeout),
+        None => MirrorFault::Interrupted,
+    };
+    match signals.unless_repeated(undo(context, pair, &fence, source_epoch)).await {
+        Some(Ok(())) => Err(MirrorFault::Unfenced(fault.into()).into()),
+        failed => {
+            failed.and_then(Result::err).into_iter().for_each(note);
+            Err(MirrorFault::StillFenced(fault.into(), unfence).into())
+        }
+    }
+}
+
+async fn warn_of_effects(
+    pair: &Pair<'_>,
+    fence: &SourceFence<'_>,
+    status: &MirrorStatus,
+    has_credentials: bool,
+) -> Result<(), MirrorFault> {
+    let base = status.mirror.base;
+    if base > Revision(1) && status.compacted == base && pair.source.has_revision(base).await? {
+        note(format_args!(
+            "warning: the mirror has no events up to revision {base}. A watcher that has had no event or \
+             progress notification since then will be cancelled as compacted, and read again"
+        ));
+    }
+    let is_protected = pair.source.protection().await?.map_or(has_credentials, |it| it.is_enabled);
+    if is_protected && fence.exposes_users().await? {
+        note("warning: while it is fenced, etcd before 3.6 may let any client change its users and roles");
+    }
+    Ok(())
+}
+
+/// Makes the checks that need no fence. Returns the status of a mirror that has caught up.
+async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus, MirrorFault> {
+    fence.check().await?;
+    let size = pair.target.clerk.keyspace().status().await.map_err(MirrorFault::Target)?;
+    if let Some(error) = size.errors.first() {
+        return Err(MirrorFault::NotReady(format!("the target reports {error:?}")));
+    } else if size.db_size_quota > 0 && size.db_size_in_use > size.db_size_quota {
+        let text = format!("the mirror's {} bytes exceed its quota: raise that first", size.db_size_in_use);
+        return Err(MirrorFault::NotReady(text));
+    }
+    let (wanted, until) = (pair.source.revision().await?, Instant::now() + CATCH_UP_TIME_MAX);
+    let mut status = pair.following().await?;
+    let lag_ms = |status: &MirrorStatus| pair.target.now_ms().saturating_sub(status.mirror.complete_ms);
+    while status.revision < wanted || lag_ms(&status) > LAG_MAX_MS {
+        if Instant::now() > until {
+            return Err(MirrorFault::NotReady(format!(
+                "the mirror lags by {} revisions and {} s: check that `kvctl mirror run` is running",
+                wanted.0.saturating_sub(status.revision.0),
+                seconds(lag_ms(&status)),
+            )));
+        }
+        pair.target.pause().await;
+        status = pair.following().await?;
+    }
+    if fence.users_revision().await?.is_some_and(|revision| revision != status.mirror.users_revision) {
+        return Err(Conflict::UsersChanged.into());
+    }
+    let count =
+        if pair.source.remote.is_some() { status.keys } else { pair.source.count(status.revision).await? };
+    if count != status.keys {
+        let text =
+            format!("it has {count} keys at revision {}, and the mirror {}", status.revision, status.keys);
+        return Err(MirrorFault::OtherHistory(text));
+    }
+    Ok(status)
+}
+
+/// Opens the source after a failed fence, which began in this epoch of the source.
+async fn undo(
+    context: &Context<'_>,
+    pair: &Pair<'_>,
+    fence: &SourceFence<'_>,
+    epoch: u64,
+) -> Result<(), MirrorFault> {
+    match open(context, pair, fence).await {
+        // The source must not stay closed for a lost target that nothing has sealed.
+        Err(MirrorFault::Target(_)) if !pair.target.has_sent_seal.get() => {
+            if fence.open(epoch).await? || fence.open(epoch + 1).await? {
+                return Ok(());
+            }
+            Err(Conflict::Refused(Refusal::Mirror).into())
+        }
+        result => result,
+    }
+}
+
+async fn open(context: &Context<'_>, pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<(), MirrorFault> {
+    let opening = mirroring::unfence(pair.target, pair.source.id, fence, Planted::NONE);
+    let late = MirrorFault::Later("the source was not opened in time".into());
+    timeout(context.admin.timeout * UNFENCE_TIMEOUTS, opening).await.unwrap_or(Err(late))
+}
+
+pub async fn unfence(context: &Context<'_>, pair: &Pair<'_>) -> Result<(), Failure> {
+    let status = pair.target.summary().await?;
+    if status.mirror.stage == Stage::Serving && status.mirror.source == pair.source.id {
+        let text = "the mirror is promoted, and a source that took writes again would be a second history";
+        return Err(MirrorFault::Refused(text.into()).into());
+    }
+    pair.following().await?;
+    open(context, pair, &SourceFence::new(pair, context.keyspace)).await?;
+    context.admin.report("the source takes writes, and the mirror follows it", &json!({"result": "unfenced"}))
+}
+
+fn report_seal(
+    context: &Context<'_>,
+    pair: &Pair<'_>,
+    revision: Revision,
+    time: Duration,
+) -> Result<(), Failure> {
+    let next = context.command("promote", &pair.address);
+    let text = format!("the source refuses writes, and the mirror is sealed at revision {revision}\nnext: ");
+    let text = match pair.source.remote {
+        Some(_) => format!("{text}{next}"),
+        None => format!("{text}cut all clients off the source, then run: {next} --clients-moved"),
+    };
+    let json =
+        json!({"result": "sealed", "revision": revision.0, "seconds": time.as_secs_f64(), "next": next});
+    context.admin.report(&text, &json)
+}
