@@ -49,6 +49,7 @@ mod long_calls;
 mod mapped_tables;
 mod mass_close;
 mod members;
+mod mirror;
 mod mishaps;
 mod monitoring;
 mod old_copy;

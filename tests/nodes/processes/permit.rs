@@ -25,7 +25,8 @@ const EXCLUSIVE: [&str; 4] = [
     "damaged_logs:: disk_faults:: disk_full:: power_failure:: tune_cli::",
     // They need a stable leader, or act before a short timeout.
     "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
-     failure_calls:: keyspace_clerk:: kvctl_keyspace:: monitoring:: survivor:: suspend:: tenants::commands",
+     failure_calls:: keyspace_clerk:: kvctl_keyspace:: mirror:: monitoring:: survivor:: suspend:: \
+     tenants::commands",
     // They use the default ports.
     "etcd_settings::",
 ];
