@@ -87,6 +87,8 @@
 //! | marker | the object in which an archiver notes how far it has stored each timeline |
 //! | span, gap | revisions of a timeline that can be restored; those that cannot |
 //! | mark of an archive | a revision, and a time at which the keyspace had reached it |
+//! | mirror, base | a keyspace that follows a source with identical revisions; the revision of its load |
+//! | fence, seal | what makes a source refuse writes; the record that its mirror has the final revision |
 //! | Clerk | the client library |
 //!
 //! # The path of a Put
