@@ -272,6 +272,32 @@ groups:
           summary: "{{ $labels.instance }} cannot listen on the port of keyspace {{ $labels.keyspace }}."
           description: The log has the cause. Free the port, or change it with kvctl keyspace update.
 
+  # These read the leader's values, because a node that is cut off has an old state.
+  - name: distribkv-mirrors
+    rules:
+      - alert: DistribKVMirrorLagging
+        expr: |
+          max by (job, keyspace) (
+            (distribkv_mirror_lag_seconds and on (job, instance) etcd_server_is_leader == 1)
+            or (distribkv_keyspace_mirror_lag_seconds and distribkv_keyspace_is_leader == 1)) > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The mirror {{ or $labels.keyspace "etcd" }} of {{ $labels.job }} is {{ $value | humanizeDuration }} behind.
+          description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+
+      - alert: DistribKVMirrorSwitchUnfinished
+        expr: |
+          max by (job, keyspace) (
+            (distribkv_mirror_switching and on (job, instance) etcd_server_is_leader == 1)
+            or (distribkv_keyspace_mirror_switching and distribkv_keyspace_is_leader == 1)) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The switch to {{ or $labels.keyspace "etcd" }} of {{ $labels.job }} is not finished.
+          description: Neither side may take writes. kvctl mirror status names the next command.
+
   # The archivers of one job write the same archive, so one that works is enough.
   - name: distribkv-archive
     rules:

@@ -176,3 +176,45 @@ tests:
         eval_time: 69m
         exp_samples:
           - {labels: '{job="none"}', value: 1}
+
+  - name: only the leader of a mirror reports its lag and its switch, also after a change of leaders
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_leader{job="kv",instance="a"}', values: 1+0x7 0+0x2}
+      - {series: 'etcd_server_is_leader{job="kv",instance="b"}', values: 0+0x7 1+0x2}
+      - {series: 'distribkv_mirror_lag_seconds{job="kv",instance="a"}', values: 0+60x10}
+      - {series: 'distribkv_mirror_lag_seconds{job="kv",instance="b"}', values: 0+60x10}
+      - {series: 'distribkv_mirror_switching{job="kv",instance="a"}', values: 0+0x4 1+0x5}
+      - {series: 'distribkv_mirror_switching{job="kv",instance="b"}', values: 0+0x4 1+0x2 0+0x2}
+      - {series: 'distribkv_keyspace_is_leader{job="ks",instance="a",keyspace="late"}', values: 1+0x10}
+      - {series: 'distribkv_keyspace_is_leader{job="ks",instance="a",keyspace="fine"}', values: 1+0x10}
+      - {series: 'distribkv_keyspace_is_leader{job="ks",instance="b",keyspace="fine"}', values: 0+0x10}
+      - {series: 'distribkv_keyspace_mirror_lag_seconds{job="ks",instance="a",keyspace="late"}', values: 40+0x10}
+      - {series: 'distribkv_keyspace_mirror_lag_seconds{job="ks",instance="a",keyspace="fine"}', values: 1+0x10}
+      - {series: 'distribkv_keyspace_mirror_lag_seconds{job="ks",instance="b",keyspace="fine"}', values: 0+60x10}
+      - {series: 'distribkv_keyspace_mirror_switching{job="ks",instance="a",keyspace="late"}', values: 1+0x10}
+      - {series: 'distribkv_keyspace_mirror_switching{job="ks",instance="a",keyspace="fine"}', values: 0+0x9 1}
+      - {series: 'distribkv_keyspace_mirror_switching{job="ks",instance="b",keyspace="fine"}', values: 1+0x10}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DistribKVMirrorSwitchUnfinished",alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{job="kv"}', value: 1}, {labels: '{job="ks"}', value: 1}]
+    alert_rule_test:
+      - alertname: DistribKVMirrorLagging
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kv}
+            exp_annotations:
+              summary: The mirror etcd of kv is 10m 0s behind.
+              description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+          - exp_labels: {severity: warning, job: ks, keyspace: late}
+            exp_annotations:
+              summary: The mirror late of ks is 40s behind.
+              description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+      - alertname: DistribKVMirrorSwitchUnfinished
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: ks, keyspace: late}
+            exp_annotations:
+              summary: The switch to late of ks is not finished.
+              description: Neither side may take writes. kvctl mirror status names the next command.

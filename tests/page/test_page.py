@@ -216,3 +216,17 @@ def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: 
     keyspaces[42]["revision"] += 80
     keyspaces[49]["revision"] += 1 << 40
     expect(page.locator("#created td:nth-child(6)")).to_have_text(["40", *["0"] * 8, "–"])
+
+
+def test_a_mirror_shows_its_stage_and_its_lag(cluster: Cluster, page: Page) -> None:
+    first = cluster.start(1)
+    first.kvctl("keyspace", "create", "blue")
+    status = edit_status(page, first)
+    status["keyspaces"][0]["mirror"].update(stage=2, lag_micros=42e6)
+    totals = status["nodes"][0]["summary"]["totals"]
+    totals.update(distribkv_mirror_stage=4, distribkv_mirror_switching=1, distribkv_mirror_lag_seconds=1e6)
+    visit(page, first)
+    expect(page.locator("#created .badge.warn")).to_have_text("mirror: following, 42 s behind")
+    expect(page.locator("#keyspaces .badge.warn")).to_have_text("mirror: sealed, 1 s behind")
+    status["keyspaces"][0]["mirror"].update(stage=5, lag_micros=0)
+    expect(page.locator("#created .badge.accent")).to_have_text("fenced")

@@ -17,7 +17,7 @@ use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
 };
 use distribkv_state::auth::{Policy, Sharing, Terms};
-use distribkv_state::mvcc::{Import, KeyValue, LeaseId};
+use distribkv_state::mvcc::{Import, KeyValue, LeaseId, Stage};
 
 use super::{Edge, encode};
 use crate::access::{Caller, Freshness, PolicyStore, wait_for_policy};
@@ -274,10 +274,15 @@ fn info_of(keyspace: &Keyspace, readings: Option<&KeyspaceReadings>) -> v1::Keys
         port: it.bound_port.unwrap_or(0).into(),
         port_error: it.port_error.clone().unwrap_or_default(),
     });
+    let state = match (keyspace.state_name(), readings.map_or(0, |it| it.mirror.stage)) {
+        ("serving", stage) if stage == Stage::Fenced as u64 => "fenced",
+        ("serving", 1..) => "mirror",
+        (state, _) => state,
+    };
     v1::KeyspaceInfo {
         name: keyspace.name.clone(),
         id: keyspace.id,
-        state: keyspace.state_name().into(),
+        state: state.into(),
         settings: Some(v1::KeyspaceSettings {
             port: settings.port.map(u32::from),
             quota_bytes: settings.quota_bytes,

@@ -433,6 +433,18 @@ catalog! {
     // The audit log
     /// Audit lines that exceeded a rate limit.
     AuditSuppressed: Counter distribkv_audit_suppressed_lines_total();
+
+    // The etcd keyspace as a mirror
+    /// 0: no mirror, 1: loading, 2: following, 3: fencing, 4: sealed, 5: a fenced source.
+    MirrorStage: Max distribkv_mirror_stage();
+    /// The time since the mirror last had all writes of its source.
+    MirrorLagSeconds: Max distribkv_mirror_lag_seconds();
+    /// The revisions that it is known to lack.
+    MirrorLagRevisions: Max distribkv_mirror_lag_revisions();
+    /// The loads that it has begun.
+    MirrorLoads: Max distribkv_mirror_loads();
+    /// 1 from the fence of its source until its promotion.
+    MirrorSwitching: Max distribkv_mirror_switching();
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub struct KeyspaceReadings {
     pub bytes: u64,
     pub leases: u64,
     pub has_alarm: bool,
+    pub mirror: MirrorReadings,
     /// 0: it has none.
     pub quota_bytes: u64,
     /// The port on which this node serves it now.
@@ -41,6 +42,18 @@ pub struct KeyspaceReadings {
     pub work: KeyspaceWork,
     #[serde(skip)]
     pub limits: RateLimits,
+}
+
+/// A mirror or a fenced source. The default is that of any other keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct MirrorReadings {
+    /// The number of its stage, as in [`Metric::MirrorStage`](super::Metric::MirrorStage).
+    pub stage: u64,
+    /// 0 also if it is unknown.
+    pub lag_micros: u64,
+    pub lag_revisions: u64,
+    pub loads: u64,
+    pub is_switching: bool,
 }
 
 /// The limits of a keyspace for one second on one node.
@@ -104,7 +117,7 @@ impl KeyspaceReadings {
 type Value = fn(&KeyspaceReadings) -> u64;
 
 /// The end of the name, the help text and the value of each series. Times are in microseconds.
-const SERIES: [(&str, &str, Value); 24] = [
+const SERIES: [(&str, &str, Value); 29] = [
     ("has_leader", "1 if this node reaches its leader.", |it| it.leader.is_some().into()),
     ("is_leader", "1 if this node leads it.", |it| it.is_leader.into()),
     ("current_revision", "Its newest revision.", |it| it.revision),
@@ -129,6 +142,11 @@ const SERIES: [(&str, &str, Value); 24] = [
     ("core_wait_seconds_total", "The waits of that work for its share of a core.", |it| it.core_wait_micros),
     ("call_rate_limit", "Its limit on calls a second; 0: none.", |it| it.limits.calls.map_or(0, u64::from)),
     ("byte_rate_limit", "Its limit on bytes a second; 0: none.", |it| it.limits.bytes.map_or(0, u64::from)),
+    ("mirror_stage", "Its stage, as in distribkv_mirror_stage; 0: it is no mirror.", |it| it.mirror.stage),
+    ("mirror_lag_seconds", "The time since it last had all writes of its source.", |it| it.mirror.lag_micros),
+    ("mirror_lag_revisions", "The revisions that it is known to lack.", |it| it.mirror.lag_revisions),
+    ("mirror_loads", "The loads that it has begun.", |it| it.mirror.loads),
+    ("mirror_switching", "1 from the fence until the promotion.", |it| it.mirror.is_switching.into()),
 ];
 
 /// The answer to `/metrics/keyspaces`. The name of a keyspace needs no escaping.
@@ -142,7 +160,7 @@ pub fn encode(keyspaces: &BTreeMap<String, KeyspaceReadings>) -> String {
         for (keyspace, readings) in keyspaces {
             let value = value(readings);
             _ = write!(text, "{name}{{keyspace=\"{keyspace}\"}} ");
-            _ = match name.ends_with("_seconds_total") {
+            _ = match name.contains("_seconds") {
                 true => writeln!(text, "{}.{:06}", value / 1_000_000, value % 1_000_000),
                 false => writeln!(text, "{value}"),
             };

@@ -10,12 +10,13 @@ const revisionsAt = new WeakMap(); // by summary of the serving node: the revisi
 let createdKeyspaces = [];
 
 // The badges of a keyspace, the most urgent first.
-function statesOf({ state, leader, has_alarm, port_error, share }) {
+function statesOf({ state, leader, has_alarm, port_error, share, mirror }) {
   const states = [
     [leader === null, "bad", "no leader"],
     [has_alarm, "bad", "NOSPACE"],
     [port_error !== null, "bad", "port failed"],
     [share >= QUOTA_WARN_SHARE && !has_alarm, "warn", "near quota"],
+    ...mirrorStates(mirror).map(({ tone, text }) => [true, tone, text]),
     [state !== "serving", "accent", state],
   ].filter(([applies]) => applies).map(([, tone, text]) => ({ tone, text }));
   return states.length > 0 ? states : [{ tone: "good", text: state }];

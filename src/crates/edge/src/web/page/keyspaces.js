@@ -2,6 +2,9 @@
 
 const QUOTA_WARN_SHARE = 0.8;
 const QUOTA_BAD_SHARE = 0.95;
+// By the number of the stage.
+const MIRROR_STAGES = [null, "loading", "following", "fencing", "sealed", "fenced"];
+const MIRROR_LAG_WARN_MICROS = 5e6;
 
 const replicaOf = (node, group) => node.summary?.replicas.find(replica => replica.shard === group);
 const revisionOf = node => metric(node, "mvcc_current_revision");
@@ -38,7 +41,22 @@ function etcdKeyspaces(status, reporting) {
     leases: metric(node, "mvcc_leases"),
     watchers: sumOf(holders, "mvcc_watchers"),
     slowWatchers: sumOf(holders, "mvcc_slow_watchers"),
+    mirror: {
+      stage: metric(node, "mirror_stage"),
+      lag_micros: metric(node, "mirror_lag_seconds"),
+      is_switching: metric(node, "mirror_switching") > 0,
+    },
   }];
+}
+
+// The badge of a mirror or of a fenced source, if the keyspace is one.
+function mirrorStates({ stage, lag_micros, is_switching }) {
+  const name = MIRROR_STAGES[stage];
+  if (!name) return [];
+  if (name === "fenced") return [{ tone: "accent", text: name }];
+  const isLate = name === "following" && lag_micros > MIRROR_LAG_WARN_MICROS;
+  const lag = lag_micros > 0 ? `, ${age(lag_micros / 1000)} behind` : "";
+  return [{ tone: isLate || is_switching ? "warn" : "accent", text: `mirror: ${name}${lag}` }];
 }
 
 const quotaTone = (share, hasAlarm) =>
@@ -66,7 +84,9 @@ function keyspaceCard(keyspace) {
     ["Watchers", exact(keyspace.watchers), slowWatchers > 0 && `${exact(slowWatchers)} slow`],
     ["Leases", exact(keyspace.leases)],
   ]);
-  return element("article", element("header", element("h2", name), alarm, led), facts, sizeGauge(keyspace));
+  const header = element("header", element("h2", name), alarm, led);
+  const mirror = mirrorStates(keyspace.mirror).map(({ tone, text }) => element("p", badge(tone, text)));
+  return element("article", header, mirror, facts, sizeGauge(keyspace));
 }
 
 // A summary may omit hashed shards. So this subtracts all other groups from the totals.
@@ -87,7 +107,8 @@ function nativeCard({ keys, size }, shards) {
 function showKeyspaces(status, reporting) {
   const native = maxBy(reporting.map(node => nativeUsage(status, node)), usage => usage.keys);
   const all = etcdKeyspaces(status, reporting);
-  const cards = all.filter(it => it.revision > 1 || it.watchers > 0 || it.leases > 0).map(keyspaceCard);
+  const isUsed = it => it.revision > 1 || it.watchers > 0 || it.leases > 0 || it.mirror.stage > 0;
+  const cards = all.filter(isUsed).map(keyspaceCard);
   if (native.keys > 0) cards.push(nativeCard(native, status.shards));
   show("keyspaces", ...(cards.length + status.keyspaces.length > 0 ? cards : all.map(keyspaceCard)));
 }

@@ -28,8 +28,9 @@ use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Instant;
-use distribkv_env::metrics::keyspaces::KeyspaceReadings;
+use distribkv_env::metrics::keyspaces::{KeyspaceReadings, MirrorReadings};
 use distribkv_env::metrics::{Metric, Readings, Totals};
+use distribkv_env::os::time::unix_time_ms;
 use distribkv_raft::{Body, Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -201,6 +202,20 @@ impl Etcd {
         (readings.revision, readings.keys, readings.bytes) =
             (state.revision().0, state.keys(), state.used_bytes());
         (readings.leases, readings.has_alarm) = (state.leases().len() as u64, state.has_alarm());
+        readings.mirror = self.measure_mirror();
+    }
+
+    /// The lag depends on this node's clock, so it also grows while nothing updates the mirror.
+    fn measure_mirror(&self) -> MirrorReadings {
+        let Some(mirror) = self.state.mirror() else { return MirrorReadings::default() };
+        let lag_ms = if mirror.complete_ms > 0 { unix_time_ms().saturating_sub(mirror.complete_ms) } else { 0 };
+        MirrorReadings {
+            stage: mirror.stage as u64,
+            lag_micros: lag_ms * 1000,
+            lag_revisions: mirror.source_revision.0.saturating_sub(self.state.revision().0),
+            loads: mirror.loads,
+            is_switching: matches!(mirror.stage, mvcc::Stage::Fencing | mvcc::Stage::Sealed),
+        }
     }
 
     pub(super) fn measure(&self, totals: &mut Totals, readings: &mut Readings) {
@@ -215,6 +230,12 @@ impl Etcd {
         totals.add(Metric::EtcdDeletes, operations.deletes);
         totals.add(Metric::EtcdTxns, operations.txns);
         totals.add(Metric::EtcdRanges, operations.ranges);
+        let mirror = self.measure_mirror();
+        totals.add(Metric::MirrorStage, mirror.stage);
+        totals.add(Metric::MirrorLagSeconds, mirror.lag_micros);
+        totals.add(Metric::MirrorLagRevisions, mirror.lag_revisions);
+        totals.add(Metric::MirrorLoads, mirror.loads);
+        totals.add(Metric::MirrorSwitching, mirror.is_switching);
     }
 
     /// Drops a read whose caller is gone.
