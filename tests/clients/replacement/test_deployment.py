@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -61,6 +62,35 @@ def test_archive_unit(kvserver, directory, is_encrypted):
         assert "encrypted" in attempt(*verify).stderr
         verify.append(f"--encryption-key-file={key}")
     assert run(*verify).startswith("ok ")
+
+
+def test_mirror_unit(kvserver, directory):
+    """The command of the unit follows another keyspace, and ends with 0 at the promotion."""
+    unit = Path(shutil.copy(HOST / "distribkv-mirror@.service", directory / "distribkv-mirror@copy.service"))
+    kvctl = kvserver.program.resolve().with_name("kvctl")
+    mounts = {"/usr/local/bin": kvctl.parent}
+    done = attempt(*with_mounts(mounts, "systemd-analyze", "verify", str(unit)))
+    assert done.returncode == 0 and "distribkv" not in done.stderr, done.stderr
+
+    keys = dict(re.findall(r"^(\w+)=(.*)$", unit.read_text().replace("%i", "copy"), re.MULTILINE))
+    with Single("node", kvserver, directory) as node:
+        node.start()
+        url = node.client_url
+        run(kvctl, "--endpoints", url, "keyspace", "create", "copy")
+        settings = f"{(HOST / 'mirror.env').read_text()}\nMIRROR_SOURCE={url}\nKVCTL_ENDPOINTS={url}"
+        command = with_mounts(mounts, "sh", "-a", "-c", f"{settings}\nexec {keys['ExecStart']}")
+        mirror = [kvctl, "--endpoints", url, "--keyspace", "copy", "mirror"]
+        runner = subprocess.Popen(command)
+        try:
+            wait_for("the load", lambda: "to switch" in run(*mirror, "status"))
+            run(*mirror, "fence", url, "--yes")
+            run(*mirror, "promote", url)
+            assert runner.wait(timeout=60) == 0
+        finally:
+            runner.kill()
+            runner.wait()
+        run(kvctl, "--endpoints", url, "--keyspace", "copy", "put", "key", "value")
+        assert attempt(*command).returncode == int(keys["RestartPreventExitStatus"])
 
 
 def test_statefulset_dry_run(cluster, directory):
