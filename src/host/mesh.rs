@@ -59,6 +59,8 @@ pub enum NodeItem {
     LinkStatus(NodeId, LinkStatus),
     /// To core 0: this core's replicas have applied all entries that were committed at startup.
     CaughtUp,
+    /// To core 0: a replica of this core has the record of a mirror.
+    MirrorFound,
     /// From core 0: an admitted node, and whether it has the additional groups.
     PeerVersion(NodeId, bool),
     /// From core 0: the minor version of the link protocol that an admitted node knows.
@@ -339,6 +341,14 @@ impl<E: Env> Mesh<E> {
         }
     }
 
+    /// Reports to admission that a replica of this core has the record of a mirror.
+    pub(super) fn mirror_found(&self) {
+        match &self.admission_service {
+            Some(service) => service.admission.mirror_found(),
+            None => self.send(CoreId(0), NodeItem::MirrorFound),
+        }
+    }
+
     /// Core 0: the number of cores that still apply entries which were committed at startup.
     #[must_use]
     pub fn cores_catching_up(&self) -> u32 {
@@ -526,6 +536,7 @@ impl<E: Env> Mesh<E> {
                 self.runner.set_members(&catalog);
             }
             NodeItem::CaughtUp => self.state.caught_up.set(self.state.caught_up.get() + 1),
+            NodeItem::MirrorFound => self.mirror_found(),
             NodeItem::Entitled => {
                 self.state.is_entitled.set(true);
                 self.runner.entitle();

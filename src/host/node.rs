@@ -111,7 +111,7 @@ impl<E: Env> NodeCore<E> {
     }
 
     /// Reports to core 0 when the core's replicas have applied the entries that their logs held as committed
-    /// at the start.
+    /// at the start, and then when one of them is a mirror.
     fn report_catch_up(&self, report: Rc<StartupReport>) {
         let node = self.clone();
         self.env.spawn(async move {
@@ -125,6 +125,8 @@ impl<E: Env> NodeCore<E> {
             }
             report.log_replayed(node.core, node.env.now().since(began));
             node.mesh.caught_up();
+            node.runner.mirror_found().wait().await;
+            node.mesh.mirror_found();
         });
     }
 

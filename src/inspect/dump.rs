@@ -168,7 +168,7 @@ pub fn dump(
     dump.copies(&mirrored)?;
     let identity = identity_of(&mirrored);
     match &identity {
-        Ok(Some(identity)) => dump.identity(identity)?,
+        Ok(Some(identity)) => dump.identity(identity, mirrored.newest().unwrap_or_default())?,
         Ok(None) => {}
         Err(what) => dump.problem(&mirrored.names[0], what)?,
     }
@@ -239,7 +239,7 @@ impl<F: Files> Dump<'_, F> {
         Ok(())
     }
 
-    fn identity(&mut self, identity: &Identity) -> io::Result<()> {
+    fn identity(&mut self, identity: &Identity, payload: &[u8]) -> io::Result<()> {
         let fact = Fact::of("identity")
             .number("node", identity.node.0)
             .number("nodes", identity.nodes)
@@ -252,7 +252,8 @@ impl<F: Files> Dump<'_, F> {
             .number("starts", identity.start_id)
             .number("recovered_at", identity.recovered_at.0)
             .hex("origin", identity.origin.0)
-            .number("format", identity.stored_format());
+            // Only the payload shows whether the directory has had a mirror.
+            .number("format", payload.first().map_or(0, |format| u32::from(*format)));
         self.emit(fact)?;
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);

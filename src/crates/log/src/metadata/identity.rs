@@ -7,7 +7,8 @@
 //! version 6 before its first replica of a created keyspace, which earlier versions would overlook.
 //!
 //! Versions 7 to 9 are versions 4 to 6 of a directory whose groups are *spread* over its lanes. Earlier
-//! programs would look for a group's log in another lane, so they must refuse it.
+//! programs would look for a group's log in another lane, so they must refuse it. Versions 10 to 15 are 4 to
+//! 9 after the first mirror, whose tables they would take for damaged. Only the store knows that difference.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -68,6 +69,9 @@ pub const FORMAT_WITH_MEMBERS: u32 = 5;
 pub const FORMAT_WITH_KEYSPACES: u32 = 6;
 /// A spread directory stores its version plus this number.
 const SPREAD_OFFSET: u32 = 3;
+/// A directory that has had a mirror adds this number too.
+const MIRROR_OFFSET: u32 = 6;
+const SPREAD_FORMAT_MAX: u32 = FORMAT_WITH_KEYSPACES + SPREAD_OFFSET;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, in readable
 /// form. A directory of an earlier version has none.
@@ -209,6 +213,7 @@ pub struct IdentityStore<E: Env> {
     /// The file `members` and its payload, from version 5 on.
     members: Option<(MirroredFile<E>, Vec<u8>)>,
     report: MirrorReport,
+    has_mirrors: bool,
 }
 
 impl<E: Env> IdentityStore<E> {
@@ -228,6 +233,7 @@ impl<E: Env> IdentityStore<E> {
             MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
         let path = dir.join(MirroredKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
+        let has_mirrors = payload.as_deref().and_then(<[u8]>::first) > Some(&(SPREAD_FORMAT_MAX as u8));
         let mut identity = match payload {
             Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
@@ -251,7 +257,7 @@ impl<E: Env> IdentityStore<E> {
         }
         let instance =
             InstanceStore::open(env, dir, identity.directory, identity.cluster, identity.entitled).await?;
-        let mut store = Self { file, path, identity, starts, instance, members, report };
+        let mut store = Self { file, path, identity, starts, instance, members, report, has_mirrors };
         if may_start {
             store.identity.cluster_hash = config.cluster_hash;
             // A crash may have left one copy without a group that this start will vote in.
@@ -391,7 +397,7 @@ impl<E: Env> IdentityStore<E> {
 
     /// Verifies both copies of each file, and rewrites those of a file with a bad copy.
     pub async fn scrub(&mut self) -> Result<(), LogFailure> {
-        let identity = self.file.scrub(&encode(&self.identity), Copies::Both).await;
+        let identity = self.file.scrub(&self.payload(), Copies::Both).await;
         let members = match &mut self.members {
             Some((file, payload)) => file.scrub(payload, Copies::Both).await.map(drop),
             None => Ok(()),
@@ -483,6 +489,20 @@ impl<E: Env> IdentityStore<E> {
         self.write().await.inspect_err(|_| self.identity.format = before)
     }
 
+    /// Whether a keyspace of the directory is or was a mirror.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_mirrors(&self) -> bool {
+        self.has_mirrors
+    }
+
+    /// Durably raises a directory of version 4 or later, so that programs without mirrors refuse it.
+    #[doc(hidden)]
+    pub async fn allow_mirrors(&mut self) -> Result<(), LogFailure> {
+        let before = std::mem::replace(&mut self.has_mirrors, true);
+        self.write().await.inspect_err(|_| self.has_mirrors = before)
+    }
+
     /// Durably records that this directory may vote.
     pub async fn entitle(&mut self) -> Result<(), LogFailure> {
         if self.identity.entitled {
@@ -499,7 +519,13 @@ impl<E: Env> IdentityStore<E> {
     }
 
     async fn write(&mut self) -> Result<(), LogFailure> {
-        self.file.write(&encode(&self.identity), Copies::Both).await
+        self.file.write(&self.payload(), Copies::Both).await
+    }
+
+    fn payload(&self) -> Vec<u8> {
+        let mut payload = encode(&self.identity);
+        payload[0] += u8::from(self.has_mirrors) * MIRROR_OFFSET as u8;
+        payload
     }
 }
 
@@ -652,12 +678,12 @@ fn encode(identity: &Identity) -> Vec<u8> {
 /// The format version is unknown.
 pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
     let mut fields = SliceReader::new(payload);
-    let (format, newest) = (fields.u32().unwrap_or(0), FORMAT_WITH_KEYSPACES + SPREAD_OFFSET);
+    let (format, newest) = (fields.u32().unwrap_or(0), SPREAD_FORMAT_MAX + MIRROR_OFFSET);
     if format > newest {
         let [found, known] = [format, newest].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
         return Err(OpenError::Format { file: path.to_path_buf(), found, known });
     }
-    Ok(decode_fields(format, &mut fields))
+    Ok(decode_fields(if format > SPREAD_FORMAT_MAX { format - MIRROR_OFFSET } else { format }, &mut fields))
 }
 
 fn decode_fields(stored_format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> {
@@ -743,8 +769,10 @@ mod tests {
             assert!(matches!(decode(&bytes, path), Ok(Some(back)) if back == identity));
             bytes[0] = stored - 3;
             assert!(matches!(decode(&bytes, path), Ok(None)), "version {format} with 64 lanes");
-            bytes[0] = 10;
-            assert!(matches!(decode(&bytes, path), Err(OpenError::Format { found: 10, known: 9, .. })));
+            bytes[0] = stored + 6;
+            assert!(matches!(decode(&bytes, path), Ok(Some(back)) if back == identity));
+            bytes[0] = 16;
+            assert!(matches!(decode(&bytes, path), Err(OpenError::Format { found: 16, known: 15, .. })));
         }
     }
 

@@ -160,6 +160,8 @@ struct Inner {
     hash_with_leases: Option<u64>,
     /// Whether every lane of the node exists durably.
     has_lanes: bool,
+    /// Whether a keyspace of this node is or was a mirror.
+    has_mirrors: bool,
     queue: VecDeque<Work>,
     recorded_by: BTreeSet<NodeId>,
     /// The last recovered node that could not vouch for this directory.
@@ -207,6 +209,7 @@ impl<E: Env> Admission<E> {
                 is_entitled,
                 hash_with_leases: None,
                 has_lanes: false,
+                has_mirrors: store.has_mirrors(),
                 queue: VecDeque::new(),
                 recorded_by: BTreeSet::new(),
                 abstained: None,
@@ -251,6 +254,13 @@ impl<E: Env> Admission<E> {
     /// that is missing later was lost.
     pub fn lanes_are_open(&self) {
         self.inner.borrow_mut().has_lanes = true;
+        self.wake.raise();
+    }
+
+    /// Reports a mirror. Versions that cannot read its tables are then refused, and refuse the directory.
+    #[doc(hidden)]
+    pub fn mirror_found(&self) {
+        self.inner.borrow_mut().has_mirrors = true;
         self.wake.raise();
     }
 
@@ -315,7 +325,8 @@ impl<E: Env> Admission<E> {
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
         let outdated = Rejection::Format { ours: inner.own.minor.into(), theirs: hello.minor.into() };
-        let outdated = inner.starts.instance().excludes(hello).then_some(outdated);
+        let lacks_mirrors = inner.has_mirrors && hello.minor < Feature::Mirrors.minor();
+        let outdated = (inner.starts.instance().excludes(hello) || lacks_mirrors).then_some(outdated);
         inner.own.compare(hello, inner.members.as_deref()).or(outdated).map(|it| inner.rejected(it))
     }
 
@@ -434,6 +445,7 @@ impl<E: Env> Admission<E> {
                     self.count_welcome(store, by).await.map(|verdict| sender.send(verdict))
                 }
                 Some(Work::Adopt(catalog, sender)) => self.store_members(store, catalog, sender).await,
+                None if self.inner.borrow().has_mirrors && !store.has_mirrors() => store.allow_mirrors().await,
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
             };

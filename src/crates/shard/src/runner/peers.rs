@@ -72,6 +72,13 @@ impl<E: Env> Runner<E> {
         self.core.borrow_mut().offers.recorded = recorded;
     }
 
+    /// Raised when a replica of this core has the record of a mirror.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_found(&self) -> Signal {
+        self.core.borrow().shards.mirror_found.clone()
+    }
+
     /// The data directory with which a node was last admitted.
     #[must_use]
     pub fn admitted_directory(&self, node: NodeId) -> Option<Binding> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{LaneId, NodeId, ShardId};
 use distribkv_env::metrics::Totals;
+use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Damage, DamageNews, Lane};
 use distribkv_raft::ReadMode;
@@ -45,6 +46,8 @@ pub(super) struct Shards<E: Env> {
     present: BTreeSet<NodeId>,
     /// The least that any replica has reported since the last tick.
     ticks_until_due: u32,
+    /// Raised when a replica has the record of a mirror.
+    pub(super) mirror_found: Signal,
 }
 
 impl<E: Env> Shards<E> {
@@ -66,6 +69,7 @@ impl<E: Env> Shards<E> {
             sleepers: Sleepers::default(),
             present: BTreeSet::new(),
             ticks_until_due: 1,
+            mirror_found: Signal::default(),
         };
         for (shard, replica) in replicas {
             shards.add(shard, replica);
@@ -263,6 +267,9 @@ impl<E: Env> Shards<E> {
                     replica.align(phase_of(missed, turn.config));
                 }
                 self.ticks_until_due = self.ticks_until_due.min(replica.ticks_until_due());
+            }
+            if replica.service.has_mirror_record() {
+                self.mirror_found.raise();
             }
             if replica.is_held_back() {
                 self.held_back.insert(shard);

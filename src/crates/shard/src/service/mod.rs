@@ -287,6 +287,11 @@ impl Service {
         if let Self::Etcd(etcd) = self { Some(etcd.state.has_alarm()) } else { None }
     }
 
+    /// Whether it is or was a mirror or a fenced source.
+    pub(crate) fn has_mirror_record(&self) -> bool {
+        matches!(self, Self::Etcd(etcd) if etcd.state.has_mirror_record())
+    }
+
     pub(crate) fn measure_keyspace(&self, readings: &mut KeyspaceReadings) {
         if let Self::Etcd(etcd) = self {
             etcd.measure_keyspace(readings);

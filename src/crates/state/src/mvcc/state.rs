@@ -474,6 +474,13 @@ impl State {
         self.store.ledger.mirror.as_deref().filter(|mirror| mirror.stage != Stage::Serving)
     }
 
+    /// Whether it is or was one of the two. Earlier versions cannot read its tables.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_mirror_record(&self) -> bool {
+        self.store.ledger.mirror.is_some()
+    }
+
     /// Lets a closed state answer queries again. Only for a copy outside of its group.
     #[doc(hidden)]
     pub fn reopen(&mut self) {
