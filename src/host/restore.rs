@@ -113,7 +113,7 @@ pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
     let groups = GROUP_NAMES.into_iter().zip(backup.groups());
     let mut groups: String =
         groups.map(|(name, part)| format!("; {name} group: {} keys", part.keys)).collect();
-    if let count @ 1.. = backup.keyspaces().count() {
+    if let count @ 1.. = backup.keyspaces().filter(|part| !part.is_omitted()).count() {
         let keys: u64 = backup.keyspaces().map(|part| part.keys).sum();
         groups += &format!("; {count} further keyspaces: {keys} keys");
     }

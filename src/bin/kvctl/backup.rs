@@ -20,13 +20,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
+use distribkv_archive::source::backup::mirror_warning;
 use distribkv_archive::upload::{Upload, expected_backup_bytes};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::Clerk;
 use distribkv_client::wire::v1;
 use distribkv_env::os::signal;
 use distribkv_shard::members::Keyspaces;
 use distribkv_shard::route::place::GROUP_NAMES;
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv_state::mvcc::Stage;
 use serde_json::{Value, json};
 
 use crate::backup_target::Target;
@@ -300,10 +303,13 @@ async fn from_one(
     let (summary, list) = reader.finish_with_list(Keyspaces::decode).map_err(damaged)?;
     write(&encryptor.update(&held.unwrap_or_default())).await?;
     write(&encryptor.finish()).await?;
-    for omission in list.omissions() {
+    let keyspaces: Vec<_> = list.restored_groups().values().map(|keyspace| keyspace.name.clone()).collect();
+    let created = keyspaces.iter().map(String::as_str).zip(summary.keyspaces());
+    let parts = [DEFAULT_NAME].into_iter().zip(summary.groups()).chain(created);
+    let loading = parts.filter(|(_, part)| part.is_omitted());
+    for omission in list.omissions().chain(loading.filter_map(|(name, _)| mirror_warning(name, Stage::Loading))) {
         note(format_args!("warning: {omission}"));
     }
-    let keyspaces = list.restored_groups().values().map(|keyspace| keyspace.name.clone()).collect();
     Ok(Saved { summary, keyspaces })
 }
 

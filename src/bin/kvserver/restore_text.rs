@@ -71,7 +71,7 @@ pub fn details(image: &Image, without_ports: bool) -> Result<Vec<String>, Backup
         Image::Backup(file, backup) => {
             let policy = backup.policy(file)?;
             let keyspaces = restored(&backup.keyspaces);
-            for (name, part) in backup.named_parts() {
+            for (name, part) in backup.named_parts().filter(|(_, part)| !part.is_omitted()) {
                 lines.push(keyspace(name, part.keys, part.revision, &keyspaces, &policy));
             }
             lines.extend(domains(&backup.keyspaces));

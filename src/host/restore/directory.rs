@@ -18,13 +18,16 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use distribkv_archive::source::backup::mirror_warning;
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_env::Env;
 use distribkv_log::Identity;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspace;
 use distribkv_shard::route::place::additional_groups;
 use distribkv_state::machine::Kind;
+use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_identity, create_lane};
@@ -82,6 +85,11 @@ pub async fn restore_survivor<E: Env>(
             let keyspace = created.get(&shard).copied();
             let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards));
             let report = replay.run(source).await?;
+            let stage = replay.mirror_stage();
+            warnings.extend(mirror_warning(keyspace.map_or(DEFAULT_NAME, |it| &it.name), stage));
+            if stage == Stage::Loading {
+                return replay.remove_intermediate().await.map(|()| None);
+            }
             warnings.extend(keyspace.and_then(|it| warning(it, &report, replay.is_closed())));
             // An additional group that has never had a key is left out.
             if additional_groups(layout.shards).contains(&shard)
@@ -104,6 +112,7 @@ pub async fn restore_survivor<E: Env>(
         };
         create_lane(env, settings, &layout, lane, &survivor.keyspaces, table_of).await?;
     }
+    survivor.keyspaces.omit(|group| !starts.contains_key(&group));
     shards.sort_by_key(|report| report.shard);
     let cluster = cluster_id(settings, &survivor, &shards, attempt);
     let Survivor { identity, keyspaces, mut damages, .. } = survivor;

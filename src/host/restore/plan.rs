@@ -83,7 +83,7 @@ impl<'a> Plan<'a> {
         if summary.header.shards != shards {
             return Err(RestoreError::Shards { backup: summary.header.shards, settings: shards });
         }
-        for omission in backup.keyspaces.omissions() {
+        for omission in backup.keyspaces.omissions().chain(backup.warnings.iter().cloned()) {
             tracing::warn!(target: "distribkv::host::restore", "{omission}");
         }
         let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
@@ -92,6 +92,8 @@ impl<'a> Plan<'a> {
         for (BackupPart { shard, index, term, revision, .. }, _) in summary.parts.iter().copied() {
             plan.groups.insert(shard, (OldPosition { index, term, revision }, Data::Tables(backup, file)));
         }
+        plan.groups.retain(|group, _| !backup.omits(*group));
+        plan.keyspaces.omit(|group| backup.omits(group));
         plan.checked()
     }
 

@@ -138,6 +138,10 @@ impl<'a, E: Env> Replay<'a, E> {
         matches!(&self.state, State::Mvcc(state) if state.is_closed())
     }
 
+    pub(super) fn mirror_stage(&self) -> mvcc::Stage {
+        self.state.mirror_stage()
+    }
+
     /// The value of a key of the system group.
     pub(super) async fn get(&self, key: Bytes) -> Result<Option<Bytes>, RestoreError> {
         let State::Kv(state) = &self.state else { panic!("shard {} is a keyspace", self.shard) };

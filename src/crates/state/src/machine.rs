@@ -249,6 +249,14 @@ impl State {
         }
     }
 
+    /// Its stage as a mirror. Every other state serves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror_stage(&self) -> mvcc::Stage {
+        let Self::Mvcc(state) = self else { return mvcc::Stage::Serving };
+        state.mirror().map_or(mvcc::Stage::Serving, |mirror| mirror.stage)
+    }
+
     /// A placeholder for a lost state.
     #[must_use]
     pub fn missing(kind: Kind, config: kv::Config, applied: Index) -> Self {

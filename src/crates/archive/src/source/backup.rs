@@ -8,6 +8,7 @@ use distribkv_shard::members::{Keyspace, Keyspaces};
 use distribkv_state::auth::{Head, POLICY_KEY, Policy, part_key};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
 use distribkv_state::etcd_snapshot::Contents;
+use distribkv_state::mvcc::Stage;
 
 use super::error::{BackupFault, SourceError};
 use super::input::{BackupFile, PIECE_BYTES};
@@ -20,25 +21,56 @@ use crate::time::Time;
 
 pub struct Backup {
     pub summary: BackupSummary,
+    /// Those of all parts, also of the omitted ones.
     pub keyspaces: Keyspaces,
+    /// The [warnings](mirror_warning) about its mirrors, once it is verified.
+    pub warnings: Vec<String>,
+}
+
+/// What a restore does with a keyspace in this stage, unless it is an ordinary one.
+#[must_use]
+pub fn mirror_warning(name: &str, stage: Stage) -> Option<String> {
+    let effect = match stage {
+        Stage::Serving => return None,
+        Stage::Loading => "is left out, because it was a mirror whose load was not finished",
+        Stage::Fenced => "was fenced, and is restored as a writable keyspace: its successor may serve too",
+        _ => "was a mirror, and is promoted by the restore: its source may serve too",
+    };
+    Some(format!("keyspace {name} {effect}"))
 }
 
 impl Backup {
     /// Verifies every checksum and every block of the tables.
     pub fn verify(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
-        let backup = Self::read(from, on_progress)?;
+        let (backup, mut warnings) = (Self::read(from, on_progress)?, Vec::new());
         let created = backup.keyspaces.restored_groups();
         for (number, (part, _)) in backup.summary.parts.iter().enumerate() {
             on_progress(&|| {
                 format!("verified the tables of {number} of {} groups", backup.summary.parts.len())
             });
-            let checked = backup.open(from, part.shard).and_then(|open| open.check());
-            checked.map_err(|fault| match created.get(&part.shard) {
-                Some(keyspace) => BackupFault::InKeyspace(keyspace.name.clone(), fault.into()),
+            let name = created.get(&part.shard).map(|keyspace| keyspace.name.as_str());
+            let stage = backup.check(from, part).map_err(|fault| match name {
+                Some(name) => BackupFault::InKeyspace(name.into(), fault.into()),
                 None => fault,
             })?;
+            warnings.extend(mirror_warning(name.unwrap_or(DEFAULT_NAME), stage));
         }
-        Ok(backup)
+        Ok(Self { warnings, ..backup })
+    }
+
+    fn check(&self, from: &dyn BackupFile, part: &BackupPart) -> Result<Stage, BackupFault> {
+        if self.omits(part.shard) {
+            return Ok(Stage::Loading);
+        }
+        let open = self.open(from, part.shard)?;
+        open.check().map(|()| open.mirror_stage())
+    }
+
+    /// Whether a group is a keyspace that was a loading mirror.
+    #[must_use]
+    pub fn omits(&self, group: ShardId) -> bool {
+        let mut parts = self.summary.groups().take(1).chain(self.summary.keyspaces());
+        parts.any(|part| part.shard == group && part.is_omitted())
     }
 
     /// Verifies the checksums, but decodes no table.
@@ -50,7 +82,7 @@ impl Backup {
             if piece.is_empty() {
                 let (summary, keyspaces) =
                     reader.finish_with_list(Keyspaces::decode).map_err(BackupFault::Format)?;
-                return Ok(Self { summary, keyspaces });
+                return Ok(Self { summary, keyspaces, warnings: Vec::new() });
             }
             reader.feed(&piece).map_err(BackupFault::Format)?;
             offset += piece.len() as u64;
@@ -97,6 +129,9 @@ impl Backup {
     pub(super) fn select(&self, wanted: &str, takes_only_one: bool) -> Result<&str, String> {
         let parts: Vec<_> = self.named_parts().collect();
         let reason = match (parts.iter().find(|(name, _)| *name == wanted), &parts[..]) {
+            (Some((name, part)), _) if part.is_omitted() => {
+                format!("no keys of {name}, because that was a mirror whose load was not finished")
+            }
             (Some((name, _)), _) => return Ok(name),
             (None, [(name, part)]) if takes_only_one && part.keys > 0 => return Ok(name),
             (None, []) => "only native keys, which `kvserver restore` restores".into(),

@@ -15,7 +15,7 @@ use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{BlockSource, Frozen, Pin};
 use distribkv_state::kv;
 use distribkv_state::machine::{Kind, State};
-use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun};
+use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun, Stage};
 
 use super::error::BackupFault;
 use super::input::BackupFile;
@@ -86,6 +86,10 @@ impl<'a> OpenPart<'a> {
     #[must_use]
     pub fn key_count(&self) -> u64 {
         self.state.keys()
+    }
+
+    pub(super) fn mirror_stage(&self) -> Stage {
+        self.state.mirror_stage()
     }
 
     /// The input of a merge of all runs.

@@ -69,6 +69,11 @@ impl Keyspaces {
         moved.is_valid(shards).then_some(moved)
     }
 
+    /// Leaves out the keyspaces whose restored groups are chosen.
+    pub fn omit(&mut self, is_omitted: impl Fn(ShardId) -> bool) {
+        self.list.retain(|keyspace| !keyspace.restored_group().is_some_and(&is_omitted));
+    }
+
     /// Removes the ports of all keyspaces. Returns whether there were any.
     pub fn remove_ports(&mut self) -> bool {
         let mut had_ports = false;

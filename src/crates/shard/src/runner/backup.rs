@@ -20,6 +20,8 @@
 //! are all requested before the first is read, so that they share rounds of flushes. A keyspace that is
 //! closed before its table is written fails the backup, because the system group may lack its users.
 //!
+//! A mirror whose table is in the middle of a load gets an [omitted part](BackupPart::omitted).
+//!
 //! The part of a shard with several files has all of them, then their
 //! [listing](crate::storage::transfer::listing). Until all nodes are upgraded, each part is one full run.
 //!
@@ -467,6 +469,10 @@ fn open_part<E: Env>(
     let (state, files) = opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
     if matches!(&state, State::Mvcc(keyspace) if keyspace.is_closed()) {
         return Err(TableFailure::Closed);
+    }
+    if state.mirror_stage() == mvcc::Stage::Loading {
+        let listing = Bytes::from_static(&[0]);
+        return Ok((BackupPart::omitted(shard), Reading { shard, servers: VecDeque::new(), offset: 0, listing }));
     }
     let runs = state.tables().map(|index| (files.run(index.salt()).expect("each run has its file"), index));
     let values = files.values().iter().map(|values| (&values.file, values.table.index()));

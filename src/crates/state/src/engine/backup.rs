@@ -8,6 +8,9 @@
 //! adds a part for each created keyspace, with ascending but sparse ids, and then the *list* of keyspaces
 //! from the catalog.
 //!
+//! A mirror that was loading has only some of its keys. Its part has the revision 0, and one byte in place of
+//! a table.
+//!
 //! This module does no IO: a [`BackupWriter`] creates the records between the
 //! tables, and a [`BackupReader`] verifies the bytes of a file and returns its content.
 //!
@@ -515,6 +518,19 @@ impl BackupHeader {
 }
 
 impl BackupPart {
+    /// The part of a loading mirror.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn omitted(shard: ShardId) -> Self {
+        Self { shard, revision: Revision(0), index: Index(0), term: Term(0), length: 1, keys: 0, bytes: 0 }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_omitted(&self) -> bool {
+        *self == Self::omitted(self.shard)
+    }
+
     fn encode(&self, at: u64) -> Vec<u8> {
         let mut out = begin_record(PART_MAGIC);
         out.u32(self.shard.0);
