@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use distribkv_archive::Fault;
 use distribkv_archive::archiver::{Config, Writers};
+use distribkv_archive::stage::unless_mirrored;
 use distribkv_archive::store::Store;
 use distribkv_archive::time::Time;
 use distribkv_base::keyspace::DEFAULT_NAME;
@@ -101,7 +102,10 @@ impl Cluster {
         if name == DEFAULT_NAME {
             self.admin.refuse_port_of_tenant().await?;
         }
-        self.admin.clerk.keyspace().get("\0").await.map_err(Failure::Cluster)?;
+        let clerk = &self.admin.clerk;
+        if let Ok(Err(error)) = unless_mirrored(&clerk.mirror_calls(), clerk.keyspace().get("\0")).await {
+            return Err(Failure::Cluster(error));
+        }
         if !wants_all && name == DEFAULT_NAME && self.all_names().await.is_ok_and(|all| all.len() > 1) {
             warn("warning: only the keyspace etcd is archived; --all-keyspaces includes the created ones");
         }

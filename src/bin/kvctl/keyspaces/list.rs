@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distribkv::tune::page::bytes_text;
+use distribkv_archive::stage::Mirrored;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::keyspace_retention::Kept;
 use distribkv_client::wire::v1::{
@@ -58,6 +59,7 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
         return Err(denied.into());
     }
     let names = if current.is_ok() { Names::read(&admin.clerk).await } else { None };
+    let mirrored = if current.is_ok() { Mirrored::read(&clerk.mirror_calls()).await } else { None };
     if let Some(names) = &names {
         names.warn(None);
     }
@@ -79,6 +81,9 @@ pub async fn list(admin: &Admin) -> Result<(), Failure> {
         (current, _) => current.map_err(failure_of)?,
     };
     let mut default = Row { name: DEFAULT_NAME.into(), state: "serving".into(), ..Row::default() };
+    if let Some(mirrored) = mirrored {
+        default.state = if mirrored.is_fenced { "fenced" } else { "mirror" }.into();
+    }
     if let Some(replica) = default_replica(&clerk, &answers).await {
         default.measure(&replica);
     }
@@ -142,12 +147,16 @@ impl Row {
             if !replica.port_error.is_empty() {
                 row.port_errors.push(format!("node {}: {}", node.id, replica.port_error));
             }
-            replicas.push((node.id, replica));
+            replicas.push((node.id, replica, &own.state));
         }
-        if let Some((_, newest)) =
-            replicas.iter().max_by_key(|(id, it)| (it.revision, it.leader == *id, it.leader))
+        if let Some(&(_, newest, state)) =
+            replicas.iter().max_by_key(|(id, it, _)| (it.revision, it.leader == *id, it.leader))
         {
             row.measure(newest);
+            // The catalog does not know these states.
+            if ["mirror", "fenced"].contains(&state.as_str()) {
+                row.state.clone_from(state);
+            }
         }
         row
     }

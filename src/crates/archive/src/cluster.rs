@@ -153,7 +153,7 @@ impl ClusterPoint {
                 Ok(None) => {
                     refused.push(keyspace.as_str());
                     reason.get_or_insert(format!(
-                        "{} has no objects of this time",
+                        "{} has no objects of this time; the keyspace may have been a mirror",
                         search.store.url_of(keyspace)
                     ));
                 }

@@ -11,6 +11,7 @@
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
 //! | [`follow`] | receives the whole revisions of a keyspace, also for mirrors |
+//! | [`stage`] | whether a keyspace is a mirror |
 //! | [`archiver`], [`snapshot_upload`] | copies a cluster to a store |
 //!
 //! Invariants:
@@ -39,6 +40,7 @@ mod s3;
 mod sealed;
 pub mod snapshot_upload;
 pub mod source;
+pub mod stage;
 pub mod store;
 pub mod time;
 pub mod timeline;

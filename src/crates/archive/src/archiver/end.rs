@@ -2,6 +2,7 @@
 
 use crate::ArchiveError;
 use crate::fault::Fault;
+use crate::stage::Mirrored;
 
 pub enum End {
     /// The archiver stops, or the keyspace is deleted.
@@ -12,6 +13,8 @@ pub enum End {
     Removed,
     /// The events after this revision are no longer in the cluster.
     Gap(u64),
+    /// The keyspace is a mirror or a fenced source.
+    Mirrored(Mirrored),
     Failed(Fault),
 }
 

@@ -21,6 +21,7 @@ mod header;
 mod heartbeat;
 mod metrics;
 mod native;
+mod pause;
 mod records;
 mod session;
 mod settings;

@@ -82,7 +82,9 @@ async fn take_if_due(session: &Session<'_>, is_requested: bool) -> Result<Durati
     if sender.is_some_and(|it| it.cluster_id != session.timeline.0) {
         return Err(Fault::TwoClusters.into());
     }
-    session.current().await?;
+    if !session.source.is_paused.get() {
+        session.current().await?;
+    }
     upload.finish().await?;
     session.native_path.replace(Some(path));
     archiver.counters.uploaded_bytes.update(|it| it + bytes);

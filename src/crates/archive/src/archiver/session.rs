@@ -21,7 +21,7 @@ use crate::name::{Mark, TimelineId};
 use crate::record::Record;
 use crate::time::Time;
 
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
+pub const MARK_INTERVAL: Duration = Duration::from_secs(1);
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub struct Session<'a> {

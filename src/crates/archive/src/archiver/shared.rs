@@ -9,19 +9,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use distribkv_base::keyspace::DEFAULT_NAME;
-use distribkv_client::keyspace::Keyspace;
+use distribkv_client::keyspace::{Keyspace, MirrorCalls};
 use distribkv_client::wire::etcdserverpb::RangeRequest;
 use distribkv_client::{Clerk, Error, Options, Security};
 use tokio::sync::{Mutex, Semaphore, SetOnce};
 use tokio::time::sleep;
 
 use super::clock::{Clock, Reading, TOLERANCE, Witness};
+use super::end::End;
 use super::settings::SettingsReader;
 use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::TimelineId;
 use crate::record::Record;
+use crate::stage::unless_mirrored;
 use crate::store::Store;
 use crate::time::Time;
 
@@ -102,6 +104,9 @@ pub struct Followed {
     pub keyspace: Keyspace,
     /// It has connections of its own, so that a snapshot neither delays the watch nor fails with it.
     pub for_snapshots: Keyspace,
+    pub mirror_calls: MirrorCalls,
+    /// Whether it was reported as a mirror or a fenced source, and has not served since.
+    pub is_paused: Cell<bool>,
     /// The archive can restore all writes up to this time. Without a point, it is when the writer started.
     pub restorable: Cell<Time>,
     /// Its part of the next marker.
@@ -256,9 +261,12 @@ impl Archiver {
 
 impl Followed {
     pub fn new(archiver: &Archiver, name: &str) -> Result<Self, ArchiveError> {
+        let clerk = archiver.config.connect(name)?;
         Ok(Self {
             name: name.into(),
-            keyspace: archiver.config.connect(name)?.keyspace(),
+            keyspace: clerk.keyspace(),
+            mirror_calls: clerk.mirror_calls(),
+            is_paused: Cell::default(),
             for_snapshots: archiver.config.connect(name)?.keyspace(),
             restorable: archiver.now().into(),
             position: Cell::default(),
@@ -278,9 +286,10 @@ impl Followed {
     }
 
     /// Reads the timeline and the revision linearizably.
-    pub async fn revision(&self) -> Result<(TimelineId, u64), Error> {
+    pub async fn revision(&self) -> Result<(TimelineId, u64), End> {
         let request = RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
-        let header = self.keyspace.range(request).await?.header.unwrap_or_default();
+        let read = unless_mirrored(&self.mirror_calls, self.keyspace.range(request)).await;
+        let header = read.map_err(End::Mirrored)??.header.unwrap_or_default();
         Ok((TimelineId(header.cluster_id), header.revision.max(1).cast_unsigned()))
     }
 }

@@ -12,6 +12,7 @@ use super::conflict::{record_conflict, refuse_conflict};
 use super::end::End;
 use super::follower::follow;
 use super::native;
+use super::pause::pause;
 use super::session::{RETRY_DELAY_MAX, Session};
 use super::shared::{Archiver, Followed};
 use super::snapshots::{find_base, keep_taking};
@@ -21,6 +22,7 @@ use crate::follow::received::{Fingerprint, Overlap};
 use crate::history::History;
 use crate::marker::Markers;
 use crate::name::{Mark, TimelineId};
+use crate::stage::Mirrored;
 use crate::timeline::{Listing, Timeline};
 use crate::{ArchiveError, Damage};
 
@@ -45,10 +47,14 @@ pub async fn write(archiver: &Archiver, source: &Followed) -> Result<(), Fault> 
             }
             Err(end) => end,
         };
+        let end = match end {
+            End::Mirrored(mirrored) => Box::pin(pause(archiver, source, mirrored)).await.err().unwrap_or(end),
+            end => end,
+        };
         match end {
             End::Stopped => return Ok(()),
             End::Restored => source.log("it was restored, created again or wiped, so a new timeline begins"),
-            End::Gap(_) | End::Removed => {}
+            End::Gap(_) | End::Removed | End::Mirrored(_) => {}
             End::Failed(Fault::Cluster(_) | Fault::Archive(_)) if source.stop.initialized() => {
                 return Ok(());
             }
@@ -74,6 +80,9 @@ async fn start<'a>(
     gap: Option<(TimelineId, u64)>,
 ) -> Result<(Session<'a>, Overlap), End> {
     let (timeline, revision) = source.revision().await?;
+    if source.is_paused.take() {
+        source.log("it serves clients now");
+    }
     let now = Mark { revision, time: archiver.now() };
     let Some(tail) = tail_of(archiver, source, timeline, revision).await? else {
         source
@@ -191,6 +200,11 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
             let Err(end) = or(stopped(session.source), session.keep_marking()).await;
             if matches!(end, End::Stopped) {
                 let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
+            } else if let End::Mirrored(Mirrored { is_fenced: true, revision, .. }) = end {
+                let has_all = session.wait_until(|| session.batch.borrow().last() >= revision);
+                if timeout(CATCH_UP_TIMEOUT, has_all).await.is_err() {
+                    session.source.warn("warning: the archive lacks the last writes before the fence");
+                }
             }
             Err(end)
         };

@@ -123,7 +123,7 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
         for ended in std::mem::take(&mut self.tasks).join_all().await {
             ended?;
         }
-        if !archiver.has_worked.get() {
+        if !archiver.has_worked.get() && !archiver.sources.borrow().values().all(|it| it.is_paused.get()) {
             return Err(Fault::NotUploaded);
         }
         let between_beats = archiver.marker.lock().await;

@@ -1,0 +1,56 @@
+//! The time in which a keyspace is a mirror or a fenced source. Its keys are not archived then.
+
+use distribkv_base::keyspace::DEFAULT_NAME;
+use futures_lite::future::{or, try_zip};
+
+use super::end::End;
+use super::native;
+use super::session::{MARK_INTERVAL, Session};
+use super::shared::{Archiver, Followed};
+use super::uploader::upload_batches;
+use crate::name::Mark;
+use crate::stage::Mirrored;
+use crate::timeline::timelines_in;
+
+/// Returns when the keyspace may serve clients.
+pub async fn pause(archiver: &Archiver, source: &Followed, mirrored: Mirrored) -> Result<(), End> {
+    if !source.is_paused.replace(true) {
+        let role = if mirrored.is_fenced { "fenced" } else { "a mirror" };
+        source.warn(format_args!("it is {role}, so its keys are not archived until it serves clients"));
+    }
+    // The records of `etcd` list the other keyspaces, and the newest point of the cluster must not miss one.
+    if source.name != DEFAULT_NAME || !timelines_in(&archiver.store, DEFAULT_NAME).await?.contains(&mirrored.timeline) {
+        return wait(archiver, source, None).await;
+    }
+    let now = Mark { revision: mirrored.revision, time: archiver.now() };
+    let session = Session::after(now, mirrored.timeline, archiver, source);
+    session.is_trusted.set(true);
+    let work = async {
+        let backups = async { Box::pin(native::keep_backing_up(&session)).await.map(drop) };
+        let ended = or(wait(archiver, source, Some(&session)), backups).await;
+        session.is_closing.set(true);
+        session.notify();
+        Ok(ended)
+    };
+    try_zip(Box::pin(work), upload_batches(&session)).await?.0
+}
+
+/// Records the settings meanwhile, if there is a session.
+async fn wait(archiver: &Archiver, source: &Followed, session: Option<&Session<'_>>) -> Result<(), End> {
+    loop {
+        let is_last = source.stop.initialized();
+        if let Some(session) = session {
+            session.record_settings().await?;
+        }
+        if is_last {
+            source.completed_after.set(Some(archiver.removals.get()));
+            return Err(End::Stopped);
+        }
+        // No client has a write that the archive lacks.
+        source.restorable.set(archiver.now());
+        archiver.tick(MARK_INTERVAL.min(archiver.config.interval)).await;
+        if Mirrored::read(&source.mirror_calls).await.is_none() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Finds out whether a keyspace is a mirror or a fenced source. Neither answers a linearizable read.
+
+use std::time::Duration;
+
+use distribkv_client::keyspace::MirrorCalls;
+use distribkv_client::wire::v1::MirrorRequest;
+use distribkv_client::wire::v1::mirror_request::{Call, Leases};
+use distribkv_state::mvcc::{MirrorStatus, Stage};
+use futures_lite::future::{or, pending};
+use tokio::time::sleep;
+
+use crate::name::TimelineId;
+
+/// A read that takes longer may wait for a promotion.
+const READ_PATIENCE: Duration = Duration::from_millis(200);
+
+/// A keyspace that serves no clients until its promotion.
+#[derive(Clone, Copy)]
+pub struct Mirrored {
+    pub is_fenced: bool,
+    pub timeline: TimelineId,
+    pub revision: u64,
+}
+
+impl Mirrored {
+    /// `None`: the keyspace serves, or the call has failed. It needs an operator.
+    pub async fn read(calls: &MirrorCalls) -> Option<Self> {
+        let request = MirrorRequest { cluster_id: 0, call: Some(Call::Status(Leases::default())) };
+        let response = calls.mirror(request).await.ok()??;
+        let MirrorStatus { mirror, revision, .. } = MirrorStatus::decode(response.result).ok()?;
+        (mirror.stage != Stage::Serving).then_some(Self {
+            is_fenced: mirror.stage == Stage::Fenced,
+            timeline: TimelineId(response.cluster_id),
+            revision: revision.0,
+        })
+    }
+}
+
+/// Runs a linearizable read, and gives it up if it waits for a promotion.
+pub async fn unless_mirrored<T>(calls: &MirrorCalls, read: impl Future<Output = T>) -> Result<T, Mirrored> {
+    let mirrored = async {
+        sleep(READ_PATIENCE).await;
+        match Box::pin(Mirrored::read(calls)).await {
+            Some(mirrored) => Err(mirrored),
+            None => pending().await,
+        }
+    };
+    or(async { Ok(read.await) }, mirrored).await
+}
