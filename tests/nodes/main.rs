@@ -50,6 +50,7 @@ mod mapped_tables;
 mod mass_close;
 mod members;
 mod mirror;
+mod mirror_operations;
 mod mishaps;
 mod monitoring;
 mod old_copy;

@@ -7,7 +7,7 @@ mod losses;
 mod requests;
 mod restores;
 mod s3_mock;
-mod site;
+pub mod site;
 mod source;
 mod source_kinds;
 mod stores;
