@@ -246,7 +246,11 @@ fn the_settings_are_archived_while_etcd_is_fenced() {
     wait_for_line(&site, &archiver, "keyspace etcd: it is fenced");
     site.run("keyspace create c; --keyspace c put k v");
     site.wait_until_archived(&["keyspace etcd: 1 keys", "keyspace b: 1 keys", "keyspace c: 1 keys"]);
-    stop(&site, archiver);
+    // The archive of `b` began at the revision of its load, which has no events.
+    site.run("--keyspace b put later v");
+    site.wait_until_archived(&["keyspace b: 2 keys"]);
+    let log = stop(&site, archiver);
+    assert!(!log.contains("gap"), "{log}");
 
     // A run that has nothing but a fenced keyspace starts, and stops without an error.
     let archiver = site.archiver("--snapshot-now");

@@ -23,17 +23,22 @@ pub struct Mirrored {
 }
 
 impl Mirrored {
-    /// `None`: the keyspace serves, or the call has failed. It needs an operator.
+    /// `None`: the keyspace serves, or the call has failed.
     pub async fn read(calls: &MirrorCalls) -> Option<Self> {
-        let request = MirrorRequest { cluster_id: 0, call: Some(Call::Status(Leases::default())) };
-        let response = calls.mirror(request).await.ok()??;
-        let MirrorStatus { mirror, revision, .. } = MirrorStatus::decode(response.result).ok()?;
+        let (timeline, MirrorStatus { mirror, revision, .. }) = status_of(calls).await?;
         (mirror.stage != Stage::Serving).then_some(Self {
             is_fenced: mirror.stage == Stage::Fenced,
-            timeline: TimelineId(response.cluster_id),
+            timeline,
             revision: revision.0,
         })
     }
+}
+
+/// `None`: the call has failed. It needs an operator, and a node with mirrors.
+pub(crate) async fn status_of(calls: &MirrorCalls) -> Option<(TimelineId, MirrorStatus)> {
+    let request = MirrorRequest { cluster_id: 0, call: Some(Call::Status(Leases::default())) };
+    let response = calls.mirror(request).await.ok()??;
+    Some((TimelineId(response.cluster_id), MirrorStatus::decode(response.result).ok()?))
 }
 
 /// Runs a linearizable read, and gives it up if it waits for a promotion.

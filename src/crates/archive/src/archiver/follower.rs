@@ -13,19 +13,22 @@ use super::shared::Retries;
 use crate::fault::Fault;
 use crate::follow::received::{Mismatch, Overlap, Received};
 use crate::follow::{PATIENCE_MIN, Round, Stream, granted_ttls};
+use crate::stage::status_of;
 
 const RESUME_DELAY: Duration = Duration::from_millis(100);
 
 struct Follower<'a> {
     session: &'a Session<'a>,
     overlap: Overlap,
+    /// The revision at which a former mirror was loaded, or 0. Its events cannot be watched.
+    base: u64,
     patience: Duration,
     retries: Retries<'a>,
 }
 
 pub async fn follow(session: &Session<'_>, overlap: Overlap) -> Result<Infallible, End> {
     let retries = session.retries("watching", RETRY_DELAY_MAX);
-    let mut follower = Follower { session, overlap, patience: PATIENCE_MIN, retries };
+    let mut follower = Follower { session, overlap, base: 0, patience: PATIENCE_MIN, retries };
     loop {
         match follower.read_stream().await {
             Ok(()) => sleep(RESUME_DELAY).await,
@@ -41,7 +44,8 @@ impl Follower<'_> {
         let session = self.session;
         let last = || session.batch.borrow().last();
         let received = Received::from(last(), self.overlap);
-        let mut stream = Stream::open(&session.source.keyspace, last(), received).await?;
+        let start = last().max(self.base + 1);
+        let mut stream = Stream::open(&session.source.keyspace, start, received).await?;
         loop {
             let round = stream.read(|cluster_id| session.check_timeline(cluster_id)).await?;
             match round {
@@ -52,7 +56,10 @@ impl Follower<'_> {
                 }
                 Round::Events | Round::Idle | Round::Compacted => self.commit(&mut stream.received).await?,
             }
-            if round == Round::Compacted {
+            if round == Round::Compacted && start == last() && self.is_base(start).await? {
+                self.base = start;
+                return Ok(());
+            } else if round == Round::Compacted {
                 return Err(End::Gap(last()));
             } else if round == Round::Events || !session.batch.borrow().is_behind() {
                 self.retries.succeeded();
@@ -62,6 +69,18 @@ impl Follower<'_> {
                 stream.abandon(&mut self.patience);
                 return Err(Fault::SilentWatch.into());
             }
+        }
+    }
+
+    /// Whether a watch from this revision was cancelled only because a mirror was loaded at it.
+    async fn is_base(&self, revision: u64) -> Result<bool, End> {
+        if matches!(self.overlap, Overlap::Known(_)) {
+            return Ok(false);
+        }
+        match status_of(&self.session.source.mirror_calls).await {
+            Some((_, status)) => Ok(status.mirror.base.0 == revision),
+            // No compaction cancels a watch from the newest revision.
+            None => Ok(self.session.current().await?.revision == revision),
         }
     }
 
