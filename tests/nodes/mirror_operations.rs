@@ -76,7 +76,9 @@ fn begin_load(site: &Site, name: &str) {
 
 fn states(site: &Site) -> String {
     let rows = site.json("keyspace list");
-    Vec::from_iter(rows.iter().map(|row| format!("{}:{}", row["name"], row["state"]))).join(" ").replace('"', "")
+    Vec::from_iter(rows.iter().map(|row| format!("{}:{}", row["name"], row["state"])))
+        .join(" ")
+        .replace('"', "")
 }
 
 /// Waits until a metric of a mirror passes a test.
@@ -133,7 +135,9 @@ fn nodes_report_the_lag_and_the_switch_and_stay_healthy() {
 /// A cluster in which `etcd` and `loading` are loading, and `new` is the sealed mirror of `old`.
 fn in_every_stage() -> Site {
     let site = Site::start(Cluster::new_quick(1));
-    site.run("keyspace create old; keyspace create new; keyspace create loading; --keyspace old put a loaded");
+    site.run(
+        "keyspace create old; keyspace create new; keyspace create loading; --keyspace old put a loaded",
+    );
     let _runner = follow(&site, "new", "old");
     site.run("--keyspace old put b replayed");
     fence(&site, "new", "old");
@@ -281,7 +285,8 @@ async fn a_mirror_survives_a_recovery_and_a_change_of_members() {
     fleet.kvctl("--keyspace a put after v").await.assert_prints(&[]);
     for id in [3, 4] {
         wait_for(fleet.cluster.node(id), "/metrics", 200, |body| {
-            let values = ["distribkv_mirror_stage", "distribkv_mirror_loads", "distribkv_mvcc_current_revision"];
+            let values =
+                ["distribkv_mirror_stage", "distribkv_mirror_loads", "distribkv_mvcc_current_revision"];
             values.map(|name| sum(body, name) as u64) == [2, 1, 4]
         })
         .await;

@@ -307,7 +307,8 @@ async fn from_one(
     let created = keyspaces.iter().map(String::as_str).zip(summary.keyspaces());
     let parts = [DEFAULT_NAME].into_iter().zip(summary.groups()).chain(created);
     let loading = parts.filter(|(_, part)| part.is_omitted());
-    for omission in list.omissions().chain(loading.filter_map(|(name, _)| mirror_warning(name, Stage::Loading))) {
+    let loading = loading.filter_map(|(name, _)| mirror_warning(name, Stage::Loading));
+    for omission in list.omissions().chain(loading) {
         note(format_args!("warning: {omission}"));
     }
     Ok(Saved { summary, keyspaces })

@@ -89,6 +89,9 @@ def test_mirror_unit(kvserver, directory):
         finally:
             runner.kill()
             runner.wait()
+        # A keyspace that is in use stops the unit.
+        run(kvctl, "--endpoints", url, "keyspace", "delete", "copy", "--yes")
+        run(kvctl, "--endpoints", url, "keyspace", "create", "copy")
         run(kvctl, "--endpoints", url, "--keyspace", "copy", "put", "key", "value")
         assert attempt(*command).returncode == int(keys["RestartPreventExitStatus"])
 

@@ -19,7 +19,9 @@ pub async fn pause(archiver: &Archiver, source: &Followed, mirrored: Mirrored) -
         source.warn(format_args!("it is {role}, so its keys are not archived until it serves clients"));
     }
     // The records of `etcd` list the other keyspaces, and the newest point of the cluster must not miss one.
-    if source.name != DEFAULT_NAME || !timelines_in(&archiver.store, DEFAULT_NAME).await?.contains(&mirrored.timeline) {
+    if source.name != DEFAULT_NAME
+        || !timelines_in(&archiver.store, DEFAULT_NAME).await?.contains(&mirrored.timeline)
+    {
         return wait(archiver, source, None).await;
     }
     let now = Mark { revision: mirrored.revision, time: archiver.now() };

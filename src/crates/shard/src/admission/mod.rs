@@ -445,7 +445,9 @@ impl<E: Env> Admission<E> {
                     self.count_welcome(store, by).await.map(|verdict| sender.send(verdict))
                 }
                 Some(Work::Adopt(catalog, sender)) => self.store_members(store, catalog, sender).await,
-                None if self.inner.borrow().has_mirrors && !store.has_mirrors() => store.allow_mirrors().await,
+                None if self.inner.borrow().has_mirrors && !store.has_mirrors() => {
+                    store.allow_mirrors().await
+                }
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
             };

@@ -472,7 +472,10 @@ fn open_part<E: Env>(
     }
     if state.mirror_stage() == mvcc::Stage::Loading {
         let listing = Bytes::from_static(&[0]);
-        return Ok((BackupPart::omitted(shard), Reading { shard, servers: VecDeque::new(), offset: 0, listing }));
+        return Ok((
+            BackupPart::omitted(shard),
+            Reading { shard, servers: VecDeque::new(), offset: 0, listing },
+        ));
     }
     let runs = state.tables().map(|index| (files.run(index.salt()).expect("each run has its file"), index));
     let values = files.values().iter().map(|values| (&values.file, values.table.index()));

@@ -208,7 +208,8 @@ impl Etcd {
     /// The lag depends on this node's clock, so it also grows while nothing updates the mirror.
     fn measure_mirror(&self) -> MirrorReadings {
         let Some(mirror) = self.state.mirror() else { return MirrorReadings::default() };
-        let lag_ms = if mirror.complete_ms > 0 { unix_time_ms().saturating_sub(mirror.complete_ms) } else { 0 };
+        let lag_ms =
+            if mirror.complete_ms > 0 { unix_time_ms().saturating_sub(mirror.complete_ms) } else { 0 };
         MirrorReadings {
             stage: mirror.stage as u64,
             lag_micros: lag_ms * 1000,
