@@ -60,7 +60,7 @@ func (s scenario) sizes(choice string) []int {
 }
 
 func (s scenario) timeout(opts *options) time.Duration {
-	if s.set == "large" || s.set == "archive" {
+	if s.set == "large" || s.set == "archive" || s.set == "mirror" {
 		return 15 * opts.timeout
 	}
 	return opts.timeout
@@ -100,6 +100,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
 	add("archive", archiveScenarios)
+	add("mirror", mirrorScenarios)
 	return all
 }
 

@@ -42,6 +42,7 @@ type trial struct {
 	created   sample
 	keyspaces keyspaces
 	archive   archive
+	mirror    mirror
 }
 
 func runScenario(ctx context.Context, s scenario, t *trial) results {
@@ -153,6 +154,9 @@ func (t *trial) close() {
 	}
 	for _, c := range t.clusters {
 		c.stop()
+	}
+	if t.mirror.source != nil {
+		t.mirror.source.close()
 	}
 	for _, path := range append(t.leftovers, t.dir) {
 		if err := os.RemoveAll(path); err != nil {
