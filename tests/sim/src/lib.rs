@@ -18,7 +18,7 @@
 //! | [`history`], [`linear`] | the history of client operations, and the linearizability checker |
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
-//! | [`keyspace`] | clients, watchers and checks of the etcd keyspace |
+//! | [`keyspace`] | clients, watchers and checks of the etcd keyspace; its mirror, and switches to it |
 //! | [`tenants`] | creation, restore and deletion of further keyspaces, each with those clients |
 //! | [`edges`] | the product's edge on every core, and gRPC calls to it |
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |

@@ -37,6 +37,9 @@ struct Args {
     /// Create, restore and delete further keyspaces, while clients use them.
     #[arg(long)]
     tenants: bool,
+    /// Mirror the etcd keyspace into a created one, and switch between the two while clients use them.
+    #[arg(long, conflicts_with_all = ["keyspace", "tenants", "access", "storage"])]
+    mirrors: bool,
     /// Change the access policy, and check that every node obeys it.
     #[arg(long, conflicts_with = "keyspace")]
     access: bool,
@@ -61,6 +64,25 @@ fn run_seed(seed: u64, options: &Options, is_storage: bool) -> Result<Report, St
     run(seed, options).map_err(|failure| failure.to_string())
 }
 
+/// The flags that repeat a run, each after a space.
+fn flags_of(args: &Args) -> String {
+    let modes = [
+        (args.full_disks, " --full-disks"),
+        (args.many_shards, " --many-shards"),
+        (args.crowd, " --crowd"),
+        (args.keyspace, " --keyspace"),
+        (args.tenants, " --tenants"),
+        (args.mirrors, " --mirrors"),
+        (args.access, " --access"),
+        (args.members, " --members"),
+        (args.storage, " --storage"),
+    ];
+    let mut flags = args.planted_bug.as_ref().map_or_else(String::new, |name| format!(" --planted-bug {name}"));
+    flags.extend(modes.into_iter().filter_map(|(is_on, flag)| is_on.then_some(flag)));
+    flags.extend(args.mistakes.map(|is_on| format!(" --mistakes={is_on}")));
+    flags
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
     let text = if args.trace { Text::Printed } else { Text::None };
@@ -71,6 +93,7 @@ fn main() -> ExitCode {
         has_many_shards: args.many_shards,
         uses_keyspace: args.keyspace,
         has_tenants: args.tenants,
+        has_mirrors: args.mirrors,
         changes_policy: args.access,
         changes_members: args.members,
         has_mistakes: args.mistakes.unwrap_or(args.members),
@@ -93,30 +116,16 @@ fn main() -> ExitCode {
         let outcome = std::panic::catch_unwind(|| run_seed(seed, &options, args.storage));
         match outcome.unwrap_or_else(|_| Err("an assertion failed".to_owned())) {
             Ok(report) => {
+                let mirrors = if args.mirrors { format!(", {:?}", report.mirrors) } else { String::new() };
                 println!(
-                    "seed {seed}: ok, {} operations in {:.1?} of simulated time, trace {:016x}",
+                    "seed {seed}: ok, {} operations in {:.1?} of simulated time, trace {:016x}{mirrors}",
                     report.operations, report.elapsed, report.trace_hash
                 );
             }
             Err(failure) => {
                 failed += 1;
-                let bug = args
-                    .planted_bug
-                    .as_ref()
-                    .map_or_else(String::new, |name| format!(" --planted-bug {name}"));
                 println!("seed {seed}: {failure}");
-                let disks = if args.full_disks { " --full-disks" } else { "" };
-                let crowd = if args.crowd { " --crowd" } else { "" };
-                let keyspace = if args.keyspace { " --keyspace" } else { "" };
-                let tenants = if args.tenants { " --tenants" } else { "" };
-                let access = if args.access { " --access" } else { "" };
-                let storage = if args.storage { " --storage" } else { "" };
-                let members = if args.members { " --members" } else { "" };
-                let mistakes = args.mistakes.map_or_else(String::new, |is_on| format!(" --mistakes={is_on}"));
-                let shards = if args.many_shards { " --many-shards" } else { "" };
-                let flags = format!(
-                    "{bug}{disks}{shards}{crowd}{keyspace}{tenants}{access}{members}{mistakes}{storage}"
-                );
+                let flags = flags_of(&args);
                 println!("reproduce with: cargo run --profile sim -p sim -- --seed {seed}{flags}");
             }
         }

@@ -20,7 +20,7 @@ use crate::edges::{Edges, Follows};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
 use crate::history::{Answer, History, Outcome};
 use crate::inspect;
-use crate::keyspace::KeyspaceWorkload;
+use crate::keyspace::{KeyspaceWorkload, MirrorCounts};
 use crate::linear::{self, STATES_MAX, Verdict};
 use crate::nemesis::Nemesis;
 use crate::network::{LinkConfig, NetworkConfig};
@@ -47,6 +47,8 @@ pub struct Options {
     pub uses_keyspace: bool,
     /// Whether operators create, restore and delete keyspaces while clients use them.
     pub has_tenants: bool,
+    /// Whether the etcd keyspace has a mirror, and operators switch between the two.
+    pub has_mirrors: bool,
     /// Whether an administrator changes the access policy while a user calls every node.
     pub changes_policy: bool,
     /// Whether an operator changes the members.
@@ -58,6 +60,12 @@ pub struct Options {
     pub text: Text,
 }
 
+impl Options {
+    fn creates_keyspaces(&self) -> bool {
+        self.has_tenants || self.has_mirrors
+    }
+}
+
 /// The result of a run without failures.
 #[derive(Clone, Debug)]
 pub struct Report {
@@ -65,6 +73,8 @@ pub struct Report {
     pub trace_hash: u64,
     /// Number of client operations.
     pub operations: usize,
+    /// The loads and switches of [`Options::has_mirrors`].
+    pub mirrors: MirrorCounts,
     /// Simulated duration.
     pub elapsed: Duration,
     /// Executor steps.
@@ -116,7 +126,7 @@ impl fmt::Display for Failure {
 
 /// Simulated time between two checks of the invariants across nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest time of fault injection. Runs with tenants get a quarter.
+/// The longest time of fault injection. Runs with created keyspaces get a quarter.
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -133,7 +143,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let world = World::new(config);
     let mut random = world.random(0x7275_6e00);
     // Only a cluster with a spare has a controller.
-    let spares = if options.changes_members { SPARES } else { options.has_tenants.into() };
+    let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
     let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(&world, options));
     let mut of_cores = world.random(0x736c_6963_6500);
@@ -156,18 +166,18 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     if options.has_mistakes {
         run.prepare_mistakes();
         // The edge of an imitated version would wait for the instance.
-        if !options.has_tenants && !options.changes_policy {
+        if !options.creates_keyspaces() && !options.changes_policy {
             run.mix_versions();
         }
     }
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
-    run.keyspace = options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster));
+    run.keyspace = start_keyspace(&run, options);
     let follows = Follows { policy: options.changes_policy, keyspaces: options.has_tenants };
     let edges = Rc::new(Edges::new(&run.world, &run.cluster, follows));
     run.tenants = options.has_tenants.then(|| TenantWorkload::start(&run.world, &run.cluster, &edges));
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
-    run.inject_faults(&workload)?;
+    run.inject_faults(&workload, options)?;
     run.nemesis.heal();
     run.is_healed = true;
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
@@ -185,6 +195,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let report = Report {
         trace_hash: run.world.trace().hash(),
         operations: count_operations(&run, &workload),
+        mirrors: run.keyspace.as_ref().map(KeyspaceWorkload::mirror_counts).unwrap_or_default(),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
@@ -194,6 +205,13 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     }
     run.verify_data_dirs()?;
     Ok(report)
+}
+
+fn start_keyspace(run: &Run, options: &Options) -> Option<KeyspaceWorkload> {
+    if options.has_mirrors {
+        return Some(KeyspaceWorkload::with_mirror(&run.world, &run.cluster));
+    }
+    options.uses_keyspace.then(|| KeyspaceWorkload::start(&run.world, &run.cluster))
 }
 
 fn count_operations(run: &Run, workload: &Workload) -> usize {
@@ -260,9 +278,9 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
-    if options.has_tenants {
+    if options.creates_keyspaces() {
         // This client sets the length of the run, in which each second costs as much as several others.
-        let operations = drawn.operations / 4;
+        let operations = drawn.operations / if options.has_tenants { 4 } else { 2 };
         return WorkloadConfig { clients: 1, streams: 0, operations, pause_us_max: 300_000, ..drawn };
     }
     if options.changes_policy {
@@ -343,8 +361,8 @@ impl Run {
         }
     }
 
-    fn inject_faults(&mut self, workload: &Workload) -> Result<(), Failure> {
-        let mut left = if self.tenants.is_some() { FAULTS_TIME_MAX / 4 } else { FAULTS_TIME_MAX };
+    fn inject_faults(&mut self, workload: &Workload, options: &Options) -> Result<(), Failure> {
+        let mut left = if options.creates_keyspaces() { FAULTS_TIME_MAX / 4 } else { FAULTS_TIME_MAX };
         while (!workload.is_done() || self.operator.iter().any(Operator::is_busy)) && !left.is_zero() {
             let pause = self.nemesis.pause().min(left);
             self.run_checked(pause)?;
@@ -407,6 +425,7 @@ impl Run {
             let stop = self.world.run_until(next, || false);
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
+            self.keyspace.iter().try_for_each(KeyspaceWorkload::check_answers).map_err(Failure::History)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
             self.tenants.iter().try_for_each(TenantWorkload::step).map_err(Failure::Tenants)?;
             if let Some(strays) = &mut self.strays {

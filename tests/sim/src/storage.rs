@@ -86,6 +86,7 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
     let report = Report {
         trace_hash: world.trace().hash(),
         operations: driver.calls,
+        mirrors: <_>::default(),
         elapsed: Duration::from_micros(world.time().0),
         steps: world.steps(),
         lines: world.trace().lines(),

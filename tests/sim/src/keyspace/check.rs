@@ -13,13 +13,18 @@ pub(super) fn operations(record: &Record) -> Result<(), String> {
     let history = History { first: record.first, keys: &replay(record)? };
     let is_unchecked =
         |it: &Operation| matches!(it.outcome, Outcome::Answered(at, _) if record.has_missed(at));
-    let wrong = record.operations.iter().find(|it| !is_unchecked(it) && !is_correct(it, history));
+    let is_wrong = |it: &Operation| !is_correct(it, history) || has_skipped_revision(it, record);
+    let wrong = record.operations.iter().find(|it| !is_unchecked(it) && is_wrong(it));
     wrong.map_or(Ok(()), |operation| Err(format!("wrong answer: {operation:?}")))
 }
 
 /// Checks that no key of a lease was deleted before the time that a leader promised.
 pub(super) fn lease_times(record: &Record) -> Result<(), String> {
-    for archived in record.archive.values() {
+    if let Some(lost) = record.pair.lost_leases.first() {
+        return Err(lost.clone());
+    }
+    // A forced promotion may revive a lease that has ended, and its holder then gets new promises.
+    for (_, archived) in record.archive.range(record.pair.jumped_to()..) {
         let Some(lease) = expired_lease(&archived.events) else { continue };
         let (at, promised) = (archived.at, record.promises[&lease]);
         if at < promised {
@@ -32,6 +37,14 @@ pub(super) fn lease_times(record: &Record) -> Result<(), String> {
 /// The lease whose keys these events delete. Clients never delete or overwrite such keys.
 fn expired_lease(events: &[Event]) -> Option<LeaseId> {
     Some(events.first()?.previous.as_ref()?.lease).filter(|lease| *lease != LeaseId::NONE)
+}
+
+/// Whether an answer uses a revision that a forced promotion has skipped.
+fn has_skipped_revision(operation: &Operation, record: &Record) -> bool {
+    let Outcome::Answered(revision, result) = &operation.outcome else { return false };
+    let before = Revision(revision.0 - u64::from(has_changed(result)));
+    let read_at = if let Op::Range(range) = &operation.op { range.revision } else { None };
+    record.pair.skips(before, *revision) || read_at.is_some_and(|at| record.pair.skips(at, at))
 }
 
 fn has_changed(result: &OpResult) -> bool {
@@ -60,6 +73,10 @@ fn replay(record: &Record) -> Result<Vec<Keys>, String> {
     }
     let mut keys = vec![record.restored.clone()];
     for revision in (record.first.0 + 1..=record.archived.0).map(Revision) {
+        if let Some(jump) = record.pair.jumps.iter().find(|it| it.lost < revision && revision <= it.to) {
+            keys.push(keys[(jump.kept.0 - record.first.0) as usize].clone());
+            continue;
+        }
         let history = History { first: record.first, keys: &keys };
         let events =
             &record.archive.get(&revision).ok_or(format!("revision {revision} has no events"))?.events;

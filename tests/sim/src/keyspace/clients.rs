@@ -11,10 +11,11 @@ use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
-    Put, Query, Range, Relation, Sort, Txn,
+    Put, Query, Range, Refusal, Relation, Sort, Txn,
 };
 
-use super::context::{Client, Edge};
+use super::context::{Client, Edge, STRAY_CALLS};
+use super::pair::Side;
 use super::record::{Archived, Operation, Outcome, Stage};
 use crate::random::Random;
 
@@ -33,7 +34,7 @@ pub(super) fn draw_keys(random: &mut Random) -> KeyRange {
     }
 }
 
-fn put(key: String, value: &str, lease: LeaseId) -> Op {
+pub(super) fn put(key: String, value: &str, lease: LeaseId) -> Op {
     let value = Some(Bytes::copy_from_slice(value.as_bytes()));
     Op::Put(Put { key: key.into(), value, lease: Some(lease), wants_previous: true })
 }
@@ -76,16 +77,30 @@ async fn change_as(
 }
 
 /// Sends a request, and records it. Returns whether it was answered.
-async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool {
+pub(super) async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool {
     let is_stale = matches!(op, Op::Range(_)) && client.random.below(4) == 0;
+    let side = client.draw_side(if is_stale { 2 } else { STRAY_CALLS });
+    execute_on(client, side, is_stale, op, writable).await
+}
+
+/// Like [`execute`], on a given side.
+pub(super) async fn execute_on(
+    client: &mut Client,
+    side: Side,
+    is_stale: bool,
+    op: Op,
+    writable: Option<KeySet>,
+) -> bool {
     let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
     let (revision_min, compacted_min) = match client.context.record() {
         _ if is_stale => Default::default(),
+        // A mirror may have more history than its source had.
+        record if record.pair.has_mirror => (record.observed, Revision(0)),
         record => (record.observed, record.compaction_done),
     };
     let must_fail = !is_stale && client.context.record().stage == Stage::Deleted { is_forced: false };
-    let sent = op.clone();
-    let result = client.call(async move |edge| {
+    let (sent, at) = (op.clone(), client.any_core());
+    let result = client.call_on(at, side, async move |edge| {
         let command = match sent {
             Op::Range(range) => {
                 let query = Query::Range { range, bytes_max: 1 << 20 };
@@ -103,7 +118,7 @@ async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool 
             Outcome::Answered(revision, result)
         }
         Some(Ok(served)) => panic!("unexpected answer to {op:?}: {served:?}"),
-        Some(Err(KeyspaceError::Refused(refusal))) if client.context.record().is_closing(refusal) => {
+        Some(Err(KeyspaceError::Refused(refusal))) if client.context.record().may_refuse(refusal) => {
             Outcome::NotExecuted
         }
         Some(Err(KeyspaceError::Refused(refusal))) => Outcome::Refused(refusal),
@@ -125,9 +140,20 @@ async fn execute(client: &mut Client, op: Op, writable: Option<KeySet>) -> bool 
 }
 
 /// Sends a command that is not recorded. Returns whether it certainly succeeded.
-async fn change(client: &mut Client, command: Command) -> bool {
+pub(super) async fn change(client: &mut Client, command: Command) -> bool {
     let result = client.call(async |edge| edge.keyspace.change(command, edge.deadline()).await).await;
     matches!(result, Some(Ok(_)))
+}
+
+/// Compacts up to an archived revision, unless that was requested already.
+pub(super) async fn compact(client: &mut Client, revision: Revision) {
+    if revision > client.context.record().compaction_sent {
+        client.context.record().expect_compaction(revision);
+        if change(client, Command::Compact { revision }).await {
+            let mut record = client.context.record();
+            record.compaction_done = record.compaction_done.max(revision);
+        }
+    }
 }
 
 /// Reads and changes the shared keys, and sometimes compacts.
@@ -139,12 +165,8 @@ pub(super) async fn read_and_write(mut client: Client) {
         let op = draw_op(&mut client.random, &token, observed);
         execute(&mut client, op, None).await;
         let revision = Revision(context.record().archived.0.saturating_sub(client.random.below(8)));
-        if client.random.below(25) == 0 && revision > context.record().compaction_sent {
-            context.record().compaction_sent = revision;
-            if change(&mut client, Command::Compact { revision }).await {
-                let mut record = context.record();
-                record.compaction_done = record.compaction_done.max(revision);
-            }
+        if client.random.below(25) == 0 {
+            compact(&mut client, revision).await;
         }
         let pause_ms_max = [1, 300][client.random.index(2)];
         client.pause(pause_ms_max).await;
@@ -196,7 +218,7 @@ pub(super) async fn revoke_leases(mut client: Client) {
         }
         for node in context.cluster.nodes() {
             let shared = Rc::clone(&context);
-            drop(context.run_on(node.into(), async move |edge| {
+            drop(context.run_on(node.into(), Side::First, async move |edge| {
                 if edge
                     .keyspace
                     .keep_alive(lease, edge.deadline())
@@ -255,8 +277,14 @@ pub(super) async fn archive(mut client: Client) {
         let page = client.call(async |edge| edge.keyspace.follow(query, edge.deadline()).await).await;
         let (mut record, at) = (client.context.record(), client.context.world.time());
         let page = match page {
+            // A forced promotion has moved the archive on.
+            _ if from.revision <= record.archived => {
+                from = Position { revision: record.archived.next(), sub: 0 };
+                continue;
+            }
             Some(Ok(page)) => page.value,
-            Some(Err(KeyspaceError::Refused(refusal))) if record.is_closing(refusal) => continue,
+            Some(Err(KeyspaceError::Refused(Refusal::Compacted { .. }))) if record.pair.is_forcing => continue,
+            Some(Err(KeyspaceError::Refused(refusal))) if record.may_refuse(refusal) => continue,
             Some(Err(KeyspaceError::Refused(refusal))) => {
                 return record.violations.push(format!("the events from {from:?} are refused: {refusal:?}"));
             }

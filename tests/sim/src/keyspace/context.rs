@@ -13,6 +13,7 @@ use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::place::etcd_group;
 
+use super::pair::Side;
 use super::record::Record;
 use crate::cluster::{Cluster, EdgeCore};
 use crate::edges::Edges;
@@ -23,6 +24,8 @@ use crate::random::Random;
 /// Node ids from here on belong to clients of the keyspace.
 const FIRST_CLIENT: u32 = 2000;
 const CALL_TIMEOUT: Duration = Duration::from_millis(700);
+/// One of this number of calls goes to the mirror, where it waits for a promotion.
+pub(super) const STRAY_CALLS: u64 = 16;
 
 pub(super) type SimKeyspace = Keyspace<SimEnv, NodeStore<SimEnv>>;
 
@@ -39,7 +42,7 @@ pub(super) struct Context {
     pub(super) cluster: Cluster,
     pub(super) tenant: Option<Tenant>,
     record: RefCell<Record>,
-    edges: RefCell<BTreeMap<(NodeId, usize), Edge>>,
+    edges: RefCell<BTreeMap<(NodeId, usize, Side), Edge>>,
     clients: Cell<u32>,
 }
 
@@ -79,33 +82,31 @@ impl Context {
         self.record.borrow_mut()
     }
 
-    /// The highest revision of any running replica.
-    pub(super) fn newest_revision(&self) -> Revision {
+    /// The revisions of the running replicas, also those of a mirror.
+    pub(super) fn revisions(&self) -> Vec<Revision> {
         let group = self.tenant.as_ref().map_or(etcd_group(self.cluster.config().shards), |it| it.group);
+        let groups = [Some(group), self.record().pair.group];
         let replicas = self.cluster.reports().into_iter().flat_map(|(_, core)| core.replicas);
-        replicas
-            .filter(|replica| replica.shard == group)
-            .map(|replica| replica.revision)
-            .max()
-            .unwrap_or_default()
+        replicas.filter(|replica| groups.contains(&Some(replica.shard))).map(|it| it.revision).collect()
     }
 
     /// Runs a task on a core. The result is `None` if its node is down, or stops before the task ends.
     pub(super) fn run_on<T: 'static>(
         &self,
         at: EdgeCore,
+        side: Side,
         task: impl AsyncFnOnce(Edge) -> T + 'static,
     ) -> AnswerReceiver<T> {
         let (sender, receiver) = answer();
-        if let Some(edge) = self.edge(at) {
+        if let Some(edge) = self.edge(at, side) {
             self.world.spawn(edge.process, async move { sender.send(task(edge).await) });
         }
         receiver
     }
 
-    fn edge(&self, at: EdgeCore) -> Option<Edge> {
-        let mut edges = self.edges.borrow_mut();
-        if let Some(edge) = edges.get(&(at.node, at.core)).filter(|edge| self.world.is_alive(edge.process)) {
+    fn edge(&self, at: EdgeCore, side: Side) -> Option<Edge> {
+        let (mut edges, place) = (self.edges.borrow_mut(), (at.node, at.core, side));
+        if let Some(edge) = edges.get(&place).filter(|edge| self.world.is_alive(edge.process)) {
             return Some(edge.clone());
         }
         let (env, store) = self.cluster.store(at)?;
@@ -113,13 +114,15 @@ impl Context {
             let selected = edges.select(at, name).filter(|it| it.keyspace().group() == *group)?;
             (selected.keyspace().clone(), selected.watches().clone())
         } else {
-            let keyspace = Keyspace::with_planted(env.clone(), store.clone(), self.cluster.config().planted);
+            let config = self.cluster.config();
+            let group = if side == Side::First { etcd_group(config.shards) } else { self.record().pair.group? };
+            let keyspace = Keyspace::of_group(env.clone(), store.clone(), group, config.planted);
             let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
-            let hub = Hub::new(env.clone(), keyspace.clone(), limits, self.cluster.config().planted);
+            let hub = Hub::new(env.clone(), keyspace.clone(), limits, config.planted);
             (keyspace, hub)
         };
         let edge = Edge { process: self.world.process_of(at.node)?, env, store, keyspace, hub };
-        edges.insert((at.node, at.core), edge.clone());
+        edges.insert(place, edge.clone());
         Some(edge)
     }
 }
@@ -146,6 +149,17 @@ impl Client {
         Self { context: Rc::clone(&self.context), random, ..*self }
     }
 
+    /// Like [`Self::twin`], with other random numbers each time.
+    pub(super) fn fork(&mut self) -> Self {
+        Self { context: Rc::clone(&self.context), random: Random::new(self.random.draw()), ..*self }
+    }
+
+    /// The side that serves. With a mirror, it is the other one with a chance of one in `times`.
+    pub(super) fn draw_side(&mut self, times: u64) -> Side {
+        let pair = &self.context.record().pair;
+        if pair.has_mirror && self.random.below(times) == 0 { pair.serving.other() } else { pair.serving }
+    }
+
     /// A random core of a random node.
     pub(super) fn any_core(&mut self) -> EdgeCore {
         let nodes = self.context.cluster.nodes();
@@ -158,17 +172,31 @@ impl Client {
         &mut self,
         task: impl AsyncFnOnce(Edge) -> T + 'static,
     ) -> Option<T> {
-        let at = self.any_core();
+        let (at, side) = (self.any_core(), self.draw_side(STRAY_CALLS));
+        self.call_on(at, side, task).await
+    }
+
+    /// Like [`Self::call`], on a given core and side.
+    pub(super) async fn call_on<T: 'static>(
+        &self,
+        at: EdgeCore,
+        side: Side,
+        task: impl AsyncFnOnce(Edge) -> T + 'static,
+    ) -> Option<T> {
         let timeout = async {
-            self.context.world.sleep(self.process, CALL_TIMEOUT).await;
+            self.sleep(CALL_TIMEOUT).await;
             None
         };
-        futures_lite::future::or(self.context.run_on(at, task), timeout).await
+        futures_lite::future::or(self.context.run_on(at, side, task), timeout).await
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.context.world.sleep(self.process, duration).await;
     }
 
     /// Sleeps for a random time.
     pub(super) async fn pause(&mut self, ms_max: u64) {
         let pause = Duration::from_micros(self.random.between(1, ms_max * 1000));
-        self.context.world.sleep(self.process, pause).await;
+        self.sleep(pause).await;
     }
 }

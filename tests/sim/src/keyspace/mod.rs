@@ -7,12 +7,14 @@
 //! - `watchers` compares the events of each watcher, over all its reconnections, with the archive.
 //!
 //! Each group of a created keyspace has its own clients and archive. If it is deleted, the answers above its
-//! archive stay unchecked.
+//! archive stay unchecked. A keyspace and its mirror share their clients and one archive: see `mirrors`.
 
 mod check;
 mod clients;
 mod context;
+mod mirrors;
 mod model;
+mod pair;
 mod record;
 mod watchers;
 
@@ -27,6 +29,7 @@ use crate::executor::WorldHandle;
 pub(crate) use clients::TTL;
 pub(crate) use context::Tenant;
 use context::{Client, Context};
+pub use pair::MirrorCounts;
 use record::Stage;
 
 /// How long the clients of a deleted group still try to use it.
@@ -50,6 +53,14 @@ impl KeyspaceWorkload {
         Client::spawn(&context, clients::revoke_leases);
         Client::spawn(&context, clients::archive);
         Client::spawn(&context, clients::race_for_leases);
+        Self { context }
+    }
+
+    /// Starts the clients of the keyspace and of its mirror, and the procedures that switch between the two.
+    #[must_use]
+    pub fn with_mirror(world: &WorldHandle, cluster: &Cluster) -> Self {
+        let context = Rc::new(Context::new(world, cluster, None));
+        mirrors::start(&context);
         Self { context }
     }
 
@@ -113,7 +124,22 @@ impl KeyspaceWorkload {
     /// all watchers have reached the newest revision.
     #[must_use]
     pub fn unfinished(&self) -> Option<String> {
-        self.context.record().unfinished(self.context.newest_revision())
+        let revisions = self.context.revisions();
+        self.context.record().unfinished(&revisions)
+    }
+
+    /// What has happened to its mirror.
+    #[must_use]
+    pub fn mirror_counts(&self) -> MirrorCounts {
+        self.context.record().pair.counts
+    }
+
+    /// Checks the answers so far, as far as that needs no archive.
+    ///
+    /// # Errors
+    /// The first violation.
+    pub fn check_answers(&self) -> Result<(), String> {
+        self.context.record().violations.first().cloned().map_or(Ok(()), Err)
     }
 
     /// The number of recorded requests.
@@ -127,10 +153,8 @@ impl KeyspaceWorkload {
     /// # Errors
     /// The first violation.
     pub fn check(&self, has_steady_clocks: bool) -> Result<(), String> {
+        self.check_answers()?;
         let record = self.context.record();
-        if let Some(violation) = record.violations.first() {
-            return Err(violation.clone());
-        }
         check::operations(&record)?;
         if has_steady_clocks {
             check::lease_times(&record)?;

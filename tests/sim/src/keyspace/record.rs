@@ -7,6 +7,7 @@ use distribkv_client::wire::mvccpb;
 use distribkv_state::mvcc::{Event, KeyRange, LeaseId, Op, OpResult, Refusal};
 
 use super::model::Keys;
+use super::pair::Pair;
 use crate::executor::WorldTime;
 
 /// The life of a keyspace's group.
@@ -24,6 +25,7 @@ pub(super) enum Stage {
 #[derive(Default)]
 pub(super) struct Record {
     pub(super) stage: Stage,
+    pub(super) pair: Pair,
     /// The first revision, and its keys.
     pub(super) first: Revision,
     pub(super) restored: Keys,
@@ -96,6 +98,11 @@ impl Record {
         self.observed = self.observed.max(revision);
     }
 
+    /// Allows the history below a revision to be missing from now on.
+    pub(super) fn expect_compaction(&mut self, revision: Revision) {
+        self.compaction_sent = self.compaction_sent.max(revision);
+    }
+
     pub(super) fn is_deleted(&self) -> bool {
         matches!(self.stage, Stage::Deleted { .. })
     }
@@ -106,14 +113,23 @@ impl Record {
     }
 
     /// Whether the group may refuse a request in this way at any time.
-    pub(super) fn is_closing(&self, refusal: Refusal) -> bool {
-        refusal == Refusal::Closed && self.stage != Stage::Serving
+    pub(super) fn may_refuse(&self, refusal: Refusal) -> bool {
+        match refusal {
+            Refusal::Closed => self.stage != Stage::Serving,
+            Refusal::Mirror => self.pair.has_mirror,
+            _ => false,
+        }
     }
 
     /// See [`KeyspaceWorkload::unfinished`](super::KeyspaceWorkload::unfinished).
-    pub(super) fn unfinished(&self, newest: Revision) -> Option<String> {
+    pub(super) fn unfinished(&self, revisions: &[Revision]) -> Option<String> {
+        let newest = revisions.iter().copied().max().unwrap_or_default();
+        if self.pair.has_mirror && revisions.iter().any(|revision| *revision < newest) {
+            return Some(format!("the two sides have the revisions {revisions:?}"));
+        }
         let mut leased = BTreeSet::new();
-        let events = self.archive.values().flat_map(|archived| &archived.events);
+        let kept = self.archive.iter().filter(|(revision, _)| !self.pair.is_lost(**revision));
+        let events = kept.flat_map(|(_, archived)| &archived.events);
         for kv in self.restored.values().chain(events.map(|event| &event.kv)) {
             if kv.lease == LeaseId::NONE {
                 leased.remove(&kv.key)

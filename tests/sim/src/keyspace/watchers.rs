@@ -26,17 +26,22 @@ pub(super) async fn watch(mut client: Client) {
     while !client.context.record().is_deleted() {
         client.pause(600).await;
         let lifetime = Duration::from_millis(client.random.between(10, 4000));
+        // A watch from now begins at the mirror's revision, which may be behind.
+        let observed = match client.context.record() {
+            record if record.pair.has_mirror => Revision(0),
+            record => record.observed,
+        };
         let session = Session {
             context: Rc::clone(&client.context),
             number,
             random: Random::new(client.random.draw()),
-            observed: client.context.record().observed,
+            observed,
             fragments: Vec::new(),
         };
-        let at = client.any_core();
+        let (at, side) = (client.any_core(), client.draw_side(2));
         client
             .context
-            .run_on(at, async move |edge| or(session.run(&edge), edge.env.sleep(lifetime)).await)
+            .run_on(at, side, async move |edge| or(session.run(&edge), edge.env.sleep(lifetime)).await)
             .await;
     }
 }
@@ -105,6 +110,9 @@ pub(super) fn check(watcher: &Watcher, record: &Record) -> Result<(), String> {
     for Delivery { first, last, events, compacted_max } in
         watcher.responses.iter().filter(|it| !record.has_missed(it.last))
     {
+        if record.pair.skips(*first, *last) {
+            return Err(format!("a watcher passed a forced promotion between revisions {first} and {last}"));
+        }
         let archived = record.archive.range(*first..last.next()).flat_map(|(_, archived)| &archived.events);
         let wanted: Vec<_> = archived.filter(|event| watcher.keys.contains(&event.kv.key)).collect();
         let are_equal = wanted.iter().zip(events).all(|(wanted, got)| is_equal(wanted, got, *compacted_max));

@@ -3,6 +3,7 @@
 //! A seed detects its fault only as long as the run is the same, and any change of the product may alter it.
 //! The search therefore starts at the recorded seed and continues with the next ones. It prints the seed that
 //! detected the fault.
+use distribkv_base::planted::PlantedBug;
 use sim::run::{Options, run};
 
 /// The number of seeds to try, starting with the recorded one.
@@ -87,6 +88,21 @@ const OF_STRAYS: [(&str, u64); 3] =
 const OF_TENANTS: [(&str, u64); 4] =
     [("DeletedFilesKept", 1), ("SelectionFallsBack", 1), ("HubShared", 1), ("RestoreRepeatsRevisions", 1)];
 
+/// The faults of mirrors.
+const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
+    ("MirrorRevisionSkipped", 1),
+    ("MirrorRevisionAppliedTwice", 1),
+    ("MirrorOldEpochAccepted", 1),
+    ("MirrorExpiresLease", 1),
+    ("MirrorLeaseWithoutKeysLost", 1),
+    ("MirrorEndReadBeforeFence", 1),
+    ("MirrorSourceOpenedBeforeUnseal", 1),
+    ("MirrorServesLinearizableRead", 1),
+    ("MirrorWatchFromBaseServed", 1),
+    ("MirrorReloadKeepsDeletedKey", 1),
+    ("MirrorForcedWithoutJump", 1),
+];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -131,6 +147,11 @@ fn deliberate_faults_of_access_control_are_detected() {
 #[test]
 fn deliberate_faults_with_tenants_are_detected() {
     find_all(OF_TENANTS.iter(), &Options { has_tenants: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_mirrors_are_detected() {
+    find_all(OF_MIRRORS.iter(), &Options { has_mirrors: true, ..Options::default() });
 }
 
 #[test]

@@ -9,6 +9,9 @@ const SEEDS: u64 = 1400;
 /// The number of runs with clients of the etcd keyspace.
 const KEYSPACE_SEEDS: u64 = 300;
 
+/// The number of runs with a mirror.
+const MIRROR_SEEDS: u64 = 30;
+
 /// The number of runs with changes of the access policy.
 const ACCESS_SEEDS: u64 = 20;
 
@@ -118,17 +121,35 @@ fn runs_with_tenants_are_correct() {
 }
 
 #[test]
+fn runs_with_mirrors_are_correct() {
+    let options = Options { has_mirrors: true, ..Options::default() };
+    let counts_of = |seed| match run(seed, &options) {
+        Ok(report) => report.mirrors,
+        Err(failure) => panic!("{failure}\nrepeat: cargo run --profile sim -p sim -- --seed {seed} --mirrors"),
+    };
+    let runs: Vec<_> = (0..MIRROR_SEEDS).map(counts_of).collect();
+    assert!(runs.iter().any(|it| it.switches > 2 && it.returns > 0), "no way back: {runs:?}");
+    assert!(runs.iter().any(|it| it.reloads > 0), "no gap: {runs:?}");
+    assert!(runs.iter().any(|it| it.unfences > 0), "no unfence: {runs:?}");
+    assert!(runs.iter().any(|it| it.forced > 0), "no forced promotion: {runs:?}");
+    run_all_with(&Options { disks_fill: true, ..options.clone() }, " --mirrors --full-disks", 0..4);
+    let options = Options { changes_members: true, has_mistakes: true, ..options };
+    run_all_with(&options, " --mirrors --members", 0..2);
+}
+
+#[test]
 fn regression_seeds_are_correct() {
     run_all(REGRESSIONS.into_iter());
 }
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in 2..11 {
+    for seed in 2..12 {
         let options = Options {
             uses_keyspace: (6..9).contains(&seed),
             has_tenants: seed == 10,
-            changes_policy: seed >= 9,
+            has_mirrors: seed == 11,
+            changes_policy: (9..11).contains(&seed),
             changes_members: seed == 2,
             has_mistakes: seed == 2,
             ..Options::default()

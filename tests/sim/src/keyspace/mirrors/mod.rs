@@ -1,0 +1,46 @@
+//! Mirrors the etcd keyspace into a created one, and switches between the two again and again.
+//!
+//! The clients of [`keyspace`](crate::keyspace) use both sides, and their checks see one history. So the
+//! mirror equals the source at each revision that is read, a switch loses no acknowledged write, no
+//! linearizable read is stale, no lease ends early, and a watcher that moves misses and repeats no event.
+//! A forced promotion is a jump in that history, back to the keys of the mirror's last revision.
+//!
+//! | module | content |
+//! |---|---|
+//! | `actor` | the calls of a procedure: interrupted at any point, delayed and repeated |
+//! | `runner` | loads and follows, as `kvctl mirror run` does; two run at once |
+//! | `operator` | fences, unfences and promotes; two run at once |
+//! | `users` | clients that read the mirror, and that reuse the id of a lease |
+//!
+//! Further checks:
+//! - The two sides never serve at the same time.
+//! - A mirror is promoted without force only with the revision and the leases of a fenced source.
+//! - A forced promotion continues above all revisions of the source.
+//! - A mirror refuses the commands of an earlier epoch, and reports no mismatch.
+//! - After healing, one side serves, and the other follows it at the same revision.
+
+mod actor;
+mod operator;
+mod runner;
+mod users;
+
+use std::rc::Rc;
+
+use super::context::{Client, Context};
+use super::{clients, watchers};
+
+/// Starts all clients of a run with a mirror.
+pub(super) fn start(context: &Rc<Context>) {
+    for _ in 0..2 {
+        Client::spawn(context, clients::read_and_write);
+        Client::spawn(context, watchers::watch);
+    }
+    Client::spawn(context, clients::hold_leases);
+    Client::spawn(context, clients::archive);
+    Client::spawn(context, users::read_mirror);
+    Client::spawn(context, users::reuse_leases);
+    Client::spawn(context, runner::run);
+    Client::spawn(context, runner::interfere);
+    Client::spawn(context, operator::operate);
+    Client::spawn(context, operator::interfere);
+}

@@ -1,0 +1,81 @@
+//! What the clients know about a keyspace and its mirror. Without a mirror, all of it keeps its default.
+
+use distribkv_base::ids::{Revision, ShardId};
+
+/// One of the two keyspaces. They take turns as the source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Side {
+    #[default]
+    First,
+    /// The created keyspace, which begins as the mirror.
+    Second,
+}
+
+impl Side {
+    pub(super) fn other(self) -> Self {
+        if self == Self::First { Self::Second } else { Self::First }
+    }
+
+    /// Its cluster id.
+    pub(super) fn id(self) -> u64 {
+        self as u64 + 1
+    }
+}
+
+/// The procedures of a run that have reported success.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MirrorCounts {
+    pub loads: u64,
+    /// The loads that followed a gap in the source's events.
+    pub reloads: u64,
+    /// The promotions of a sealed mirror.
+    pub switches: u64,
+    /// Those of a former source that has followed its successor without any load.
+    pub returns: u64,
+    pub unfences: u64,
+    pub forced: u64,
+}
+
+/// A forced promotion. The keys at `to` are those at `kept`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Jump {
+    /// The last revision of the mirror, and that of the source.
+    pub(super) kept: Revision,
+    pub(super) lost: Revision,
+    pub(super) to: Revision,
+}
+
+#[derive(Default)]
+pub(super) struct Pair {
+    /// The group of the second side, once it is created.
+    pub(super) group: Option<ShardId>,
+    /// Whether the first load has begun. Before that, the second side is a keyspace of its own.
+    pub(super) has_mirror: bool,
+    /// The side that served last, as far as known.
+    pub(super) serving: Side,
+    /// The highest epoch that was read from each side.
+    pub(super) epochs: [u64; 2],
+    /// Whether a forced promotion is in progress. Runners and other operators then reach neither side.
+    pub(super) is_forcing: bool,
+    pub(super) jumps: Vec<Jump>,
+    /// Violations that count only if no clock has jumped.
+    pub(super) lost_leases: Vec<String>,
+    pub(super) counts: MirrorCounts,
+}
+
+impl Pair {
+    /// Whether a forced promotion has discarded the changes of this revision.
+    pub(super) fn is_lost(&self, revision: Revision) -> bool {
+        self.jumps.iter().any(|jump| jump.kept < revision && revision <= jump.lost)
+    }
+
+    /// Whether a range of revisions has one that neither side has ever had.
+    pub(super) fn skips(&self, first: Revision, last: Revision) -> bool {
+        self.jumps.iter().any(|jump| first < jump.to && jump.lost < last)
+    }
+
+    /// The revision after the last forced promotion, or 0.
+    pub(super) fn jumped_to(&self) -> Revision {
+        self.jumps.last().map_or(Revision(0), |jump| jump.to)
+    }
+}
