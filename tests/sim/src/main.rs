@@ -77,7 +77,8 @@ fn flags_of(args: &Args) -> String {
         (args.members, " --members"),
         (args.storage, " --storage"),
     ];
-    let mut flags = args.planted_bug.as_ref().map_or_else(String::new, |name| format!(" --planted-bug {name}"));
+    let mut flags =
+        args.planted_bug.as_ref().map_or_else(String::new, |name| format!(" --planted-bug {name}"));
     flags.extend(modes.into_iter().filter_map(|(is_on, flag)| is_on.then_some(flag)));
     flags.extend(args.mistakes.map(|is_on| format!(" --mistakes={is_on}")));
     flags

@@ -283,7 +283,9 @@ pub(super) async fn archive(mut client: Client) {
                 continue;
             }
             Some(Ok(page)) => page.value,
-            Some(Err(KeyspaceError::Refused(Refusal::Compacted { .. }))) if record.pair.is_forcing => continue,
+            Some(Err(KeyspaceError::Refused(Refusal::Compacted { .. }))) if record.pair.is_forcing => {
+                continue;
+            }
             Some(Err(KeyspaceError::Refused(refusal))) if record.may_refuse(refusal) => continue,
             Some(Err(KeyspaceError::Refused(refusal))) => {
                 return record.violations.push(format!("the events from {from:?} are refused: {refusal:?}"));

@@ -115,7 +115,8 @@ impl Context {
             (selected.keyspace().clone(), selected.watches().clone())
         } else {
             let config = self.cluster.config();
-            let group = if side == Side::First { etcd_group(config.shards) } else { self.record().pair.group? };
+            let group =
+                if side == Side::First { etcd_group(config.shards) } else { self.record().pair.group? };
             let keyspace = Keyspace::of_group(env.clone(), store.clone(), group, config.planted);
             let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
             let hub = Hub::new(env.clone(), keyspace.clone(), limits, config.planted);

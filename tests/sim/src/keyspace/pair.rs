@@ -57,6 +57,8 @@ pub(super) struct Pair {
     pub(super) epochs: [u64; 2],
     /// Whether a forced promotion is in progress. Runners and other operators then reach neither side.
     pub(super) is_forcing: bool,
+    /// Whether one has ever begun. It closes the source without a fence.
+    pub(super) has_forced: bool,
     pub(super) jumps: Vec<Jump>,
     /// Violations that count only if no clock has jumped.
     pub(super) lost_leases: Vec<String>,

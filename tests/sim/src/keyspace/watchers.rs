@@ -79,6 +79,8 @@ impl Session {
         let record = &mut *self.context.record();
         let (watcher, last) = (&mut record.watchers[self.number], response.revision);
         let compacted_max = record.compaction_sent;
+        // A mirror lacks the events of its base too.
+        let cancelled_max = if record.pair.has_mirror { compacted_max.next() } else { compacted_max };
         match (response.body, watcher.next) {
             (Body::Created, Some(_)) => {}
             (Body::Created, None) if last >= self.observed => watcher.next = Some(last.next()),
@@ -92,7 +94,7 @@ impl Session {
                 watcher.next = Some(last.next());
                 record.observe(last);
             }
-            (Body::Compacted(compacted), Some(next)) if next < compacted && compacted <= compacted_max => {
+            (Body::Compacted(compacted), Some(next)) if next < compacted && compacted <= cancelled_max => {
                 watcher.next = (self.random.below(4) > 0).then_some(compacted);
                 return false;
             }

@@ -125,7 +125,9 @@ fn runs_with_mirrors_are_correct() {
     let options = Options { has_mirrors: true, ..Options::default() };
     let counts_of = |seed| match run(seed, &options) {
         Ok(report) => report.mirrors,
-        Err(failure) => panic!("{failure}\nrepeat: cargo run --profile sim -p sim -- --seed {seed} --mirrors"),
+        Err(failure) => {
+            panic!("{failure}\nrepeat: cargo run --profile sim -p sim -- --seed {seed} --mirrors")
+        }
     };
     let runs: Vec<_> = (0..MIRROR_SEEDS).map(counts_of).collect();
     assert!(runs.iter().any(|it| it.switches > 2 && it.returns > 0), "no way back: {runs:?}");

@@ -59,7 +59,13 @@ pub(super) struct View {
 impl Actor {
     pub(super) fn new(client: Client) -> Self {
         let context = Rc::clone(&client.context);
-        Self { context, client: client.into(), at: None.into(), calls_left: None.into(), is_forcing: false.into() }
+        Self {
+            context,
+            client: client.into(),
+            at: None.into(),
+            calls_left: None.into(),
+            is_forcing: false.into(),
+        }
     }
 
     pub(super) fn record(&self) -> RefMut<'_, Record> {
@@ -119,10 +125,14 @@ impl Actor {
             let mirror = self.remote(side).status(None).await?;
             let source = self.remote(side.other()).status(None).await?;
             let (of_mirror, of_source) = (role(side, &mirror), role(side.other(), &source));
-            if of_mirror == Role::Serving && of_source == Role::Serving {
-                // The same epoch shows that it has served all the time.
+            let is_impossible = match (mirror.mirror.stage, of_source) {
+                (Stage::Loading | Stage::Following, Role::Fenced) => !self.record().pair.has_forced,
+                _ => of_mirror == Role::Serving && of_source == Role::Serving,
+            };
+            if is_impossible {
+                // The same epoch shows that both stages held at the same time.
                 if self.remote(side).status(None).await?.mirror.epoch == mirror.mirror.epoch {
-                    self.record().violations.push(format!("both sides serve: {mirror:?}, {source:?}"));
+                    self.record().violations.push(format!("the two sides are {mirror:?} and {source:?}"));
                     return Err(Fault::Ended);
                 }
             } else if of_mirror > of_source {
@@ -263,7 +273,12 @@ impl Peer for Remote<'_> {
 }
 
 /// Runs on a node, so it also checks the commands of killed procedures. `None`: the outcome is unknown.
-async fn execute(context: &Context, side: Side, edge: &Edge, request: Request) -> Option<Result<Answer, Refusal>> {
+async fn execute(
+    context: &Context,
+    side: Side,
+    edge: &Edge,
+    request: Request,
+) -> Option<Result<Answer, Refusal>> {
     let (keyspace, deadline) = (&edge.keyspace, edge.deadline());
     let known_epoch = context.record().pair.epochs[side as usize];
     let result = match request.clone() {
@@ -286,7 +301,8 @@ async fn execute(context: &Context, side: Side, edge: &Edge, request: Request) -
         let mut record = context.record();
         record.pair.has_mirror |= outcome.is_ok();
         if !is_permitted(&command, known_epoch, &outcome) {
-            let text = format!("{side:?} answers {command:?} with {outcome:?}, in epoch {known_epoch} or later");
+            let text =
+                format!("{side:?} answers {command:?} with {outcome:?}, in epoch {known_epoch} or later");
             record.violations.push(text);
         }
     }
@@ -299,6 +315,7 @@ fn is_permitted(command: &MirrorCommand, known_epoch: u64, outcome: &Result<Answ
         (Ok(_), _) => known_epoch <= command.epoch + 1,
         (Err(Refusal::Mirror), _)
         | (Err(Refusal::Compacted { .. }), Step::Compact(_))
+        | (Err(Refusal::EmptyKey), Step::Load(_))
         | (Err(Refusal::FutureRevision), Step::Replay { .. }) => true,
         (Err(_), _) => false,
     }

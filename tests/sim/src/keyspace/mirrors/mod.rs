@@ -13,10 +13,10 @@
 //! | `users` | clients that read the mirror, and that reuse the id of a lease |
 //!
 //! Further checks:
-//! - The two sides never serve at the same time.
+//! - The two sides never serve at the same time. A source is fenced only while its mirror shows that.
 //! - A mirror is promoted without force only with the revision and the leases of a fenced source.
 //! - A forced promotion continues above all revisions of the source.
-//! - A mirror refuses the commands of an earlier epoch, and reports no mismatch.
+//! - A mirror refuses the commands of an earlier epoch, and reports no mismatch and no other history.
 //! - After healing, one side serves, and the other follows it at the same revision.
 
 mod actor;

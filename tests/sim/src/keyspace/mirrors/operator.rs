@@ -139,6 +139,7 @@ async fn promote(actor: &Actor) -> Result<(), Fault> {
 /// Cuts the runners off, stops the source a little later, and promotes the mirror without its last writes.
 async fn force(actor: &Actor) {
     actor.record().pair.is_forcing = true;
+    actor.record().pair.has_forced = true;
     actor.is_forcing.set(true);
     let result = stop_source_and_promote(actor).await;
     actor.has_succeeded(result);

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::Revision;
 use distribkv_state::mirroring::{self, Conflict, Pages, Peer as _, Session};
-use distribkv_state::mvcc::{EventsQuery, KeyRange, KeyValue, LeaseId, Position, Refusal, Stage, Step};
+use distribkv_state::mvcc::{
+    EventsQuery, KeyRange, KeyValue, LeaseId, MirrorStatus, Position, Refusal, Stage, Step,
+};
 
 use super::actor::{ALL_BYTES, Actor, Fault, Remote, View};
 use crate::keyspace::clients::{self, TTL};
@@ -41,12 +43,16 @@ async fn step(actor: &Actor) -> Result<(), Fault> {
             runner.session.send(Step::Follow { address: String::new() }).await
         }
         Stage::Fenced => Ok(()),
-        Stage::Serving | Stage::Loading => runner.load().await,
-        Stage::Following if actor.fails(20) => runner.load().await,
+        Stage::Serving | Stage::Loading => runner.load(&view.mirror).await,
+        Stage::Following if actor.fails(20) => runner.load(&view.mirror).await,
         stage => {
             // A new load waits for the end of a fence.
             if runner.follow(&view).await? == End::Gap && stage == Stage::Following {
-                runner.load().await?;
+                let status = target.status(None).await?;
+                if status.mirror.epoch != runner.session.epoch {
+                    return Err(Fault::Ended);
+                }
+                runner.load(&status).await?;
                 actor.record().pair.counts.reloads += 1;
             }
             Ok(())
@@ -68,16 +74,22 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    async fn load(mut self) -> Result<(), Fault> {
+    async fn load(mut self, before: &MirrorStatus) -> Result<(), Fault> {
         let actor = self.actor;
         let page = self.source.page(KeyRange::all().key, ALL_BYTES).await?;
         let (base, leases) = (page.revision, self.source.status(None).await?.leases);
         let snapshot = Snapshot { leases: with_ended(&page.kvs, leases), keys: page.kvs };
+        if before.mirror.stage == Stage::Following {
+            // The source of a forced promotion does have another history.
+            let has_same_history = before.revision >= actor.record().pair.jumped_to();
+            let revision = has_same_history.then_some(before.revision);
+            mirroring::check_reload(&self.session, &snapshot, revision).await?;
+        }
         // A load discards the history, of which the mirror may have the last copy.
         while actor.record().archived < base {
             actor.pause(20).await;
         }
-        actor.record().expect_compaction(base.next());
+        actor.record().expect_compaction(base);
         self.session.raise(Step::Begin { base, address: String::new(), complete_ms: 0 }).await?;
         if actor.fails(4) {
             actor.pause(300).await;

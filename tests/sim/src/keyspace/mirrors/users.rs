@@ -59,7 +59,8 @@ async fn use_lease(client: &mut Client, lease: LeaseId, round: u64) -> bool {
     let kept = client.call(async move |edge| edge.keyspace.keep_alive(lease, edge.deadline()).await).await;
     if let Some(Ok(kept)) = kept {
         let pair = &mut context.record().pair;
-        let may_be_lost = pair.is_forcing || pair.jumped_to() != jumped_to || context.world.time() >= promised;
+        let may_be_lost =
+            pair.is_forcing || pair.jumped_to() != jumped_to || context.world.time() >= promised;
         if kept.value != Some(ttl) && !may_be_lost {
             pair.lost_leases.push(format!("{lease:?} was granted for {ttl} s, and has {:?}", kept.value));
         }
