@@ -53,6 +53,8 @@ pub(super) struct Pair {
     pub(super) has_mirror: bool,
     /// The side that served last, as far as known.
     pub(super) serving: Side,
+    /// The revision of the last load.
+    pub(super) base: Revision,
     /// The highest epoch that was read from each side.
     pub(super) epochs: [u64; 2],
     /// Whether a forced promotion is in progress. Runners and other operators then reach neither side.

@@ -25,6 +25,7 @@ pub(super) async fn watch(mut client: Client) {
     client.context.record().watchers.push(Watcher { keys, next: None, responses: Vec::new() });
     while !client.context.record().is_deleted() {
         client.pause(600).await;
+        go_back_to_base(&mut client, number);
         let lifetime = Duration::from_millis(client.random.between(10, 4000));
         // A watch from now begins at the mirror's revision, which may be behind.
         let observed = match client.context.record() {
@@ -43,6 +44,14 @@ pub(super) async fn watch(mut client: Client) {
             .context
             .run_on(at, side, async move |edge| or(session.run(&edge), edge.env.sleep(lifetime)).await)
             .await;
+    }
+}
+
+/// Sometimes resumes at the revision of the last load, whose events the mirror lacks, or right after it.
+fn go_back_to_base(client: &mut Client, number: usize) {
+    let record = &mut *client.context.record();
+    if record.pair.base > Revision(1) && !record.is_stopping && client.random.below(2) == 0 {
+        record.watchers[number].next = Some(Revision(record.pair.base.0 + client.random.below(2)));
     }
 }
 

@@ -95,15 +95,14 @@ pub async fn unfence<P: Peer>(
     loop {
         // A fence that begins after the unseal has another epoch, and may lead to a promotion.
         let source_epoch = source.epoch().await?;
-        if planted.is(PlantedBug::MirrorSourceOpenedBeforeUnseal) {
-            source.open(source_epoch).await?;
-        }
+        let is_early = planted.is(PlantedBug::MirrorSourceOpenedBeforeUnseal);
+        let is_open = is_early && source.open(source_epoch).await?;
         let record = mirror.status(Some(Vec::new())).await?.mirror;
         if !record.stage.follows() || record.source != source_id {
             return Err(Conflict::Refused(Refusal::Mirror).into());
         }
         let mut session = Session { peer: mirror, source: source_id, epoch: record.epoch };
-        if session.try_send(Step::Fence).await?.is_ok() && source.open(source_epoch).await? {
+        if session.try_send(Step::Fence).await?.is_ok() && (is_open || source.open(source_epoch).await?) {
             session.epoch += 1;
             // If another fence has begun meanwhile, its source may be open now.
             if session.try_send(Step::Follow { address: record.address }).await?.is_ok() {

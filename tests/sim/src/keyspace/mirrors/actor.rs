@@ -205,6 +205,10 @@ impl Remote<'_> {
     /// Repeats a request until a node answers. A kill leaves it in flight.
     async fn call(&self, request: Request) -> Result<Result<Answer, Refusal>, Fault> {
         let (actor, side) = (self.actor, self.side);
+        // A procedure that stalls lets the others in between its steps.
+        if actor.fails(12) {
+            actor.pause(100).await;
+        }
         loop {
             actor.check_link()?;
             let mut client = actor.client();

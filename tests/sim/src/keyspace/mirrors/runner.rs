@@ -44,7 +44,7 @@ async fn step(actor: &Actor) -> Result<(), Fault> {
         }
         Stage::Fenced => Ok(()),
         Stage::Serving | Stage::Loading => runner.load(&view.mirror).await,
-        Stage::Following if actor.fails(20) => runner.load(&view.mirror).await,
+        Stage::Following if actor.fails(12) => runner.load(&view.mirror).await,
         stage => {
             // A new load waits for the end of a fence.
             if runner.follow(&view).await? == End::Gap && stage == Stage::Following {
@@ -91,6 +91,7 @@ impl Runner<'_> {
         }
         actor.record().expect_compaction(base);
         self.session.raise(Step::Begin { base, address: String::new(), complete_ms: 0 }).await?;
+        actor.record().pair.base = base;
         if actor.fails(4) {
             actor.pause(300).await;
             let archived = actor.record().archived;
