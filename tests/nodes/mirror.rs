@@ -210,7 +210,7 @@ async fn a_mirror_serves_only_stale_reads_and_refuses_mistakes() {
     mirror.succeed(&format!("mirror unfence {from}")).await;
     drop(run);
     source.succeed("put k 3").await;
-    mirror.refuse(&format!("mirror fence --yes {from}"), 3, "lags by 1 revisions").await;
+    mirror.refuse(&format!("mirror fence --yes {from}"), 3, "lags (revisions: 1,").await;
     assert_eq!(
         (&source.status().await["stage"], &*mirror.succeed("get k --stale").await),
         (&"serving".into(), "1")

@@ -20,7 +20,6 @@ const LAYERS: &[(&str, &str)] = &[
     ("state::mvcc", "state state::engine"),
     ("state::auth", "state::kv state::mvcc"),
     ("state::etcd_snapshot", "state::auth state::mvcc"),
-    ("state::mirroring", "state::mvcc"),
     ("state::machine", "state::engine state::kv state::mvcc"),
     ("client::wire", ""),
     ("client::tls", "base::input"),

@@ -15,8 +15,8 @@ use super::fault::MirrorFault;
 use super::pair::Pair;
 use super::source::version_of;
 
-/// Other keyspaces share the log, and wait behind these bytes. A larger revision is sent alone.
-const BATCH_BYTES_MAX: usize = 512 << 10;
+/// One command is in flight, and other keyspaces wait behind its bytes. A larger revision is sent alone.
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The changes of the mirror's newest revision that are compared with its keys.
 const COMPARED_KEYS_MAX: usize = 64;
 /// The time for which the TTL of a lease is known. Its id may be granted again with another one.
@@ -43,7 +43,8 @@ impl<'a> Events<'a> {
         };
         let start = if is_base { newest.next() } else { newest };
         let opened = Stream::open(&pair.source.keyspace, start.0, Received::from(newest.0, Overlap::Wanted));
-        let stream = opened.await.map_err(MirrorFault::Source)?;
+        let mut stream = opened.await.map_err(MirrorFault::Source)?;
+        stream.round_bytes_max = BATCH_BYTES_MAX * 3 / 4;
         Ok(Self { pair, stream, first: newest, ttls: BTreeMap::new(), ttls_read_at: Instant::now() })
     }
 
@@ -130,8 +131,8 @@ mod tests {
             (4, "a", 1, 0),
             (4, "a", 2, 0),
             (5, "b", 1, 1),
-            (6, "c", 1, 400),
-            (6, "d", 1, 400),
+            (6, "c", 1, 800),
+            (6, "d", 1, 800),
             (7, "e", 1, 1),
         ];
         let batches = batches(changes.map(change).into(), Revision(4));

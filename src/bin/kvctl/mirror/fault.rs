@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use distribkv_archive::ArchiveError;
+use distribkv_archive::mirroring::Conflict;
 use distribkv_base::ids::Revision;
 use distribkv_client::Error;
 use distribkv_state::etcd_snapshot::SnapshotError;
-use distribkv_state::mirroring::Conflict;
 use distribkv_state::mvcc::{Refusal, Stage};
 
 use crate::escape::escape;

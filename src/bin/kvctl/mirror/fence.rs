@@ -3,10 +3,10 @@
 //! An etcd gets a CORRUPT alarm with the mirror's cluster id in place of a member's. It then refuses puts,
 //! deletes, grants, revokes and compactions, also after a restart. NOSPACE lets deletes and expiries pass.
 
+use distribkv_archive::mirroring::{End, Fence, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use distribkv_client::wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use distribkv_state::mirroring::{End, Fence, KeyspaceFence, Peer as _};
 use distribkv_state::mvcc::Stage;
 
 use super::args::quoted;
@@ -68,9 +68,11 @@ impl<'a> SourceFence<'a> {
         let is_own =
             |it: &AlarmMember| (it.member_id, it.alarm()) == (self.pair.target.id, AlarmType::Corrupt);
         match self.alarm(AlarmAction::Get).await?.iter().find(|alarm| !is_own(alarm)) {
-            Some(other) => {
-                Err(MirrorFault::Alarm(format!("{} of {:x}", other.alarm().as_str_name(), other.member_id)))
-            }
+            Some(other) => Err(MirrorFault::Alarm(format!(
+                "{} of member {:x}",
+                other.alarm().as_str_name(),
+                other.member_id
+            ))),
             None => Ok(()),
         }
     }

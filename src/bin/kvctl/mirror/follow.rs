@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_archive::follow::Round;
+use distribkv_archive::mirroring::{Conflict, Peer as _, Session};
 use distribkv_base::ids::Revision;
-use distribkv_state::mirroring::{Conflict, Peer as _, Session};
 use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage, Step};
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::events::Events;
 use super::fault::MirrorFault;
 use super::log::warn;
-use super::pair::Pair;
+use super::pair::{Pair, check_order};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 /// The time that the events of a revision get before the lag is reported.
@@ -120,11 +120,7 @@ impl<'a> Follower<'a> {
     async fn sample(&self) -> Result<(Revision, u64), MirrorFault> {
         let (applied, time_ms) = (self.applied.get(), self.pair.target.now_ms());
         let revision = self.pair.source.revision().await?;
-        if revision < applied {
-            return Err(MirrorFault::OtherHistory(format!(
-                "it is at revision {revision}, and the mirror at {applied}"
-            )));
-        }
+        check_order(revision, applied)?;
         self.expected.set(revision);
         Ok((revision, time_ms))
     }
@@ -188,15 +184,7 @@ impl<'a> Follower<'a> {
             let middle = Revision(compacted.0.midpoint(kept.0));
             if source.has_revision(middle).await? { kept = middle } else { compacted = middle }
         }
-        // Some versions of etcd omit deletes from a watch that a compaction has just reached.
-        let count = if source.remote.is_some() { status.keys } else { source.count(status.revision).await? };
-        if count != status.keys {
-            let text = format!(
-                "it has {count} keys at revision {}, and the mirror {}",
-                status.revision, status.keys
-            );
-            return Err(MirrorFault::OtherHistory(text));
-        }
+        self.pair.check_count(status).await?;
         self.send(Step::Compact(kept)).await.map(drop)
     }
 

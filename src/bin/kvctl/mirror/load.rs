@@ -6,20 +6,20 @@ use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
 use std::time::Duration;
 
 use distribkv_archive::follow::Round;
+use distribkv_archive::mirroring::{self, Conflict, Pages, Session};
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::spool;
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
 use distribkv_client::Error;
 use distribkv_state::etcd_snapshot::SnapshotError;
-use distribkv_state::mirroring::{self, Conflict, Pages, Session};
 use distribkv_state::mvcc::{Command, KeyValue, LeaseId, MirrorCommand, MirrorStatus, Refusal, Stage, Step};
 use futures_lite::future::{or, pending};
 
-use super::events::Events;
+use super::events::{BATCH_BYTES_MAX, Events};
 use super::fault::MirrorFault;
 use super::log::{Retries, log, warn};
-use super::pair::Pair;
+use super::pair::{Pair, check_order};
 use super::remote::Remote;
 use crate::progress::Progress;
 
@@ -32,10 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Result<(), MirrorFault> {
     let (complete_ms, start) = (pair.target.now_ms(), pair.source.revision().await?);
     let is_new = matches!(before.mirror.stage, Stage::Serving | Stage::Loading);
-    if start < before.revision {
-        let text = format!("it is at revision {start}, and the mirror at {}", before.revision);
-        return Err(MirrorFault::OtherHistory(text));
-    } else if start == before.revision && !is_new {
+    check_order(start, before.revision)?;
+    if start == before.revision && !is_new {
         return Err(MirrorFault::Later(format!("a new load waits for a revision above {start}")));
     }
     let mut spool = Spool::create(start)?;
@@ -186,10 +184,14 @@ impl Spool {
                 bytes += changes.iter().map(KeyValue::weight).sum::<usize>();
             }
             batch = Some(batch.map_or_else(|| step.clone(), |batch| join(batch, &step)));
-            let Some(step) = batch.take_if(|_| left == 0 || bytes >= PAGE_BYTES / 4) else { continue };
+            let Some(step) = batch.take_if(|_| left == 0 || bytes >= BATCH_BYTES_MAX * 3 / 4) else {
+                continue;
+            };
             bytes = 0;
             match session.try_send(step).await {
-                Ok(Ok(())) => progress.show(|| format!("{left} batches of events from the load remain")),
+                Ok(Ok(())) => progress.show(|| {
+                    format!("replayed {} % of the events of the load", 100 - left * 100 / self.commands)
+                }),
                 Ok(Err(Refusal::Mirror | Refusal::DuplicateKey)) | Err(MirrorFault::TooLarge) => break,
                 Ok(Err(refusal)) => return Err(Conflict::Refused(refusal).into()),
                 Err(fault) => return Err(fault),

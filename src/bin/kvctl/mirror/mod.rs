@@ -9,7 +9,7 @@
 //! | `args`, `fault`, `log` | the command line; errors; the lines of `run` |
 //!
 //! kvctl is the only client of the source, so no node holds its credentials. The decisions that the
-//! simulator checks are in [`distribkv_state::mirroring`].
+//! simulator checks are in [`distribkv_archive::mirroring`].
 
 pub mod args;
 mod context;

@@ -1,9 +1,10 @@
 //! A mirror with its source, and the checks that the commands share.
 
+use distribkv_archive::mirroring::Conflict;
 use distribkv_archive::source::keys::Snapshot;
+use distribkv_base::ids::Revision;
 use distribkv_client::wire::v1::mirror_request::Users;
 use distribkv_state::auth::ROOT;
-use distribkv_state::mirroring::Conflict;
 use distribkv_state::mvcc::{MirrorStatus, Stage};
 
 use super::fault::MirrorFault;
@@ -18,7 +19,28 @@ pub struct Pair<'a> {
     pub address: String,
 }
 
+/// Fails if the source is behind a revision that the mirror had earlier.
+pub fn check_order(source: Revision, mirror: Revision) -> Result<(), MirrorFault> {
+    if source < mirror {
+        return Err(MirrorFault::OtherHistory(format!(
+            "it is at revision {source}, and the mirror at {mirror}"
+        )));
+    }
+    Ok(())
+}
+
 impl Pair<'_> {
+    /// Some versions of etcd omit deletes from a watch that a compaction has just reached.
+    pub async fn check_count(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        let MirrorStatus { keys, revision, .. } = *status;
+        let count = if self.source.remote.is_some() { keys } else { self.source.count(revision).await? };
+        if count != keys {
+            let text = format!("it has {count} keys at revision {revision}, and the mirror {keys}");
+            return Err(MirrorFault::OtherHistory(text));
+        }
+        Ok(())
+    }
+
     /// Fails unless the target is a mirror of this source.
     pub fn check_source(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
         if status.mirror.stage == Stage::Serving {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use distribkv_archive::mirroring::{Conflict, Fence as _};
 use distribkv_base::input::address::parse_endpoints;
-use distribkv_state::mirroring::{Conflict, Fence as _};
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
 
@@ -38,6 +38,12 @@ pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Fa
                 &json!({"result": "promoted", "revision": status.revision.0, "forced": false}),
             )
         }
+        (stage @ (Stage::Following | Stage::Fencing), Some(_)) => Err(MirrorFault::Refused(format!(
+            "the mirror is {}, and not sealed: run `kvctl mirror fence` first, or `promote --force` if the \
+             source is lost",
+            stage.name()
+        ))
+        .into()),
         (stage @ Stage::Loading, _) | (stage, Some(_)) => Err(MirrorFault::WrongStage(stage).into()),
         (_, None) => force(context, status).await,
     }

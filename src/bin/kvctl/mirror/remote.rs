@@ -5,13 +5,13 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use distribkv_archive::mirroring::{Peer, Session};
 use distribkv_base::ids::Revision;
 use distribkv_client::keyspace::MirrorCalls;
 use distribkv_client::wire::v1::mirror_request::{Call, Leases, Users};
 use distribkv_client::wire::v1::{MirrorRequest, MirrorResponse};
 use distribkv_client::{Clerk, Error};
 use distribkv_state::auth::Policy;
-use distribkv_state::mirroring::{Peer, Session};
 use distribkv_state::mvcc::{
     Command, KeyValue, LeaseId, Mirror, MirrorCommand, MirrorStatus, Refusal, Step, decode_outcome,
 };

@@ -5,6 +5,7 @@ use std::time::Duration;
 use distribkv_archive::follow::PATIENCE_MIN;
 use distribkv_client::Error;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
+use futures_lite::future::or;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::fault::MirrorFault;
@@ -14,6 +15,7 @@ use super::log::{Retries, log, warn};
 use super::pair::Pair;
 use crate::source_args::SourceFlags;
 
+const PROMOTION_INTERVAL: Duration = Duration::from_secs(1);
 const RESUME_DELAY: Duration = Duration::from_millis(50);
 /// A load waits this multiple of the last one's duration, because each costs the source a snapshot.
 const LOAD_PAUSE_FACTOR: u32 = 2;
@@ -25,6 +27,8 @@ pub struct Runner<'a> {
     /// The next load, and whether the operator has asked for it.
     reload: Option<bool>,
     next_load_at: Instant,
+    /// The mirror's epoch at the start. An empty one looks unused again after its promotion.
+    first_epoch: u64,
     patience: Duration,
 }
 
@@ -36,6 +40,7 @@ impl<'a> Runner<'a> {
             allows_public,
             reload: reloads.then_some(true),
             next_load_at: Instant::now(),
+            first_epoch: 0,
             patience: PATIENCE_MIN,
         }
     }
@@ -44,21 +49,42 @@ impl<'a> Runner<'a> {
     pub async fn run(mut self) -> Result<MirrorStatus, MirrorFault> {
         let first = self.pair.target.summary().await?;
         self.check_start(&first).await?;
-        let is_promoted = |status: &MirrorStatus| {
-            status.mirror.stage == Stage::Serving && status.mirror.epoch > first.mirror.epoch
+        self.first_epoch = first.mirror.epoch;
+        let target = self.pair.target;
+        let promotion = async || {
+            let status = target.summary().await.ok()?;
+            (status.mirror.stage == Stage::Serving && status.mirror.epoch > first.mirror.epoch)
+                .then_some(status)
         };
+        // The other work may wait for a source that was stopped.
+        let promoted = async {
+            loop {
+                sleep(PROMOTION_INTERVAL).await;
+                if let Some(status) = promotion().await {
+                    return Ok(status);
+                }
+            }
+        };
+        // A switch makes the source a mirror, or gives its address to another server.
+        let failed = async {
+            let fault = self.work().await;
+            promotion().await.ok_or(fault)
+        };
+        or(promoted, failed).await
+    }
+
+    /// Returns the fault that ends it. That includes a target that serves.
+    async fn work(&mut self) -> MirrorFault {
         let mut retries = Retries::default();
         loop {
             let result = match self.pair.target.summary().await {
-                Ok(status) if is_promoted(&status) => return Ok(status),
                 Ok(status) => self.step(&status).await,
                 Err(fault) => Err(fault),
             };
             match result {
                 Ok(()) => sleep(RESUME_DELAY).await,
                 Err(fault) if self.continues_after(&fault).await => retries.after(&fault).await,
-                // A switch makes the source a mirror, or gives its address to another server.
-                Err(fault) => return self.pair.target.summary().await.ok().filter(is_promoted).ok_or(fault),
+                Err(fault) => return fault,
             }
         }
     }
@@ -99,7 +125,7 @@ impl<'a> Runner<'a> {
         let (pair, stage) = (self.pair, status.mirror.stage);
         if stage != Stage::Serving {
             pair.check_source(status)?;
-        } else if !status.is_unused() {
+        } else if !status.is_unused() || status.mirror.epoch > self.first_epoch {
             return Err(MirrorFault::Used(status.revision));
         }
         let follow = Step::Follow { address: pair.address.clone() };

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use distribkv_archive::follow::granted_ttls;
+use distribkv_archive::mirroring::Peer as _;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::spool;
 use distribkv_base::ids::Revision;
@@ -13,7 +14,6 @@ use distribkv_client::wire::etcdserverpb::{RangeRequest, RangeResponse, Response
 use distribkv_client::wire::mvccpb;
 use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::HashCheck;
-use distribkv_state::mirroring::Peer as _;
 use distribkv_state::mvcc::{KeyValue, LeaseId, Stage};
 use tokio::task::JoinSet;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use distribkv_archive::mirroring::{self, Conflict, Fence as _, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
-use distribkv_state::mirroring::{self, Conflict, Fence as _, Peer as _};
 use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
-use super::pair::Pair;
+use super::pair::{Pair, check_order};
 use super::status::seconds;
 use crate::failure::Failure;
 use crate::keyspaces::confirm_yes;
@@ -100,13 +100,14 @@ async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus,
         let text = format!("the mirror's {} bytes exceed its quota: raise that first", size.db_size_in_use);
         return Err(MirrorFault::NotReady(text));
     }
-    let (wanted, until) = (pair.source.revision().await?, Instant::now() + CATCH_UP_TIME_MAX);
-    let mut status = pair.following().await?;
+    let (mut status, wanted) = (pair.following().await?, pair.source.revision().await?);
+    check_order(wanted, status.revision)?;
+    let until = Instant::now() + CATCH_UP_TIME_MAX;
     let lag_ms = |status: &MirrorStatus| pair.target.now_ms().saturating_sub(status.mirror.complete_ms);
     while status.revision < wanted || lag_ms(&status) > LAG_MAX_MS {
         if Instant::now() > until {
             return Err(MirrorFault::NotReady(format!(
-                "the mirror lags by {} revisions and {} s: check that `kvctl mirror run` is running",
+                "the mirror lags (revisions: {}, seconds: {}): check that `kvctl mirror run` is running",
                 wanted.0.saturating_sub(status.revision.0),
                 seconds(lag_ms(&status)),
             )));
@@ -117,14 +118,7 @@ async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus,
     if fence.users_revision().await?.is_some_and(|revision| revision != status.mirror.users_revision) {
         return Err(Conflict::UsersChanged.into());
     }
-    let count =
-        if pair.source.remote.is_some() { status.keys } else { pair.source.count(status.revision).await? };
-    if count != status.keys {
-        let text =
-            format!("it has {count} keys at revision {}, and the mirror {}", status.revision, status.keys);
-        return Err(MirrorFault::OtherHistory(text));
-    }
-    Ok(status)
+    pair.check_count(&status).await.map(|()| status)
 }
 
 /// Opens the source after a failed fence, which began in this epoch of the source.

@@ -1,14 +1,14 @@
 //! `kvctl mirror verify`: compares all keys of both sides at the mirror's revision.
 
+use distribkv_archive::mirroring::{Difference, Differences, Pages};
 use distribkv_client::wire::etcdserverpb::RangeRequest;
 use distribkv_client::{Error, keyspace};
-use distribkv_state::mirroring::{Difference, Differences, Pages};
 use distribkv_state::mvcc::KeyValue;
 use serde_json::json;
 
 use super::context::Context;
 use super::fault::MirrorFault;
-use super::pair::Pair;
+use super::pair::{Pair, check_order};
 use super::source::{all_keys, version_of};
 use crate::args::Format;
 use crate::escape::escape;
@@ -49,10 +49,7 @@ impl Pages for Scan {
 pub async fn verify(context: &Context<'_>, pair: &Pair<'_>) -> Result<(), Failure> {
     let (status, newest) = (pair.following().await?, pair.source.revision().await?);
     let revision = status.revision;
-    if newest < revision {
-        let text = format!("it is at revision {newest}, and the mirror at {revision}");
-        return Err(MirrorFault::OtherHistory(text).into());
-    }
+    check_order(newest, revision)?;
     let source = pair.source.keyspace.scan(pair.source.all_keys(revision));
     let mirror = pair.target.clerk.keyspace().scan(RangeRequest { serializable: true, ..all_keys(revision) });
     let mut differences = Differences::new(

@@ -11,7 +11,7 @@
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
 //! | [`follow`] | receives the whole revisions of a keyspace, also for mirrors |
-//! | [`stage`] | whether a keyspace is a mirror |
+//! | [`stage`], [`mirroring`] | whether a keyspace is a mirror; its loads and switches |
 //! | [`archiver`], [`snapshot_upload`] | copies a cluster to a store |
 //!
 //! Invariants:
@@ -31,6 +31,7 @@ mod fault;
 pub mod follow;
 pub mod history;
 pub mod marker;
+pub mod mirroring;
 pub mod name;
 pub mod point;
 pub mod record;

@@ -2,7 +2,7 @@
 //! files. The same entries produce the same state on every replica.
 //!
 //! ```text
-//!  etcd_snapshot (the keys and users of a keyspace, in etcd's format)      mirroring (loads and switches)
+//!  etcd_snapshot (the keys and users of a keyspace, in etcd's format)
 //!  machine (either of the two)      auth (users and roles, stored in a kv group)
 //!  kv (hashed shards)      mvcc (the etcd keyspace)      these two never import each other
 //!  engine (memtables, tables, merges, digests, backups)
@@ -17,7 +17,6 @@ pub mod etcd_snapshot;
 pub mod kv;
 mod limits;
 pub mod machine;
-pub mod mirroring;
 pub mod mvcc;
 
 use config::Config;

@@ -15,8 +15,7 @@ use tokio::time::{Instant, timeout};
 use received::{Mismatch, Received};
 
 const LEASE_CALLS_MAX: usize = 64;
-/// Waiting responses share one round of calls for their leases, up to this size.
-const ROUND_BYTES_MAX: usize = 256 << 10;
+const ROUND_BYTES_DEFAULT: usize = 256 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node may owe events. It doubles each time, because a huge revision is slow on every node.
 pub const PATIENCE_MIN: Duration = Duration::from_secs(5);
@@ -28,6 +27,8 @@ pub struct Stream {
     pub received: Received,
     /// When the node last owed no events.
     pub alive_at: Instant,
+    /// Waiting responses share one round of calls for their leases, up to this size.
+    pub round_bytes_max: usize,
 }
 
 /// The result of one read of a stream.
@@ -46,7 +47,8 @@ impl Stream {
         let KeyRange { key, range_end } = KeyRange::of_prefix(b"");
         let request =
             WatchCreateRequest { key, range_end, start_revision: start.cast_signed(), ..Default::default() };
-        Ok(Self { watcher: keyspace.watch_fragments(request).await?, received, alive_at: Instant::now() })
+        let watcher = keyspace.watch_fragments(request).await?;
+        Ok(Self { watcher, received, alive_at: Instant::now(), round_bytes_max: ROUND_BYTES_DEFAULT })
     }
 
     /// Waits up to two seconds for responses, and adds those that have arrived. `check` gets the cluster id
@@ -66,7 +68,7 @@ impl Stream {
             } else if !response.events.is_empty() {
                 round = Round::Events;
             }
-            if self.received.bytes() < ROUND_BYTES_MAX {
+            if self.received.bytes() < self.round_bytes_max {
                 next = poll_once(self.watcher.next_of_stream()).await.flatten();
             }
         }

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv_archive::mirroring::{Conflict, Peer, Session};
 use distribkv_edge::keyspace::KeyspaceError;
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::mirroring::{Conflict, Peer, Session};
 use distribkv_state::mvcc::{
     Answer, Command, Events, EventsQuery, KeyValue, LeaseId, MirrorCommand, MirrorQuery, MirrorStatus,
     OpResult, Query, Ranged, Refusal, Stage, Step,

@@ -1,8 +1,8 @@
 //! Creates the second keyspace, and then switches between the two sides, or undoes a switch half way.
 
+use distribkv_archive::mirroring::{self, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_shard::members::{Keyspace, KeyspaceChange, NewGroup};
-use distribkv_state::mirroring::{self, KeyspaceFence, Peer as _};
 use distribkv_state::mvcc::{Stage, Step};
 use futures_lite::future::zip;
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use distribkv_archive::mirroring::{self, Conflict, Pages, Peer as _, Session};
 use distribkv_base::ids::Revision;
-use distribkv_state::mirroring::{self, Conflict, Pages, Peer as _, Session};
 use distribkv_state::mvcc::{
     EventsQuery, KeyRange, KeyValue, LeaseId, MirrorStatus, Position, Refusal, Stage, Step,
 };

@@ -11,7 +11,7 @@ use distribkv_base::ids::Revision;
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::peer::{Conflict, Peer, Session};
-use crate::mvcc::{LeaseId, MirrorStatus, Refusal, Stage, Step};
+use distribkv_state::mvcc::{LeaseId, MirrorStatus, Refusal, Stage, Step};
 
 /// The state of a fenced source.
 pub struct End {

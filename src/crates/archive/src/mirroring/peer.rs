@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use crate::mvcc::{KeyValue, LeaseId, MirrorCommand, MirrorStatus, Refusal, Step};
+use distribkv_state::mvcc::{KeyValue, LeaseId, MirrorCommand, MirrorStatus, Refusal, Step};
 
 /// Why a procedure stops although both sides answer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::differences::{Difference, Differences, Pages};
 use super::peer::{Conflict, Peer, Session};
-use crate::mvcc::{KeyRange, KeyValue, LeaseId, MirrorCommand, Refusal, Step};
+use distribkv_state::mvcc::{KeyRange, KeyValue, LeaseId, MirrorCommand, Refusal, Step};
 
 /// Other keyspaces share the log, and wait behind these bytes. A larger key is sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;

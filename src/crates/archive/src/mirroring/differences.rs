@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use crate::mvcc::KeyValue;
+use distribkv_state::mvcc::KeyValue;
 
 /// Keys in ascending order.
 #[allow(async_fn_in_trait, reason = "its callers have one thread")]

@@ -1,4 +1,4 @@
-//! The procedures that load a [mirror](crate::mvcc::Mirror) and switch to it. They reach both sides through
+//! The procedures that load a [mirror](distribkv_state::mvcc::Mirror) and switch to it. They reach both sides through
 //! traits, so kvctl and the simulator run the same decisions.
 //!
 //! | module | content |
