@@ -90,17 +90,17 @@ const OF_TENANTS: [(&str, u64); 4] =
 
 /// The faults of mirrors.
 const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
-    ("MirrorRevisionSkipped", 1),
+    ("MirrorRevisionSkipped", 4),
     ("MirrorRevisionAppliedTwice", 1),
     ("MirrorOldEpochAccepted", 1),
     ("MirrorExpiresLease", 1),
     ("MirrorLeaseWithoutKeysLost", 1),
-    ("MirrorEndReadBeforeFence", 1),
+    ("MirrorEndReadBeforeFence", 5),
     ("MirrorSourceOpenedBeforeUnseal", 1),
     ("MirrorServesLinearizableRead", 1),
     ("MirrorWatchFromBaseServed", 1),
     ("MirrorReloadKeepsDeletedKey", 1),
-    ("MirrorForcedWithoutJump", 1),
+    ("MirrorForcedWithoutJump", 8),
 ];
 
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
