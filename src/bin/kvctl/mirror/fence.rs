@@ -15,8 +15,6 @@ use super::pair::Pair;
 use super::remote::Remote;
 use super::source::members_at;
 
-/// With more leases, their times are read from the leader. A follower forwards each call over HTTP.
-const FORWARDED_LEASES_MAX: usize = 100;
 /// The oldest version of etcd whose alarm is known to refuse all writes.
 const VERSION_MIN: [u64; 2] = [3, 4];
 const VERSION_WITH_CHECKS: [u64; 2] = [3, 6];
@@ -40,7 +38,8 @@ impl<'a> SourceFence<'a> {
 
     /// Fails if the source has a version or an alarm that could lift the fence.
     pub async fn check(&self) -> Result<(), MirrorFault> {
-        if self.keyspace.is_some() {
+        if let Some(remote) = &self.pair.source.remote {
+            remote.check_versions().await?;
             return self.epoch().await.map(drop);
         }
         // A repeated call for the alarm may go to any of these addresses.
@@ -129,9 +128,6 @@ impl Fence for SourceFence<'_> {
             // A member that has answered a linearizable read has applied the alarm, so its leases are final.
             let header = source.header().await?;
             let (ids, member) = source.listed_leases().await?;
-            if ids.len() > FORWARDED_LEASES_MAX {
-                source.calls.prefer_leader(source.clerk.endpoints()).await;
-            }
             let (count, leases) = (ids.len(), source.ttls(ids).await?);
             if member == header.member_id && leases.len() == count {
                 return Ok(End { revision: Revision(header.revision.cast_unsigned()), leases });

@@ -84,6 +84,12 @@ impl Remote {
         Session { peer: self, source: mirror.source, epoch: mirror.epoch }
     }
 
+    /// Fails unless all members know mirrors. The command is invalid, so it never reaches the log.
+    pub async fn check_versions(&self) -> Result<(), MirrorFault> {
+        let step = Step::Leases(vec![(LeaseId::NONE, 0)]);
+        self.send(MirrorCommand { source: 0, epoch: 0, token: 0, step }).await.map(drop)
+    }
+
     pub async fn users(&self) -> Result<Policy, MirrorFault> {
         Policy::decode(&self.call(Call::GetUsers(true)).await?.result).map_err(|_| self.unreadable())
     }

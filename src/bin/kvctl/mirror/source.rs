@@ -22,6 +22,8 @@ use super::remote::{Remote, Side};
 use crate::failure::is_compacted;
 use crate::progress::Progress;
 
+/// With more leases, their times are read from the leader. A follower forwards each call over HTTP.
+const FORWARDED_LEASES_MAX: usize = 100;
 /// The time for which a member may send no data of a snapshot.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A member that takes longer to answer counts as stopped.
@@ -141,6 +143,9 @@ impl Source {
     pub async fn ttls(&self, ids: Vec<LeaseId>) -> Result<Vec<(LeaseId, u64)>, MirrorFault> {
         if let Some(remote) = self.remote.as_ref().filter(|_| !ids.is_empty()) {
             return Ok(remote.status(Some(ids)).await?.leases);
+        }
+        if ids.len() > FORWARDED_LEASES_MAX {
+            self.calls.prefer_leader(self.clerk.endpoints()).await;
         }
         let ttls =
             granted_ttls(&self.keyspace, ids.iter().map(|id| id.0)).await.map_err(MirrorFault::Source)?;
