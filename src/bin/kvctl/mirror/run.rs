@@ -19,6 +19,8 @@ const PROMOTION_INTERVAL: Duration = Duration::from_secs(1);
 const RESUME_DELAY: Duration = Duration::from_millis(50);
 /// A load waits this multiple of the last one's duration, because each costs the source a snapshot.
 const LOAD_PAUSE_FACTOR: u32 = 2;
+/// A load may have waited hours for its target.
+const LOAD_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 pub struct Runner<'a> {
     pair: &'a Pair<'a>,
@@ -149,12 +151,16 @@ impl<'a> Runner<'a> {
     async fn load(&mut self, status: &MirrorStatus) -> Result<(), MirrorFault> {
         // The status is read again after the pause.
         if Instant::now() < self.next_load_at {
+            let seconds = self.next_load_at.duration_since(Instant::now()).as_secs();
+            if seconds > 0 {
+                log(format_args!("the next load begins in {seconds} s, to spare the source"));
+            }
             sleep_until(self.next_load_at).await;
             return Ok(());
         }
         let began = Instant::now();
         let result = load(self.pair, status, self.reload == Some(true)).await;
-        self.next_load_at = Instant::now() + began.elapsed() * LOAD_PAUSE_FACTOR;
+        self.next_load_at = Instant::now() + LOAD_PAUSE_MAX.min(began.elapsed() * LOAD_PAUSE_FACTOR);
         // The failure may have come after the load, in its events.
         if self.pair.target.summary().await?.mirror.loads > status.mirror.loads {
             self.reload = None;
