@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 
 use distribkv::client::{Clerk, Options, Security};
 use distribkv::ids::Revision;
+use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::v1::MirrorRequest;
 use distribkv::wire::v1::mirror_request::Call;
 use distribkv_state::mvcc::{Command, KeyValue, LeaseId, MirrorCommand, Step, decode_outcome};
 
 use crate::archive::site::{Site, assert_has};
 use crate::members::fleet::Fleet;
-use crate::processes::etcd::wait_until;
+use crate::processes::etcd::{kv, leases, put, wait_until};
 use crate::processes::web::{sum, wait_for};
 use crate::processes::{Cluster, Process, WAIT_MAX};
 use crate::upgrade::{earlier_kvserver, exit_of};
@@ -261,6 +262,50 @@ fn the_settings_are_archived_while_etcd_is_fenced() {
     wait_for_line(&site, &archiver, "stored a backup of the native keys");
     assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced"]);
     site.kvctl("archive verify archive", 0, "ok ");
+}
+
+#[test]
+fn an_archiver_that_starts_after_a_fence_stores_the_last_writes_or_fails() {
+    let site = Site::start(Cluster::new_quick(1));
+    site.run("keyspace create b; --keyspace etcd put 1 v");
+    site.archive("", &["keyspace etcd: 1 keys"]);
+    site.runtime.block_on(async {
+        let node = site.cluster.node(1);
+        leases(node).lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("a grant");
+        kv(node).put(pb::PutRequest { lease: 7, ..put("2", "v") }).await.expect("a put");
+    });
+    let _runner = follow(&site, "b", "etcd");
+    fence(&site, "b", "etcd");
+
+    let archiver = site.archiver("");
+    wait_for_line(&site, &archiver, "keyspace etcd: it is fenced");
+    assert!(!stop(&site, archiver).contains("lacks"));
+    site.wait_until_archived(&["keyspace etcd: 2 keys"]);
+
+    fs::remove_dir_all(site.cluster.dir().join("archive")).expect("the archiver has stopped");
+    let mut archiver = site.archiver("");
+    wait_for_line(&site, &archiver, "the archive lacks writes from before the fence");
+    archiver.signal("TERM");
+    assert_ne!(site.runtime.block_on(archiver.wait_for_exit()).code, Some(0));
+}
+
+#[tokio::test]
+async fn a_standby_is_promoted_after_a_restart_without_one_member() {
+    let mut fleet = Fleet::plain(3).await;
+    let source = format!("{} --source-keyspace a", fleet.address(1));
+    for line in ["keyspace create a", "--keyspace a put k v"] {
+        fleet.kvctl(line).await.assert_prints(&[]);
+    }
+    let mut runner = fleet.start_kvctl(&format!("mirror run {source}"));
+    runner.wait_for_line("following the source").await;
+    runner.kill();
+    for id in 1..=3 {
+        fleet.cluster.kill(id);
+    }
+    fleet.start_ready(&[1, 2]).await;
+    let is_promoted = async || fleet.kvctl_at(1, "mirror promote --force").await.code == Some(0);
+    wait_until("the promotion", is_promoted).await;
+    fleet.kvctl_at(2, "--keyspace etcd get k").await.assert_prints(&["v"]);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Finds out whether a keyspace is a mirror or a fenced source. Neither answers a linearizable read.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distribkv_client::keyspace::MirrorCalls;
@@ -36,7 +37,18 @@ impl Mirrored {
 
 /// `None`: the call has failed. It needs an operator, and a node with mirrors.
 pub(crate) async fn status_of(calls: &MirrorCalls) -> Option<(TimelineId, MirrorStatus)> {
-    let request = MirrorRequest { cluster_id: 0, call: Some(Call::Status(Leases::default())) };
+    status_with(calls, Vec::new()).await
+}
+
+/// The granted TTLs of a fenced keyspace, which refuses the usual call. 0: the lease has ended.
+pub(crate) async fn fenced_ttls(calls: &MirrorCalls, ids: &[i64]) -> Option<BTreeMap<i64, u64>> {
+    let (_, status) = status_with(calls, ids.to_vec()).await?;
+    let granted = status.leases.into_iter().map(|(id, ttl)| (id.0, ttl));
+    Some(ids.iter().map(|id| (*id, 0)).chain(granted).collect())
+}
+
+async fn status_with(calls: &MirrorCalls, ids: Vec<i64>) -> Option<(TimelineId, MirrorStatus)> {
+    let request = MirrorRequest { cluster_id: 0, call: Some(Call::Status(Leases { all: false, ids })) };
     let response = calls.mirror(request).await.ok()??;
     Some((TimelineId(response.cluster_id), MirrorStatus::decode(response.result).ok()?))
 }

@@ -13,7 +13,7 @@ use super::shared::Retries;
 use crate::fault::Fault;
 use crate::follow::received::{Mismatch, Overlap, Received};
 use crate::follow::{PATIENCE_MIN, Round, Stream, granted_ttls};
-use crate::stage::status_of;
+use crate::stage::{fenced_ttls, status_of, unless_mirrored};
 
 const RESUME_DELAY: Duration = Duration::from_millis(100);
 
@@ -84,6 +84,18 @@ impl Follower<'_> {
         }
     }
 
+    async fn ttls(&self, ids: &[i64]) -> Result<BTreeMap<i64, u64>, Error> {
+        let source = self.session.source;
+        loop {
+            let granted = granted_ttls(&source.keyspace, ids.iter().copied());
+            if let Ok(granted) = unless_mirrored(&source.mirror_calls, granted).await {
+                return granted;
+            } else if let Some(granted) = fenced_ttls(&source.mirror_calls, ids).await {
+                return Ok(granted);
+            }
+        }
+    }
+
     /// Moves whole revisions to the batch.
     async fn commit(&mut self, received: &mut Received) -> Result<(), Error> {
         let session = self.session;
@@ -93,9 +105,9 @@ impl Follower<'_> {
         let Some(revisions) = received.take() else { return Ok(()) };
         let known = |id: &i64| Some((*id, session.batch.borrow().ttl_of(*id).filter(|ttl| *ttl > 0)?));
         let mut leases: BTreeMap<_, _> = revisions.leases.iter().filter_map(known).collect();
-        let unknown = revisions.leases.iter().copied().filter(|id| !leases.contains_key(id));
-        let looked_up = granted_ttls(&session.source.keyspace, unknown).await?;
-        leases.extend(looked_up);
+        let unknown: Vec<_> =
+            revisions.leases.iter().copied().filter(|id| !leases.contains_key(id)).collect();
+        leases.extend(self.ttls(&unknown).await?);
         session.batch.borrow_mut().push(revisions.range, revisions.changes, leases);
         session.notify();
         self.overlap = Overlap::Known(revisions.fingerprint);

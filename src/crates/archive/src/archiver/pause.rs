@@ -12,24 +12,32 @@ use crate::name::Mark;
 use crate::stage::Mirrored;
 use crate::timeline::timelines_in;
 
-/// Returns when the keyspace may serve clients.
-pub async fn pause(archiver: &Archiver, source: &Followed, mirrored: Mirrored) -> Result<(), End> {
+/// Returns when the keyspace may serve clients. `is_complete`: the archive has all writes of its clients.
+pub async fn pause(
+    archiver: &Archiver,
+    source: &Followed,
+    mirrored: Mirrored,
+    is_complete: bool,
+) -> Result<(), End> {
     if !source.is_paused.replace(true) {
         let role = if mirrored.is_fenced { "fenced" } else { "a mirror" };
         source.warn(format_args!("it is {role}, so its keys are not archived until it serves clients"));
+        if !is_complete {
+            source.warn("warning: the archive lacks writes from before the fence; `kvctl backup` has them");
+        }
     }
     // The records of `etcd` list the other keyspaces, and the newest point of the cluster must not miss one.
     if source.name != DEFAULT_NAME
         || !timelines_in(&archiver.store, DEFAULT_NAME).await?.contains(&mirrored.timeline)
     {
-        return wait(archiver, source, None).await;
+        return wait(archiver, source, None, is_complete).await;
     }
     let now = Mark { revision: mirrored.revision, time: archiver.now() };
     let session = Session::after(now, mirrored.timeline, archiver, source);
     session.is_trusted.set(true);
     let work = async {
         let backups = async { Box::pin(native::keep_backing_up(&session)).await.map(drop) };
-        let ended = or(wait(archiver, source, Some(&session)), backups).await;
+        let ended = or(wait(archiver, source, Some(&session), is_complete), backups).await;
         session.is_closing.set(true);
         session.notify();
         Ok(ended)
@@ -38,18 +46,24 @@ pub async fn pause(archiver: &Archiver, source: &Followed, mirrored: Mirrored) -
 }
 
 /// Records the settings meanwhile, if there is a session.
-async fn wait(archiver: &Archiver, source: &Followed, session: Option<&Session<'_>>) -> Result<(), End> {
+async fn wait(
+    archiver: &Archiver,
+    source: &Followed,
+    session: Option<&Session<'_>>,
+    is_complete: bool,
+) -> Result<(), End> {
     loop {
         let is_last = source.stop.initialized();
         if let Some(session) = session {
             session.record_settings().await?;
         }
+        if is_complete {
+            source.restorable.set(archiver.now());
+        }
         if is_last {
-            source.completed_after.set(Some(archiver.removals.get()));
+            source.completed_after.set(is_complete.then(|| archiver.removals.get()));
             return Err(End::Stopped);
         }
-        // No client has a write that the archive lacks.
-        source.restorable.set(archiver.now());
         archiver.tick(MARK_INTERVAL.min(archiver.config.interval)).await;
         if Mirrored::read(&source.mirror_calls).await.is_none() {
             return Ok(());

@@ -205,7 +205,11 @@ impl<'a> Session<'a> {
     }
 
     async fn try_mark(&self) -> Result<u64, End> {
-        let revision = self.current().await?.revision;
+        self.mark_at(self.current().await?.revision).await
+    }
+
+    /// Records a revision that the caller has just read, and returns it.
+    pub async fn mark_at(&self, revision: u64) -> Result<u64, End> {
         self.batch.borrow_mut().expect(revision);
         let Some(time) = self.record_settings().await? else { return Ok(revision) };
         let mark = Mark { revision, time };

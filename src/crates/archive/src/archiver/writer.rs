@@ -48,7 +48,13 @@ pub async fn write(archiver: &Archiver, source: &Followed) -> Result<(), Fault> 
             Err(end) => end,
         };
         let end = match end {
-            End::Mirrored(mirrored) => Box::pin(pause(archiver, source, mirrored)).await.err().unwrap_or(end),
+            End::Mirrored(mirrored) => {
+                let paused = async {
+                    let is_complete = !mirrored.is_fenced || reach_fence(archiver, source, mirrored).await?;
+                    pause(archiver, source, mirrored, is_complete).await
+                };
+                Box::pin(paused).await.err().unwrap_or(end)
+            }
             end => end,
         };
         match end {
@@ -185,6 +191,46 @@ async fn overlap_of(
     })
 }
 
+/// Archives the last writes of a fenced keyspace, which still serves watches. Returns whether it has all.
+async fn reach_fence(archiver: &Archiver, source: &Followed, fenced: Mirrored) -> Result<bool, End> {
+    let Mirrored { timeline, revision, .. } = fenced;
+    let tail = tail_of(archiver, source, timeline, revision).await?;
+    let Some(Tail { end, overlap: Some(overlap), base: Some(base) }) = tail else { return Ok(false) };
+    if end.revision >= revision {
+        return Ok(end.revision == revision);
+    }
+    let session = Session::after(end, timeline, archiver, source);
+    if overlap == Overlap::Wanted {
+        refuse_conflict(&session).await?;
+    }
+    session.base.set(Some(base));
+    session.is_trusted.set(overlap == Overlap::Wanted);
+    session.mark_at(revision).await?;
+    let receiving = async {
+        let has_all = async {
+            session.wait_until(|| session.batch.borrow().last() >= revision).await;
+            None
+        };
+        let ended =
+            async { or(stopped_for(source, CATCH_UP_TIMEOUT), follow(&session, overlap)).await.err() };
+        let end = or(has_all, ended).await;
+        session.is_closing.set(true);
+        session.notify();
+        Ok(end)
+    };
+    match try_zip(Box::pin(receiving), upload_batches(&session)).await?.0 {
+        None => Ok(true),
+        Some(End::Gap(_)) => Ok(false),
+        Some(end) => Err(end),
+    }
+}
+
+async fn stopped_for<T>(source: &Followed, time: Duration) -> Result<T, End> {
+    source.stop.wait().await;
+    sleep(time).await;
+    Err(End::Stopped)
+}
+
 async fn stopped<T>(source: &Followed) -> Result<T, End> {
     source.stop.wait().await;
     Err(End::Stopped)
@@ -200,11 +246,6 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
             let Err(end) = or(stopped(session.source), session.keep_marking()).await;
             if matches!(end, End::Stopped) {
                 let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
-            } else if let End::Mirrored(Mirrored { is_fenced: true, revision, .. }) = end {
-                let has_all = session.wait_until(|| session.batch.borrow().last() >= revision);
-                if timeout(CATCH_UP_TIMEOUT, has_all).await.is_err() {
-                    session.source.warn("warning: the archive lacks the last writes before the fence");
-                }
             }
             Err(end)
         };
