@@ -105,12 +105,21 @@ func grantInSource(t *trial) error {
 		return err
 	}
 	source := t.source()
-	return parallel(min(mirrorLeases, t.size), 256, func(i int) error {
+	err := parallel(min(mirrorLeases, t.size), 256, func(i int) error {
 		lease, err := source.client().Grant(t.ctx, 3600)
 		if err == nil {
 			_, err = source.client().Put(t.ctx, key("/leases/", i), "", clientv3.WithLease(lease.ID))
 		}
 		return err
+	})
+	if err != nil {
+		return err
+	}
+	// A fence refuses a mirror that lags.
+	return t.await(t.mirror.runner, 100*time.Millisecond, func() bool {
+		last, err := t.client().Get(t.ctx, "/leases/", clientv3.WithPrefix(), clientv3.WithCountOnly(),
+			clientv3.WithSerializable())
+		return err == nil && int(last.Count) == min(mirrorLeases, t.size)
 	})
 }
 
