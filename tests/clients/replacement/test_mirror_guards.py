@@ -334,3 +334,21 @@ def test_a_new_load_after_a_delete_above_the_size_of_a_request(mirror, source, t
     assert mirror.status()["loads"] == 2
     assert "exceeds the size of a request" in mirror.log.read_text()
     mirror.reach(put(source, b"later"))
+
+
+def test_many_leases_keep_their_ttls(mirror, source, target):
+    """`fence` reads the TTLs of generated ids before it stops the writes, and the others afterwards."""
+
+    def grant(lease, ttl):
+        return int(source.gateway.call("lease/grant", ID=lease, TTL=ttl)["ID"]), ttl
+
+    ttls = dict(grant(0, 600 + number) for number in range(1100))
+    grant(7, 600)
+    mirror.wait_for("the leases", lambda status: status["leases"] > len(ttls))
+    source.gateway.call("lease/revoke", ID=7)
+    ttls.update([grant(7, 900)])
+    mirror.fence()
+    mirror.promote("--clients-moved")
+    assert len(target.gateway.call("lease/leases")["leases"]) == len(ttls)
+    for lease, ttl in ttls.items():
+        assert int(target.gateway.call("lease/timetolive", ID=lease)["grantedTTL"]) == ttl

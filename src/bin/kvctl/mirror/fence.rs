@@ -3,11 +3,13 @@
 //! An etcd gets a CORRUPT alarm with the mirror's cluster id in place of a member's. It then refuses puts,
 //! deletes, grants, revokes and compactions, also after a restart. NOSPACE lets deletes and expiries pass.
 
+use std::collections::BTreeMap;
+
 use distribkv_archive::mirroring::{End, Fence, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use distribkv_client::wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use distribkv_state::mvcc::Stage;
+use distribkv_state::mvcc::{LeaseId, Stage};
 
 use super::args::quoted;
 use super::fault::MirrorFault;
@@ -15,6 +17,8 @@ use super::pair::Pair;
 use super::remote::Remote;
 use super::source::members_at;
 
+/// The TTL of each lease costs etcd a call. With more leases, most calls are made before writes stop.
+const FENCED_TTLS_MAX: usize = 1000;
 /// The oldest version of etcd whose alarm is known to refuse all writes.
 const VERSION_MIN: [u64; 2] = [3, 4];
 const VERSION_WITH_CHECKS: [u64; 2] = [3, 6];
@@ -22,6 +26,7 @@ const VERSION_WITH_CHECKS: [u64; 2] = [3, 6];
 pub struct SourceFence<'a> {
     pair: &'a Pair<'a>,
     keyspace: Option<KeyspaceFence<'a, Remote>>,
+    prefetched_ttls: BTreeMap<LeaseId, u64>,
 }
 
 impl<'a> SourceFence<'a> {
@@ -33,7 +38,7 @@ impl<'a> SourceFence<'a> {
             mirror_id: pair.target.id,
             mirror_address: format!("{endpoints} --source-keyspace {target_keyspace}"),
         });
-        Self { pair, keyspace }
+        Self { pair, keyspace, prefetched_ttls: BTreeMap::new() }
     }
 
     /// Fails if the source has a version or an alarm that could lift the fence.
@@ -54,6 +59,21 @@ impl<'a> SourceFence<'a> {
             return Err(MirrorFault::OldVersion("source"));
         }
         self.check_alarms().await
+    }
+
+    /// Reads the TTLs of the leases whose ids etcd has generated. An id that a client has chosen may be
+    /// granted again with another TTL, so it is read after the fence.
+    pub async fn prefetch_ttls(&mut self) -> Result<(), MirrorFault> {
+        let source = &self.pair.source;
+        let mut ids = if self.keyspace.is_none() { source.lease_ids().await? } else { Vec::new() };
+        if ids.len() > FENCED_TTLS_MAX {
+            let members = members_at(&source.clerk, None).await?;
+            let members: Vec<_> =
+                members.iter().map(|it| it.1.header.unwrap_or_default().member_id).collect();
+            ids.retain(|id| members.iter().any(|member| is_generated_by(*id, *member)));
+            self.prefetched_ttls = source.ttls(ids).await?.into_iter().collect();
+        }
+        Ok(())
     }
 
     /// Whether it is an etcd that lets any client change users while it has the alarm.
@@ -99,6 +119,11 @@ impl<'a> SourceFence<'a> {
     }
 }
 
+/// etcd starts an id with the last 16 bits of the member's id, and clears the sign.
+fn is_generated_by(lease: LeaseId, member_id: u64) -> bool {
+    lease.0.cast_unsigned() >> 48 == member_id & 0x7fff
+}
+
 fn version_of(text: &str) -> [u64; 2] {
     let mut numbers = text.split('.').map(|number| number.parse().unwrap_or(0));
     [(); 2].map(|()| numbers.next().unwrap_or(0))
@@ -128,8 +153,11 @@ impl Fence for SourceFence<'_> {
             // A member that has answered a linearizable read has applied the alarm, so its leases are final.
             let header = source.header().await?;
             let (ids, member) = source.listed_leases().await?;
-            let (count, leases) = (ids.len(), source.ttls(ids).await?);
-            if member == header.member_id && leases.len() == count {
+            let unknown = ids.iter().copied().filter(|id| !self.prefetched_ttls.contains_key(id)).collect();
+            let mut leases = source.ttls(unknown).await?;
+            leases.extend(ids.iter().filter_map(|id| Some((*id, *self.prefetched_ttls.get(id)?))));
+            leases.sort_unstable();
+            if member == header.member_id && leases.len() == ids.len() {
                 return Ok(End { revision: Revision(header.revision.cast_unsigned()), leases });
             }
             self.pair.target.pause().await;

@@ -32,7 +32,7 @@ pub async fn fence(
     is_confirmed: bool,
     has_credentials: bool,
 ) -> Result<(), Failure> {
-    let (fence, before) = (SourceFence::new(pair, context.keyspace), pair.following().await?);
+    let (mut fence, before) = (SourceFence::new(pair, context.keyspace), pair.following().await?);
     let unfence = context.command("unfence", &pair.address);
     if before.mirror.stage == Stage::Sealed && fence.is_closed().await? {
         return report_seal(context, pair, before.revision, Duration::ZERO);
@@ -45,6 +45,7 @@ pub async fn fence(
     if pair.source.protection().await?.is_none() && before.mirror.stage == Stage::Following {
         pair.copy_users(before.mirror.epoch, None, None).await?;
     }
+    fence.prefetch_ttls().await?;
     let status = check(pair, &fence).await?;
     note(format_args!("to undo the fence, run `{unfence}`"));
     if pair.source.remote.is_none() {
