@@ -352,3 +352,21 @@ def test_many_leases_keep_their_ttls(mirror, source, target):
     assert len(target.gateway.call("lease/leases")["leases"]) == len(ttls)
     for lease, ttl in ttls.items():
         assert int(target.gateway.call("lease/timetolive", ID=lease)["grantedTTL"]) == ttl
+
+
+def test_a_promotion_without_the_certificates_of_the_source(ca, fleet, target):
+    """Its silence must not pass for that of a stopped source."""
+    (source,) = new_etcds(fleet, 1)
+    source.secure_clients(ca.issue("server"), ca.issue("client"))
+    mirror, address = mirror_of(started([source]), [target]), f"127.0.0.1:{source.client_port}"
+    mirror.source[0] = address
+    mirror.command = mirror.command_line("run", *mirror.source)
+    try:
+        mirror.start()
+        mirror.fence()
+        for flags in [[], ["--clients-moved"]]:
+            check_refusal(mirror, [], USAGE, "pass the --source-cacert", "promote", address, *flags)
+        source.kill()
+        assert mirror.call("promote", address)["result"] == "promoted"
+    finally:
+        mirror.stop()

@@ -6,13 +6,16 @@ use distribkv_archive::mirroring::{Conflict, Fence as _};
 use distribkv_base::input::address::parse_endpoints;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::args::PromoteArgs;
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
 use super::pair::Pair;
-use super::source::{Source, members_at};
+use super::source::{PROBE_TIMEOUT, Source, members_at};
 use super::status::{age_ms, seconds};
 use crate::failure::Failure;
 use crate::import::revision_gap;
@@ -69,7 +72,9 @@ async fn check_source(
     all.retain(|address| !given.contains(address));
     all.insert(0, source.into());
     let (clerk, mut answering) = (args.access.connect(&all.join(","), context.admin.timeout)?, None);
+    let mut silent = clerk.endpoints().to_vec();
     for (address, member) in members_at(&clerk, Some(wanted)).await? {
+        silent.retain(|other| *other != address);
         let found = member.header.unwrap_or_default().cluster_id;
         if found == wanted {
             answering = Some(address);
@@ -77,7 +82,7 @@ async fn check_source(
             return Err(MirrorFault::WrongSource { found, wanted }.into());
         }
     }
-    let Some(address) = answering else { return Ok(()) };
+    let Some(address) = answering else { return Ok(check_stopped(silent).await?) };
     clerk.mirror_calls().prefer(&address);
     let source = Source::connect(clerk, target.id).await?;
     if source.remote.is_none() && !args.clients_moved {
@@ -98,6 +103,22 @@ async fn check_source(
     // A later promotion may not reach the source.
     target.session(&status.mirror).try_send(Step::Fence).await?.ok();
     Err(MirrorFault::FenceLifted(reason.into()).into())
+}
+
+/// A member with TLS gives no status to a client without it, and may still take writes.
+async fn check_stopped(addresses: Vec<String>) -> Result<(), MirrorFault> {
+    let probes = addresses.into_iter().map(async |address| {
+        let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(&address)).await;
+        matches!(connected, Ok(Ok(_))).then_some(address)
+    });
+    match probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().next() {
+        Some(address) => Err(MirrorFault::Refused(format!(
+            "{address} accepts connections but reports no status, so the source may still serve. If it has \
+             TLS, pass the --source-cacert, --source-cert and --source-key of `run`. Otherwise stop the \
+             program at that address"
+        ))),
+        None => Ok(()),
+    }
 }
 
 async fn force(context: &Context<'_>, mut status: MirrorStatus) -> Result<(), Failure> {

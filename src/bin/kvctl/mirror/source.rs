@@ -27,7 +27,7 @@ const FORWARDED_LEASES_MAX: usize = 100;
 /// The time for which a member may send no data of a snapshot.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A member that takes longer to answer counts as stopped.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Source {
     pub clerk: Clerk,
