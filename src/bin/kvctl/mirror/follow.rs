@@ -192,8 +192,12 @@ impl<'a> Follower<'a> {
         &self,
         check: impl AsyncFn() -> Result<(), MirrorFault>,
     ) -> Result<Infallible, MirrorFault> {
+        // A stream that ends at once must not cost an etcd one snapshot after another.
+        let mut is_due = self.pair.source.remote.is_some();
         loop {
-            sleep(UPKEEP_INTERVAL / 3).await;
+            if !std::mem::take(&mut is_due) {
+                sleep(UPKEEP_INTERVAL / 3).await;
+            }
             let (began, mirror) = (Instant::now(), self.pair.target.summary().await?.mirror);
             let protection = self.pair.source.protection().await?;
             if protection.is_some_and(|it| it.is_enabled) {

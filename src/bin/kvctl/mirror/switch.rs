@@ -116,8 +116,12 @@ async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus,
         pair.target.pause().await;
         status = pair.following().await?;
     }
-    if fence.users_revision().await?.is_some_and(|revision| revision != status.mirror.users_revision) {
-        return Err(Conflict::UsersChanged.into());
+    while fence.users_revision().await?.is_some_and(|revision| revision != status.mirror.users_revision) {
+        if Instant::now() > until {
+            return Err(Conflict::UsersChanged.into());
+        }
+        pair.target.pause().await;
+        status = pair.following().await?;
     }
     pair.check_count(&status).await.map(|()| status)
 }
