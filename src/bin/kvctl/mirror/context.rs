@@ -9,6 +9,7 @@ use super::remote::{Remote, Side};
 use super::source::Source;
 use crate::failure::Failure;
 use crate::keyspaces::Admin;
+use crate::output::note;
 
 pub struct Context<'a> {
     pub admin: &'a Admin,
@@ -25,7 +26,11 @@ impl<'a> Context<'a> {
 
     pub async fn pair(&self, SourceArgs { source, access }: &SourceArgs) -> Result<Pair<'_>, Failure> {
         let (clerk, address) = (access.connect(source, self.admin.timeout)?, access.text(source));
-        Ok(Pair { target: &self.target, source: Source::connect(clerk, self.target.id).await?, address })
+        let source = Source::connect(clerk, self.target.id).await;
+        if access.source_keyspace.is_some() && matches!(source, Err(MirrorFault::Source(_))) {
+            note("if the source is an etcd, leave out --source-keyspace");
+        }
+        Ok(Pair { target: &self.target, source: source?, address })
     }
 
     /// A command on this mirror, without the flags that reach its cluster.

@@ -18,7 +18,7 @@ const RELOAD: &str = "The mirror keeps its keys. If the source is right, `kvctl 
 
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorFault {
-    #[error("the source failed: {}{}", last_attempt(.0), advice_for_source(.0))]
+    #[error("the source failed: {}", failure_of_source(.0))]
     Source(Error),
     #[error("the target failed: {}{}", last_attempt(.0), advice_for_root(.0))]
     Target(Error),
@@ -112,8 +112,10 @@ impl From<Conflict> for MirrorFault {
     }
 }
 
-fn advice_for_source(error: &Error) -> String {
-    advice_for_root(error).replace("--user", "--source-user")
+fn failure_of_source(error: &Error) -> String {
+    let text = last_attempt(error).replace("(--cert and --key)", "(--source-cert and --source-key)");
+    let tls = if text.ends_with("transport error") { "; if it has TLS, pass --source-cacert" } else { "" };
+    format!("{text}{tls}{}", advice_for_root(error).replace("--user", "--source-user"))
 }
 
 fn text_of(conflict: &Conflict) -> String {
