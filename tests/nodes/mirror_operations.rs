@@ -220,6 +220,8 @@ fn the_archiver_follows_a_keyspace_to_its_successor_and_back() {
     }));
     let refused = site.exit_of(site.restore_command(1, "--from archive --dry-run"));
     refused.assert_error(2, &["may have been a mirror", "--without-keyspace b"]);
+    site.kvctl("archive verify archive", 1, "--without-keyspace b");
+    site.kvctl("archive verify archive --without-keyspace b", 0, "ok ");
 
     fence(&site, "b", "a");
     wait_for_line(&site, &archiver, "keyspace a: it is fenced");

@@ -55,8 +55,8 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     // These need no cluster, and so no password or certificate.
     match &args.command {
         Command::Archive(ArchiveCommand::List { url }) => return archive::list(url, only, args.output).await,
-        Command::Archive(ArchiveCommand::Verify { url, key }) => {
-            return archive::verify(url, key, only, args.output).await;
+        Command::Archive(ArchiveCommand::Verify { url, key, without_keyspace }) => {
+            return archive::verify(url, key, only, without_keyspace.clone(), args.output).await;
         }
         _ => {}
     }

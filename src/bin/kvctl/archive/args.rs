@@ -42,6 +42,9 @@ pub enum ArchiveCommand {
         url: PathBuf,
         #[command(flatten)]
         key: KeyArgs,
+        /// Created keyspaces that need no objects, such as mirrors
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        without_keyspace: Vec<String>,
     },
 }
 

@@ -35,6 +35,7 @@ const UNFOUND: &str = "it was listed, but the store does not find it";
 struct Verifier {
     format: Format,
     key: Option<Key>,
+    omissions: Omissions,
     /// The URLs of the current timeline that were listed, but not found.
     unfound: BTreeSet<String>,
     /// The reported problems.
@@ -42,10 +43,17 @@ struct Verifier {
     progress: Progress,
 }
 
-pub async fn verify(url: &Path, key: &KeyArgs, only: Option<&str>, format: Format) -> Result<(), Failure> {
+pub async fn verify(
+    url: &Path,
+    key: &KeyArgs,
+    only: Option<&str>,
+    without_keyspace: Vec<String>,
+    format: Format,
+) -> Result<(), Failure> {
     let mut verifier = Verifier {
         format,
         key: key.load()?,
+        omissions: Omissions { without_keyspace, without_native_keys: false },
         unfound: BTreeSet::new(),
         problems: BTreeSet::new(),
         progress: Progress::start(),
@@ -230,7 +238,7 @@ impl Verifier {
         let target = Target { to_revision, timeline: Some(timeline.id), ..Target::default() };
         let find = async || {
             if is_whole && timeline.keyspace == DEFAULT_NAME {
-                return Ok(ClusterPoint::find(store, &target, &Omissions::default()).await?.warnings);
+                return Ok(ClusterPoint::find(store, &target, &self.omissions).await?.warnings);
             }
             accounts_at(store, &target.find(store, &timeline.keyspace, false).await?)
                 .await
