@@ -1,5 +1,5 @@
-//! The procedures that load a [mirror](distribkv_state::mvcc::Mirror) and switch to it. They reach both sides through
-//! traits, so kvctl and the simulator run the same decisions.
+//! The procedures that load a [mirror](distribkv_state::mvcc::Mirror) and switch to it. They reach both
+//! sides through traits, so kvctl and the simulator run the same decisions.
 //!
 //! | module | content |
 //! |---|---|

@@ -119,7 +119,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     async fn propose(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, Status> {
         let (store, minor) = (self.edge.store(), Feature::Mirrors.minor());
-        // A restarted node does not know the version of a member that is down. A record of a mirror proves it.
+        // A restarted node lacks the version of a member that is down. The record of a mirror proves it.
         let all_know = store.all_know_minor(minor) || self.status(Some(Vec::new())).await?.mirror.epoch > 0;
         if !all_know || store.linked_without_minor(minor).is_some() {
             return Err(refused("every member must run a version with mirrors: upgrade and start all nodes"));
