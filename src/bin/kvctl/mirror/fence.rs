@@ -47,14 +47,15 @@ impl<'a> SourceFence<'a> {
             remote.check_versions().await?;
             return self.epoch().await.map(drop);
         }
+        let clerk = &self.pair.source.clerk;
         // A repeated call for the alarm may go to any of these addresses.
-        for (_, status) in members_at(&self.pair.source.clerk, None).await? {
+        for (_, status) in members_at(clerk, clerk.endpoints(), None).await? {
             self.pair.source.check_id(status.header.unwrap_or_default().cluster_id)?;
             if version_of(&status.version) < VERSION_MIN {
                 return Err(MirrorFault::NoFence(format!("it has the version {:?}", status.version)));
             }
         }
-        let identity = self.pair.source.clerk.keyspaces().export_settings(Default::default()).await;
+        let identity = clerk.keyspaces().export_settings(Default::default()).await;
         if identity.map_err(MirrorFault::Source)?.is_some() {
             return Err(MirrorFault::OldVersion("source"));
         }
@@ -67,7 +68,7 @@ impl<'a> SourceFence<'a> {
         let source = &self.pair.source;
         let mut ids = if self.keyspace.is_none() { source.lease_ids().await? } else { Vec::new() };
         if ids.len() > FENCED_TTLS_MAX {
-            let members = members_at(&source.clerk, None).await?;
+            let members = members_at(&source.clerk, source.clerk.endpoints(), None).await?;
             let members: Vec<_> =
                 members.iter().map(|it| it.1.header.unwrap_or_default().member_id).collect();
             ids.retain(|id| members.iter().any(|member| is_generated_by(*id, *member)));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distribkv_archive::mirroring::{Conflict, Fence as _};
 use distribkv_base::input::address::parse_endpoints;
+use distribkv_client::wire::etcdserverpb::StatusResponse;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -71,18 +72,21 @@ async fn check_source(
     let mut all = parse_endpoints(&[recorded]).map(|recorded| recorded.addresses).unwrap_or_default();
     all.retain(|address| !given.contains(address));
     all.insert(0, source.into());
-    let (clerk, mut answering) = (args.access.connect(&all.join(","), context.admin.timeout)?, None);
-    let mut silent = clerk.endpoints().to_vec();
-    for (address, member) in members_at(&clerk, Some(wanted)).await? {
-        silent.retain(|other| *other != address);
-        let found = member.header.unwrap_or_default().cluster_id;
-        if found == wanted {
-            answering = Some(address);
-        } else if found != target.id && given.contains(&address) {
-            return Err(MirrorFault::WrongSource { found, wanted }.into());
-        }
+    let clerk = args.access.connect(&all.join(","), context.admin.timeout)?;
+    let (first, others): (Vec<_>, _) = clerk.endpoints().iter().cloned().partition(|it| given.contains(it));
+    let mut members = members_at(&clerk, &first, Some(wanted)).await?;
+    let id_of = |member: &StatusResponse| member.header.unwrap_or_default().cluster_id;
+    if let Some(found) = members.iter().map(|it| id_of(&it.1)).find(|id| ![wanted, target.id].contains(id)) {
+        return Err(MirrorFault::WrongSource { found, wanted }.into());
     }
-    let Some(address) = answering else { return Ok(check_stopped(silent).await?) };
+    if members.iter().all(|it| id_of(&it.1) != wanted) {
+        members.extend(members_at(&clerk, &others, Some(wanted)).await?);
+    }
+    let Some((address, _)) = members.iter().find(|it| id_of(&it.1) == wanted).cloned() else {
+        let mut silent = clerk.endpoints().to_vec();
+        silent.retain(|address| members.iter().all(|it| it.0 != *address));
+        return Ok(check_stopped(silent).await?);
+    };
     clerk.mirror_calls().prefer(&address);
     let source = Source::connect(clerk, target.id).await?;
     if source.remote.is_none() && !args.clients_moved {

@@ -190,13 +190,14 @@ impl Source {
     }
 }
 
-/// The servers that answer at the endpoints of a client, up to the first one with the cluster id `until`.
+/// The servers that answer at some addresses, up to the first one with the cluster id `until`.
 pub async fn members_at(
     clerk: &Clerk,
+    addresses: &[String],
     until: Option<u64>,
 ) -> Result<Vec<(String, StatusResponse)>, MirrorFault> {
     let (mut probes, mut members) = (JoinSet::new(), Vec::new());
-    for address in clerk.endpoints().iter().cloned() {
+    for address in addresses.iter().cloned() {
         let calls = clerk.with_timeout(PROBE_TIMEOUT).mirror_calls();
         probes.spawn(async move { (calls.status_at(&address).await, address) });
     }
