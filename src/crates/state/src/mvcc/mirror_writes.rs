@@ -196,7 +196,7 @@ impl MirrorWrites {
             self.write_ledger(command, store);
         }
         let (is_load, mut cost) = (matches!(command.step, Step::Load(_)), 0);
-        while let Some((revision, write)) = self.writes.pop_front_if(|_| is_load || cost < budget) {
+        while let Some((revision, write)) = self.writes.pop_front_if(|_| is_load || cost <= budget) {
             cost += write.step_cost();
             if is_load {
                 store.load(&write);
