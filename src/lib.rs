@@ -1,11 +1,62 @@
 //! distribKV: a strongly consistent, replicated key-value store for Linux. This page is its architecture.
 //!
+//! It serves the etcd v3 API, with one Raft group for each keyspace, and a native API, whose keys are hashed
+//! to several groups.
+//!
 //! Every CPU core of a node runs its own event loop, owns its own Raft groups and its own log on disk, and
 //! talks to the world over gRPC. Cores share no keys or logs: they exchange messages. They share only
 //! memory budgets, permits for background work, certificates and the access policy.
 //!
 //! A program that only calls a cluster needs the crate `distribkv-client`, which is [`client`] here. This
 //! crate has the programs, and keeps the released paths of the server's internals, hidden from these pages.
+//!
+//! # The path of an etcd Put or Txn
+//!
+//! The [glossary](#glossary) defines the terms. A path starts with its crate: `edge/etcd/kv.rs` is
+//! `src/crates/edge/src/etcd/kv.rs`.
+//!
+//! ```text
+//! client ─► edge, on the core that has the connection: decode · check · admit
+//!             ├─ leader on this core ────────────┐
+//!             ├─ leader on another core ── mesh ─┤
+//!             └─ leader on another node ── link ─┤
+//!                                                ▼
+//!           runner ─► replica ─► raft ─► Ready ─┬─ messages ─► link ─► the followers' lanes ─┐
+//!                                               └─ persist ──► this core's lane ─────────────┤
+//!                                                                                            ▼
+//! client ◄─ edge ◄─ the same way back ◄─┬─ mvcc applies the entry ◄─ committed: durable on a quorum
+//! watchers ◄─ edge/watch, on each node ◄┘
+//! ```
+//!
+//! 1. **Select the keyspace** (`edge/tenants`). The connection got its keyspace before its first call, from
+//!    its port, its TLS server name or its preamble. The keyspace is the Raft group of all its writes.
+//! 2. **Decode** (`edge/http2`, `edge/etcd/kv.rs`). The call waits if its keyspace exceeds a rate limit
+//!    (`edge/etcd/pacing.rs`). Then the request becomes an `mvcc::Command`, which is plain data. A Txn
+//!    without writes becomes a query instead, and needs no log entry.
+//! 3. **Check** (`Call::try_change` in `edge/etcd/call.rs`). If the call depends on the access policy or the
+//!    catalog, the node confirms that its copy is current. It then checks the permissions and the quota.
+//! 4. **Route** (`edge/keyspace.rs`, `shard/calls`). The command waits for its keyspace's share of the core,
+//!    and is sent to the core of the group's leader.
+//! 5. **Propose** (`shard/runner`, `shard/replica`). The leader appends the command to its Raft log in
+//!    memory, and remembers the caller under the entry's index and term.
+//! 6. **Write and replicate** (`Replica::drive`). The entry leaves for the followers, and joins the next
+//!    batch of the leader's lane (`log/write/group_commit.rs`). One `O_DSYNC` write makes a batch durable, so
+//!    concurrent calls share its cost. The entry is committed when a quorum of nodes has it on disk.
+//! 7. **Apply** (`shard/replica/applying.rs`, `state/mvcc/apply.rs`). Every replica loads the blocks that the
+//!    command needs, and applies it in two phases. The first only reads: it evaluates the conditions of a
+//!    Txn, and plans the writes. The second writes the keys and their history to the memtable, all at one new
+//!    revision. So a refused command changes nothing.
+//! 8. **Answer** (`shard/replica/proposals.rs`). The leader's result returns to the edge, which encodes it.
+//!    Each node sends the events from its own replica to its watchers (`edge/watch`).
+//!
+//! Two rules make this safe: **a write is answered only after it is durable on a quorum of nodes**, and **a
+//! leader counts its own copy only after its own disk write has completed**.
+//!
+//! An etcd request has no id, so a node resends it only if it certainly was not executed. If that is not
+//! known, the client gets an error with an unknown outcome.
+//!
+//! A native put takes the steps from routing on to the shard of its key's slot, with the state machine `kv`.
+//! In a session it has an id, so it can be resent and is still applied once.
 //!
 //! # Glossary
 //!
@@ -90,23 +141,6 @@
 //! | mirror, base | a keyspace that follows a source with identical revisions; the revision of its load |
 //! | fence, seal | what makes a source refuse writes; the record that its mirror has the final revision |
 //! | Clerk | the client library |
-//!
-//! # The path of a Put
-//!
-//! ```text
-//! client ─ h2 ─► edge (the core that has the connection)
-//!                  │ decode · check limits · slot → shard → node, core
-//!                  ├─ leader on this core ───────────────► runner
-//!                  ├─ leader on another core ────── mesh ► runner
-//!                  └─ leader on another node ────── link ► …  (the answer takes the same way back)
-//! runner: propose ─► raft ─► Ready { persist, send, committed }
-//!         persist ─► lane log: joins the next batch ─► one O_DSYNC write ─► durable ─► raft.persisted
-//!         send    ─► link: appends to followers leave in parallel with the leader's own write
-//!         durable on a quorum ─► committed ─► kv.apply ─► reply ─► edge ─► client
-//! ```
-//!
-//! Two rules make this safe: **a write is answered only after it is durable on a quorum of nodes**, and **a
-//! leader counts its own copy only after its own disk write has completed**.
 //!
 //! # Crates
 //!
