@@ -66,6 +66,7 @@ mod suspend;
 mod tenants;
 mod tls;
 mod tune_cli;
+mod tutorial;
 mod two_runs;
 mod upgrade;
 mod wiped;
