@@ -33,6 +33,7 @@ type cluster struct {
 	nodes     []*node
 	memoryMax int64       // in bytes; 0 for no limit
 	tls       *tls.Config // of clients; nil without TLS
+	caFile    string
 }
 
 type node struct {
@@ -56,6 +57,7 @@ func newCluster(s server, dir string, shape scenario) (*cluster, error) {
 		if c.tls, flags, err = createCertificates(dir); err != nil {
 			return nil, err
 		}
+		c.caFile = filepath.Join(dir, caName)
 		s.args = slices.Concat(s.args, flags)
 		for i := range urls {
 			urls[i] = strings.Replace(urls[i], "http", "https", 1)

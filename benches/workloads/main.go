@@ -5,6 +5,7 @@
 //	go run . --etcd PATH --json etcd.json                 # save etcd's half
 //	go run . --kvserver PATH --rows 'queue-*' etcd.json   # compare some rows with it
 //	go run . --chart ratios.svg etcd.json ours.json       # report without a run
+//	go run . --kvserver PATH --soak 2h                    # look for lost writes and leaks
 //
 // A scenario starts fresh servers, loads data, and runs its rows on them. Each row checks its answers. The
 // table goes to standard output, and the progress to standard error.
@@ -37,6 +38,11 @@ func run() error {
 	if err != nil {
 		return err
 	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	if opts.soak > 0 {
+		return runSoak(ctx, opts)
+	}
 	scenarios, err := selectScenarios(opts)
 	if err != nil {
 		return err
@@ -52,8 +58,6 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
 	all.merge(runPairs(ctx, scenarios, opts))
 	lines := compare(scenarios, all, opts.size)
 	printTable(lines)

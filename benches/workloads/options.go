@@ -32,6 +32,10 @@ type options struct {
 	idle     time.Duration
 	timeout  time.Duration
 
+	soak             time.Duration
+	soakKillInterval time.Duration
+	soakRate         int
+
 	archiveDir string
 	weed       string
 
@@ -73,6 +77,10 @@ func parseOptions() (*options, error) {
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
 	flag.IntVar(&o.snapshotValueBytes, "snapshot-value-bytes", smallBytes, "value size in those rows")
 	flag.IntVar(&o.snapshotMemoryMiB, "snapshot-memory-mib", 2048, "memory of kvserver in those rows")
+	flag.DurationVar(&o.soak, "soak", 0, "run no rows, but one cluster under load and kills for this `time`")
+	flag.DurationVar(&o.soakKillInterval, "soak-kill-interval", 5*time.Minute,
+		"`time` between two kills, and between two compactions")
+	flag.IntVar(&o.soakRate, "soak-rate", 200, "`writes` a second, in all keyspaces together")
 	flag.Usage = func() {
 		fmt.Fprint(flag.CommandLine.Output(), usage)
 		flag.PrintDefaults()
@@ -93,6 +101,9 @@ func parseOptions() (*options, error) {
 	}
 	if o.pairs < 1 || !(o.scale > 0 && o.scale <= 1) {
 		return nil, errors.New("--pairs and --scale must be positive, and --scale at most 1")
+	}
+	if o.soak < 0 || o.soakRate < 1 || o.soakKillInterval < 10*time.Second || o.soak > 0 && *kvserver == "" {
+		return nil, errors.New("--soak needs --kvserver, a positive time and rate, and 10s between kills")
 	}
 	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
 	for _, s := range []server{

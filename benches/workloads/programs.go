@@ -31,6 +31,9 @@ func environment() []string {
 func (t *trial) tool(name string, urls []string, flags string) *exec.Cmd {
 	path, _ := filepath.Abs(filepath.Join(t.opts.tools, name)) // Without it, the start fails.
 	args := []string{"--endpoints", strings.Join(urls, ","), "--output", "json"}
+	if name == "kvctl" && t.user != "" {
+		args = append(args, "--cacert", t.cluster.caFile, "--user", "root:root", "--timeout", "2m")
+	}
 	cmd := exec.Command(path, append(args, strings.Fields(flags)...)...)
 	cmd.Env = environment()
 	return cmd

@@ -39,18 +39,23 @@ func diskSpace(t *trial) (sample, error) {
 	return t.cluster.nodes[0].diskSpace()
 }
 
-// diskSpace counts allocated blocks, like du.
-func (n *node) diskSpace() (s sample, err error) {
-	err = filepath.Walk(n.dataDir, func(_ string, info fs.FileInfo, err error) error {
+func (n *node) diskSpace() (sample, error) {
+	bytes, err := allocatedBytes(n.dataDir)
+	return sample{Bytes: bytes}, err
+}
+
+// allocatedBytes counts blocks, like du.
+func allocatedBytes(dir string) (bytes int64, err error) {
+	err = filepath.Walk(dir, func(_ string, info fs.FileInfo, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}
 		if err == nil {
-			s.Bytes += info.Sys().(*syscall.Stat_t).Blocks * 512
+			bytes += info.Sys().(*syscall.Stat_t).Blocks * 512
 		}
 		return err
 	})
-	return s, err
+	return bytes, err
 }
 
 func idleConnections(t *trial) (sample, error) {

@@ -76,6 +76,17 @@ func freePorts(count int) (int, error) {
 	return 0, errors.New("too few consecutive ports are free")
 }
 
+// createKeyspace returns its URL on each node.
+func (t *trial) createKeyspace(name string, port int) (urls []string, err error) {
+	for i, n := range t.cluster.nodes {
+		scheme, _, _ := strings.Cut(n.url, ":")
+		urls = append(urls, fmt.Sprint(scheme, "://127.0.0.1:", port+i*keyspacesMax))
+	}
+	create := fmt.Sprintf("keyspace create %s --port %d", name, port)
+	_, err = t.run(t.tool("kvctl", t.cluster.urls(), create))
+	return urls, err
+}
+
 // createKeyspaces writes markerKey to each, and measures the time until then.
 func (t *trial) createKeyspaces(count int) error {
 	first, err := freePorts(len(t.cluster.nodes) * keyspacesMax)
@@ -84,16 +95,12 @@ func (t *trial) createKeyspaces(count int) error {
 	}
 	var w stopwatch
 	err = parallel(count, 1, func(i int) error {
-		var urls []string
-		for node := range t.cluster.nodes {
-			urls = append(urls, fmt.Sprint("http://127.0.0.1:", first+i+node*keyspacesMax))
-		}
-		t.keyspaces.urls = append(t.keyspaces.urls, urls)
-		create := fmt.Sprintf("keyspace create tenant-%d --port %d", i, first+i)
 		return w.time(func() error {
-			if _, err := t.run(t.tool("kvctl", t.cluster.urls(), create)); err != nil {
+			urls, err := t.createKeyspace(fmt.Sprint("tenant-", i), first+i)
+			if err != nil {
 				return err
 			}
+			t.keyspaces.urls = append(t.keyspaces.urls, urls)
 			return t.putMarker(urls[0])
 		})
 	})

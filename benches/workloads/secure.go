@@ -19,6 +19,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
+const caName = "ca.pem"
+
 // createCertificates writes a CA, and one certificate for all nodes. It returns the settings of a client, and
 // the flags of a node.
 func createCertificates(dir string) (*tls.Config, []string, error) {
@@ -50,7 +52,7 @@ func createCertificates(dir string) (*tls.Config, []string, error) {
 	flags := []string{
 		"--cert-file", certFile, "--key-file", keyFile,
 		"--peer-cert-file", certFile, "--peer-key-file", keyFile,
-		"--peer-trusted-ca-file", write("ca.pem", "CERTIFICATE", caBytes), "--peer-client-cert-auth",
+		"--peer-trusted-ca-file", write(caName, "CERTIFICATE", caBytes), "--peer-client-cert-auth",
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: caBytes}))
@@ -58,7 +60,6 @@ func createCertificates(dir string) (*tls.Config, []string, error) {
 }
 
 // enableAccessControl makes later clients log in as a user other than root, whose permissions are checked.
-// A user's password and role equal its name.
 func (t *trial) enableAccessControl() error {
 	const user = "bench"
 	client, err := t.connect(t.cluster.nodes[0].url)
@@ -66,17 +67,25 @@ func (t *trial) enableAccessControl() error {
 		return err
 	}
 	defer client.Close()
-	check := func(_ any, callErr error) { err = cmp.Or(err, callErr) }
-	for _, name := range []string{"root", user} {
-		check(client.RoleAdd(t.ctx, name))
-		check(client.UserAdd(t.ctx, name, name))
-		check(client.UserGrantRole(t.ctx, name, name))
+	if err := cmp.Or(t.addUser(client, "root"), t.addUser(client, user)); err != nil {
+		return err
 	}
-	readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
-	check(client.RoleGrantPermission(t.ctx, user, "/", clientv3.GetPrefixRangeEnd("/"), readWrite))
-	check(client.AuthEnable(t.ctx))
+	_, err = client.AuthEnable(t.ctx)
 	t.user = user
 	// A follower of etcd refuses logins until it has applied the change.
 	sleep(t.ctx, 500*time.Millisecond)
+	return err
+}
+
+// addUser adds a user who may read and write below "/". Its password and role equal its name.
+func (t *trial) addUser(client *clientv3.Client, name string) (err error) {
+	check := func(_ any, callErr error) { err = cmp.Or(err, callErr) }
+	check(client.RoleAdd(t.ctx, name))
+	check(client.UserAdd(t.ctx, name, name))
+	check(client.UserGrantRole(t.ctx, name, name))
+	if name != "root" {
+		readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
+		check(client.RoleGrantPermission(t.ctx, name, "/", clientv3.GetPrefixRangeEnd("/"), readWrite))
+	}
 	return err
 }

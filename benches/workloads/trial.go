@@ -179,11 +179,15 @@ func (t *trial) reconnect() {
 
 // connect returns a client whose connection has served a call.
 func (t *trial) connect(url string) (*clientv3.Client, error) {
+	return t.connectAs(t.user, []string{url})
+}
+
+func (t *trial) connectAs(user string, urls []string) (*clientv3.Client, error) {
 	ctx, cancel := context.WithTimeout(t.ctx, 10*time.Second)
 	defer cancel()
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{url}, Logger: zap.NewNop(), DialTimeout: 10 * time.Second,
-		TLS: t.cluster.tls, Username: t.user, Password: t.user,
+		Endpoints: urls, Logger: zap.NewNop(), DialTimeout: 10 * time.Second,
+		TLS: t.cluster.tls, Username: user, Password: user,
 	})
 	if err != nil {
 		return nil, err
