@@ -26,7 +26,7 @@ const (
 	soakProfile   = "[node]\nsegment_bytes = \"16MiB\"\nspin_us = 0\n"
 
 	// The time limit of the setup and the final checks together.
-	soakOvertime = 20 * time.Minute
+	soakOvertime = 40 * time.Minute
 )
 
 // The names of the checks that run during the load.

@@ -34,7 +34,9 @@ var levels = []level{
 		open, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", s.cluster.nodes[0].process.pid()))
 		return float64(len(open))
 	}},
-	{"disk_mib", 1.2, 16, func(s *soak, _ sample) float64 { return allocatedMiB(s.cluster.nodes[0].dataDir) }},
+	{"disk_mib", 1.2, 16, func(s *soak, _ sample) float64 {
+		return allocatedMiB(s.cluster.nodes[0].dataDir)
+	}},
 	{"archive_mib", 1.2, 16, func(s *soak, _ sample) float64 { return allocatedMiB(s.archive.url) }},
 	{"p99_ms", 2, 10, func(_ *soak, writes sample) float64 { return writes.P99.Seconds() * 1e3 }},
 }
