@@ -1,10 +1,8 @@
-// The SVG chart of the ratios.
+// The chart of the README: a few rows, each with the median and the range of its pairs.
 
 package main
 
 import (
-	"cmp"
-	"errors"
 	"fmt"
 	"html"
 	"math"
@@ -13,106 +11,172 @@ import (
 	"strings"
 )
 
+type chartRow struct {
+	name, label string
+	detail      string // # stands for the size
+}
+
+// The rows are fixed, so that no run chooses its own best ones. etcd is expected to win the last.
+var chartRows = []chartRow{
+	{"80mb-create", "Creates a second", "three nodes, # objects of 4 KiB"},
+	{"80mb-update", "Updates a second", "three nodes, # objects of 4 KiB"},
+	{"80mb-get", "Gets a second", "three nodes, # objects of 4 KiB"},
+	{"light-put", "CPU time of a put", "three nodes, # puts a second"},
+	{"idle-connections", "Memory", "one node, # idle connections"},
+	{"restart-list", "CPU time of the first list", "one restarted node, # objects of 4 KiB"},
+}
+
+func chartRowNames() string {
+	var names []string
+	for _, r := range chartRows {
+		names = append(names, r.name)
+	}
+	return strings.Join(names, ",")
+}
+
 const (
-	chartWidth = 860
-	labelRight = 400
-	plotLeft   = 475
-	plotRight  = 815
-	plotTop    = 60
-	barPitch   = 22
+	chartWidth = 900
+	chartLeft  = 16
+	oursRight  = 400
+	etcdRight  = 480
+	plotLeft   = 520
+	plotRight  = 750
+	ratioLeft  = 770
+	plotTop    = 72
+	barPitch   = 44
 
-	// A bar ends at this power of ten or its inverse, so that one extreme ratio does not flatten the others.
-	exponentMax = 2
-
-	textColor = "#1f2328"
-	gridColor = "#d8dee4"
-	winColor  = "#2f7ed8"
-	lossColor = "#e0701a"
+	textColor  = "#1f2328"
+	mutedColor = "#59636e"
+	gridColor  = "#d8dee4"
+	winColor   = "#6aa7ea"
+	lossColor  = "#f0964b"
+	tieColor   = "#afb8c1"
 )
 
 type bar struct {
-	label string
-	ratio float64 // infinite if kvserver failed
-	text  string
+	label, detail string
+	ours, etcd    string    // the medians
+	advantages    []float64 // of each pair; above 1 if distribKV wins
 }
 
-func (b bar) exponent() float64 {
-	return max(-exponentMax, min(exponentMax, math.Log10(b.ratio)))
+func (b bar) color() string {
+	switch {
+	case slices.Min(b.advantages) > 1:
+		return winColor
+	case slices.Max(b.advantages) < 1:
+		return lossColor
+	default:
+		return tieColor
+	}
 }
 
-// chartBars returns the largest size of each row that ran on both servers, best ratio first.
-func chartBars(lines []comparison) []bar {
-	var bars []bar
-	seen := map[string]bool{}
-	for _, c := range slices.Backward(lines) {
-		if seen[c.row.name] || c.against != etcdName || len(c.ours) == 0 {
-			continue
-		}
-		if c.row.cost == costNone || c.row.cost.isHigherBetter() {
-			continue
-		}
-		seen[c.row.name] = true
-		label := fmt.Sprintf("%s (%s)", c.row.titleAt(c.size), c.row.cost)
-		if ratios := c.ratios(); len(ratios) > 0 {
-			bars = append(bars, bar{label, median(ratios), formatNumber(median(ratios))})
-		} else if c.ours[0].Failure != "" {
-			bars = append(bars, bar{label, math.Inf(1), "failed"})
+// chartBar fails unless all runs of the row have succeeded, because a range must not hide a failure.
+func chartBar(r chartRow, lines []comparison) (bar, error) {
+	at := slices.IndexFunc(lines, func(c comparison) bool {
+		return c.row.name == r.name && c.against == etcdName
+	})
+	if at < 0 {
+		return bar{}, fmt.Errorf("no chart: %s has not run on etcd", r.name)
+	}
+	c := lines[at]
+	ratios, by := c.ratios(), c.row.cost
+	if len(ratios) < 2 || len(ratios) < max(len(c.ours), len(c.other)) {
+		return bar{}, fmt.Errorf("no chart: %s needs --pairs 2 or more, without a failure", r.name)
+	}
+	if !by.isHigherBetter() {
+		for i := range ratios {
+			ratios[i] = 1 / ratios[i]
 		}
 	}
-	slices.SortStableFunc(bars, func(a, b bar) int { return cmp.Compare(a.ratio, b.ratio) })
-	return bars
+	typical := func(runs results) string {
+		var figures []float64
+		for _, run := range runs {
+			figures = append(figures, by.of(run.sample))
+		}
+		return by.format(median(figures))
+	}
+	detail := strings.ReplaceAll(r.detail, "#", formatCount(c.size))
+	return bar{r.label, detail, typical(c.ours), typical(c.other), ratios}, nil
 }
 
-// writeChart draws on a white card, which is legible on light and dark pages.
 func writeChart(file string, lines []comparison) error {
-	bars := chartBars(lines)
-	if len(bars) == 0 {
-		return errors.New("no chart: no row has a cost on both servers")
+	var bars []bar
+	for _, r := range chartRows {
+		b, err := chartBar(r, lines)
+		if err != nil {
+			return err
+		}
+		bars = append(bars, b)
 	}
-	low := min(-1, math.Floor(bars[0].exponent()))
-	high := max(0.3, bars[len(bars)-1].exponent())
-	x := func(exponent float64) int { return plotLeft + int((exponent-low)/(high-low)*(plotRight-plotLeft)) }
+	return os.WriteFile(file, []byte(drawChart(bars)), 0o644)
+}
+
+// drawChart draws on a white card, which is legible on light and dark pages. The scale is logarithmic.
+func drawChart(bars []bar) string {
+	low, high := -1.0, 1.0
+	for _, b := range bars {
+		low = min(low, math.Floor(math.Log2(slices.Min(b.advantages))))
+		high = max(high, math.Ceil(math.Log2(slices.Max(b.advantages))))
+	}
+	x := func(ratio float64) int {
+		return plotLeft + int((math.Log2(ratio)-low)/(high-low)*(plotRight-plotLeft))
+	}
 	bottom := plotTop + len(bars)*barPitch
 
 	var svg canvas
 	fmt.Fprintf(&svg, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" `+
 		`viewBox="0 0 %[1]d %[2]d" font-family="Helvetica, Arial, sans-serif" font-size="13">`+"\n",
-		chartWidth, bottom+16)
-	svg.rect(0, 0, chartWidth, bottom+16, "#ffffff")
-	svg.text(chartWidth/2, 24, "middle", "Cost of distribKV relative to etcd (log scale, lower is better)")
+		chartWidth, bottom+40)
+	svg.rect(0, 0, chartWidth, bottom+40, "#ffffff")
+	svg.text(chartLeft, 30, `font-size="17" font-weight="bold"`, textColor, "distribKV compared with etcd")
+	svg.text(oursRight, plotTop-8, alignEnd, mutedColor, oursName)
+	svg.text(etcdRight, plotTop-8, alignEnd, mutedColor, etcdName)
+	svg.text(plotLeft, plotTop-30, alignStart, mutedColor, "Advantage of distribKV (right is better)")
+	svg.text(ratioLeft, plotTop-8, alignStart, mutedColor, "median (range)")
 	for exponent := low; exponent <= high; exponent++ {
-		label := fmt.Sprint(math.Pow10(int(exponent)))
-		if exponent == 0 {
-			label = "etcd = 1"
-		}
-		svg.rect(x(exponent), plotTop, 1, bottom-plotTop, gridColor)
-		svg.text(x(exponent), plotTop-8, "middle", label)
+		ratio := math.Exp2(exponent)
+		svg.rect(x(ratio), plotTop, 1, bottom-plotTop, gridColor)
+		svg.text(x(ratio), plotTop-8, alignMiddle, mutedColor, fmt.Sprint(ratio, "×"))
 	}
 	for i, b := range bars {
-		top := plotTop + i*barPitch + 4
-		end := x(b.exponent())
-		svg.text(labelRight, top+12, "end", b.label)
-		if b.ratio <= 1 {
-			svg.rect(end, top, x(0)-end, 14, winColor)
-			svg.text(end-5, top+12, "end", b.text)
-		} else {
-			svg.rect(x(0), top, end-x(0), 14, lossColor)
-			svg.text(end+5, top+12, "start", b.text)
-		}
+		svg.bar(b, plotTop+i*barPitch+barPitch/2, x)
 	}
-	svg.rect(x(0), plotTop, 1, bottom-plotTop, textColor)
-	return os.WriteFile(file, []byte(svg.String()+"</svg>\n"), 0o644)
+	svg.rect(x(1), plotTop, 1, bottom-plotTop, textColor)
+	svg.text(chartLeft, bottom+24, alignStart, mutedColor, fmt.Sprintf(
+		"Medians and ranges of %d pairs of runs on fresh servers. A gray bar has a range that includes 1.",
+		len(bars[0].advantages)))
+	return svg.String() + "</svg>\n"
 }
+
+const (
+	alignStart  = `text-anchor="start"`
+	alignMiddle = `text-anchor="middle"`
+	alignEnd    = `text-anchor="end"`
+)
 
 type canvas struct {
 	strings.Builder
+}
+
+// bar draws one row around the height y.
+func (c *canvas) bar(b bar, y int, x func(float64) int) {
+	c.text(chartLeft, y-3, `font-weight="bold"`, textColor, b.label)
+	c.text(chartLeft, y+13, `font-size="12"`, mutedColor, b.detail)
+	c.text(oursRight, y+4, alignEnd, textColor, b.ours)
+	c.text(etcdRight, y+4, alignEnd, textColor, b.etcd)
+	c.text(ratioLeft, y+4, alignStart, textColor, formatSpread(b.advantages, formatRatio))
+	end, least, most := x(median(b.advantages)), x(slices.Min(b.advantages)), x(slices.Max(b.advantages))
+	c.rect(min(end, x(1)), y-10, max(end, x(1))-min(end, x(1)), 21, b.color())
+	c.rect(least, y, most-least, 1, textColor)
+	c.rect(least, y-4, 1, 9, textColor)
+	c.rect(most, y-4, 1, 9, textColor)
 }
 
 func (c *canvas) rect(x, y, width, height int, color string) {
 	fmt.Fprintf(c, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n", x, y, width, height, color)
 }
 
-func (c *canvas) text(x, y int, anchor, text string) {
-	fmt.Fprintf(c, `<text x="%d" y="%d" text-anchor="%s" fill="%s">%s</text>`+"\n",
-		x, y, anchor, textColor, html.EscapeString(text))
+func (c *canvas) text(x, y int, attributes, color, text string) {
+	fmt.Fprintf(c, `<text x="%d" y="%d" %s fill="%s">%s</text>`+"\n",
+		x, y, attributes, color, html.EscapeString(text))
 }

@@ -4,7 +4,7 @@
 //	go run . --kvserver PATH --baseline PATH --pairs 5    # compare two versions
 //	go run . --etcd PATH --json etcd.json                 # save etcd's half
 //	go run . --kvserver PATH --rows 'queue-*' etcd.json   # compare some rows with it
-//	go run . --chart ratios.svg etcd.json ours.json       # report without a run
+//	go run . etcd.json ours.json                          # report without a run
 //	go run . --kvserver PATH --soak 2h                    # look for lost writes and leaks
 //
 // A scenario starts fresh servers, loads data, and runs its rows on them. Each row checks its answers. The

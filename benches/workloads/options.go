@@ -65,7 +65,8 @@ func parseOptions() (*options, error) {
 	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server, with fresh clusters")
 	flag.BoolVar(&o.list, "list", false, "list all rows with their sets")
 	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
-	flag.StringVar(&o.chartFile, "chart", "", "draw the ratios in this SVG `file`")
+	flag.StringVar(&o.chartFile, "chart", "",
+		"run the rows of the README's chart, and draw it in this SVG `file`")
 	flag.StringVar(&o.during, "during", "",
 		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
 	flag.DurationVar(&o.duration, "duration", time.Second, "a row runs for a fixed multiple of this time")
@@ -101,6 +102,15 @@ func parseOptions() (*options, error) {
 	}
 	if o.pairs < 1 || !(o.scale > 0 && o.scale <= 1) {
 		return nil, errors.New("--pairs and --scale must be positive, and --scale at most 1")
+	}
+	if o.chartFile != "" {
+		if o.rows != ordinarySet || o.size == "small" {
+			return nil, errors.New("--chart has its own rows and sizes: omit --rows and --size")
+		}
+		if o.pairs < 2 && len(o.savedFiles) == 0 {
+			return nil, errors.New("--chart shows ranges, so it needs --pairs 2 or more")
+		}
+		o.rows, o.size = chartRowNames(), "large"
 	}
 	if o.soak < 0 || o.soakRate < 1 || o.soakKillInterval < 10*time.Second || o.soak > 0 && *kvserver == "" {
 		return nil, errors.New("--soak needs --kvserver, a positive time and rate, and 10s between kills")

@@ -20,6 +20,8 @@ const (
 )
 
 var largeScenarios = []scenario{
+	// This one is short enough for the repeated runs of the chart.
+	phaseScenario("80mb", objectBytes, 50, scenario{size: 20_000, followers: 2}),
 	phaseScenario("1gb", objectBytes, 50, scenario{size: 250_000, followers: 2}),
 	phaseScenario("random", objectBytes, 100, scenario{size: 250_000, followers: 2}),
 	phaseScenario("4gb", objectBytes, 50, scenario{size: 1_000_000}),
@@ -52,8 +54,13 @@ func phaseScenario(prefix string, valueBytes, incompressiblePercent int, s scena
 	phase := func(flags string, multiple int) func(*trial) (sample, error) {
 		return loadRow(kubernetes+values+" --phases "+flags, multiple)
 	}
+	// The updates of a gigabyte need time to meet its merges.
+	updateSpans := 42
+	if s.size*valueBytes < 1e9 {
+		updateSpans = 8
+	}
 	update := func(t *trial) (sample, error) {
-		s, err := phase("update", 42)(t)
+		s, err := phase("update", updateSpans)(t)
 		written := float64(s.Bytes) / float64(objectKeyBytes+valueBytes)
 		s.Note += fmt.Sprintf(", %s bytes written for each updated", formatNumber(written))
 		return s, err
