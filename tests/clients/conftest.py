@@ -1,5 +1,6 @@
 """Fixtures: one node with two proxies before it, and clients of all three."""
 
+import shutil
 import signal
 import tempfile
 from pathlib import Path
@@ -8,7 +9,8 @@ import grpc
 import pytest
 from distribkv.v1 import kv_pb2_grpc
 
-from processes import HAProxy, Nginx, Node
+from fleet import NativeNode, Node, Store
+from proxies import HAProxy, Nginx
 
 REASON_CHARS_MAX = 300
 
@@ -44,9 +46,23 @@ def directory(request):
 
 
 @pytest.fixture(scope="session")
-def node(request, directory):
+def kvserver(request):
+    """Two cores, so that calls are forwarded between cores on every machine."""
+    program = Path(request.config.getoption("--kvserver"))
+    return Store(program, ["--cores=2", "--no-pin"], ready_line="kvserver ready")
+
+
+def control(name, directory):
+    """A real etcd of one member. It elects itself within 0.1 s and hashes passwords fast."""
+    flags = ["--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"]
+    etcd = Store(Path(shutil.which("etcd")), flags, ready_line="serving client traffic")
+    return Node(name, etcd, directory)
+
+
+@pytest.fixture(scope="session")
+def node(kvserver, directory):
     """The one node of the run, shared by all cases."""
-    yield from started(Node(request.config.getoption("--kvserver"), directory))
+    yield from started(NativeNode("node", kvserver, directory))
 
 
 @pytest.fixture(scope="session")
@@ -60,11 +76,9 @@ def nginx(node, directory):
 
 
 def started(process):
-    try:
+    with process:
         process.start()
         yield process
-    finally:
-        process.stop()
 
 
 @pytest.fixture(params=["direct", "haproxy", "nginx"])

@@ -3,12 +3,12 @@
 import json
 import socket
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from processes import Process, free_port
+from processes import SHORT_PAUSE, Process, free_port, succeeded, wait_for
+from proxies import Proxy
 
 SECONDS = 120
 # The exit statuses of kvctl.
@@ -30,7 +30,7 @@ listen etcd
 """
 
 
-class SwitchingProxy(Process):
+class SwitchingProxy(Proxy):
     """HAProxy before two clusters. It starts with the old one."""
 
     def __init__(self, directory: Path, old_ports: list[int], new_ports: list[int]) -> None:
@@ -56,9 +56,7 @@ class SwitchingProxy(Process):
         assert not self.send(*(f"enable server etcd/{name}" for name in self.new))
         cuts = (f"disable server etcd/{name}; shutdown sessions server etcd/{name}" for name in self.old)
         assert not self.send(*cuts)
-        deadline = time.monotonic() + SECONDS
-        while (states := self.old_states()) != {("0", "MAINT")}:
-            assert time.monotonic() < deadline, states
+        wait_for("no old connections", self.old_states, lambda it: it == {("0", "MAINT")}, pause=0)
 
     def old_states(self) -> set[tuple[str, str]]:
         """The number of connections and the status of the old servers."""
@@ -68,6 +66,9 @@ class SwitchingProxy(Process):
 
 class Mirror(Process):
     """The process is `kvctl mirror run`. `target` and `source` are the arguments that reach each side."""
+
+    ready_line = "following the source"
+    ready_pause = SHORT_PAUSE
 
     def __init__(self, kvserver: Path, directory: Path, target: list[str], source: list[str]) -> None:
         super().__init__("mirror", directory)
@@ -101,23 +102,12 @@ class Mirror(Process):
 
     def wait_for(self, subject: str, condition: Callable[[Any], bool]) -> Any:
         """Returns the first status that meets `condition`, while `run` is running."""
-        deadline = time.monotonic() + SECONDS
-        while not condition(status := self.status()):
-            assert self.is_running(), f"mirror run has ended: {self.log.read_text()}"
-            assert time.monotonic() < deadline, f"waited for {subject}: {status}\n{self.log.read_text()}"
-            time.sleep(0.05)
-        return status
+        return wait_for(subject, self.status, condition, pause=0.05, process=self)
 
     def reach(self, revision: int) -> Any:
         return self.wait_for(
             f"revision {revision}", lambda it: it["stage"] == "following" and it["revision"] >= revision
         )
-
-    def is_ready(self) -> bool:
-        return "following the source" in self.log.read_text()
-
-    def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
 
     def exit_status(self) -> int:
         assert self.process, "the process has not been started"
@@ -125,13 +115,15 @@ class Mirror(Process):
 
     def fence(self) -> int:
         """Returns the final revision. The mirror may lack the newest keys or users at first."""
-        deadline = time.monotonic() + SECONDS
-        while True:
-            done = self.attempt("fence", *self.source, "--yes", "--output=json", "--timeout=60s")
-            if done.returncode == 0:
-                return int(json.loads(done.stdout)["revision"])
+
+        def is_fenced(done: subprocess.CompletedProcess[str]) -> bool:
             is_early = "the mirror lags" in done.stderr or "users have changed" in done.stderr
-            assert is_early and time.monotonic() < deadline, done.stderr
+            assert succeeded(done) or is_early, done.stderr
+            return succeeded(done)
+
+        arguments = ["fence", *self.source, "--yes", "--output=json", "--timeout=60s"]
+        done = wait_for("the fence", lambda: self.attempt(*arguments), is_fenced, pause=0)
+        return int(json.loads(done.stdout)["revision"])
 
     def promote(self, *flags: str) -> None:
         assert self.call("promote", *self.source, *flags)["result"] == "promoted"

@@ -1,194 +1,193 @@
-"""The node under test and the proxies before it. Each process ends by its process id."""
+"""Commands, waits and processes for the tests in Python. A process ends by its process id."""
 
+import http.client
 import random
 import signal
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from http.client import HTTPConnection
+from itertools import cycle
 from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
-READY_SECONDS = 30
+if TYPE_CHECKING:
+    from typing import Self
+
+COMMAND_SECONDS = 120
+WAIT_SECONDS = 180
 STOP_SECONDS = 20
+REQUEST_SECONDS = 10
+# The pause between two observations that are cheap.
+SHORT_PAUSE = 0.02
+REPORT_CHARS_MAX = 4000
+# These lie below the ephemeral range, so that no client takes a port while its server restarts.
+PORTS = cycle(random.sample(range(20000, 32000), 12000))
 
-HAPROXY = """
-defaults
-  mode http
-  timeout connect 10s
-  timeout client 60s
-  timeout server 60s
-frontend clients
-  bind 127.0.0.1:{port}
-  default_backend node
-backend node
-  server node 127.0.0.1:{node_port} {protocol}
-"""
+T = TypeVar("T")
 
-TRAEFIK = """
-http:
-  routers:
-    node: {{rule: "PathPrefix(`/`)", service: node}}
-  services:
-    node: {{loadBalancer: {{servers: [{{url: "{url}"}}]}}}}
-"""
 
-# By default nginx refuses requests beyond 1 MiB, which includes those with the largest values.
-# `user` is for runs as root only; otherwise nginx ignores it.
-NGINX = """
-daemon off;
-master_process off;
-user root root;
-pid {directory}/nginx.pid;
-events {{ worker_connections 4096; }}
-http {{
-  access_log off;
-  client_body_temp_path {directory}/body;
-  proxy_temp_path {directory}/proxy;
-  fastcgi_temp_path {directory}/fastcgi;
-  uwsgi_temp_path {directory}/uwsgi;
-  scgi_temp_path {directory}/scgi;
-  client_max_body_size 8m;
-  server {{
-    listen 127.0.0.1:{port} http2;
-    location / {{ grpc_pass grpc://127.0.0.1:{node_port}; }}
-  }}
-}}
-"""
+def attempt(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
+
+
+def run(*command: str | Path) -> str:
+    """Runs a program that has to succeed, and returns its output."""
+    done = attempt(*command)
+    assert done.returncode == 0, f"{' '.join(map(str, command))}\n{done.stderr}{done.stdout}"
+    return done.stdout
+
+
+def succeeded(done: subprocess.CompletedProcess[str]) -> bool:
+    return done.returncode == 0
+
+
+def wait_for(
+    subject: str,
+    observe: Callable[[], T | None],
+    accept: Callable[[T], object] = bool,
+    *,
+    pause: float = 0.5,
+    process: "Process | None" = None,
+) -> T:
+    """Returns the first observation other than None that `accept` finds true.
+
+    It fails after `WAIT_SECONDS` or when `process` has ended, and reports the last observation and the log.
+    """
+    deadline = time.monotonic() + WAIT_SECONDS
+    while True:
+        # The observation comes second, so that it includes the last output of the process.
+        has_ended = process is not None and not process.is_running()
+        seen = observe()
+        if seen is not None and accept(seen):
+            return seen
+        if has_ended or time.monotonic() > deadline:
+            cause = "the process ended while waiting" if has_ended else f"waited {WAIT_SECONDS} s"
+            lines = [f"{cause} for {subject}; last observation: {str(seen)[-REPORT_CHARS_MAX:]}"]
+            if process and (log := process.output()) != seen:
+                lines.append(f"{process.log.name}: {log[-REPORT_CHARS_MAX:]}")
+            raise AssertionError("\n".join(lines))
+        time.sleep(pause)
+
+
+def get(port: int, path: str, host: str = "127.0.0.1") -> str | None:
+    """Returns the body of an answer with status 200."""
+    connection = http.client.HTTPConnection(host, port, timeout=REQUEST_SECONDS)
+    with closing(connection), suppress(OSError, http.client.HTTPException):
+        connection.request("GET", path)
+        answer = connection.getresponse()
+        return answer.read().decode() if answer.status == 200 else None
+    return None
+
+
+def with_mounts(mounts: dict[str, Path], *command: str) -> list[str]:
+    """Returns a command line that sees its own files at the paths in the keys of `mounts`."""
+    script = 'mount --bind "$1" "$2" && shift 2 && ' * len(mounts) + 'exec "$@"'
+    paths = [path for target, source in mounts.items() for path in [str(source), target]]
+    return ["unshare", "--mount", "sh", "-c", script, "sh", *paths, *command]
 
 
 class Process:
-    """A server program that listens on a free port of the loopback address and logs to a file."""
+    """A program with a port and a log. It is ready when it logs `ready_line` or answers `ready_path`."""
 
-    def __init__(self, name: str, directory: Path) -> None:
+    ready_line = ""
+    ready_pause = 0.2
+
+    def __init__(self, name: str, directory: Path, ready_path: str = "/readyz") -> None:
+        self.name = name
+        self.host = "127.0.0.1"
         self.port = free_port()
+        self.ready_path = ready_path
         self.log = directory / f"{name}.log"
         self.command: list[str] = []
         self.environment: dict[str, str] | None = None
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
-        self.launch()
-        self.wait_until_ready()
+    @property
+    def address(self) -> str:
+        return f"127.0.0.1:{self.port}"
 
     def launch(self) -> None:
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(self.command, stdout=log, stderr=log, env=self.environment)
 
-    def wait_until_ready(self, seconds: float = READY_SECONDS) -> None:
-        assert self.process, "the process has not been started"
-        deadline = time.monotonic() + seconds
-        while not self.is_ready():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"{self.command[0]} did not start:\n{self.log.read_text()}")
-            time.sleep(0.02)
+    def start(self) -> None:
+        start_all([self])
+
+    def restart(self) -> None:
+        self.stop()
+        self.start()
+
+    def output(self) -> str:
+        return self.log.read_text(errors="replace")
+
+    def is_running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
 
     def is_ready(self) -> bool:
-        with socket.socket() as client:
-            return client.connect_ex(("127.0.0.1", self.port)) == 0
+        if self.ready_line:
+            return self.ready_line in self.output()
+        return get(self.port, self.ready_path, self.host) is not None
 
-    @property
-    def address(self) -> str:
-        return f"127.0.0.1:{self.port}"
+    def wait_until_ready(self) -> None:
+        wait_for(f"the start of {self.name}", self.is_ready, pause=self.ready_pause, process=self)
+
+    def wait_for_log(self, text: str) -> None:
+        wait_for(repr(text), self.output, lambda log: text in log, pause=self.ready_pause, process=self)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Suspends the process: requests pile up, and it gets them all at once."""
         assert self.process, "the process has not been started"
+        pid = self.process.pid
         self.process.send_signal(signal.SIGSTOP)
         try:
             # A thread stops when it is next scheduled, and the others answer until then.
-            deadline = time.monotonic() + STOP_SECONDS
-            while not is_stopped(self.process.pid):
-                assert time.monotonic() < deadline, "the process does not stop"
-                time.sleep(0.001)
+            wait_for(f"the pause of {self.name}", lambda: is_stopped(pid), pause=0.001)
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         """Sends SIGTERM, and SIGKILL if the process does not end."""
-        if self.process is None:
-            return
-        self.process.terminate()
-        try:
-            self.process.wait(STOP_SECONDS)
-        except subprocess.TimeoutExpired:
+        if self.process:
+            self.process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(STOP_SECONDS)
+            self.kill()
+
+    def kill(self) -> None:
+        if self.process:
             self.process.kill()
             self.process.wait()
 
+    def __enter__(self) -> "Self":
+        return self
 
-class Node(Process):
-    """A cluster of one node. Two cores, so that calls are forwarded between cores on every machine."""
-
-    def __init__(self, kvserver: str, directory: Path) -> None:
-        super().__init__("node", directory)
-        self.command = [kvserver, "--id", "1", "--peers", self.address]
-        self.command += ["--data-dir", str(directory / "data"), "--cores", "2", "--no-pin"]
-
-    def is_ready(self) -> bool:
-        return "kvserver ready" in self.log.read_text()
+    def __exit__(self, *_exception: object) -> None:
+        self.stop()
 
 
-class Etcd(Process):
-    """A real etcd of one member, as a control. It elects itself within 0.1 s and hashes passwords fast."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__("etcd", directory)
-        clients, peers = f"http://{self.address}", f"http://127.0.0.1:{free_port()}"
-        self.command = ["etcd", f"--data-dir={directory / 'data'}", f"--initial-cluster=default={peers}"]
-        self.command += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
-        self.command += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
-        self.command += ["--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"]
-
-    def is_ready(self) -> bool:
-        return "serving client traffic" in self.log.read_text()
+def start_all(processes: Sequence[Process]) -> None:
+    """Launches all before it waits, because a member is ready only with a quorum."""
+    for process in processes:
+        process.launch()
+    for process in processes:
+        process.wait_until_ready()
 
 
-class HAProxy(Process):
-    def __init__(self, directory: Path, node_port: int, protocol: str = "proto h2") -> None:
-        super().__init__("haproxy", directory)
-        config = directory / "haproxy.cfg"
-        config.write_text(HAPROXY.format(port=self.port, node_port=node_port, protocol=protocol))
-        self.command = ["haproxy", "-db", "-f", str(config)]
-
-
-class Traefik(Process):
-    def __init__(self, directory: Path, url: str) -> None:
-        super().__init__("traefik", directory)
-        config = directory / "routes.yml"
-        config.write_text(TRAEFIK.format(url=url))
-        self.command = ["traefik", f"--entrypoints.clients.address={self.address}"]
-        self.command += [f"--providers.file.filename={config}", "--serverstransport.insecureskipverify"]
-        self.command += ["--global.checknewversion=false", "--global.sendanonymoususage=false"]
-
-    def is_ready(self) -> bool:
-        """It listens before it has read its routes."""
-        with suppress(OSError), closing(HTTPConnection(self.address, timeout=READY_SECONDS)) as client:
-            client.request("GET", "/version")
-            return client.getresponse().status == 200
-        return False
-
-
-class Nginx(Process):
-    def __init__(self, directory: Path, node_port: int) -> None:
-        super().__init__("nginx", directory)
-        config = directory / "nginx.conf"
-        config.write_text(NGINX.format(port=self.port, node_port=node_port, directory=directory))
-        self.command = ["nginx", "-e", "stderr", "-p", str(directory), "-c", str(config)]
+def kill_all(processes: Sequence[Process]) -> None:
+    for process in processes:
+        process.kill()
 
 
 def free_port() -> int:
-    """A free port below the ephemeral range, so that no client takes it while its server restarts."""
+    """A port is repeated only after all others, so servers that have not started yet get different ones."""
     while True:
-        port = random.randrange(20000, 32000)
-        with socket.socket() as server:
-            try:
-                server.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
+        with socket.socket() as server, suppress(OSError):
+            server.bind(("127.0.0.1", port := next(PORTS)))
+            return port
 
 
 def is_stopped(pid: int) -> bool:

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from aetcd import rpc
 
-from processes import Node
+from fleet import NativeNode
 
 SECONDS = 60
 MIB = 1 << 20
@@ -26,14 +26,13 @@ def stack():
 
 
 @pytest.fixture
-def start(request, directory, stack):
+def start(kvserver, directory, stack):
     """Starts a node for one case. With 256 MiB it has the lowest limits of bytes in flight."""
 
-    def start(memory_bytes, *flags):
+    def start(memory_bytes, *flags, **variables):
         own = Path(stack.enter_context(TemporaryDirectory(dir=directory)))
-        node = Node(request.config.getoption("--kvserver"), own)
-        node.command += [f"--memory-bytes={memory_bytes}", *flags]
-        stack.callback(node.stop)
+        node = stack.enter_context(NativeNode("node", kvserver, own))
+        node.flags, node.variables = [f"--memory-bytes={memory_bytes}", *flags], variables
         node.start()
         return node
 
@@ -118,10 +117,10 @@ def test_unread_cancelled_watches_block_no_put(start, stack, memory_mib, streams
 
 @pytest.mark.parametrize("io", ["auto", "epoll"])
 @pytest.mark.parametrize("has_tls, kib_max", [(False, 20), (True, 32)], ids=["plain", "tls"])
-def test_memory_of_idle_connections(start, stack, monkeypatch, record_property, io, has_tls, kib_max):
+def test_memory_of_idle_connections(start, stack, record_property, io, has_tls, kib_max):
+    flags = ["--profile=dev", f"--io={io}", *["--auto-tls"] * has_tls]
     # Huge pages or a prefaulted heap would hide the growth.
-    monkeypatch.setenv("MIMALLOC_ALLOW_THP", "0")
-    node, tls = start(1024 * MIB, "--profile=dev", f"--io={io}", *["--auto-tls"] * has_tls), None
+    node, tls = start(1024 * MIB, *flags, MIMALLOC_ALLOW_THP="0"), None
     if has_tls:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE

@@ -7,8 +7,9 @@ from pathlib import Path
 import aetcd
 import pytest
 
-from test_programs import SECONDS, run
+from processes import run
 
+SECONDS = 60
 HERE = Path(__file__).parent
 CASES = ["kv", "watch", "lease", "lock", "election", "cluster"]
 

@@ -4,10 +4,8 @@ import base64
 import json
 import queue
 import subprocess
-import tempfile
 from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 
 import etcd3gw
 import pytest
@@ -15,8 +13,9 @@ import requests
 from etcd3gw.watch import Watcher
 from tooz import coordination
 
-from processes import Etcd, Node
-from test_programs import run
+from conftest import control
+from fleet import NativeNode
+from processes import run
 
 SECONDS = 20
 PROTECTED = ["kvserver_auth", "etcd_auth"]
@@ -67,7 +66,7 @@ def encode(text):
 
 
 @pytest.fixture(scope="module")
-def gateways(request, directory):
+def gateways(request, kvserver, directory):
     """Returns the gateway of a name, and starts its server at the first use."""
     started = {}
 
@@ -77,12 +76,10 @@ def gateways(request, directory):
         if name == "kvserver":
             server = request.getfixturevalue("node")
         else:
-            own = Path(tempfile.mkdtemp(prefix=name, dir=directory))
-            kvserver = request.config.getoption("--kvserver")
-            server = Etcd(own) if name.startswith("etcd") else Node(kvserver, own)
-            stack.callback(server.stop)
-            server.start()
-        gateway = Gateway(server.port, {})
+            is_etcd = name.startswith("etcd")
+            server = control(name, directory) if is_etcd else NativeNode(name, kvserver, directory)
+            stack.enter_context(server).start()
+        gateway = Gateway(server.client_port, {})
         if name in PROTECTED:
             gateway.enable_access_control()
         return started.setdefault(name, gateway)

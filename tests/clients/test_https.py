@@ -6,15 +6,18 @@ import ssl
 import subprocess
 import tempfile
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from conftest import started
-from processes import HAProxy, Node, Traefik, free_port
+from fleet import Node
+from processes import free_port, run
+from proxies import HAProxy, Traefik
 from test_gateway import encode
-from test_programs import SECONDS, run
 
+SECONDS = 60
 CURL = ["curl", "--silent", "--show-error", "--insecure", "--no-buffer", "--noproxy", "*", f"-m{SECONDS}"]
 RANGE = ["--data", '{"key": "YQ=="}']
 # The preface of HTTP/2, and empty SETTINGS.
@@ -24,39 +27,33 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 class SecureNode(Node):
     """It has a listener of each role, and open files for about 30 connections."""
 
-    def __init__(self, kvserver, directory):
-        super().__init__(kvserver, Path(tempfile.mkdtemp(dir=directory)))
-        ports = set()
-        while len(ports) < 3:
-            ports |= {free_port()} - {self.port}
-        self.url, self.http_url, self.metrics_url, peer_url = (
-            f"https://127.0.0.1:{port}" for port in [self.port, *ports]
-        )
-        self.command = ["prlimit", "--nofile=256", kvserver, "--cores=1", "--no-pin", "--shards=1"]
-        self.command += [f"--data-dir={self.log.with_name('data')}", "--auto-tls", "--peer-auto-tls"]
-        self.command += [f"--listen-peer-urls={peer_url}", f"--initial-advertise-peer-urls={peer_url}"]
-        self.command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
-        self.command += [f"--listen-client-http-urls={self.http_url}"]
-        self.command += [f"--listen-metrics-urls={self.metrics_url}"]
+    def __init__(self, name, kvserver, directory):
+        super().__init__(name, replace(kvserver, small_flags=["--cores=1", "--no-pin"]), directory)
+        self.wrapper = ["prlimit", "--nofile=256"]
+        self.serve_clients("https")
+        self.serve_peers("https")
+        self.http_url, self.metrics_url = f"https://127.0.0.1:{free_port()}", f"https://{self.address}"
+        self.settings |= {"listen-client-http-urls": self.http_url, "listen-metrics-urls": self.metrics_url}
+        self.flags = ["--shards=1", "--auto-tls", "--peer-auto-tls"]
 
 
 @pytest.fixture(scope="module")
-def secure(request, directory):
-    yield from started(SecureNode(request.config.getoption("--kvserver"), directory))
+def secure(kvserver, directory):
+    yield from started(SecureNode("secure", kvserver, directory))
 
 
 @pytest.fixture
-def unused(request, directory):
-    yield from started(SecureNode(request.config.getoption("--kvserver"), directory))
+def unused(kvserver, directory):
+    yield from started(SecureNode("unused", kvserver, directory))
 
 
 @pytest.fixture(params=["h2", "h2,http/1.1", "traefik"])
 def proxy(request, secure, directory):
     own = Path(tempfile.mkdtemp(dir=directory))
     if request.param == "traefik":
-        yield from started(Traefik(own, secure.url))
+        yield from started(Traefik(own, secure.client_url))
     else:
-        yield from started(HAProxy(own, secure.port, f"ssl verify none alpn {request.param}"))
+        yield from started(HAProxy(own, secure.client_port, f"ssl verify none alpn {request.param}"))
 
 
 def fetch(url, *options):
@@ -90,7 +87,7 @@ def check_services(url, version, key):
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
 def test_directly(secure, version, key):
-    check_services(secure.url, version, key)
+    check_services(secure.client_url, version, key)
 
 
 def test_behind(proxy, key):
@@ -106,7 +103,7 @@ def test_roles_of_listeners(secure):
 
 
 def test_a_refused_connection_fails_a_probe(secure):
-    status, body = fetch(f"http://{secure.address}/livez", "--http2-prior-knowledge")
+    status, body = fetch(f"http://127.0.0.1:{secure.client_port}/livez", "--http2-prior-knowledge")
     assert status == "2 400" and "requires TLS" in body
 
 
@@ -116,11 +113,12 @@ def test_probes_at_the_limit_of_connections(unused):
     tls.set_alpn_protocols(["h2"])
     with ExitStack() as stack:
         while True:
-            plain = socket.create_connection(("127.0.0.1", unused.port), SECONDS)
+            plain = socket.create_connection(("127.0.0.1", unused.client_port), SECONDS)
             client = stack.enter_context(tls.wrap_socket(plain))
             if b"no more are accepted" in client.recv(1000):
                 break
             client.sendall(PREFACE)
-        assert fetch(f"{unused.url}/version")[0] == fetch(f"{unused.metrics_url}/version")[0] == "2 200"
-        assert fetch(f"{unused.url}/v3/kv/range", *RANGE)[0] == "2 503"
-        assert "no more are accepted" in grpc_headers(unused.url)
+        for url in [unused.client_url, unused.metrics_url]:
+            assert fetch(f"{url}/version")[0] == "2 200"
+        assert fetch(f"{unused.client_url}/v3/kv/range", *RANGE)[0] == "2 503"
+        assert "no more are accepted" in grpc_headers(unused.client_url)

@@ -1,16 +1,14 @@
 """Watchers of Java's jetcd whose token expires, with etcd as the control."""
 
 import subprocess
-import tempfile
 import time
-from pathlib import Path
 
 import pytest
 
-from conftest import started
-from processes import Etcd, Node
+from conftest import control, started
+from fleet import NativeNode
+from processes import wait_for
 from test_gateway import Gateway
-from test_programs import SECONDS, run
 
 TTL_SECONDS = 5
 IDLE_SECONDS = 9
@@ -20,9 +18,9 @@ class Watchers:
     """The program in `etcd_java`."""
 
     def __init__(self, installed, store):
-        self.output = store.log.with_name("jetcd.log")
+        self.output = store.log.with_suffix(".out")
         command = ["java", "-cp", f"{installed}/java:{installed}/java/*", "Watchers"]
-        command += [f"http://{store.address}", "alice", "alicepw"]
+        command += [store.client_url, "alice", "alicepw"]
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, text=True)
 
@@ -30,23 +28,21 @@ class Watchers:
         print(key, file=self.process.stdin, flush=True)
 
     def wait_for(self, text):
-        deadline = time.monotonic() + SECONDS
-        while text not in (output := self.output.read_text()):
-            assert "completed" not in output and time.monotonic() < deadline, f"no {text!r} in: {output}"
-            time.sleep(0.05)
+        read = self.output.read_text
+        assert text in wait_for(repr(text), read, lambda it: text in it or "completed" in it, pause=0.05)
 
 
 @pytest.fixture(params=["kvserver", "etcd"])
-def store(request, directory):
-    own = Path(tempfile.mkdtemp(dir=directory))
-    server = Etcd(own) if request.param == "etcd" else Node(request.config.getoption("--kvserver"), own)
-    server.command.append(f"--auth-token-ttl={TTL_SECONDS}")
+def store(request, kvserver, directory):
+    name = f"jetcd-{request.param}"
+    server = control(name, directory) if request.param == "etcd" else NativeNode(name, kvserver, directory)
+    server.settings["auth-token-ttl"] = TTL_SECONDS
     yield from started(server)
 
 
 @pytest.fixture
 def watchers(request, store):
-    Gateway(store.port, {}).enable_access_control()
+    Gateway(store.client_port, {}).enable_access_control()
     program = Watchers(request.config.getoption("--installed"), store)
     with program.process:
         yield program
@@ -55,7 +51,7 @@ def watchers(request, store):
 
 def test_watchers_outlive_their_token(store, watchers):
     def as_root(*arguments):
-        run("etcdctl", "--endpoints", store.address, "--user=root:rootpw", *arguments)
+        store.etcdctl("--user=root:rootpw", *arguments)
 
     def write(value, *keys):
         for key in keys:
@@ -69,8 +65,7 @@ def test_watchers_outlive_their_token(store, watchers):
     watchers.wait_for("etcdserver: invalid auth token")
     write("idle", "test_first", "test_second")
 
-    store.stop()
-    store.start()
+    store.restart()
     write("restarted", "test_first", "test_second")
 
     watchers.watch("later")

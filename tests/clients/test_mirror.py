@@ -1,24 +1,23 @@
 """`kvctl mirror` moves an etcd with access control to a node, while a client watches through HAProxy."""
 
 import json
-import subprocess
-import time
 from contextlib import ExitStack
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from conftest import control
+from fleet import NativeNode
 from mirrors import USAGE, Mirror, SwitchingProxy
-from processes import Etcd, Node, Process
-from test_programs import SECONDS, run
+from processes import Process, attempt, run, start_all, wait_for
 
+SECONDS = 60
 SOURCE_ROOT, TARGET_ROOT, APP = "root:old", "root:new", "app:secret"
 
 
 class Etcdctl:
-    def __init__(self, server, user):
-        self.command = ["etcdctl", f"--endpoints={server.address}", "--write-out=json"]
+    def __init__(self, port, user):
+        self.command = ["etcdctl", f"--endpoints=127.0.0.1:{port}", "--write-out=json"]
         self.command += [f"--user={user}"] if user else []
         self.command += [f"--dial-timeout={SECONDS}s", f"--command-timeout={SECONDS}s"]
 
@@ -35,8 +34,7 @@ class Etcdctl:
         return f"{self.query('lease', 'grant', '600')['ID']:x}"
 
     def refusal(self, *arguments):
-        command = [*self.command, *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
+        done = attempt(*self.command, *arguments)
         assert done.returncode != 0, done.stdout
         return done.stderr
 
@@ -48,38 +46,33 @@ class Watcher(Process):
         super().__init__("watcher", directory)
         self.command = [*client.command, "watch", "/app/", "--prefix", f"--rev={revision}"]
 
+    def revisions(self):
+        lines = self.output().split("\n")[:-1]
+        answers = [json.loads(line) for line in lines if line.startswith('{"Header"')]
+        return [event["kv"]["mod_revision"] for it in answers for event in it["Events"] or []]
+
     def revisions_up_to(self, last):
-        deadline = time.monotonic() + SECONDS
-        while True:
-            lines = self.log.read_text().split("\n")[:-1]
-            answers = [json.loads(line) for line in lines if line.startswith('{"Header"')]
-            revisions = [event["kv"]["mod_revision"] for it in answers for event in it["Events"] or []]
-            if last in revisions:
-                return revisions
-            assert self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()
-            time.sleep(0.02)
+        return wait_for(f"event {last}", self.revisions, lambda it: last in it, pause=0.02, process=self)
 
 
 @pytest.fixture
-def scene(request, directory):
+def scene(kvserver, directory):
     directory /= "mirror"
-    (directory / "source").mkdir(parents=True)
-    kvserver = request.config.getoption("--kvserver")
-    etcd, node = Etcd(directory / "source"), Node(kvserver, directory)
-    node.command.append("--bcrypt-cost=4")
-    proxy = SwitchingProxy(directory, [etcd.port], [node.port])
+    directory.mkdir()
+    etcd, node = control("source", directory), NativeNode("target", kvserver, directory)
+    node.settings["bcrypt-cost"] = 4
+    proxy = SwitchingProxy(directory, [etcd.client_port], [node.client_port])
     target = [f"--endpoints={node.address}", f"--user={TARGET_ROOT}"]
-    mirror = Mirror(Path(kvserver), directory, target, [etcd.address, f"--source-user={SOURCE_ROOT}"])
-    with ExitStack() as stack:
-        for process in [etcd, node, proxy]:
-            stack.callback(process.stop)
-            process.start()
-        stack.callback(mirror.stop)
+    source = [f"127.0.0.1:{etcd.client_port}", f"--source-user={SOURCE_ROOT}"]
+    mirror = Mirror(kvserver.program, directory, target, source)
+    with etcd, node, proxy, mirror, ExitStack() as stack:
+        start_all([etcd, node])
+        proxy.start()
         for server, root in [(etcd, SOURCE_ROOT), (node, TARGET_ROOT)]:
             for command in [f"user add {root}", "user grant-role root root", "auth enable"]:
-                Etcdctl(server, None)(*command.split())
-        old, new = Etcdctl(etcd, SOURCE_ROOT), Etcdctl(node, TARGET_ROOT)
-        app = Etcdctl(proxy, APP)
+                Etcdctl(server.client_port, None)(*command.split())
+        old, new = Etcdctl(etcd.client_port, SOURCE_ROOT), Etcdctl(node.client_port, TARGET_ROOT)
+        app = Etcdctl(proxy.port, APP)
         yield SimpleNamespace(
             directory=directory, stack=stack, proxy=proxy, mirror=mirror, old=old, new=new, app=app
         )
@@ -98,8 +91,7 @@ def test_a_protected_etcd_moves(scene):
     status = mirror.reach(base)
     assert (status["base"], status["keys"], status["leases"]) == (base, 2, 2)
 
-    watcher = Watcher(scene.directory, app, base + 1)
-    scene.stack.callback(watcher.stop)
+    watcher = scene.stack.enter_context(Watcher(scene.directory, app, base + 1))
     watcher.launch()
     leases += [old.grant(), old.grant()]
     app.put("/app/changed", f"--lease={leases[2]}")

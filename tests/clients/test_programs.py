@@ -2,19 +2,11 @@
 
 import base64
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
-SECONDS = 60
-
-
-def run(*command):
-    """Runs a program that has to succeed, and returns its output."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
-    assert done.returncode == 0, done.stderr + done.stdout
-    return done.stdout
+from processes import attempt, run
 
 
 def grpc_js(address, case, key):
@@ -47,7 +39,6 @@ def test_grpcurl(address, key):
 
 def test_grpcurl_large_metadata(node):
     """grpcurl itself refuses to send more than the node's SETTINGS allow. Its message names the limit."""
-    command = ["grpcurl", "-plaintext", "-H", f"large: {'x' * (20 << 10)}", node.address, "list"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
+    done = attempt("grpcurl", "-plaintext", "-H", f"large: {'x' * (20 << 10)}", node.address, "list")
     assert done.returncode != 0
     assert "16384" in done.stderr, done.stderr

@@ -1,5 +1,6 @@
 """The fixtures of the status page's tests. `.ci/long page` runs them."""
 
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,6 +10,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from cluster import Cluster
+from fleet import Store
 
 expect.set_options(timeout=30_000)
 
@@ -36,5 +38,7 @@ def page(browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with closing(Cluster(tmp_path)) as cluster:
+    program = Path(os.environ.get("PROGRAMS", "target/debug"), "kvserver")
+    store = Store(program, ["--profile=dev"], ready_line="kvserver ready")
+    with closing(Cluster(store, tmp_path)) as cluster:
         yield cluster

@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from cluster import Cluster, Member
+from processes import free_port
 
 MARKUP = "<img/src=x><i>text</i>"
 
@@ -37,12 +38,12 @@ def tile(page: Page, name: str) -> Locator:
 
 
 def test_the_page_leads_with_the_etcd_keyspace(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(3, "--quota-backend-bytes", str(1 << 20))
+    first = cluster.found(3, "--quota-backend-bytes", str(1 << 20))
     for number in range(9):
         first.etcd("kv/put", key=b"%d" % number, value=bytes(100_000))
     first.etcd("kv/compaction", revision=4)
     first.etcd("lease/grant", TTL=600)
-    watches = [member.etcd("watch", create_request={"key": b"0"}) for member in cluster.members]
+    watches = [member.etcd("watch", create_request={"key": b"0"}) for member in cluster.nodes]
     visit(page, first)
     expect(page.locator("#verdict strong")).to_have_text("Healthy")
     expected = {"Keys": 9, "Revision": 10, "Compacted": 4, "Watchers": len(watches), "Leases": 1}
@@ -58,7 +59,7 @@ def test_the_page_leads_with_the_etcd_keyspace(cluster: Cluster, page: Page) -> 
 
 
 def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     first.etcd("kv/range", key=b"key")
     visit(page, first)
     expect(fact(page, "Compacted")).to_have_text("never")
@@ -77,12 +78,11 @@ def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Pag
 
 
 def test_a_join_is_no_repair(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     first.kvctl("put", "key", "value")
     first.kvctl("snapshot")
     # After a restart the log begins at the snapshot, so the new member needs tables.
-    first.stop()
-    first.start()
+    first.restart()
     cluster.join("second")
     visit(page, first)
     expect(page.locator("#verdict")).to_contain_text("2 nodes up")
@@ -100,12 +100,12 @@ def test_a_join_is_no_repair(cluster: Cluster, page: Page) -> None:
 
 
 def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(3)
+    first = cluster.found(3)
     visit(page, first)
-    cluster.members[2].stop()
+    cluster.nodes[2].stop()
     expect(page.locator("#verdict strong")).to_have_text("Degraded")
     expect(page.get_by_text("6 empty groups")).to_be_visible()
-    cluster.members[1].stop()
+    cluster.nodes[1].stop()
     expect(page.locator("#groups tbody tr")).to_have_count(6)
     expect(page.locator("#keyspaces .badge")).to_have_text("no leader")
     first.stop()
@@ -113,7 +113,7 @@ def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
 
 
 def test_rates_cover_the_recent_summaries(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     summary = edit_nodes(page, first)[0]["summary"]
     summary["totals"]["distribkv_block_cache_misses_total"] = 1000
     visit(page, first)
@@ -133,7 +133,7 @@ def test_rates_cover_the_recent_summaries(cluster: Cluster, page: Page) -> None:
 
 
 def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     first.etcd("kv/put", key=b"key")
     nodes = edit_nodes(page, first)
     nodes[0]["name"] = MARKUP * 5
@@ -154,11 +154,10 @@ def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> Non
 
 
 def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     visit(page, first)
     expect(page.locator("#created")).to_be_hidden()
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     first.kvctl("keyspace", "create", "blue")
     first.kvctl("keyspace", "create", "green", "--port", str(port), "--quota", str(1 << 20))
     first.kvctl("--keyspace", "green", "put", "key", "value")
@@ -185,7 +184,7 @@ def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) ->
 
 
 def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     first.kvctl("keyspace", "create", "model")
     status = edit_status(page, first)
     keyspaces = [{**status["keyspaces"][0], "name": f"t{number:03}", "leader": 1} for number in range(1000)]
@@ -219,7 +218,7 @@ def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: 
 
 
 def test_a_mirror_shows_its_stage_and_its_lag(cluster: Cluster, page: Page) -> None:
-    first = cluster.start(1)
+    first = cluster.found(1)
     first.kvctl("keyspace", "create", "blue")
     status = edit_status(page, first)
     status["keyspaces"][0]["mirror"].update(stage=2, lag_micros=42e6)

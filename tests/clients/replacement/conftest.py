@@ -3,18 +3,20 @@
 import signal
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from certificates import Authority
-from cluster import ETCD, Cluster, Store, distribkv
-from fleet import Fleet
-from support import INSTALLED
+from fleet import Fleet, Store, set_initial_cluster
+from processes import WAIT_SECONDS
+from support import ETCD, INSTALLED, distribkv
 
 LOG_LINES_MAX = 15
 LINE_CHARS_MAX = 400
-FLEET_SECONDS_MAX = 120
+# A wait ends first, and reports its last observation.
+FLEET_SECONDS_MAX = WAIT_SECONDS + 60
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,18 +53,21 @@ def kvserver(store: Store) -> Store:
 
 
 @pytest.fixture
-def cluster(store: Store, directory: Path) -> Iterator[Cluster]:
-    """Three members that are not started yet."""
-    with Cluster(store, directory) as cluster:
+def cluster(store: Store, directory: Path) -> Iterator[Fleet]:
+    """Three members with default timeouts, not started yet."""
+    with closing(Fleet(store, directory)) as cluster:
+        cluster.settings["initial-cluster-token"] = "replacement"
+        set_initial_cluster(cluster.three())
         yield cluster
 
 
 @pytest.fixture
 def fleet(store: Store, directory: Path) -> Iterator[Fleet]:
-    """Creates nodes, and limits the time of the case."""
+    """Creates nodes with short timeouts, and limits the time of the case."""
     signal.signal(signal.SIGALRM, lambda *_: pytest.fail(f"the case took more than {FLEET_SECONDS_MAX} s"))
     signal.alarm(FLEET_SECONDS_MAX)
     fleet = Fleet(store, directory)
+    fleet.settings = {"heartbeat-interval": 50, "election-timeout": 500}
     yield fleet
     signal.alarm(0)
     fleet.close()

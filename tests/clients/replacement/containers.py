@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from processes import STOP_SECONDS
-from support import DEBIAN, attempt, get, run, wait_for
+from processes import STOP_SECONDS, attempt, get, run, wait_for
+from support import DEBIAN
 
 BRIDGE = "pods"
 # The default profile of CRI-O and Podman. It denies io_uring.

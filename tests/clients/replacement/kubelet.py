@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from containers import BRIDGE, Inputs, Pod, copy_programs
 from kubernetes import ApiServer
-from support import attempt, run
+from processes import attempt, run
 
 # The bridge exists only in the network namespace of the suite.
 SUBNET = "10.244.0"

@@ -9,13 +9,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from support import CONDA_BIN, Server, attempt, run
+from processes import Process, attempt, run
+from support import CONDA_BIN
 
 # The controller manager exits if it cannot renew its lease within the deadline, by default 10 s.
 LEADER_ELECTION = ["--leader-elect-lease-duration=5m", "--leader-elect-renew-deadline=4m"]
 
 
-class ApiServer(Server):
+class ApiServer(Process):
     def __init__(self, directory: Path, etcd_urls: list[str]) -> None:
         super().__init__("apiserver", directory)
         self.directory = directory
@@ -70,7 +71,7 @@ class ApiServer(Server):
         return attempt(*self.kubectl_command("get", "--raw=/readyz")).returncode == 0
 
 
-class ControllerManager(Server):
+class ControllerManager(Process):
     def __init__(self, directory: Path, api: ApiServer) -> None:
         super().__init__("controller-manager", directory)
         self.command = [str(CONDA_BIN / "kube-controller-manager"), f"--kubeconfig={api.kubeconfig}"]

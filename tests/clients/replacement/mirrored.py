@@ -1,13 +1,14 @@
 """An etcd and a cluster of distribKV as the two sides of a mirror."""
 
 import http.client
+from functools import partial
 from typing import Any
 
-from cluster import ETCD, ETCDS, Store, etcd_in
-from fleet import Fleet, Node, set_initial_cluster, start_all, until
+from fleet import Fleet, Node, Store, set_initial_cluster
 from gateway import Gateway
 from mirrors import Mirror
-from support import INSTALLED
+from processes import SHORT_PAUSE, start_all, wait_for
+from support import ETCD, ETCDS, INSTALLED, etcd_in
 
 SOURCES = ETCDS | {version: etcd_in(INSTALLED / f"etcd-{version}" / "bin") for version in ["3.5", "3.6"]}
 
@@ -54,7 +55,8 @@ def answer_of(gateway: Gateway, path: str, **fields: Any) -> Any:
 
 def wait_for_reads(members: list[Node]) -> None:
     """Unlike /health, this also passes with an alarm."""
-    until("reads", lambda: all(answer_of(it.gateway, "kv/range", key=b"\0") for it in members))
+    reads = [partial(answer_of, member.gateway, "kv/range", key=b"\0") for member in members]
+    wait_for("reads", lambda: [read() for read in reads], all, pause=SHORT_PAUSE)
 
 
 def leader_index(gateways: list[Gateway]) -> int:
@@ -62,4 +64,4 @@ def leader_index(gateways: list[Gateway]) -> int:
         statuses = enumerate(answer_of(gateway, "maintenance/status") for gateway in gateways)
         return [index for index, it in statuses if it and it.get("leader") == it["header"]["member_id"]]
 
-    return until("a leader", leaders)[0]
+    return wait_for("a leader", leaders, pause=SHORT_PAUSE)[0]

@@ -7,8 +7,8 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from processes import free_port
-from support import CONDA_BIN, Server, attempt, get
+from processes import Process, attempt, free_port, get
+from support import CONDA_BIN
 
 # PostgreSQL does not run as root.
 AS_NOBODY = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
@@ -16,9 +16,9 @@ AS_NOBODY = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
 TIMING = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9}
 
 
-class Patroni(Server):
+class Patroni(Process):
     def __init__(self, name: str, directory: Path, etcd3: dict[str, object]) -> None:
-        super().__init__(name, directory)
+        super().__init__(name, directory, "/health")
         self.sql_port = free_port()
         home = directory / name
         self.data = home / "data"
@@ -49,7 +49,6 @@ class Patroni(Server):
         (home / "patroni.yml").write_text(json.dumps(config))
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(home)}
         self.command = [*AS_NOBODY, "env", "--chdir", str(home), str(CONDA_BIN / "patroni"), "patroni.yml"]
-        self.ready_path = "/health"
 
     def is_primary(self) -> bool:
         return get(self.port, "/primary") is not None
@@ -62,8 +61,7 @@ class Patroni(Server):
 
     def crash(self) -> None:
         """Ends Patroni and PostgreSQL at once. The leader key stays until its lease expires."""
-        assert self.process, "the process has not been started"
-        self.process.kill()
+        self.kill()
         self.stop()
 
     def stop(self) -> None:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from containers import Pod
 from kubelet import Kubelet
-from support import INSTALLED, run, wait_for
+from processes import run, wait_for
+from support import INSTALLED
 
 CHART = Path(__file__).parents[3] / "tuning" / "chart"
 HELM = INSTALLED / "helm" / "bin" / "helm"

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from gateway import Gateway
-from support import COMMAND_SECONDS, DEBIAN, INSTALLED, Server, run, wait_for
+from processes import COMMAND_SECONDS, Process, run, wait_for
+from support import DEBIAN, INSTALLED
 
 WEED = shutil.which("weed") or str(INSTALLED / "seaweedfs" / "bin" / "weed")
 BUCKET = "s3://backups"
@@ -33,7 +34,7 @@ def new_key(path: Path) -> Path:
     return path
 
 
-class S3(Server):
+class S3(Process):
     """Has one bucket. Cases read and change its objects through the filer, which needs no signature."""
 
     def __init__(self, directory: Path) -> None:
@@ -63,8 +64,7 @@ class S3(Server):
 
     def stop(self) -> None:
         if self.process:
-            self.process.kill()
-            self.process.wait()
+            self.kill()
             for part, port in PORTS.items():
                 Path(f"/tmp/seaweedfs-{part}-grpc-{port + GRPC_PORT_OFFSET}.sock").unlink(missing_ok=True)
 
@@ -128,8 +128,10 @@ class Shell:
         assert archiver.process and archiver.process.returncode in (0, 3) and SECRET not in log, log
 
 
-class Archiver(Server):
+class Archiver(Process):
     """`port` is the metrics port."""
+
+    ready_line = "stored a snapshot"
 
     def __init__(self, shell: Shell, url: str, *flags: str) -> None:
         super().__init__("archiver", shell.directory)
@@ -137,11 +139,8 @@ class Archiver(Server):
         self.command = ["kvctl", "archive", "run", url, "--interval=500ms", *flags]
         self.command += [f"--listen-metrics={self.address}"]
 
-    def is_ready(self) -> bool:
-        return "stored a snapshot" in self.log.read_text()
-
     def wait_for_line(self, text: str) -> None:
-        wait_for(repr(text), lambda: text in self.log.read_text() or not self.is_running())
+        self.wait_for_log(text)
         assert self.is_running(), self.log.read_text()
 
     def checkpoint(self, gateway: Gateway, keyspace: str = "etcd") -> str:
@@ -151,15 +150,14 @@ class Archiver(Server):
     def wait_for_uploads(self, keyspaces: list[str], tick: Callable[[], object] = lambda: None) -> str:
         """Returns a time after all earlier writes, to which all these keyspaces can be restored."""
 
-        def end_after(time: str) -> str | None:
-            assert self.is_running(), self.log.read_text()
+        def common_end() -> str:
+            assert self.is_running(), self.output()
             tick()
             spans = [row for row in self.shell.rows(self.url) if row["kind"] == "span"]
             ends = {span["keyspace"]: span["to"] for span in sorted(spans, key=lambda span: span["to"])}
-            end: str = min(ends.get(name, "") for name in keyspaces)
-            return end if end > time else None
+            return str(min(ends.get(name, "") for name in keyspaces))
 
         now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         # The revision of the first later time may have been read before this call.
-        first = wait_for("an upload", lambda: end_after(now))
-        return wait_for("another upload", lambda: end_after(first))
+        first = wait_for(f"an upload after {now}", common_end, lambda end: end > now)
+        return wait_for(f"an upload after {first}", common_end, lambda end: end > first)

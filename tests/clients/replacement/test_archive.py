@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster import ETCD, Single
 from gateway import Gateway
+from processes import get, run, wait_for
 from s3 import BUCKET, S3, SECRET, Shell
-from support import INSTALLED, get, run, wait_for
+from support import ETCD, INSTALLED, single
 
 MIB = 1 << 20
 BLUE = Gateway(12000)
@@ -31,7 +31,7 @@ def url(directory):
 
 @pytest.fixture
 def node(kvserver, directory):
-    with Single("source", kvserver, directory) as node:
+    with single("source", kvserver, directory) as node:
         node.start()
         fill(node.gateway)
         yield node
@@ -40,7 +40,7 @@ def node(kvserver, directory):
 @pytest.fixture
 def copy(kvserver, directory):
     """A node without a data directory."""
-    with Single("copy", kvserver, directory) as node:
+    with single("copy", kvserver, directory) as node:
         yield node
 
 
@@ -66,7 +66,7 @@ def create_blue(shell):
 
 
 def restore(shell, copy, *source, code=0):
-    flags = [*copy.identity_flags(copy.data), *copy.store.small_flags]
+    flags = [*copy.identity_flags(), *copy.store.small_flags]
     return shell.run("kvserver", "restore", "--from", *source, *flags, code=code)
 
 
@@ -161,7 +161,7 @@ def test_outage_of_the_server(s3, shell, node, copy, url):
             check_refusals(shell, copy, [url], cause, (1, 3))
             archiver.wait_for_line(cause)
             assert metric(archiver, "failures_total") > 0
-            wait_for("an old point", lambda: metric(archiver, "restorable_age_seconds") > 5)
+            wait_for("an old point", lambda: metric(archiver, "restorable_age_seconds"), lambda age: age > 5)
             fill(node.gateway)
         finally:
             s3.start()
@@ -235,7 +235,7 @@ def test_retention(s3, shell, node, copy, url, revisions):
     with shell.archiver(url, "--retention=2s", "--snapshot-now") as archiver:
         fill(node.gateway)
         archiver.checkpoint(node.gateway)
-        wait_for("the deletion", lambda: old.isdisjoint(s3.objects(url)))
+        wait_for("the deletion", lambda: s3.objects(url), old.isdisjoint)
     assert [row["kind"] for row in shell.rows(url)] == ["span", "backup"]
     shell.kvctl("archive", "verify", url)
     assert "before the oldest point" in restore(shell, copy, url, f"--to-revision={revisions[0]}", code=2)
@@ -247,7 +247,7 @@ def test_etcd_reads_an_archived_snapshot(s3, shell, node, url, directory):
     with shell.archiver(url):
         snapshot.write_bytes(s3.call("GET", objects(s3, url, "snapshot")[0]))
     assert json.loads(run("etcdutl", "snapshot", "status", snapshot, "-w", "json"))["revision"] == revision
-    with Single("etcd", ETCD, directory) as etcd:
+    with single("etcd", ETCD, directory) as etcd:
         etcd.restore(snapshot)
         etcd.start()
         assert pairs(etcd.gateway) == pairs(node.gateway)

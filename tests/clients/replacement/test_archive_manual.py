@@ -8,14 +8,15 @@ import re
 import shlex
 import shutil
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from gateway import Gateway
 from kubernetes import ApiServer, ControllerManager
+from processes import Process, attempt, start_all, wait_for
 from s3 import S3, Shell
-from support import Server, attempt, wait_for
 
 TUNING = Path(__file__).parents[3] / "tuning"
 EXAMPLE_TIME = "2026-03-01T14:29:00Z"
@@ -34,7 +35,7 @@ def commands(heading, time=EXAMPLE_TIME):
     return [shlex.split(line, comments=True) for line in lines]
 
 
-class Host(Server):
+class Host(Process):
     """A node with the files and the command line of the systemd unit, below a directory of its own."""
 
     def __init__(self, number, directory):
@@ -69,8 +70,7 @@ class Host(Server):
         raise ValueError(f"unknown command: {words}")
 
     def destroy(self):
-        self.process.kill()
-        self.process.wait()
+        self.kill()
         shutil.rmtree(self.data)
 
 
@@ -80,9 +80,7 @@ def hosts(kvserver, directory):
         hosts = [stack.enter_context(Host(number, directory)) for number in [1, 2, 3]]
         for host in hosts:
             host.install(kvserver.program, [peer.address for peer in hosts])
-            host.launch()
-        for host in hosts:
-            host.wait_until_ready()
+        start_all(hosts)
         yield hosts
 
 
@@ -120,7 +118,8 @@ def create_shop(api):
 
 
 def wait_for_replicas(api, count):
-    wait_for(f"{count} pods", lambda: api.read(SHOP, "deployment/web")["status"].get("replicas") == count)
+    deployment = partial(api.read, SHOP, "deployment/web")
+    wait_for(f"{count} pods", deployment, lambda it: it["status"].get("replicas") == count)
 
 
 def shop(api):
@@ -170,8 +169,7 @@ def test_deleted_namespace_and_lost_nodes(hosts, shell, archiver, directory):
             host.destroy()
 
         controllers.stop()
-        api.process.kill()
-        api.stop()
+        api.kill()
         listed, verified = (shell.run(*command) for command in commands("List and verify"))
         assert "span" in listed and f"ok {archiver.url}/etcd/" in verified
         restore_cluster(shell, hosts, time)

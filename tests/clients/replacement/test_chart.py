@@ -7,12 +7,12 @@ import ssl
 import pytest
 import yaml
 
-from cluster import ETCD, Single
 from kubelet import Kubelet
 from kubernetes import ApiServer, ControllerManager
+from processes import attempt, get, run, wait_for, with_mounts
 from release import CHART, HELM, NAMESPACE, Release, readme_commands
 from s3 import new_key
-from support import attempt, get, run, wait_for, with_mounts
+from support import ETCD, single
 
 IMAGE = "--set=image.repository=registry.example/distribkv"
 TEMPLATE = [HELM, "template", "distribkv", CHART, f"--namespace={NAMESPACE}", IMAGE]
@@ -46,7 +46,7 @@ VARIANTS = [
 
 @pytest.fixture
 def api(directory):
-    with Single("etcd", ETCD, directory) as etcd, ApiServer(directory, [etcd.client_url]) as api:
+    with single("etcd", ETCD, directory) as etcd, ApiServer(directory, [etcd.client_url]) as api:
         etcd.start()
         api.start()
         api.kubectl("create", "namespace", NAMESPACE)
@@ -126,7 +126,7 @@ def archived(pod):
 
 
 def wait_for_snapshots(pod, count):
-    wait_for("snapshots", lambda: f"snapshots_total {count}" in (get(2382, "/metrics", pod.ip) or ""))
+    wait_for("snapshots", lambda: get(2382, "/metrics", pod.ip), lambda it: f"snapshots_total {count}" in it)
 
 
 def write_key(release):
@@ -144,7 +144,7 @@ def assert_one_cluster(release, size):
 
 
 def wait_for_line(pod, text):
-    wait_for(f"{text!r} from {pod.name}", lambda: text in pod.log.read_text())
+    wait_for(f"{text!r} from {pod.name}", pod.log.read_text, lambda log: text in log)
 
 
 def assert_refused(pod, code):
@@ -279,7 +279,7 @@ def test_defaults_then_io_uring(release, api):
     assert not has_ring(first)
     assert "etcd_server_has_leader 1" in get(2381, "/metrics", first.ip)
     budget = ["poddisruptionbudget", "distribkv", f"--namespace={NAMESPACE}"]
-    wait_for("one allowed disruption", lambda: api.read(*budget)["status"]["disruptionsAllowed"] == 1)
+    wait_for("the budget", lambda: api.read(*budget)["status"], lambda it: it["disruptionsAllowed"] == 1)
 
     release.follow("Upgrade")
     release.follow("io_uring")
@@ -347,7 +347,7 @@ def test_tls_for_a_running_cluster(release, directory):
     secret = release.run(f"{readme_commands('TLS')[0]} --dry-run=client --output=yaml")
     (directory / "secret.yaml").write_text(secret)
     release.run("kubectl replace --filename=secret.yaml")
-    wait_for("the renewed certificate", lambda: ("DNS", "renewed.example") in served_names())
+    wait_for("the renewed certificate", served_names, lambda names: ("DNS", "renewed.example") in names)
     assert not pod.exit_codes
 
 
@@ -405,7 +405,7 @@ def test_archive(release, directory):
     pod = release.archiver()
     wait_for_snapshots(pod, 1)
     pod.execute("kvctl", "--keyspace=etcd", "put", "key", "value")
-    wait_for("the upload of the key", lambda: archived(pod) == [("etcd", 2)])
+    wait_for("the upload of the key", lambda: archived(pod), lambda it: it == [("etcd", 2)])
     assert release.run(verify).startswith("ok ")
     release.run(restore)
     assert pod.execute("kvctl", "--keyspace=past", "get", "key") == "value"
@@ -433,13 +433,13 @@ def test_restore(release, directory):
     starts = pod.execute("sh", "-c", "head -qn1 /archive/monday.backup /archive/store/etcd/*/snapshot-*")
     assert starts.split() == ["age-encryption.org/v1"] * 2
     pod.execute("kvctl", "--keyspace=blue", "put", "key", "blue")
-    wait_for("the upload of the key", lambda: ("blue", 2) in archived(pod))
+    wait_for("the upload of the key", lambda: archived(pod), lambda it: ("blue", 2) in it)
     write_key(release)
     pod.execute("kvctl", "--keyspace=etcd", "put", "key", "mistake")
-    wait_for("the upload of the keys", lambda: archived(pod) == [("blue", 2), ("etcd", 3)])
+    wait_for("the upload of the keys", lambda: archived(pod), lambda it: it == [("blue", 2), ("etcd", 3)])
     (directory / "store.yaml").write_text(release.run(f"helm -n {NAMESPACE} get values distribkv -o yaml"))
     release.run(uninstall)
-    wait_for("the end of all pods", lambda: not release.kubelet.pods)
+    wait_for("the end of all pods", lambda: list(release.kubelet.pods), lambda pods: not pods)
 
     release.run(restore.replace(" --wait", ""))
     assert_refused(release.pod(0), 2)
@@ -485,7 +485,7 @@ def test_empty_volumes_found_no_cluster(release):
     assert_one_cluster(release, 3)
 
     release.run(f"helm -n {NAMESPACE} uninstall distribkv")
-    wait_for("the end of all pods", lambda: not release.kubelet.pods)
+    wait_for("the end of all pods", lambda: list(release.kubelet.pods), lambda pods: not pods)
     release.install("initialClusterState=existing")
     assert_one_cluster(release, 3)
 

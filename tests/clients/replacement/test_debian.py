@@ -6,7 +6,8 @@ import re
 import shlex
 import socket
 
-from support import DEBIAN, WAIT_SECONDS, Server, run, with_mounts
+from processes import WAIT_SECONDS, Process, run, wait_for, with_mounts
+from support import DEBIAN
 
 
 def unit_values(name):
@@ -24,15 +25,14 @@ def test_debian_unit(store, directory):
     # The package creates /var/lib/etcd.
     (directory / "lib" / "etcd").mkdir(parents=True)
 
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, Server("node", directory) as node:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, Process("node", directory) as node:
         systemd.bind(str(directory / "notify"))
         systemd.settimeout(WAIT_SECONDS)
         arguments = variables["DAEMON_ARGS"].split()
         node.command = with_mounts({"/var/lib": directory / "lib"}, str(store.program), *arguments)
         node.environment = {**variables, "PATH": os.defpath, "NOTIFY_SOCKET": systemd.getsockname()}
         node.launch()
-        while b"READY=1" not in systemd.recv(4096).splitlines():
-            pass
+        wait_for("READY=1", lambda: systemd.recv(4096).splitlines(), lambda it: b"READY=1" in it, pause=0)
         # The node serves from this message on, at etcdctl's default endpoint.
         socket.create_connection(("127.0.0.1", 2379), WAIT_SECONDS).close()
         run("etcdctl", "put", "key", "value")

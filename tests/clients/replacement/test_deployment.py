@@ -3,17 +3,16 @@
 import json
 import re
 import shutil
-import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import yaml
 
-from cluster import Single
 from kubernetes import ApiServer
+from processes import Process, attempt, get, run, start_all, wait_for, with_mounts
 from s3 import new_key
-from support import Server, attempt, get, run, wait_for, with_mounts
+from support import single
 
 HOST = Path(__file__).parents[3] / "tuning" / "host"
 MANIFEST = HOST / "statefulset.yaml"
@@ -48,13 +47,13 @@ def test_archive_unit(kvserver, directory, is_encrypted):
     key = new_key(directory / "encryption-key.txt")
     if is_encrypted:
         settings = settings.replace("#DISTRIBKV_", "DISTRIBKV_").replace("/etc/distribkv", str(directory))
-    with Single("node", kvserver, directory) as node, Server("archiver", directory, "/metrics") as archiver:
+    with single("node", kvserver, directory) as node, Process("archiver", directory, "/metrics") as archiver:
         node.start()
         settings = settings.replace("0.0.0.0:2382", archiver.address)
         script = f"{settings}\nKVCTL_ENDPOINTS={node.client_url}\nexec {keys['ExecStart']}"
         archiver.command = with_mounts(mounts, "sh", "-a", "-c", script)
         archiver.start()
-        wait_for("a snapshot", lambda: "snapshots_total 1" in (get(archiver.port, "/metrics") or ""))
+        wait_for("a snapshot", lambda: get(archiver.port, "/metrics"), lambda it: "snapshots_total 1" in it)
         names = re.compile(r"distribkv_archive_\w+")
         served = set(names.findall(get(archiver.port, "/metrics")))
         assert served == set(names.findall((HOST.parent / "metrics.md").read_text()))
@@ -73,22 +72,20 @@ def test_mirror_unit(kvserver, directory):
     assert done.returncode == 0 and "distribkv" not in done.stderr, done.stderr
 
     keys = dict(re.findall(r"^(\w+)=(.*)$", unit.read_text().replace("%i", "copy"), re.MULTILINE))
-    with Single("node", kvserver, directory) as node:
+    with single("node", kvserver, directory) as node:
         node.start()
         url = node.client_url
         run(kvctl, "--endpoints", url, "keyspace", "create", "copy")
         settings = f"{(HOST / 'mirror.env').read_text()}\nMIRROR_SOURCE={url}\nKVCTL_ENDPOINTS={url}"
         command = with_mounts(mounts, "sh", "-a", "-c", f"{settings}\nexec {keys['ExecStart']}")
         mirror = [kvctl, "--endpoints", url, "--keyspace", "copy", "mirror"]
-        runner = subprocess.Popen(command)
-        try:
-            wait_for("the load", lambda: "to switch" in run(*mirror, "status"))
+        with Process("mirror", directory) as runner:
+            runner.command = command
+            runner.launch()
+            wait_for("the load", lambda: run(*mirror, "status"), lambda it: "to switch" in it)
             run(*mirror, "fence", url, "--yes")
             run(*mirror, "promote", url)
-            assert runner.wait(timeout=60) == 0
-        finally:
-            runner.kill()
-            runner.wait()
+            assert runner.process.wait(timeout=60) == 0
         # A keyspace that is in use stops the unit.
         run(kvctl, "--endpoints", url, "keyspace", "delete", "copy", "--yes")
         run(kvctl, "--endpoints", url, "keyspace", "create", "copy")
@@ -118,7 +115,7 @@ def test_statefulset_command(store, directory):
     hosts.write_text("".join(f"{ip} {pod}.{spec['serviceName']}.store.svc\n" for pod, ip in pods.items()))
 
     with ExitStack() as stack:
-        nodes = [stack.enter_context(Server(pod, directory)) for pod in pods]
+        nodes = [stack.enter_context(Process(pod, directory)) for pod in pods]
         for node, (pod, ip) in zip(nodes, pods.items(), strict=True):
             flags = " ".join(container["args"]).replace("0.0.0.0", ip)
             flags = flags.replace("$(POD_NAME)", pod).replace("$(POD_NAMESPACE)", "store")
@@ -126,9 +123,8 @@ def test_statefulset_command(store, directory):
             mounts = {"/etc/hosts": hosts, "/var/lib": directory / pod}
             node.command = with_mounts(mounts, str(store.program), *flags.split(), *store.small_flags)
             node.host, node.port = ip, ports["metrics"]
-            node.launch()
+        start_all(nodes)
         for node in nodes:
-            node.wait_until_ready()
             for name in ["startupProbe", "livenessProbe", "readinessProbe"]:
                 probe = container[name]["httpGet"]
                 assert get(ports[probe["port"]], probe["path"], node.host) is not None, name

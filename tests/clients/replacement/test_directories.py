@@ -3,11 +3,14 @@
 import hashlib
 import os
 import shutil
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from cluster import ETCD, ETCDS, Single
-from support import Server, run
+from fleet import NativeNode
+from processes import free_port, run
+from support import ETCD, ETCDS, single
 
 ETCD_STARTS = [[], [], ["--initial-cluster-state=existing"], ["--force-new-cluster"]]
 DAMAGE_SCRIPTS = {
@@ -24,16 +27,6 @@ RESTORE_SCRIPTS = {
 }
 
 
-class Native(Single):
-    """A node with `--peers`, which keeps its state beside `member`."""
-
-    def identity_flags(self, data):
-        return ["--id=1", f"--peers={self.address}", f"--data-dir={data}"]
-
-    def listener_flags(self):
-        return [f"--listen-client-urls={self.client_url}"]
-
-
 def contents(data):
     return {path: path.is_file() and hashlib.sha256(path.read_bytes()).digest() for path in data.rglob("*")}
 
@@ -41,10 +34,11 @@ def contents(data):
 def check_that_etcd_refuses(data):
     before = contents(data)
     for store in ETCDS.values():
-        with Single("etcd", store, data.parent) as etcd:
-            etcd.data = data
+        with single("etcd", store, data.parent) as etcd:
+            etcd.settings["data-dir"] = data
             for flags in ETCD_STARTS:
-                assert "invalid database" in etcd.refusal(*flags)
+                etcd.flags = flags
+                assert "invalid database" in etcd.refusal()
     assert contents(data) == before
 
 
@@ -57,7 +51,7 @@ def fill(node):
 @pytest.mark.parametrize("script", DAMAGE_SCRIPTS.values(), ids=DAMAGE_SCRIPTS)
 def test_etcd_refuses_an_opened_directory(kvserver, directory, script):
     """A start repairs `db`. etcd would take an empty file for a new database."""
-    with Single("node", kvserver, directory) as node:
+    with single("node", kvserver, directory) as node:
         pairs = fill(node)
         node.stop()
         if script:
@@ -70,7 +64,7 @@ def test_etcd_refuses_an_opened_directory(kvserver, directory, script):
 
 
 def test_etcd_refuses_a_restored_directory(kvserver, directory):
-    with Single("source", ETCD, directory) as source, Single("node", kvserver, directory) as node:
+    with single("source", ETCD, directory) as source, single("node", kvserver, directory) as node:
         pairs = fill(source)
         node.restore(source.save())
         check_that_etcd_refuses(node.data)
@@ -81,7 +75,7 @@ def test_etcd_refuses_a_restored_directory(kvserver, directory):
 @pytest.mark.parametrize("lost", ["cluster.toml founding-a", "cluster.toml founding-b"])
 def test_a_converted_directory_needs_one_copy_of_its_founding(kvserver, directory, lost):
     """The flags of the node do not name the cluster that the conversion has founded."""
-    with Single("source", ETCD, directory) as source, Single("node", kvserver, directory) as node:
+    with single("source", ETCD, directory) as source, single("node", kvserver, directory) as node:
         pairs = fill(source)
         node.restore(source.save())
         node.start()
@@ -94,25 +88,25 @@ def test_a_converted_directory_needs_one_copy_of_its_founding(kvserver, director
 
 def test_etcd_refuses_a_directory_with_native_settings(kvserver, directory):
     """`EARLIER_KVSERVER` creates the directory, if that is set."""
-    current = str(kvserver.program.resolve())
-    with Server("node", directory) as node:
-        etcdctl = ["etcdctl", f"--endpoints={node.address}"]
-        node.command = [os.environ.get("EARLIER_KVSERVER", current), *kvserver.small_flags]
-        node.command += ["--id=1", f"--peers={node.address}", f"--data-dir={directory / 'node'}"]
+    current = kvserver.program.resolve()
+    earlier = replace(kvserver, program=Path(os.environ.get("EARLIER_KVSERVER", current)))
+    with NativeNode("node", earlier, directory) as node:
         node.start()
-        run(*etcdctl, "put", "key", "value")
+        node.etcdctl("put", "key", "value")
         node.stop()
-        shutil.rmtree(directory / "node" / "member", ignore_errors=True)
-        node.command[0] = current
+        shutil.rmtree(node.data / "member", ignore_errors=True)
+        node.store = replace(kvserver, program=current)
         node.start()
         node.stop()
-        check_that_etcd_refuses(directory / "node")
+        check_that_etcd_refuses(node.data)
         node.start()
-        assert run(*etcdctl, "get", "key").split() == ["key", "value"]
+        assert node.etcdctl("get", "key").split() == ["key", "value"]
 
 
 def check_that_second_store_is_refused(node, snapshot, script):
-    run(*ETCD.restore, snapshot, *Single.identity_flags(node, node.data.parent / "restored"))
+    url = f"http://127.0.0.1:{node.peer_port}"
+    flags = ["--name=node", f"--initial-cluster=node={url}", f"--initial-advertise-peer-urls={url}"]
+    run(*ETCD.restore, snapshot, f"--data-dir={node.data.parent / 'restored'}", *flags)
     run("env", "--chdir", node.data.parent, "sh", "-c", RESTORE_SCRIPTS[script])
     # Every start may write its process id to the lock file.
     lock = {node.data / "member" / "LOCK": None}
@@ -124,7 +118,7 @@ def check_that_second_store_is_refused(node, snapshot, script):
 
 @pytest.mark.parametrize("script", ["nested", "merged", "database"])
 def test_two_stores_in_member_are_refused(kvserver, directory, script):
-    with Single("node", kvserver, directory) as node:
+    with single("node", kvserver, directory) as node:
         fill(node)
         snapshot = node.save()
         latest = node.gateway.call("kv/put", key=b"key", value=b"later")["header"]["revision"]
@@ -137,7 +131,10 @@ def test_two_stores_in_member_are_refused(kvserver, directory, script):
 
 @pytest.mark.parametrize("script", RESTORE_SCRIPTS)
 def test_two_stores_are_refused(kvserver, directory, script):
-    with Native("node", kvserver, directory) as node:
+    """A node with `--peers` keeps its state beside `member`."""
+    with NativeNode("node", kvserver, directory) as node:
+        node.client_port = node.gateway.port = free_port()
+        node.client_url = node.settings["listen-client-urls"] = f"http://127.0.0.1:{node.client_port}"
         saved = fill(node)
         snapshot = node.save()
         node.gateway.call("kv/put", key=b"key", value=b"later")
@@ -150,7 +147,7 @@ def test_two_stores_are_refused(kvserver, directory, script):
         node.start()
         assert node.gateway.pairs() == latest
         node.stop()
-        node.data = directory / "new"
+        node.settings["data-dir"] = directory / "new"
         node.restore(snapshot)
         node.start()
         assert node.gateway.pairs() == saved

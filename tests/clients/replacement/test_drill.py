@@ -10,9 +10,9 @@ from contextlib import closing
 
 import pytest
 
-from fleet import Fleet, kill_all, set_initial_cluster, text_of, until
+from fleet import Fleet, set_initial_cluster, text_of, with_hosts
+from processes import attempt, kill_all, run, start_all, wait_for
 from s3 import BUCKET, S3, Archiver, Shell, new_key
-from support import WAIT_SECONDS, attempt, run, wait_for, with_mounts
 
 TENANTS = 20
 DOMAIN = "keyspaces.test"
@@ -28,7 +28,7 @@ class Client:
     def __init__(self, fleet, urls, certificate, login=None):
         flags = [f"--endpoints={','.join(urls)}", "--command-timeout=60s", "--dial-timeout=60s"]
         flags += certificate.etcdctl_flags() + ([f"--user={login}"] if login else [])
-        self.command = with_mounts({"/etc/hosts": fleet.hosts_file}, "etcdctl", *flags)
+        self.command = with_hosts(fleet.directory, "etcdctl", *flags)
 
     def run(self, *arguments):
         return run(*self.command, *arguments)
@@ -53,7 +53,6 @@ class Provider:
         for offset, node in enumerate(self.nodes):
             node.secure_clients(server, root)
             node.secure_peers(server)
-            node.unset("heartbeat-interval", "election-timeout")
             node.settings["keyspace-port-offset"] = offset
             # The default depends on the free disk space.
             node.settings["quota-backend-bytes"] = 1024 * MIB
@@ -63,12 +62,6 @@ class Provider:
         self.shell = Shell(fleet.store.program, s3, self.urls, fleet.directory)
         self.shell.variables |= {"KVCTL_CACERT": root.ca, "KVCTL_CERT": root.cert, "KVCTL_KEY": root.key}
         self.kvctl = self.shell.kvctl
-
-    def start(self):
-        for node in self.nodes:
-            node.launch()
-        for node in self.nodes:
-            node.wait_until_ready(WAIT_SECONDS)
 
     def settings(self):
         rows = map(json.loads, self.kvctl("keyspace", "list", "--output=json").splitlines())
@@ -152,7 +145,7 @@ def s3(directory):
 def provider(kvserver, directory, ca, s3):
     with closing(Fleet(kvserver, directory)) as fleet:
         provider = Provider(fleet, ca, s3)
-        provider.start()
+        start_all(provider.nodes)
         provider.nodes[0].enable_access_control("secret")
         provider.kvctl("cluster", "set", f"keyspace-domain={DOMAIN}")
         provider.kvctl("keyspace", "create", "cancelled")
@@ -166,7 +159,7 @@ def test_loss_of_all_nodes(provider, s3, directory):
     with Archiver(provider.shell, URL, "--all-keyspaces", key) as archiver:
         archiver.start()
         snapshots = dict.fromkeys(provider.settings(), 1)
-        wait_for("all snapshots", lambda: provider.snapshots() == snapshots)
+        wait_for("all snapshots", provider.snapshots, lambda found: found == snapshots)
         wait_for("the native keys", lambda: any(row["native_keys"] for row in provider.shell.rows(URL)))
         provider.kvctl("keyspace", "delete", "cancelled", "--yes")
         provider.operator.run("put", "app/operator", "late")
@@ -174,7 +167,7 @@ def test_loss_of_all_nodes(provider, s3, directory):
             tenant.change()
         settings, of_operator = provider.settings(), provider.operator.read()["kvs"]
         archiver.wait_for_uploads(list(settings))
-        archiver.process.kill()
+        archiver.kill()
     kill_all(provider.nodes)
     for node in provider.nodes:
         shutil.rmtree(node.data)
@@ -192,7 +185,7 @@ def test_loss_of_all_nodes(provider, s3, directory):
 
     outputs = [provider.restore(node, key) for node in provider.nodes]
     assert len({re.search(r"restored: cluster (\w+)", output)[1] for output in outputs}) == 1
-    provider.start()
+    start_all(provider.nodes)
 
     assert provider.settings() == settings and "cancelled" not in settings
     assert [settings[it.name][1] for it in tenants] == [(it.number + 1) * MIB for it in tenants]
@@ -201,4 +194,5 @@ def test_loss_of_all_nodes(provider, s3, directory):
     assert provider.operator.read()["kvs"] == of_operator
     Client(provider.fleet, provider.urls, provider.guest).assert_refused("get", "app/operator")
     assert provider.kvctl("get", "native-key").strip() == "native-value"
-    until("the quota", lambda: "space exceeded" in tenants[0].admin.error("put", "app/large", "x" * 100_000))
+    put = ["put", "app/large", "x" * 100_000]
+    wait_for("the quota", lambda: tenants[0].admin.error(*put), lambda it: "space exceeded" in it, pause=0)

@@ -7,9 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from cluster import Member
-from gateway import Gateway
-from support import Server, wait_for
+from fleet import set_initial_cluster
+from processes import Process, wait_for
 
 MIB = 1 << 20
 # The number of large values, and of the entries that a log keeps after a flush, by the source from which the
@@ -42,33 +41,33 @@ def test_reads_during_a_join(kvserver, cluster, directory, role, source):
     profile.write_text(f"{PROFILE}snapshot_keep_entries = {kept_entries}\n")
     kvserver.small_flags = [f"--profile={profile}"]
     cluster.start()
-    gateway = Gateway(cluster.members[0].client_port)
+    gateway = cluster.nodes[0].gateway
     for number in range(values):
         gateway.call("kv/put", key=b"%d" % number, value=random.Random(number).randbytes(MIB))
     gateway.call("kv/put", key=b"key")
     # After a linearizable read, a member has the key for serializable ones too.
-    for member in cluster.members:
-        Gateway(member.client_port).revision()
+    for member in cluster.nodes:
+        member.gateway.revision()
 
     with ExitStack() as stack:
-        clients = [stack.enter_context(Server(name, directory)) for name in ["linearizable", "serializable"]]
+        clients = [stack.enter_context(Process(name, directory)) for name in ["linearizable", "serializable"]]
         for client, flags in zip(clients, [[], ["-serializable"]], strict=True):
             client.command = ["autosync", f"-endpoint={cluster.client_urls[0]}", "-key=key", *flags]
             client.launch()
         wait_for("the first reads", lambda: all(reads(client) for client in clients))
 
-        new = Member("m4", directory, "http")
-        cluster.members.append(new)
-        added = gateway.call("cluster/member/add", peerURLs=[new.peer_url], isLearner=role == "learner")
+        new = cluster.node("m4")
+        added = gateway.call("cluster/member/add", peerURLs=[new.peer_urls], isLearner=role == "learner")
         new_id = added["member"]["ID"]
-        new.command = [str(kvserver.program), *cluster.identity_flags(new), *new.listener_flags()]
-        new.command += ["--initial-cluster-state=existing", *kvserver.small_flags]
+        set_initial_cluster(cluster.nodes)
+        new.settings["initial-cluster-state"] = "existing"
         started = time.monotonic()
         new.launch()
         if role == "learner":
             promote(gateway, new_id)
         new.wait_until_ready()
-        wait_for("reads from m4", lambda: all(f"ok {new_id}" in reads(client) for client in clients))
+        for client in clients:
+            client.wait_for_log(f"ok {new_id}\n")
         seconds = time.monotonic() - started
 
     for client in clients:
@@ -86,4 +85,5 @@ def promote(gateway, member_id):
         return next(member.get("name") for member in members if member["ID"] == member_id)
 
     wait_for("the learner's name", name)
-    wait_for("the promotion", lambda: "code" not in gateway.attempt("cluster/member/promote", ID=member_id))
+    path = "cluster/member/promote"
+    wait_for("the promotion", lambda: gateway.attempt(path, ID=member_id), lambda it: "code" not in it)

@@ -8,11 +8,11 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from cluster import ETCD, Single
-from fleet import Fleet, bootstrap, start_added, until
+from fleet import Fleet, bootstrap, start_added, with_hosts
 from gateway import Gateway
 from kubernetes import ApiServer
-from support import attempt, run, wait_for, with_mounts
+from processes import attempt, run, wait_for
+from support import ETCD, single
 
 # These ports are free in the network namespace of the run. Each node adds its offset.
 PORTS = {"red": 12000, "red-events": 12010, "red-leases": 12020, "blue": 12030}
@@ -36,7 +36,6 @@ class Provider:
             node = fleet.node(name)
             node.secure_clients(server, self.certificates["root"])
             node.secure_peers(server)
-            node.unset("heartbeat-interval", "election-timeout")
             node.settings["keyspace-port-offset"] = offset
         self.nodes = bootstrap(fleet.nodes[:3])
         self.nodes[0].enable_access_control("secret")
@@ -51,12 +50,12 @@ class Provider:
         return [f"https://127.0.0.1:{PORTS[keyspace] + offset}" for offset in offsets]
 
     def kvctl(self, *arguments):
-        return kvctl(self.nodes[0], *self.certificates["root"].etcdctl_flags(), *arguments)
+        return self.nodes[0].kvctl(*arguments)
 
     def etcdctl(self, user, urls, *arguments, runner=run):
         flags = [f"--endpoints={','.join(urls)}", "--command-timeout=30s", "--dial-timeout=30s"]
         flags += self.certificates[user].etcdctl_flags()
-        return runner(*with_mounts({"/etc/hosts": self.fleet.hosts_file}, "etcdctl", *flags, *arguments))
+        return runner(*with_hosts(self.fleet.directory, "etcdctl", *flags, *arguments))
 
     def statuses(self, user, url):
         text = self.etcdctl(user, [url], "endpoint", "status", "--cluster", "--write-out=json")
@@ -112,11 +111,6 @@ class Writer(threading.Thread):
         self.join()
 
 
-def kvctl(node, *arguments):
-    program = node.store.program.resolve().with_name("kvctl")
-    return run(program, f"--endpoints={node.client_url}", "--timeout=60s", *arguments)
-
-
 def names(api, collection="configmaps"):
     return {item["metadata"]["name"] for item in api.read(collection)["items"]}
 
@@ -135,7 +129,7 @@ def restore_blue(provider, blue, snapshot):
     blue.kubectl("create", "configmap", "discarded")
     provider.kvctl("keyspace", "restore", "blue", snapshot, "--replace", "--yes")
     cached = blue.kubectl_command("get", f"--raw={COLLECTIONS['configmaps']}?resourceVersion=0")
-    wait_for("the restored object in the cache", lambda: '"saved"' in attempt(*cached).stdout)
+    wait_for("the restored object in the cache", lambda: attempt(*cached), lambda it: '"saved"' in it.stdout)
     assert names(blue) == {"saved"}
 
 
@@ -204,8 +198,9 @@ def test_etcdctl_on_the_port_of_a_keyspace(provider):
     assert provider.statuses("blue", others[0])[others[0]]["raftTerm"] == of_blue[others[0]]["raftTerm"]
 
     provider.kvctl("keyspace", "update", "red", "--quota=1MiB")
-    until("the quota", lambda: "space exceeded" in red("put", "key", "x" * 100_000, runner=attempt).stderr)
-    until("the alarm", lambda: "NOSPACE" in red("alarm", "list"))
+    put = ["put", "key", "x" * 100_000]
+    wait_for("the quota", lambda: red(*put, runner=attempt).stderr, lambda it: "space exceeded" in it)
+    wait_for("the alarm", lambda: red("alarm", "list"), lambda alarms: "NOSPACE" in alarms)
     assert not provider.etcdctl("blue", others, "alarm", "list")
     provider.etcdctl("blue", others, "put", "key", "value")
     red("compact", str(json.loads(red("del", "key", "--write-out=json"))["header"]["revision"]))
@@ -229,7 +224,7 @@ def test_etcdctl_with_the_server_name_of_a_keyspace(provider):
 
 
 def test_one_tenant_leaves_a_shared_etcd(kvserver, directory):
-    with Single("shared", ETCD, directory) as shared, Single("node", kvserver, directory) as node:
+    with single("shared", ETCD, directory) as shared, single("node", kvserver, directory) as node:
         shared.start()
         for lease, tenant in enumerate([b"/blue/", b"/red/", b"/red0"], 1):
             shared.gateway.call("lease/grant", ID=lease, TTL=600)
@@ -239,7 +234,7 @@ def test_one_tenant_leaves_a_shared_etcd(kvserver, directory):
             shared.gateway.call("kv/deleterange", key=tenant + b"deleted")
         shared.gateway.call("auth/user/add", name="blue", password="secret")
         node.start()
-        kvctl(node, "keyspace", "restore", "red", shared.save(), "--prefix=/red/", f"--port={PORTS['red']}")
+        node.kvctl("keyspace", "restore", "red", shared.save(), "--prefix=/red/", f"--port={PORTS['red']}")
 
         red = Gateway(PORTS["red"])
         assert red.pairs() == shared.gateway.call("kv/range", key=b"/red/", range_end=b"/red0")["kvs"]

@@ -3,12 +3,14 @@
 import json
 import os
 import re
+from contextlib import closing
 
 import pytest
 import yaml
 
-from cluster import Cluster
-from support import CONDA_BIN, Server, attempt, get, run
+from fleet import Fleet, set_initial_cluster
+from processes import Process, attempt, get, run
+from support import CONDA_BIN
 
 KUBEADM = CONDA_BIN / "kubeadm"
 # kubeadm refuses a loopback address. This one exists only in the network namespace of the run.
@@ -48,7 +50,11 @@ def test_kubeadm_preflight(store, directory, pki):
     for prefix, name in [("--", "server"), ("--peer-", "peer")]:
         flags += [f"{prefix}cert-file={pki}/etcd/{name}.crt", f"{prefix}key-file={pki}/etcd/{name}.key"]
         flags += [f"{prefix}trusted-ca-file={pki}/etcd/ca.crt", f"{prefix}client-cert-auth=true"]
-    with Cluster(store, directory, "https") as cluster:
+    with closing(Fleet(store, directory)) as cluster:
+        for node in cluster.three():
+            node.serve_clients("https")
+            node.serve_peers("https")
+        set_initial_cluster(cluster.nodes)
         client = f"{pki}/apiserver-etcd-client"
         files = {"caFile": f"{pki}/etcd/ca.crt", "certFile": f"{client}.crt", "keyFile": f"{client}.key"}
         config = write_config(directory, {"external": {"endpoints": cluster.client_urls, **files}})
@@ -74,7 +80,7 @@ def test_kubeadm_manifest(store, directory, pki):
     # The kubelet creates the directory of a volume.
     (directory / "data").mkdir()
 
-    with Server("node", directory) as node:
+    with Process("node", directory) as node:
         node.command = container["command"]
         node.environment = {"PATH": f"{store.program.parent}:{os.defpath}"}
         node.port = ports[container["startupProbe"]["httpGet"]["port"]]

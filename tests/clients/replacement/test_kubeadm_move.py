@@ -9,9 +9,9 @@ from pathlib import Path
 
 import yaml
 
-from cluster import ETCD
 from kubernetes import ApiServer
-from support import CONDA_BIN, Server, run, wait_for, with_mounts
+from processes import Process, run, start_all, wait_for, with_mounts
+from support import CONDA_BIN, ETCD
 
 PAGE = Path(__file__).resolve().parents[3] / "proto" / "etcd" / "migration.md"
 KUBEADM = str(CONDA_BIN / "kubeadm")
@@ -26,12 +26,12 @@ ADDRESSES = ["192.0.2.11", "192.0.2.12", "192.0.2.13"]
 COMPONENTS = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"]
 
 
-class Host(Server):
+class Host(Process):
     """A control plane host with its own /etc and /var/lib. It runs etcd's manifest, as a kubelet would."""
 
     def __init__(self, number, directory, kvserver):
-        self.name, self.ip = f"node{number}", ADDRESSES[number - 1]
-        super().__init__(self.name, directory)
+        super().__init__(f"node{number}", directory)
+        self.ip = ADDRESSES[number - 1]
         self.host, self.port = f"127.0.0.{number}", 2381
         self.kvserver = kvserver
         self.root = directory / self.name
@@ -111,16 +111,15 @@ class Host(Server):
 
     def change(self, api, *arguments):
         """Runs a command of kubeadm that writes etcd's manifest, and waits for its pod."""
-        with Server(f"kubeadm-{self.name}", self.root.parent) as kubeadm:
+        with Process(f"kubeadm-{self.name}", self.root.parent) as kubeadm:
             kubeadm.command = self.inside(KUBEADM, *arguments)
             kubeadm.launch()
-            wait_for("a new manifest", lambda: self.has_new_manifest() or not kubeadm.is_running())
+            wait_for("a new manifest", self.has_new_manifest, process=kubeadm)
             assert kubeadm.is_running(), kubeadm.log.read_text()
-            self.stop()
-            self.start()
+            self.restart()
             api.wait_until_ready()
             self.mirror(api, "etcd")
-            wait_for("the end of kubeadm", lambda: not kubeadm.is_running())
+            wait_for("the end of kubeadm", lambda: not kubeadm.is_running(), process=kubeadm)
             assert kubeadm.process.returncode == 0, kubeadm.log.read_text()
 
     def join(self, api, *flags):
@@ -179,10 +178,7 @@ def move(api, hosts, patch):
         pod["spec"] |= patch["spec"]
         pod["spec"]["containers"][0]["image"] = IMAGE
         host.manifest.write_text(yaml.safe_dump(pod))
-    for host in hosts:
-        host.launch()
-    for host in hosts:
-        host.wait_until_ready()
+    start_all(hosts)
     api.start()
 
 

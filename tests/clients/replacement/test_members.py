@@ -4,13 +4,12 @@ import json
 import os
 import threading
 from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
 
-import pytest
-
+from fleet import NativeNode, set_peers
 from kubernetes import ApiServer
-from support import Server, attempt, run, wait_for
-
-SMALL = ["--profile", "dev", "--cores", "1", "--no-pin"]
+from processes import Process, attempt, run, start_all, wait_for
 
 
 class Writer(threading.Thread):
@@ -29,28 +28,25 @@ class Writer(threading.Thread):
 
     def wait_for_more(self):
         before = len(self.created)
-        wait_for("more writes", lambda: len(self.created) > before + 3)
+        wait_for("more writes", lambda: len(self.created) - before, lambda count: count > 3)
 
 
-def test_upgrade_and_replacement_of_all_nodes(request, directory):
-    kvserver, earlier = request.config.getoption("--kvserver"), os.environ.get("EARLIER_KVSERVER")
-    if not kvserver:
-        pytest.skip("etcd has no kvctl")
+def test_upgrade_and_replacement_of_all_nodes(kvserver, directory):
+    current = replace(kvserver, program=kvserver.program.resolve())
+    earlier = os.environ.get("EARLIER_KVSERVER")
     with ExitStack() as stack:
-        nodes = [stack.enter_context(Server(f"n{number}", directory)) for number in range(1, 7)]
+        nodes = [stack.enter_context(NativeNode(f"n{number}", current, directory)) for number in range(1, 7)]
         old, new = nodes[:3], nodes[3:]
-        urls = [f"http://{node.address}" for node in nodes]
-        kvctl = [kvserver.parent / "kvctl", "--endpoints", ",".join(node.address for node in nodes)]
-        for number, node in enumerate(old, 1):
-            node.command = [earlier or str(kvserver), *SMALL, f"--data-dir={directory}/n{number}"]
-            node.command += [f"--id={number}", f"--peers={','.join(peer.address for peer in old)}"]
-            node.launch()
-        for node in old:
-            node.wait_until_ready()
+        urls = [node.client_url for node in nodes]
+        kvctl = [current.program.with_name("kvctl"), "--endpoints", ",".join(node.address for node in nodes)]
+        for node in old if earlier else []:
+            node.store = replace(kvserver, program=Path(earlier))
+        set_peers(old)
+        start_all(old)
         # The API server does not follow the members, so it gets the future addresses too.
         api = stack.enter_context(ApiServer(directory, urls))
         api.start()
-        watch = stack.enter_context(Server("watch", directory))
+        watch = stack.enter_context(Process("watch", directory))
         watch.command = api.kubectl_command("get", "configmaps", "--watch", "--output=name")
         watch.command += ["--request-timeout=0"]
         watch.launch()
@@ -63,16 +59,15 @@ def test_upgrade_and_replacement_of_all_nodes(request, directory):
             if node is old[-1]:
                 refused = attempt(kvctl[0], f"--endpoints={old[0].address}", "member", "remove", "3")
                 assert "node 3 runs a version that cannot change members" in refused.stderr
-            node.stop()
-            node.command[0] = str(kvserver)
-            node.start()
+            node.store = current
+            node.restart()
 
         for number, (gone, node) in enumerate(zip(old, new, strict=True), 1):
             writer.wait_for_more()
-            replace = ["member", "replace", str(number), f"new{number}", f"--peer-urls={node.address}"]
-            added = json.loads(run(*kvctl, "--output=json", *replace))
-            node.command = [str(kvserver), *added["start_command"].split()[1:], *SMALL]
-            node.command += [f"--data-dir={directory}/new{number}"]
+            change = ["member", "replace", str(number), f"new{number}", f"--peer-urls={node.address}"]
+            added = json.loads(run(*kvctl, "--output=json", *change))
+            node.unset("id", "peers")
+            node.flags = added["start_command"].split()[1:]
             node.start()
             run(*kvctl, "member", "list", "--wait")
             assert gone.process.wait(timeout=30) == 0
@@ -84,7 +79,7 @@ def test_upgrade_and_replacement_of_all_nodes(request, directory):
         assert [member["name"] for member in members["members"]] == ["new1", "new2", "new3"]
         stored = {item["metadata"]["name"] for item in api.read("configmaps")["items"]}
         assert stored >= set(writer.created)
-        log = directory / "watch.log"
-        wait_for("all events", lambda: {f"configmap/{name}" for name in stored} <= set(log.read_text().split()))
+        events = {f"configmap/{name}" for name in stored}
+        wait_for("all events", lambda: events - set(watch.output().split()), lambda missing: not missing)
         assert api.is_running()
         print(f"{len(writer.created)} of {writer.attempts} writes were acknowledged")

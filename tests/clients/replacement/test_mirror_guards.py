@@ -8,11 +8,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from cluster import ETCD
-from fleet import until
 from mirrored import SOURCES, mirror_of, new_etcds, started
 from mirrors import NEGATIVE, SECONDS, UNAVAILABLE, USAGE
-from processes import is_stopped
+from processes import SHORT_PAUSE, free_port, is_stopped, wait_for
+from support import ETCD
 
 
 @pytest.fixture
@@ -151,11 +150,11 @@ def waiting_fence(mirror, source, *flags):
             try:
                 assert any("to undo the fence" in line for line in fence.stderr)
                 fence.send_signal(signal.SIGSTOP)
-                until("the pause of fence", lambda: fence.poll() is not None or is_stopped(fence.pid))
+                wait_for("the pause", lambda: fence.poll() is not None or is_stopped(fence.pid), pause=0.001)
                 is_early = "code" not in source.gateway.attempt("kv/put", key=b"late")
                 fence.send_signal(signal.SIGCONT)
                 if is_early:
-                    until("the alarm", lambda: alarms(source))
+                    wait_for("the alarm", lambda: alarms(source), pause=SHORT_PAUSE)
                     yield fence
                     return
                 fence.wait(SECONDS)
@@ -227,7 +226,7 @@ def test_a_promotion_while_the_source_answers(mirror, fleet, source, target):
     check_refusal(mirror, [source], USAGE, "still reaches the source", "promote", "--force")
     final = mirror.fence()
     check_refusal(mirror, [source], USAGE, "still answers", "promote", *mirror.source)
-    mistyped = f"127.0.0.1:{fleet.new_port()}"
+    mistyped = f"127.0.0.1:{free_port()}"
     check_refusal(mirror, [source], USAGE, "still answers", "promote", mistyped)
     source.stop()
     mirror.promote()
@@ -263,8 +262,7 @@ def test_a_restored_source_passes_the_mirror(mirror, source, target):
     revision = restore_older(mirror, source)
     mirror.stop()
     source.start()
-    while put(source, b"first", b"other") <= revision:
-        pass
+    wait_for("a later revision", lambda: put(source, b"first", b"other"), lambda it: it > revision, pause=0)
     check_refusal(mirror, [source], USAGE, "another history", "run", *mirror.source)
     verified = mirror.attempt("verify", *mirror.source, "--output=json")
     assert verified.returncode == NEGATIVE
@@ -361,12 +359,10 @@ def test_a_promotion_without_the_certificates_of_the_source(ca, fleet, target):
     mirror, address = mirror_of(started([source]), [target]), f"127.0.0.1:{source.client_port}"
     mirror.source[0] = address
     mirror.command = mirror.command_line("run", *mirror.source)
-    try:
+    with mirror:
         mirror.start()
         mirror.fence()
         for flags in [[], ["--clients-moved"]]:
             check_refusal(mirror, [], USAGE, "pass the --source-cacert", "promote", address, *flags)
         source.kill()
         assert mirror.call("promote", address)["result"] == "promoted"
-    finally:
-        mirror.stop()

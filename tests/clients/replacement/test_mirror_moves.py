@@ -14,7 +14,7 @@ from kubernetes import ApiServer, ControllerManager
 from mirrored import client_ports, mirror_of, new_etcds, started
 from mirrors import SwitchingProxy
 from postgres import TIMING, Patroni
-from support import Server, attempt, wait_for
+from processes import Process, attempt, succeeded, wait_for
 from test_migration import LEASE, scale
 
 CONFIGMAPS = "/api/v1/namespaces/default/configmaps"
@@ -32,10 +32,7 @@ def stack():
 def sides(kvserver, directory, stack):
     """Three members of etcd and three nodes, with default timeouts and not started yet."""
     fleet = stack.enter_context(closing(Fleet(kvserver, directory)))
-    source, target = new_etcds(fleet, 3), fleet.three()
-    for node in fleet.nodes:
-        node.unset("heartbeat-interval", "election-timeout")
-    return source, target
+    return new_etcds(fleet, 3), fleet.three()
 
 
 def start(stack, process):
@@ -65,7 +62,7 @@ class Writer(threading.Thread):
 
     def wait_for_more(self):
         before = len(self.created)
-        wait_for("more writes", lambda: len(self.created) > before + 20)
+        wait_for("more writes", lambda: len(self.created) - before, lambda count: count > 20)
 
     def stop(self):
         self.done.set()
@@ -86,7 +83,7 @@ def start_kubernetes(stack, directory, proxy, files):
     controllers = stack.enter_context(ControllerManager(directory, api))
     controllers.launch()
     account = api.kubectl_command("get", "serviceaccount/default")
-    wait_for("the default service account", lambda: attempt(*account).returncode == 0)
+    wait_for("the default service account", lambda: attempt(*account), succeeded)
     api.kubectl("create", "deployment", "web", "--image=web")
     scale(api, 2)
     return api, controllers
@@ -99,7 +96,7 @@ def check_writes(api, writers, watch):
     def watched():
         return [line.removeprefix("configmap/") for line in watch.log.read_text().splitlines()]
 
-    wait_for("the events of all writes", lambda: set(watched()) >= created or not watch.is_running())
+    wait_for("all events", lambda: created - set(watched()), lambda missing: not missing, process=watch)
     assert set(watched()) >= created and len(watched()) == len(set(watched()))
     times = sorted(at for writer in writers for at in writer.created.values())
     failures = [failure for writer in writers for failure in writer.failures]
@@ -120,7 +117,7 @@ def test_kubernetes_moves(directory, ca, sides, stack, idle_watchers):
     started(target)
     proxy = start(stack, SwitchingProxy(directory, client_ports(source), client_ports(target)))
     api, controllers = start_kubernetes(stack, directory, proxy, client)
-    watch = stack.enter_context(Server("watch", directory))
+    watch = stack.enter_context(Process("watch", directory))
     watch.command = api.kubectl_command("get", "configmaps", "--watch", "--output=name")
     watch.command.append("--request-timeout=0")
     watch.launch()
@@ -147,7 +144,7 @@ def test_kubernetes_moves(directory, ca, sides, stack, idle_watchers):
         writer.wait_for_more()
     scale(api, 4)
     renewed = api.read(*LEASE)["spec"]["renewTime"]
-    wait_for("a renewal of the lease", lambda: api.read(*LEASE)["spec"]["renewTime"] > renewed)
+    wait_for("a renewal", lambda: api.read(*LEASE)["spec"], lambda lease: lease["renewTime"] > renewed)
     # A cache that lost its watch lists again after a delay.
     time.sleep(2 * PROGRESS_SECONDS)
     for writer in writers:
@@ -188,7 +185,7 @@ def test_patroni_moves(directory, sides, stack, access):
     # Each Patroni meets the fence, and fails to publish its new position.
     assert first.sql("insert into orders values (2)")
     for patroni in [first, second]:
-        wait_for("a refused write", lambda log=patroni.log: "corrupt cluster" in log.read_text())
+        patroni.wait_for_log("corrupt cluster")
     proxy.switch()
     mirror.promote("--clients-moved")
     for member in source:
@@ -202,7 +199,7 @@ def test_patroni_moves(directory, sides, stack, access):
     assert target[0].query("get", "/service/database/leader")["kvs"] == leader
     assert first.is_primary() and first.sql("select pg_postmaster_start_time()") == started_at
     assert "demot" not in first.log.read_text().lower()
-    wait_for("the rows on the replica", lambda: second.sql("select sum(id) from orders") == "3")
+    wait_for("the replica's rows", lambda: second.sql("select sum(id) from orders"), lambda it: it == "3")
 
     # The replica still follows the keys: it takes over when the primary releases its lock.
     first.stop()

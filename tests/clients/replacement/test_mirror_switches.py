@@ -12,12 +12,12 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from cluster import ETCD
-from fleet import Fleet, kill_all, until
+from fleet import Fleet
 from gateway import Gateway
 from mirrored import SOURCES, client_ports, leader_index, mirror_of, new_etcds, started, wait_for_reads
 from mirrors import SECONDS, UNAVAILABLE, UNKNOWN, SwitchingProxy
-from support import run
+from processes import kill_all, run, wait_for
+from support import ETCD
 
 SWITCHES = int(os.environ.get("SWITCHES", "100"))
 OTHER_SWITCHES = int(os.environ.get("OTHER_SWITCHES", "10"))
@@ -92,8 +92,7 @@ class Switch:
             server.kill()
             server.launch()
         elif self.victim == "run":
-            self.mirror.process.kill()
-            self.mirror.process.wait()
+            self.mirror.kill()
             self.mirror.launch()
         else:
             process.kill()
@@ -106,7 +105,7 @@ class Switch:
             self.kill("run", self.mirror.process, server)
             self.mirror.reach(1)
         else:
-            self.mirror.wait_until_ready(SECONDS)
+            self.mirror.wait_until_ready()
             self.scene.durations["run"] = time.monotonic() - began
 
     def execute(self, name, *arguments):
@@ -131,9 +130,8 @@ class Switch:
             assert process.returncode in [UNAVAILABLE, UNKNOWN], output
         self.scene.counts[f"exits of {name} with {process.returncode}"] += 1
 
-    def take_next_step(self):
+    def take_next_step(self, status):
         """Returns true after the promotion."""
-        status = self.mirror.status()
         if status["stage"] == "serving":
             return True
         assert self.mirror.is_running(), self.mirror.log.read_text()
@@ -156,9 +154,8 @@ class Scene:
 
     def __init__(self, fleet, store):
         self.directory = fleet.directory
+        fleet.settings = {"heartbeat-interval": 100, "election-timeout": 500}
         self.source, self.target = new_etcds(fleet, 3, store), fleet.three()
-        for node in fleet.nodes:
-            node.settings["heartbeat-interval"] = 100
         started(self.source)
         for offset, node in enumerate(self.target):
             node.settings |= {"keyspace-port-offset": offset, "shards": 1}
@@ -176,18 +173,14 @@ class Scene:
         run(*self.kvctl, "keyspace", "create", keyspace, f"--port={PORT}")
         mirror = mirror_of(self.source, self.target, f"--keyspace={keyspace}")
         proxy = SwitchingProxy(self.directory, client_ports(self.source), self.ports)
-        with ExitStack() as stack:
-            stack.callback(mirror.stop)
-            stack.callback(proxy.stop)
+        with mirror, proxy, ExitStack() as stack:
             proxy.start()
             racers = stack.enter_context(closing(Racers(proxy, f"/{keyspace}/")))
             racers.wait_for_progress()
             switch = Switch(self, mirror, proxy, racers, kill)
             switch.load()
             racers.wait_for_progress()
-            deadline = time.monotonic() + SECONDS
-            while not switch.take_next_step():
-                assert time.monotonic() < deadline, mirror.status()
+            wait_for("the promotion", mirror.status, switch.take_next_step, pause=0)
             assert switch.killed_in is None
             racers.wait_for_progress()
             self.counts.update(racers.finish())
@@ -233,12 +226,12 @@ def check_fence(members, final):
             answer = member.gateway.attempt(path, **fields)
             assert "corrupt cluster" in answer.get("message", ""), f"{member.name} {path} {fields}: {answer}"
 
-    def has_run_out():
-        answer = members[0].gateway.call("lease/timetolive", ID=2)
+    def has_run_out(answer):
         assert "grantedTTL" in answer, "the lease has expired"
         return int(answer.get("TTL", 0)) <= -2
 
-    until("the end of a lease", has_run_out, pause=0.2)
+    gateway = members[0].gateway
+    wait_for("the end of a lease", lambda: gateway.call("lease/timetolive", ID=2), has_run_out, pause=0.2)
     for member in members:
         assert member.gateway.revision() == final
         assert len(member.gateway.pairs()) == 2
@@ -249,7 +242,7 @@ def check_fence(members, final):
 def test_the_fence_refuses_all_changes(kvserver, fleet, version):
     source, target = started(new_etcds(fleet, 3, SOURCES[version])), started([fleet.node()])
     mirror, gateway = mirror_of(source, target), source[0].gateway
-    try:
+    with mirror:
         mirror.start()
         for lease, (key, ttl) in enumerate([(b"kept", 600), (b"expiring", 5)], 1):
             gateway.call("lease/grant", ID=lease, TTL=ttl)
@@ -263,5 +256,3 @@ def test_the_fence_refuses_all_changes(kvserver, fleet, version):
         check_fence(source, final)
         mirror.call("unfence", *mirror.source)
         assert mirror.reach(final + 1)["keys"] == 1
-    finally:
-        mirror.stop()

@@ -4,17 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from cluster import ETCD
-from fleet import (
-    bootstrap,
-    check_cluster,
-    check_replication,
-    initial_cluster,
-    kill_all,
-    start_added,
-    start_all,
-    until,
-)
+from fleet import bootstrap, check_cluster, check_replication, initial_cluster, start_added
+from processes import free_port, kill_all, start_all, wait_for
+from support import ETCD
 
 DIFFERENT_SETTINGS = 19
 SLOWER = {"heartbeat-interval": 200, "election-timeout": 1000}
@@ -49,13 +41,13 @@ def test_moved_member_serves_its_own_update(fleet, size, index):
     nodes = bootstrap(fleet.three()[:size])
     node = nodes[index]
     member_id = node.member_id()
-    node.peer_port = fleet.new_port()
+    node.peer_port = free_port()
     node.serve_peers("http")
     node.settings["initial-cluster"] = initial_cluster(nodes)
     node.restart()
     node.change_members("update", member_id, f"--peer-urls={node.peer_urls}")
-    urls = [node.peer_urls]
-    until("the new URL", lambda: all(other.members()[node.name]["peerURLs"] == urls for other in nodes))
+    for other in nodes:
+        wait_for("the new URL", other.members, lambda it: it[node.name]["peerURLs"] == [node.peer_urls])
     # The other members still have the old address in their flags. The quorum now needs the moved member.
     kill_all(nodes)
     quorum = [node] if size == 1 else [node, nodes[1]]

@@ -3,7 +3,7 @@
 import pytest
 
 from postgres import Patroni
-from support import wait_for
+from processes import wait_for
 
 
 def enable_access_control(cluster):
@@ -18,7 +18,7 @@ def enable_access_control(cluster):
 @pytest.mark.parametrize("access", ["open", "auth"])
 def test_patroni_failover(cluster, directory, access):
     cluster.start()
-    etcd3 = {"hosts": [f"127.0.0.1:{member.client_port}" for member in cluster.members]}
+    etcd3 = {"hosts": [f"127.0.0.1:{member.client_port}" for member in cluster.nodes]}
     login = []
     if access == "auth":
         enable_access_control(cluster)
@@ -33,7 +33,7 @@ def test_patroni_failover(cluster, directory, access):
         wait_for("the first primary", first.is_primary)
         second.start()
         assert first.sql("create table orders as select 1 as id") == "SELECT 1"
-        wait_for("the row on the replica", lambda: second.sql("select id from orders") == "1")
+        wait_for("the row on the replica", lambda: second.sql("select id from orders"), lambda it: it == "1")
         assert leader() == "first"
         assert not second.is_primary()
 

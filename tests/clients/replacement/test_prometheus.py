@@ -6,7 +6,8 @@ from urllib.parse import quote
 
 import _jsonnet
 
-from support import DEBIAN, INSTALLED, Server, get, wait_for
+from processes import Process, get, wait_for
+from support import DEBIAN, INSTALLED
 
 MIXIN = INSTALLED / "mixin"
 METRIC = r"\b(?:etcd_(?:server|network|disk|mvcc)|grpc_server|process)_\w+"
@@ -17,10 +18,10 @@ def alert_rules():
     return json.loads(_jsonnet.evaluate_snippet(str(MIXIN / "rules.jsonnet"), source))
 
 
-class Prometheus(Server):
+class Prometheus(Process):
     def __init__(self, directory, cluster, rules):
         super().__init__("prometheus", directory, "/-/ready")
-        targets = [{"targets": [member.address for member in cluster.members]}]
+        targets = [{"targets": [member.address for member in cluster.nodes]}]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
@@ -48,7 +49,7 @@ def test_prometheus_no_leader(cluster, directory):
         wait_for("three members with a leader", lambda: prometheus.query("sum(etcd_server_has_leader) == 3"))
         assert prometheus.query(firing) == []
 
-        survivor, *others = cluster.members
+        survivor, *others = cluster.nodes
         for member in others:
             member.stop()
         alerts = wait_for("the alert", lambda: prometheus.query(firing))
@@ -57,7 +58,7 @@ def test_prometheus_no_leader(cluster, directory):
         assert prometheus.query('ALERTS{alertname=~".*Database(Quota|HighFragmentation).*"}') == []
 
         others[0].start()
-        wait_for("the end of the alert", lambda: not prometheus.query(firing))
+        wait_for("the end of the alert", lambda: prometheus.query(firing), lambda alerts: not alerts)
 
 
 def test_prometheus_metric_names(cluster):
@@ -66,14 +67,11 @@ def test_prometheus_metric_names(cluster):
     assert "etcd_server_has_leader" in used
     cluster.start("--metrics", "extensive")
     cluster.etcdctl("put", "key", "value")
-    first, _, last = cluster.members
+    first, _, last = cluster.nodes
     # etcd creates the series of failed sends at the first failure.
     last.stop()
 
     def missing():
         return used - set(re.findall(r"^\w+", get(first.port, "/metrics"), re.MULTILINE))
 
-    try:
-        wait_for("all metrics", lambda: not missing())
-    finally:
-        print("missing:", sorted(missing()))
+    wait_for("all metrics", missing, lambda names: not names)

@@ -9,19 +9,9 @@ from dataclasses import replace
 
 import pytest
 
-from cluster import ETCD
-from fleet import (
-    bootstrap,
-    check_cluster,
-    check_replication,
-    grow,
-    join,
-    kill_all,
-    set_initial_cluster,
-    start_all,
-    until,
-)
-from support import attempt, run
+from fleet import bootstrap, check_cluster, check_replication, grow, join, set_initial_cluster
+from processes import SHORT_PAUSE, attempt, kill_all, run, start_all, wait_for
+from support import ETCD
 
 MIB = 1 << 20
 COPIES = 12
@@ -56,7 +46,7 @@ def pairs(node):
 def restore_all(nodes, snapshot, *flags):
     set_initial_cluster(nodes)
     for node in nodes:
-        node.restore(snapshot, *flags)
+        node.restore(snapshot, *flags, tool=ETCD)
 
 
 def check_data(nodes, expected):
@@ -160,7 +150,7 @@ def replace_member_folders(nodes, snapshot):
     kill_all(nodes)
     for node in nodes:
         restored = node.data / "restored"
-        node.restore(snapshot, f"--data-dir={restored}")
+        node.restore(snapshot, f"--data-dir={restored}", tool=ETCD)
         shutil.rmtree(node.data / "member")
         (restored / "member").rename(node.data / "member")
         restored.rmdir()
@@ -200,7 +190,7 @@ def test_member_from_another_snapshot_is_not_served(kvserver, fleet):
     nodes[2].kill()
     shutil.rmtree(nodes[2].data)
     fill(source)
-    nodes[2].restore(source.save())
+    nodes[2].restore(source.save(), tool=ETCD)
     nodes[2].launch()
     assert nodes[2].attempt("--dial-timeout=3s", "--command-timeout=3s", "get", "data/1").returncode != 0
     check_replication(nodes[:2])
@@ -238,7 +228,7 @@ def kill_after_changes(node, changes):
         return len(states) > changes or "kvserver ready" in node.log.read_text()
 
     node.launch()
-    until("changes in the directory", is_due, pause=0.0002)
+    wait_for("changes in the directory", is_due, pause=0.0002)
     node.kill()
 
 
@@ -357,7 +347,7 @@ def test_force_new_cluster_with_a_new_name(fleet, origin):
     if origin != "used":
         shutil.rmtree(node.data)
     if origin == "restored":
-        node.restore(snapshot)
+        node.restore(snapshot, tool=ETCD)
     node.name = "renamed"
     node.settings |= {"name": node.name, "force-new-cluster": True}
     bootstrap([node])
@@ -382,7 +372,7 @@ def copy_under_load(node, directory):
         try:
             for number in range(COPIES):
                 target = len(written) + 20
-                until("more writes", lambda target=target: len(written) >= target or writer.done())
+                wait_for("writes", lambda end=target: len(written) >= end or writer.done(), pause=SHORT_PAUSE)
                 copy, before = directory / f"copy-{number}", len(written)
                 copies.append((copy, attempt("cp", "-r", node.data, copy).returncode, before))
         finally:

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from cluster import ETCD, OLD_ETCD, Single
-from support import run
+from processes import run
+from support import ETCD, OLD_ETCD, single
 
 SEED = int(os.environ.get("SEED", "1"))
 RANDOM_USERS = 16
@@ -104,7 +104,7 @@ def check_rights(node, users, expected):
 
 
 def check_way_back(node, users, expected):
-    with Single("back", ETCD, node.data.parent) as back:
+    with single("back", ETCD, node.data.parent) as back:
         back.restore(node.save(ROOT))
         back.start()
         check_rights(back, users, expected)
@@ -112,12 +112,12 @@ def check_way_back(node, users, expected):
 
 @pytest.mark.parametrize("origin", [OLD_ETCD, ETCD], ids=["3.4", "3.7"])
 def test_rights_after_a_restore(store, directory, users, origin):
-    with Single("source", origin, directory) as source:
+    with single("source", origin, directory) as source:
         outcomes = start_with_policy(source, users)
         snapshot = source.save(ROOT)
     if origin is OLD_ETCD:
         assert not any(error for role, _, error in outcomes if role.startswith("invalid"))
-    with Single("control", ETCD, directory) as control, Single("node", store, directory) as node:
+    with single("control", ETCD, directory) as control, single("node", store, directory) as node:
         for member in [control, node]:
             member.restore(snapshot)
             member.start()
@@ -142,7 +142,7 @@ def comparable(changes, revoke_first):
 
 
 def test_rights_after_live_grants(store, directory, users):
-    with Single("control", ETCD, directory) as control, Single("node", store, directory) as node:
+    with single("control", ETCD, directory) as control, single("node", store, directory) as node:
         for member in [control, node]:
             is_etcd = member.store is ETCD
             policy = {user: [comparable(role, is_etcd) for role in roles] for user, roles in users.items()}
@@ -151,7 +151,7 @@ def test_rights_after_live_grants(store, directory, users):
 
 
 def test_rights_of_live_grants_in_etcd(store, directory, users):
-    with Single("node", store, directory) as node:
+    with single("node", store, directory) as node:
         start_with_policy(node, users)
         check_way_back(node, users, rights(node, users))
 
@@ -159,7 +159,7 @@ def test_rights_of_live_grants_in_etcd(store, directory, users):
 def test_rights_of_an_empty_prefix(kvserver, directory):
     """For kvctl the empty prefix is all keys, but in etcd a grant with an empty key permits nothing."""
     users = {"downgrade": KNOWN_USERS["downgrade"], "all": [[]]}
-    with Single("node", kvserver, directory) as node, Single("copy", kvserver, directory) as copy:
+    with single("node", kvserver, directory) as node, single("copy", kvserver, directory) as copy:
         start_with_policy(node, users)
         kvctl = [kvserver.program.resolve().with_name("kvctl"), f"--endpoints={node.client_url}", ROOT]
         run(*kvctl, "role", "grant-permission", "all", "readwrite", "", "--prefix")

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from kubernetes import ControllerManager
+from processes import attempt, run, wait_for
 from release import CHART, HELM, NAMESPACE
-from support import attempt, run, wait_for
 from test_chart import IMAGE, api, of_kind, render  # noqa: F401
 from test_deployment import HOST, MANIFEST
 
@@ -45,12 +45,12 @@ class StatefulSet:
     def wait_for_status(self, **counts):
         """The controller writes the status after it has tried to delete a pod."""
 
-        def is_current():
-            found = json.loads(self.kubectl("get", "statefulset", "distribkv", "--output=json"))
+        def is_current(text):
+            found = json.loads(text)
             wanted = {"observedGeneration": found["metadata"]["generation"], **counts}
             return all(found["status"].get(name, 0) == count for name, count in wanted.items())
 
-        wait_for(f"the status {counts}", is_current)
+        wait_for(f"the status {counts}", lambda: self.kubectl("get", "sts/distribkv", "-ojson"), is_current)
 
     def start(self):
         """Makes all pods ready, and returns their ids."""
@@ -63,7 +63,7 @@ class StatefulSet:
 
     def replaced(self, index, before):
         """Waits for the successor of one pod, and returns the new ids. The other pods have to remain."""
-        after = wait_for(f"a new pod {index}", lambda: len(now := self.uids()) == 3 and now != before and now)
+        after = wait_for(f"a new pod {index}", self.uids, lambda now: len(now) == 3 and now != before)
         assert [number for number in range(3) if after[number] != before[number]] == [index]
         return after
 
@@ -106,7 +106,7 @@ def test_rollouts_of_the_chart(pods):
         run(*pods.helm("install", "distribkv", CHART, IMAGE))
         check_rollout(pods, lambda: run(*pods.upgrade("image.tag=next")))
         run(*pods.helm("uninstall", "distribkv"))
-        wait_for("the end of all pods", lambda: not pods.uids())
+        wait_for("the end of all pods", pods.uids, lambda uids: not uids)
         time.sleep(POLICY_SECONDS)
 
 
@@ -139,7 +139,7 @@ def test_rollouts_that_need_no_wait(pods):
     for index in [1, 2]:
         pods.set_ready(index, True)
     run(*pods.upgrade("replicas=2"))
-    wait_for("the end of pod 2", lambda: len(pods.uids()) == 2)
+    wait_for("the end of pod 2", pods.uids, lambda uids: len(uids) == 2)
 
 
 @pytest.mark.parametrize("is_ready", [True, False])

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster import ETCD, ETCDS, Single
-from support import run
+from processes import run
+from support import ETCD, ETCDS, single
 
 BUMP = 1000
 LAST_KEY = b"last"
@@ -68,7 +68,7 @@ def events_from(gateway, revision):
 
 @pytest.fixture(params=HISTORIES)
 def saved(request, store, directory):
-    with Single("source", store, directory) as source:
+    with single("source", store, directory) as source:
         source.start()
         gateway = source.gateway
         for operations in HISTORIES[request.param]:
@@ -109,14 +109,14 @@ def test_snapshot_status(saved):
 def test_snapshot_into_etcd(store, directory, saved):
     # An older etcd does not take the snapshots of a newer one.
     for number, etcd in enumerate([ETCD] if store is ETCD else ETCDS.values()):
-        assert check_restore(Single(f"etcd{number}", etcd, directory), saved) == saved.revision
+        assert check_restore(single(f"etcd{number}", etcd, directory), saved) == saved.revision
 
 
 def test_snapshot_with_a_bumped_revision(directory, saved):
     flags = [f"--bump-revision={BUMP}", "--mark-compacted"]
-    revision = check_restore(Single("etcd", ETCD, directory), saved, *flags)
+    revision = check_restore(single("etcd", ETCD, directory), saved, *flags)
     assert max(revision - BUMP, 1) == saved.revision
 
 
 def test_snapshot_into_kvserver(kvserver, directory, saved):
-    assert check_restore(Single("node", kvserver, directory), saved) > saved.revision
+    assert check_restore(single("node", kvserver, directory), saved) > saved.revision

@@ -5,9 +5,9 @@ import ssl
 import pytest
 
 from certificates import LOOPBACK, Authority, answers, handshakes
-from cluster import ETCD
-from fleet import bootstrap, check_cluster, check_replication, grow, kill_all, start_all, until
-from support import get
+from fleet import bootstrap, check_cluster, check_replication, grow
+from processes import get, kill_all, start_all, wait_for
+from support import ETCD
 
 TLS12, TLS13 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
 AES128 = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
@@ -157,7 +157,7 @@ def test_client_revocation(node, client, ca, form):
         assert not answers(node.client_port, early.context(version))
         assert answers(node.client_port, late.context(version))
     ca.revoke(early, late, form=form)
-    until("the new list", lambda: not answers(node.client_port, late.context()))
+    wait_for("the new list", lambda: not answers(node.client_port, late.context()))
     assert answers(node.client_port, client.context())
 
 

@@ -4,24 +4,15 @@ import json
 import re
 import signal
 import socket
+from functools import partial
 
 import pytest
 
 from certificates import LOOPBACK, RSA_KEY, Authority, answers
-from cluster import ETCD
-from fleet import (
-    WAIT_SECONDS,
-    bootstrap,
-    check_cluster,
-    check_replication,
-    grow,
-    join,
-    kill_all,
-    start_all,
-    until,
-)
+from fleet import bootstrap, check_cluster, check_replication, grow, join
 from gateway import Gateway
-from support import attempt, get, run
+from processes import WAIT_SECONDS, attempt, free_port, get, kill_all, run, start_all, wait_for
+from support import ETCD
 
 MIB = 1 << 20
 UNAUTHENTICATED = 16
@@ -183,7 +174,7 @@ def test_openshift(fleet, ca):
     """The other members join a temporary one, which is then removed."""
     temporary, nodes = fleet.node("etcd-bootstrap"), fleet.three()
     client = secure([temporary, *nodes], ca)
-    metrics_ports = [fleet.new_port() for _ in nodes]
+    metrics_ports = [free_port() for _ in nodes]
     for number, (node, port) in enumerate(zip(nodes, metrics_ports, strict=True), 1):
         node.listen_everywhere()
         node.settings |= {"logger": "zap", "log-level": "info", "metrics": "extensive"}
@@ -237,7 +228,7 @@ def test_root_password_protects_the_first_request(kvserver, fleet):
         assert "code" in answer, "a write without a login succeeded"
         return "user name is empty" in answer["message"]
 
-    until("access control", needs_login, pause=0.001)
+    wait_for("access control", needs_login, pause=0.001)
 
 
 def test_root_password_keeps_a_changed_password(kvserver, fleet):
@@ -259,7 +250,8 @@ def test_jwt_ttl(fleet, ca):
     root = node.gateway.login("root", "secret")
     root.call("kv/put", key=b"key")
     # Every use renews a token, so the pause exceeds the TTL.
-    until("the expiry", lambda: root.attempt("kv/put", key=b"key").get("code") == UNAUTHENTICATED, pause=4)
+    put = partial(root.attempt, "kv/put", key=b"key")
+    wait_for("the expiry", put, lambda answer: answer.get("code") == UNAUTHENTICATED, pause=4)
 
 
 def test_token_ttl_of_zero(fleet):
@@ -343,7 +335,7 @@ def test_abstract_notify_socket(fleet, directory):
         systemd.bind(f"\0{directory.name}")
         systemd.settimeout(WAIT_SECONDS)
         node.launch()
-        until("READY=1", lambda: b"READY=1" in systemd.recv(4096).splitlines())
+        wait_for("READY=1", lambda: systemd.recv(4096).splitlines(), lambda it: b"READY=1" in it, pause=0)
     node.etcdctl("put", "key", "value")
 
 
@@ -424,5 +416,5 @@ def test_operation_counters(fleet, operation):
     before = metrics(node)[name]
     for _ in range(5):
         node.gateway.call(path, **fields)
-    until(f"an increase of {name}", lambda: metrics(node)[name] >= before + 5)
+    wait_for(f"an increase of {name}", lambda: metrics(node)[name], lambda count: count >= before + 5)
     assert metrics(node)[name] == before + 5

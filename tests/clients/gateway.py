@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from support import REQUEST_SECONDS
+from processes import REQUEST_SECONDS
 
 
 @dataclass

@@ -1,58 +1,77 @@
-"""Members whose settings a case edits freely, and passes as flags, variables or YAML."""
+"""Nodes and clusters of etcd or distribKV, for all tests in Python.
+
+A case edits the settings of a node freely, and passes them as flags, variables or YAML.
+"""
 
 import json
 import os
-import time
-from collections.abc import Callable
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from subprocess import CompletedProcess
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from certificates import Certificate
-from cluster import ETCD, Store
 from gateway import Gateway
-from processes import free_port
-from support import Server, attempt, get, run, with_mounts
+from processes import (
+    SHORT_PAUSE,
+    Process,
+    attempt,
+    free_port,
+    kill_all,
+    run,
+    start_all,
+    succeeded,
+    wait_for,
+    with_mounts,
+)
 
-WAIT_SECONDS = 30
-POLL_SECONDS = 0.02
+# The settings that a restore and a start have in common.
 IDENTITY = ["name", "data-dir", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"]
+IDENTITY += ["id", "peers"]
 SERIAL_NUMBERS = count()
 
-T = TypeVar("T")
 
+@dataclass
+class Store:
+    """How to start a node and restore its data. Without `ready_line`, the node is probed over HTTP."""
 
-def until(subject: str, condition: Callable[[], T | None], pause: float = POLL_SECONDS) -> T:
-    """Returns the first true result of `condition`. Unlike `wait_for`, it is for steps of a few seconds."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited {WAIT_SECONDS} s for {subject}"
-        time.sleep(pause)
-    return result
+    program: Path
+    small_flags: list[str] = field(default_factory=list)
+    restore: list[str] = field(default_factory=list)
+    ready_line: str = ""
 
 
 def text_of(value: object) -> str:
     return json.dumps(value) if isinstance(value, bool) else str(value)
 
 
-class Node(Server):
-    """`port` is the metrics port. `form` decides how the program gets `settings`."""
+def with_hosts(directory: Path, *command: str) -> list[str]:
+    """Returns a command line that resolves the names of `Fleet.new_host`. With such names, it needs root."""
+    hosts = directory / "hosts"
+    return with_mounts({"/etc/hosts": hosts}, *command) if hosts.exists() else list(command)
 
-    def __init__(self, name: str, store: Store, fleet: "Fleet") -> None:
-        super().__init__(name, fleet.directory)
-        self.name = name
+
+class Node(Process):
+    """It has etcd's `settings`, which `form` passes to the program. `port` is the metrics port."""
+
+    ready_pause = SHORT_PAUSE
+
+    def __init__(self, name: str, store: Store, directory: Path) -> None:
+        super().__init__(name, directory)
         self.store = store
-        self.hosts_file = fleet.hosts_file
-        self.data = fleet.directory / name
-        self.port, self.client_port, self.peer_port = (fleet.new_port() for _ in range(3))
+        self.ready_line = store.ready_line
+        self.data = directory / name
+        self.client_port, self.peer_port = free_port(), free_port()
         self.gateway = Gateway(self.client_port)
         self.form: Literal["flags", "variables", "yaml"] = "flags"
+        self.wrapper: list[str] = []
+        self.flags: list[str] = []
         self.variables: dict[str, str] = {}
         self.yaml_lines: list[str] = []
         self.etcdctl_flags: list[str] = []
         self.settings: dict[str, object] = {"name": name, "data-dir": self.data}
-        self.settings |= {"heartbeat-interval": 50, "election-timeout": 500}
         self.settings["listen-metrics-urls"] = f"http://{self.address}"
         self.serve_clients("http")
         self.serve_peers("http")
@@ -88,7 +107,7 @@ class Node(Server):
 
     def launch(self) -> None:
         self.environment = {"PATH": os.environ["PATH"], **self.variables}
-        flags = list(self.store.small_flags)
+        flags = [*self.store.small_flags, *self.flags]
         if self.form == "flags":
             flags += [f"--{name}={text_of(value)}" for name, value in self.settings.items()]
         elif self.form == "variables":
@@ -99,29 +118,14 @@ class Node(Server):
             lines = [f"{name}: {json.dumps(value, default=str)}" for name, value in self.settings.items()]
             config.write_text("\n".join(lines + self.yaml_lines))
             flags.append(f"--config-file={config}")
-        program = ["env", f"--chdir={self.log.parent}", str(self.store.program)]
-        self.command = with_mounts({"/etc/hosts": self.hosts_file}, *program, *flags)
+        program = [*self.wrapper, "env", f"--chdir={self.log.parent}", str(self.store.program.absolute())]
+        self.command = with_hosts(self.log.parent, *program, *flags)
         super().launch()
-
-    def is_ready(self) -> bool:
-        return get(self.port, self.ready_path) is not None
-
-    def wait_until_ready(self, seconds: float = WAIT_SECONDS) -> None:
-        super().wait_until_ready(seconds)
-
-    def restart(self) -> None:
-        self.stop()
-        self.start()
-
-    def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
 
     def try_start(self) -> bool:
         """Returns true if the node gets ready, and false if it exits with an error."""
         self.launch()
-        until("the end of the start", lambda: self.is_ready() or not self.is_running())
+        wait_for("the end of the start", lambda: self.is_ready() or not self.is_running(), pause=SHORT_PAUSE)
         assert self.process and (self.is_running() or self.process.returncode > 0)
         return self.is_running()
 
@@ -130,14 +134,15 @@ class Node(Server):
         assert not self.try_start(), f"{self.name} serves"
         return self.log.read_text()
 
-    def wait_for_log(self, text: str) -> None:
-        until(f"{text!r} in the log of {self.name}", lambda: text in self.log.read_text())
-
     def attempt(self, *arguments: str) -> CompletedProcess[str]:
         return attempt("etcdctl", f"--endpoints={self.client_url}", *self.etcdctl_flags, *arguments)
 
     def etcdctl(self, *arguments: str) -> str:
         return run("etcdctl", f"--endpoints={self.client_url}", *self.etcdctl_flags, *arguments)
+
+    def kvctl(self, *arguments: str) -> str:
+        flags = [f"--endpoints={self.client_url}", "--timeout=60s", *self.etcdctl_flags]
+        return run(self.store.program.resolve().with_name("kvctl"), *flags, *arguments)
 
     def query(self, *arguments: str) -> Any:
         return json.loads(self.etcdctl("--write-out=json", *arguments))
@@ -154,62 +159,85 @@ class Node(Server):
     def change_members(self, *arguments: str) -> None:
         """Retries while etcd waits for links that are 5 s old, or for a learner to catch up."""
 
-        def accepted() -> bool:
-            done = self.attempt("member", *arguments)
+        def is_accepted(done: CompletedProcess[str]) -> bool:
             is_early = "unhealthy cluster" in done.stderr or "in sync with leader" in done.stderr
-            assert done.returncode == 0 or is_early, done.stderr
-            return done.returncode == 0
+            assert succeeded(done) or is_early, done.stderr
+            return succeeded(done)
 
-        until(f"member {arguments[0]}", accepted, pause=0.2)
+        wait_for(f"member {arguments[0]}", lambda: self.attempt("member", *arguments), is_accepted, pause=0.2)
 
     def enable_access_control(self, password: str) -> None:
         self.etcdctl("user", "add", f"root:{password}")
         self.etcdctl("user", "grant-role", "root", "root")
         self.etcdctl("auth", "enable")
 
-    def save(self) -> Path:
+    def save(self, *flags: str) -> Path:
         snapshot = self.data.with_suffix(".db")
-        self.etcdctl("snapshot", "save", str(snapshot))
+        self.etcdctl(*flags, "snapshot", "save", str(snapshot))
         return snapshot
 
-    def restore(self, snapshot: Path, *flags: str) -> None:
-        """Runs etcdutl with the node's settings, which `flags` override."""
-        identity = [f"--{name}={value}" for name, value in self.settings.items() if name in IDENTITY]
-        run(*ETCD.restore, snapshot, *identity, *flags)
+    def identity_flags(self) -> list[str]:
+        return [f"--{name}={value}" for name, value in self.settings.items() if name in IDENTITY]
+
+    def restore(self, snapshot: Path, *flags: str, tool: Store | None = None) -> None:
+        """Runs the restore of `tool` or of the node's store, with its settings, which `flags` override."""
+        run(*(tool or self.store).restore, snapshot, *self.identity_flags(), *flags)
+
+
+class NativeNode(Node):
+    """It has `--id` and `--peers`, and one port for everything. Until `set_peers`, it is the only member."""
+
+    def __init__(self, name: str, store: Store, directory: Path) -> None:
+        super().__init__(name, store, directory)
+        self.client_port = self.peer_port = self.gateway.port = self.port
+        self.client_url = f"http://{self.address}"
+        self.settings = {"data-dir": self.data}
+        set_peers([self])
 
 
 class Fleet:
-    """Owns the nodes of one case, their ports and their host names."""
+    """Owns the nodes of one case and their host names. Each new node gets `settings`."""
 
     def __init__(self, store: Store, directory: Path) -> None:
         self.store = store
         self.directory = directory
-        self.hosts_file = directory / "hosts"
-        self.hosts_file.write_text("127.0.0.1 localhost\n")
+        self.settings: dict[str, object] = {}
         self.nodes: list[Node] = []
-        self.ports: set[int] = set()
-
-    def new_port(self) -> int:
-        port = until("a free port", lambda: {free_port()} - self.ports).pop()
-        self.ports.add(port)
-        return port
 
     def new_host(self, name: str) -> str:
-        """Makes all nodes resolve `name` to 127.0.0.1."""
-        with self.hosts_file.open("a") as hosts:
-            hosts.write(f"127.0.0.1 {name}\n")
+        """Makes `name` resolve to 127.0.0.1, in the nodes that start later."""
+        with (self.directory / "hosts").open("a") as hosts:
+            hosts.write(f"127.0.0.1 localhost\n127.0.0.1 {name}\n")
         return name
 
     def node(self, name: str = "node", store: Store | None = None) -> Node:
-        self.nodes.append(Node(name, store or self.store, self))
-        return self.nodes[-1]
+        node = Node(name, store or self.store, self.directory)
+        node.settings |= self.settings
+        self.nodes.append(node)
+        return node
 
     def three(self) -> list[Node]:
         return [self.node(name) for name in ["m1", "m2", "m3"]]
 
-    def close(self) -> None:
+    @property
+    def client_urls(self) -> list[str]:
+        return [node.client_url for node in self.nodes]
+
+    def start(self, *flags: str) -> None:
         for node in self.nodes:
-            node.kill()
+            node.flags = list(flags)
+        start_all(self.nodes)
+
+    def etcdctl(self, *arguments: str) -> str:
+        return run("etcdctl", "--command-timeout=30s", "--endpoints", ",".join(self.client_urls), *arguments)
+
+    def close(self) -> None:
+        kill_all(self.nodes)
+
+
+def set_peers(nodes: Sequence[Node]) -> None:
+    for number, node in enumerate(nodes, 1):
+        node.settings |= {"id": number, "peers": ",".join(peer.address for peer in nodes)}
 
 
 def initial_cluster(nodes: list[Node]) -> str:
@@ -219,18 +247,6 @@ def initial_cluster(nodes: list[Node]) -> str:
 def set_initial_cluster(nodes: list[Node]) -> None:
     for node in nodes:
         node.settings["initial-cluster"] = initial_cluster(nodes)
-
-
-def start_all(nodes: list[Node]) -> None:
-    for node in nodes:
-        node.launch()
-    for node in nodes:
-        node.wait_until_ready()
-
-
-def kill_all(nodes: list[Node]) -> None:
-    for node in nodes:
-        node.kill()
 
 
 def bootstrap(nodes: list[Node]) -> list[Node]:
@@ -244,8 +260,8 @@ def start_added(node: Node, members: list[Node]) -> None:
     node.settings["initial-cluster"] = initial_cluster([*members, node])
     node.settings["initial-cluster-state"] = "existing"
     node.launch()
-    until(f"the join of {node.name}", lambda: not node.is_running() or node.name in members[0].members(), 0.1)
-    assert node.is_running(), node.log.read_text()
+    wait_for("the join", members[0].members, lambda it: node.name in it, pause=0.1, process=node)
+    assert node.is_running(), node.output()
 
 
 def join(node: Node, members: list[Node]) -> None:
@@ -266,7 +282,8 @@ def grow(nodes: list[Node]) -> None:
 def check_replication(nodes: list[Node]) -> None:
     """Every node reads a new write. The write may have to wait for an election."""
     value = str(next(SERIAL_NUMBERS))
-    until("a write", lambda: nodes[-1].attempt("--command-timeout=2s", "put", "probe", value).returncode == 0)
+    put = ["--command-timeout=2s", "put", "probe", value]
+    wait_for("a write", lambda: nodes[-1].attempt(*put), succeeded, pause=SHORT_PAUSE)
     for node in nodes:
         assert node.etcdctl("get", "probe").split() == ["probe", value], node.name
 
@@ -274,5 +291,5 @@ def check_replication(nodes: list[Node]) -> None:
 def check_cluster(nodes: list[Node]) -> None:
     """The nodes serve the same data, and are the only members."""
     check_replication(nodes)
-    names = {node.name for node in nodes}
-    until(f"the members {sorted(names)}", lambda: all(set(node.members()) == names for node in nodes), 0.1)
+    names = [{node.name for node in nodes}] * len(nodes)
+    wait_for("the members", lambda: [set(it.members()) for it in nodes], lambda it: it == names, pause=0.1)

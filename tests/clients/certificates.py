@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from support import REQUEST_SECONDS, run
+from processes import REQUEST_SECONDS, run
 
 NEW_CERTIFICATE = ["openssl", "req", "-x509", "-noenc", "-days", "90"]
 EC_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
