@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"distribkv/tests/clients/wait"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -110,15 +111,11 @@ func (s scene) values(options ...clientv3.OpOption) []string {
 	return values
 }
 
-// eventually polls until the condition holds, or until the deadline of the case.
-func (s scene) eventually(what string, condition func() bool) {
+// eventually waits until the deadline of the case.
+func (s scene) eventually(what string, observe func() (any, bool)) {
 	s.Helper()
-	for !condition() {
-		select {
-		case <-s.ctx.Done():
-			s.Fatalf("timeout while waiting for %s", what)
-		case <-time.After(10 * time.Millisecond):
-		}
+	if err := wait.For(s.ctx, what, observe); err != nil {
+		s.Fatal(err)
 	}
 }
 

@@ -19,8 +19,9 @@ func (s scene) session() *concurrency.Session {
 // awaitCandidates waits until a mutex or an election has this number of keys, the owner's included.
 func (s scene) awaitCandidates(count int) {
 	s.Helper()
-	s.eventually(strconv.Itoa(count)+" candidates", func() bool {
-		return len(s.values(clientv3.WithPrefix())) == count
+	s.eventually(strconv.Itoa(count)+" candidates", func() (any, bool) {
+		values := s.values(clientv3.WithPrefix())
+		return values, len(values) == count
 	})
 }
 
@@ -33,7 +34,10 @@ func session(s scene) {
 	orphan := must(concurrency.NewSession(s.client, concurrency.WithTTL(ttl+1)))(s)
 	s.put(s.key+"/orphan", "orphan", clientv3.WithLease(orphan.Lease()))
 	orphan.Orphan()
-	s.eventually("an expiry", func() bool { return len(s.values(clientv3.WithPrefix())) < 2 })
+	s.eventually("an expiry", func() (any, bool) {
+		values := s.values(clientv3.WithPrefix())
+		return values, len(values) < 2
+	})
 	s.equal(s.values(clientv3.WithPrefix()), []string{"kept"})
 
 	must(s.client.Revoke(s.ctx, kept.Lease()))(s)

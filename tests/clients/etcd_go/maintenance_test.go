@@ -16,9 +16,9 @@ const storageVersion = "3.7.0"
 // awaitStatus returns the first status with a storage version. etcd sets it shortly after its start.
 func (s scene) awaitStatus() (status *clientv3.StatusResponse) {
 	s.Helper()
-	s.eventually("a storage version", func() bool {
+	s.eventually("a storage version", func() (any, bool) {
 		status = must(s.client.Status(s.ctx, s.client.Endpoints()[0]))(s)
-		return status.StorageVersion != ""
+		return status, status.StorageVersion != ""
 	})
 	return status
 }

@@ -19,6 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"distribkv/tests/clients/wait"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
@@ -138,7 +139,7 @@ func (r *race) awaitProgress() {
 		wanted[name] = steps.Load() + 1
 	}
 	for name, steps := range r.steps {
-		await("progress of "+name, func() bool { return steps.Load() >= wanted[name] })
+		await("progress of "+name, func() (any, bool) { return steps.Load(), steps.Load() >= wanted[name] })
 	}
 }
 
@@ -148,11 +149,11 @@ func (r *race) readAll(client *clientv3.Client) *clientv3.GetResponse {
 	})
 }
 
-func await(subject string, condition func() bool) {
-	for start := time.Now(); !condition(); time.Sleep(pause) {
-		if time.Since(start) > progressMax {
-			log.Fatalf("waited %v for %s", progressMax, subject)
-		}
+func await(subject string, observe func() (any, bool)) {
+	ctx, cancel := context.WithTimeout(context.Background(), progressMax)
+	defer cancel()
+	if err := wait.For(ctx, subject, observe); err != nil {
+		log.Fatal(err)
 	}
 }
 
@@ -164,10 +165,10 @@ func attempt[T any](call func(context.Context) (T, error)) (T, error) {
 
 // insist repeats a call until it succeeds.
 func insist[T any](subject string, call func(context.Context) (T, error)) (answer T) {
-	await(subject, func() bool {
+	await(subject, func() (any, bool) {
 		var err error
 		answer, err = attempt(call)
-		return err == nil
+		return err, err == nil
 	})
 	return answer
 }

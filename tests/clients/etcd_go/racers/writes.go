@@ -114,11 +114,14 @@ func (r *race) watch(revision int64) *watcher {
 }
 
 func (w *watcher) eventsUpTo(revision int64) (events []*clientv3.Event) {
-	await(fmt.Sprint("the events of revision ", revision), func() bool {
+	await(fmt.Sprint("the events of revision ", revision), func() (any, bool) {
 		w.mutex.Lock()
 		defer w.mutex.Unlock()
-		events = w.events
-		return len(events) > 0 && events[len(events)-1].Kv.ModRevision >= revision
+		if events = w.events; len(events) == 0 {
+			return "no event", false
+		}
+		last := events[len(events)-1].Kv.ModRevision
+		return last, last >= revision
 	})
 	for events[len(events)-1].Kv.ModRevision > revision {
 		events = events[:len(events)-1]
