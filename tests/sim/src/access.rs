@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::{authpb, etcdserverpb as etcd, v1};
+use distribkv_shard::members::{Member, State};
 use distribkv_state::auth::ROOT;
 use futures_lite::future::or;
 use prost::Message as _;
@@ -21,6 +22,7 @@ use prost::Message as _;
 use crate::cluster::{Cluster, EdgeCore};
 use crate::edges::{Edges, FAILED_PRECONDITION, Outcome, Request, UNKNOWN};
 use crate::executor::{Process, WorldHandle};
+use crate::marks::Mark;
 use crate::random::Random;
 use crate::tenants::NAMES;
 
@@ -130,6 +132,7 @@ impl Context {
                 false => next.has_role ^= true,
             }
             self.change(policy, next).await;
+            self.cluster.marks().set_if(Mark::AccessDisabled, policy.is_enabled && !next.is_enabled);
             policy = next;
             self.pause(400).await;
         }
@@ -156,6 +159,7 @@ impl Context {
             self.cores().into_iter().for_each(|at| self.spawn_probe(at));
             if new.is_enabled && !old.is_enabled {
                 self.spawn_unrelated_change();
+                self.cluster.marks().set_if(Mark::EnablingBesideRemovedNode, self.has_linked_removed_node());
             }
             let request = match (new.is_enabled, new.has_role) {
                 (true, _) if !old.is_enabled => Request::new(ROOT, "/etcdserverpb.Auth/AuthEnable", &()),
@@ -182,6 +186,11 @@ impl Context {
             }
             self.pause(100).await;
         }
+    }
+
+    fn has_linked_removed_node(&self) -> bool {
+        let is_linked = |member: &Member| member.state == State::Removed && self.cluster.is_up(member.id);
+        self.cluster.catalog().is_some_and(|catalog| catalog.members.iter().any(is_linked))
     }
 
     /// Whether a linearizable read shows a change.
@@ -229,7 +238,14 @@ impl Context {
     /// Makes a call as the user. Returns whether its result could be checked.
     async fn probe(&self, at: EdgeCore) -> bool {
         let (changes, settled, request) = (self.changes.get(), self.settled.get(), self.guarded_request());
-        let path = request.path;
+        let (path, marks) = (request.path, self.cluster.marks());
+        if let Some(Policy { is_enabled: true, has_role }) = settled
+            && self.edges.has_role(at.node, USER) == Some(!has_role)
+        {
+            marks.set(Mark::RoleChangeMissed);
+            let is_selected = request.keyspace == NAMES[0] && self.cluster.serves_keyspace(at.node, NAMES[0]);
+            marks.set_if(Mark::NewOperatorMissed, has_role && is_selected);
+        }
         let outcome = self.call(at, request).await;
         let is_served = match if path == PIPELINE { outcome.and_then(operation_outcome) } else { outcome } {
             Ok(_) => true,
@@ -238,6 +254,7 @@ impl Context {
         };
         let Some(policy) = settled.filter(|_| changes == self.changes.get()) else { return false };
         self.checked.set(self.checked.get() + 1);
+        marks.set_if(if is_served { Mark::CallPermitted } else { Mark::CallDenied }, policy.is_enabled);
         if is_served != (!policy.is_enabled || policy.has_role) {
             let verb = if is_served { "served" } else { "denied" };
             let text = format!("node {} {verb} {path} after change {changes} to {policy:?}", at.node);

@@ -36,15 +36,18 @@ use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_log::RecoveredAt;
+use distribkv_shard::admission::Rejection;
 use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
 use distribkv_shard::members::State;
-use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
 use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
 use crate::corruption::SilentLoss;
 use crate::disk::{Crash, DiskConfig};
 use crate::env::{Machine, SimEnv};
 use crate::executor::{World, WorldHandle};
+use crate::marks::{Mark, Marks};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
 pub use keyspaces::AdminStep;
@@ -170,6 +173,7 @@ struct Inner {
     short_slice: Cell<Option<Duration>>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
+    marks: Marks,
     /// The first instance that a node was seen with.
     instance: OnceCell<Instance>,
     is_dropped: RefCell<Option<links::ParcelFilter>>,
@@ -215,7 +219,8 @@ impl Cluster {
             (id, node)
         });
         let nodes = nodes.collect();
-        let observer = RefCell::new(Observer::new(spares > 0));
+        let marks = Marks::default();
+        let observer = RefCell::new(Observer::new(spares > 0, marks.clone()));
         Self {
             inner: Rc::new(Inner {
                 world: world.clone(),
@@ -226,6 +231,7 @@ impl Cluster {
                 short_slice: Cell::default(),
                 nodes,
                 observer,
+                marks,
                 instance: OnceCell::new(),
                 is_dropped: RefCell::default(),
             }),
@@ -249,6 +255,12 @@ impl Cluster {
     #[must_use]
     pub fn config(&self) -> &ClusterConfig {
         &self.inner.config
+    }
+
+    /// The situations that it has reached.
+    #[must_use]
+    pub fn marks(&self) -> &Marks {
+        &self.inner.marks
     }
 
     /// The machine of a node, for disk faults.
@@ -498,9 +510,10 @@ impl Cluster {
     ) -> AnswerReceiver<Result<Answered, Failure>> {
         let (sender, receiver) = answer();
         let Some((runner, env, process)) = self.runner_at(at.node, at.core) else { return receiver };
+        let marks = self.marks().clone();
         self.inner.world.spawn(process, async move {
             let deadline = env.now() + timeout;
-            sender.send(runner.call(shard, request, deadline).await);
+            sender.send(marked(runner.call(shard, request, deadline).await, &marks));
         });
         receiver
     }
@@ -639,6 +652,8 @@ impl Cluster {
             let (core, report) = NodeCore::start(&env, &config, ends, identity.clone(), first.take()).await?;
             self.check_damage(node, &report.damages);
             is_torn |= report.torn_tails > 0;
+            self.marks().set_if(Mark::TornTail, report.torn_tails > 0);
+            self.marks().set_if(Mark::LogDamaged, !report.damages.is_empty());
             self.node(node).notes.borrow_mut().extend(report.notes.iter().map(|note| format!("{note:?}")));
             cores.push((env, core));
         }
@@ -665,7 +680,18 @@ impl Cluster {
 
     fn fail(&self, node: NodeId, exit: &Exit) {
         self.check_exit(node, exit);
+        self.mark_exit(node, exit);
         self.exit(node, exit.code(), exit);
+    }
+
+    fn mark_exit(&self, node: NodeId, exit: &Exit) {
+        self.marks().set_if(Mark::LogWriteFailed, matches!(exit, Exit::LogWrite(_)));
+        if let Exit::Refused { refused, .. } = exit {
+            let lacks_witnesses =
+                matches!(refused.rejection, Rejection::NoWitness { ours: RecoveredAt::NEVER, .. });
+            self.marks().set_if(Mark::FounderWithoutWitnesses, lacks_witnesses);
+            self.marks().set_if(Mark::OldCopyRefused, self.has_old_copy(node));
+        }
     }
 
     fn exit(&self, node: NodeId, code: i32, message: &impl ToString) {
@@ -699,6 +725,14 @@ impl Cluster {
             self.exit(node, 0, &"stopped");
         }
     }
+}
+
+/// Returns the outcome of a call, after it has set the marks that this shows.
+fn marked(outcome: Result<Answered, Failure>, marks: &Marks) -> Result<Answered, Failure> {
+    if let Err(Failure { kind: FailureKind::DiskFull { .. } | FailureKind::QuorumDiskFull, .. }) = outcome {
+        marks.set(Mark::WriteRefusedForSpace);
+    }
+    outcome
 }
 
 fn data_root() -> PathBuf {

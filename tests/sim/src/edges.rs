@@ -15,6 +15,7 @@ use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
 use distribkv_env::Env as _;
 use distribkv_env::signal::{AnswerReceiver, answer};
+use distribkv_state::auth::Mode;
 use distribkv_state::kv;
 use futures_lite::future::or;
 
@@ -129,6 +130,15 @@ impl Edges {
     pub fn keyspaces_with_accounts(&self, node: NodeId) -> Vec<u64> {
         let stored = self.nodes.borrow().get(&node).and_then(|running| running.access.policy());
         stored.unwrap_or_default().policy.tenants.keys().copied().collect()
+    }
+
+    /// Whether a user has a role in the policy of a node. `None`: it is down, or enforces no policy.
+    pub fn has_role(&self, node: NodeId, user: &str) -> Option<bool> {
+        let nodes = self.nodes.borrow();
+        let stored =
+            nodes.get(&node).filter(|running| self.world.is_alive(running.process))?.access.policy()?;
+        let user = stored.policy.users.get(user).filter(|_| stored.policy.mode == Mode::On)?;
+        Some(!user.roles.is_empty())
     }
 
     /// Makes a call, which waits while its node is paused. `None`: the node is down, or stops meanwhile.

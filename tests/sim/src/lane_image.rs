@@ -1,6 +1,6 @@
 //! A copy of a lane's files, in which the simulator locates batches to aim its damage and to judge it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -30,6 +30,8 @@ pub struct BatchImage {
     /// Whether it has no appends.
     pub is_seal: bool,
     pub entries: Vec<EntryId>,
+    /// The groups of all its records.
+    pub groups: BTreeSet<ShardId>,
 }
 
 /// The files of a lane.
@@ -102,9 +104,10 @@ impl LaneImage {
 }
 
 fn describe(batch: &Batch<'_>, file: &str, at: usize) -> BatchImage {
-    let (mut notes, mut entries) = (Notes::default(), Vec::new());
+    let (mut notes, mut entries, mut groups) = (Notes::default(), Vec::new(), BTreeSet::new());
     let read = batch.each_record(|record| {
         notes.add(&record);
+        groups.insert(record.shard());
         if let Record::Entry { shard, index, term, .. } = record {
             entries.push((shard, index, term));
         }
@@ -112,5 +115,5 @@ fn describe(batch: &Batch<'_>, file: &str, at: usize) -> BatchImage {
     });
     read.expect("a node writes valid records");
     let (bytes, sequence) = (at..at + batch.used_bytes(), batch.header.sequence);
-    BatchImage { file: file.to_owned(), bytes, sequence, is_seal: notes.is_seal(), entries }
+    BatchImage { file: file.to_owned(), bytes, sequence, is_seal: notes.is_seal(), entries, groups }
 }

@@ -27,9 +27,11 @@
 //! | [`mistakes`], [`strays`] | changed addresses, copied directories, and nodes of other clusters |
 //! | [`strangers`] | such nodes at the addresses that a client has discovered |
 //! | [`observer`], [`member_checks`] | invariants across nodes, checked during the run |
+//! | [`marks`] | the named situations that a run has reached |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`storage`] | seeds with tiny runs and value files, checked against a model |
 //! | [`run`](mod@run) | one seed from boot to the final checks |
+//! | [`mode`] | the flags that select a kind of run |
 //!
 //! Invariants:
 //! - Nothing reads a real clock, a random hash seed or a memory address: the same seed gives the same trace
@@ -48,8 +50,10 @@ pub mod history;
 pub mod inspect;
 pub mod keyspace;
 pub mod linear;
+pub mod marks;
 pub mod member_checks;
 pub mod mistakes;
+pub mod mode;
 pub mod nemesis;
 pub mod operator;
 pub mod outage;

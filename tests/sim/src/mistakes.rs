@@ -6,6 +6,7 @@ use distribkv_shard::members::{Catalog, Change, Member};
 use crate::cluster::{Cluster, Presence};
 use crate::disk::Crash;
 use crate::executor::WorldHandle;
+use crate::marks::Mark;
 use crate::old_copy::OldCopy;
 use crate::random::Random;
 use crate::strays::stray_address;
@@ -58,6 +59,7 @@ impl Mistakes {
         let (node, address) = (member.id, member.address());
         if address.starts_with(&format!("{MOVED}{node}-")) && address != self.cluster.address(node) {
             self.world.record("move member", &[node.0.into()]);
+            self.cluster.marks().set(Mark::MemberMoved);
             self.cluster.restart_at(node, address);
         }
     }
@@ -68,6 +70,7 @@ impl Mistakes {
         let is_new = self.cluster.presence(node) == Presence::Spare;
         if is_new && self.random.index(40) == 0 && self.cluster.may_vote(original) {
             self.world.record("start on copy", &[node.0.into(), original.0.into()]);
+            self.cluster.marks().set(Mark::StartOnCopy);
             OldCopy::of(&self.cluster, original).put_on(&self.cluster, node);
             self.cluster.boot(node);
             self.on_copy = Some(node);

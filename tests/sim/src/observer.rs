@@ -10,10 +10,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use distribkv_base::ids::{Index, Instance, NodeId, Revision, ShardId, Term};
-use distribkv_raft::Message;
+use distribkv_raft::{Message, QuorumStatus};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::{CoreStatus, ReplicaStatus, Role};
 
+use crate::marks::{Mark, Marks};
 use crate::member_checks::MemberChecks;
 
 /// The indexes of a shard whose state is remembered. Replicas that are further apart are compared again when
@@ -96,6 +97,7 @@ impl fmt::Display for InvariantViolation {
 #[derive(Default)]
 pub struct Observer {
     changes_members: bool,
+    marks: Marks,
     /// The newest catalog that a node has adopted.
     catalog: Option<Arc<Catalog>>,
     /// The voters of each replica when it was last seen, and those that it had before.
@@ -112,8 +114,8 @@ pub struct Observer {
 impl Observer {
     /// Creates an observer for a cluster that may change its members, or not.
     #[must_use]
-    pub fn new(changes_members: bool) -> Self {
-        Self { changes_members, ..Self::default() }
+    pub fn new(changes_members: bool, marks: Marks) -> Self {
+        Self { changes_members, marks, ..Self::default() }
     }
 
     /// Records an adopted catalog.
@@ -132,6 +134,12 @@ impl Observer {
         let lacks =
             |shard| self.voters.iter().any(|((of, _), voters)| *of == shard && !voters[0].contains(&node));
         self.voters.keys().all(|(shard, _)| lacks(*shard) || catalog.deleted_groups()(*shard))
+    }
+
+    /// Whether a replica was last seen as the only voter of its group.
+    #[must_use]
+    pub fn is_sole_voter(&self, shard: ShardId, node: NodeId) -> bool {
+        self.voters.get(&(shard, node)).is_some_and(|[last, _]| *last == [node])
     }
 
     /// Records that a node found damage on a disk without injected corruption. The next check fails.
@@ -178,6 +186,8 @@ impl Observer {
         message: &Message,
         reports: impl FnOnce() -> Vec<(NodeId, CoreStatus)>,
     ) {
+        let is_healing = message.voice == QuorumStatus::Healing;
+        self.marks.set_if(Mark::HealingReplicaHasStamp, is_healing && message.envelope.stamp.version > 0);
         if self.members.entry(shard).or_default().needs_reports(message) {
             self.record_durable(&reports());
         }
@@ -189,6 +199,7 @@ impl Observer {
     /// Checks the current reports of all running nodes.
     pub fn check(&mut self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
         self.record_durable(reports);
+        self.marks.observe(reports);
         match self.reported.take() {
             Some(InvariantViolation::Configuration { shard, .. }) if self.is_deleted(shard) => {}
             Some(violation) => return Err(violation),
@@ -207,6 +218,9 @@ impl Observer {
             return Ok(());
         }
         let (shard, term) = (replica.shard, replica.term);
+        if let Some(((_, led), leader)) = self.leaders.range((shard, Term(0))..=(shard, term)).next_back() {
+            self.marks.set_if(Mark::LeaderChanged, *led < term && *leader != node);
+        }
         let first = *self.leaders.entry((shard, term)).or_insert(node);
         if first != node {
             return Err(InvariantViolation::TwoLeaders { shard, term, nodes: (first, node) });

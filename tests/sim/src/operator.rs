@@ -17,6 +17,7 @@ use futures_lite::FutureExt as _;
 
 use crate::cluster::{Cluster, EdgeCore, Presence, first_address};
 use crate::executor::{WorldHandle, WorldTime};
+use crate::marks::Mark;
 use crate::mistakes::Mistakes;
 use crate::nemesis::{Loss, Nemesis};
 use crate::random::Random;
@@ -126,6 +127,7 @@ impl Operator {
         self.catalog = seen.max_by_key(|catalog| catalog.revision);
         let Some(catalog) = self.catalog.clone() else { return Ok(()) };
         self.mistakes.iter_mut().for_each(Mistakes::remove_copy);
+        self.mark(&catalog);
         self.follow(&catalog)?;
         self.awaits_recovery = nemesis.has_outage() || (self.awaits_recovery && !nemesis.is_intact());
         match self.request.take() {
@@ -149,6 +151,15 @@ impl Operator {
         Ok(())
     }
 
+    fn mark(&self, catalog: &Catalog) {
+        let (marks, founders) = (self.cluster.marks(), self.cluster.config().nodes);
+        for member in catalog.listed() {
+            let replaced = member.replaces.map(|old| self.cluster.presence(NodeId(old)));
+            marks.set_if(Mark::DeadMemberReplaced, replaced == Some(Presence::Dead));
+            marks.set_if(Mark::JoinerPromoted, member.id.0 > founders && member.state == State::Voter);
+        }
+    }
+
     /// Starts the machines of new members, and retires those of removed ones.
     fn follow(&mut self, catalog: &Catalog) -> Result<(), String> {
         for node in self.cluster.machines() {
@@ -162,13 +173,17 @@ impl Operator {
                     if !self.cluster.was_demoted_everywhere(node, catalog) {
                         return Err(format!("node {node} is removed, but a group still needs its vote"));
                     }
+                    self.cluster.marks().set(Mark::MemberRemoved);
                     let is_kept = presence == Presence::Member && self.random.index(2) == 0;
                     self.cluster.set_presence(node, if is_kept { Presence::Removed } else { Presence::Gone });
                 }
                 Presence::Removed if is_rare && self.is_finishing => {
                     self.cluster.set_presence(node, Presence::Gone)
                 }
-                Presence::Removed if is_rare && !self.cluster.is_running(node) => self.cluster.boot(node),
+                Presence::Removed if is_rare && !self.cluster.is_running(node) => {
+                    self.cluster.marks().set(Mark::RemovedNodeRestarted);
+                    self.cluster.boot(node);
+                }
                 _ => {}
             }
         }

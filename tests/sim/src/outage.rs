@@ -15,14 +15,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{Index, NodeId, ShardId};
 use distribkv_env::BLOCK_BYTES;
 use distribkv_log::metadata::reach::REACH_NAMES;
+use distribkv_shard::route::place::system_group;
 
 use crate::cluster::Cluster;
 use crate::disk::Crash;
 use crate::executor::WorldHandle;
-use crate::lane_image::{EntryId, LaneImage};
+use crate::lane_image::{BatchImage, EntryId, LaneImage};
+use crate::marks::Mark;
 use crate::random::Random;
 
 /// Damage to a lane that may cost its replicas their votes.
@@ -166,18 +168,24 @@ fn damage_batches(cluster: &Cluster, nodes: &[NodeId], random: &mut Random) {
             holders.entry(entry).or_default().insert(node);
         }
     }
+    let mut damaged = BTreeSet::new();
+    let mut damaged_before: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
     for node in nodes {
         for mut lane in lanes(cluster, *node) {
-            let mut batches = lane.batches();
-            batches.truncate(batches.iter().rposition(|batch| batch.is_seal).unwrap_or(0));
+            let batches = lane.batches();
+            let sealed = batches.iter().rposition(|batch| batch.is_seal).unwrap_or(0);
             // Older batches mostly hold entries that a table has replaced.
-            for batch in batches.iter().rev().take(40) {
+            for (at, batch) in batches[..sealed].iter().enumerate().rev().take(40) {
                 let is_elsewhere = |entry| holders[entry].iter().any(|holder| holder != node);
                 if random.index(6) > 0 || !batch.entries.iter().all(is_elsewhere) {
                     continue;
                 }
                 for entry in &batch.entries {
                     holders.entry(*entry).or_default().remove(node);
+                }
+                damaged.insert(*node);
+                for group in groups_after_seal(&batches, at) {
+                    damaged_before.entry(group).or_default().insert(*node);
                 }
                 let bytes = &mut lane.file(&batch.file)[batch.bytes.clone()];
                 match random.index(2) {
@@ -188,4 +196,20 @@ fn damage_batches(cluster: &Cluster, nodes: &[NodeId], random: &mut Random) {
             lane.write(cluster.machine(*node).disk());
         }
     }
+    let is_majority = |nodes: &BTreeSet<NodeId>| nodes.len() > cluster.nodes().len() / 2;
+    let mut created = damaged_before.range(ShardId(system_group(cluster.config().shards).0 + 1)..);
+    cluster.marks().set_if(Mark::MajorityDamaged, is_majority(&damaged));
+    cluster.marks().set_if(Mark::DamageBeforeNewGroup, created.any(|(_, nodes)| is_majority(nodes)));
+}
+
+/// The groups whose first entry and all other records follow the first seal after the batch at `hole`.
+fn groups_after_seal(batches: &[BatchImage], hole: usize) -> Vec<ShardId> {
+    let Some(distance) = batches[hole + 1..].iter().position(|batch| batch.is_seal) else {
+        return Vec::new();
+    };
+    let (before, after) = batches.split_at(hole + distance + 2);
+    let first_entries =
+        after.iter().flat_map(|batch| &batch.entries).filter(|(_, index, _)| *index == Index(1));
+    let is_new = |group: &ShardId| before.iter().all(|batch| !batch.groups.contains(group));
+    first_entries.map(|(group, ..)| *group).filter(is_new).collect()
 }

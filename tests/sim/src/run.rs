@@ -20,12 +20,15 @@ use crate::edges::{Edges, Follows};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
 use crate::history::{Answer, History, Outcome};
 use crate::inspect;
-use crate::keyspace::{KeyspaceWorkload, MirrorCounts};
+use crate::keyspace::KeyspaceWorkload;
+use crate::lane_image::BatchImage;
 use crate::linear::{self, STATES_MAX, Verdict};
+use crate::marks::{Mark, MarkCounts, Marks};
 use crate::nemesis::Nemesis;
 use crate::network::{LinkConfig, NetworkConfig};
 use crate::observer::InvariantViolation;
 use crate::operator::{Operator, SPARES};
+use crate::outage::lanes;
 use crate::random::{Chance, Random};
 use crate::strays::{Past, Strays};
 use crate::tenants::TenantWorkload;
@@ -73,8 +76,8 @@ pub struct Report {
     pub trace_hash: u64,
     /// Number of client operations.
     pub operations: usize,
-    /// The loads and switches of [`Options::has_mirrors`].
-    pub mirrors: MirrorCounts,
+    /// The situations that the run has reached.
+    pub marks: MarkCounts,
     /// Simulated duration.
     pub elapsed: Duration,
     /// Executor steps.
@@ -132,6 +135,8 @@ const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Election timeouts within which an idle cluster must notice the loss of a node.
 const REST_TIMEOUTS_MAX: u32 = 5;
+/// As in the product: after a batch with this many entries, a lane waits for more records.
+const GROUP_ENTRIES_MIN: usize = 8;
 
 /// Runs one seed.
 ///
@@ -185,7 +190,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.access.iter().for_each(AccessWorkload::stop);
     run.operator.iter_mut().for_each(Operator::finish);
     run.converge(&workload)?;
-    check_history(&workload)?;
+    check_history(&workload, run.cluster.marks())?;
     if let Some(keyspace) = &run.keyspace {
         keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
     }
@@ -195,7 +200,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let report = Report {
         trace_hash: run.world.trace().hash(),
         operations: count_operations(&run, &workload),
-        mirrors: run.keyspace.as_ref().map(KeyspaceWorkload::mirror_counts).unwrap_or_default(),
+        marks: MarkCounts::default(),
         elapsed: Duration::from_micros(run.world.time().0),
         steps: run.world.steps(),
         lines: run.world.trace().lines(),
@@ -204,7 +209,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         run.fail_at_rest(&mut of_cores)?;
     }
     run.verify_data_dirs()?;
-    Ok(report)
+    Ok(Report { marks: run.cluster.marks().counts(), ..report })
 }
 
 fn start_keyspace(run: &Run, options: &Options) -> Option<KeyspaceWorkload> {
@@ -367,12 +372,23 @@ impl Run {
             let pause = self.nemesis.pause().min(left);
             self.run_checked(pause)?;
             left -= pause;
+            // This copies the logs, which would slow the other modes.
+            if options.is_crowded && self.cluster.marks().count(Mark::BatchDelayed) == 0 {
+                self.cluster.marks().set_if(Mark::BatchDelayed, self.has_delayed_batch());
+            }
             self.nemesis.inject_fault();
             if left.as_millis().is_multiple_of(5) {
                 self.nemesis.restart_ended();
             }
         }
         Ok(())
+    }
+
+    fn has_delayed_batch(&self) -> bool {
+        let mut lanes = self.cluster.nodes().into_iter().flat_map(|node| lanes(&self.cluster, node));
+        let is_delayed = |pair: &[BatchImage]| pair[0].entries.len() >= GROUP_ENTRIES_MIN && !pair[1].is_seal;
+        self.cluster.config().batch_delay_us > 0
+            && lanes.any(|lane| lane.batches().windows(2).any(is_delayed))
     }
 
     /// Waits until every client has finished and all replicas are whole and equal.
@@ -406,6 +422,7 @@ impl Run {
         self.run_checked(Duration::from_micros(until_healed).max(3 * election))?;
         let absent = others.remove(random.index(others.len()));
         self.cluster.partition(&[absent], &others);
+        self.cluster.marks().set(Mark::NodeCutOffAtRest);
         for _ in 0..REST_TIMEOUTS_MAX {
             self.run_checked(election)?;
             let reports = self.cluster.reports();
@@ -504,7 +521,7 @@ impl Run {
     }
 }
 
-fn check_history(workload: &Workload) -> Result<(), Failure> {
+fn check_history(workload: &Workload, marks: &Marks) -> Result<(), Failure> {
     if let Some(fault) = workload.with_history(stream_violation) {
         return Err(Failure::History(fault));
     }
@@ -512,10 +529,10 @@ fn check_history(workload: &Workload) -> Result<(), Failure> {
         Verdict::Linearizable { .. } => Ok(()),
         Verdict::Violation(violation) => Err(Failure::History(violation.explanation)),
         // The linear-time append check decides a stream's key without a search.
-        Verdict::Undecided { key, .. } if is_stream_key(&key) => match linear::check_appends(history) {
-            Ok(_) => Ok(()),
-            Err(fault) => Err(Failure::History(format!("{fault:?}"))),
-        },
+        Verdict::Undecided { key, .. } if is_stream_key(&key) => {
+            marks.set(Mark::StreamCheckedWithoutSearch);
+            linear::check_appends(history).map(drop).map_err(|fault| Failure::History(format!("{fault:?}")))
+        }
         Verdict::Undecided { key, states } => {
             Err(Failure::Undecided(format!("key {} after {states} states", key.escape_ascii())))
         }

@@ -24,7 +24,7 @@ use distribkv_env::metrics::Metric;
 pub use self::driver::Driver;
 pub use self::etcd::EtcdClient;
 use self::faults::Faults;
-pub use self::files::{Coverage, FileKind, TableFile, table_files};
+pub use self::files::{FileKind, TableFile, table_files};
 pub use self::native::NativeClient;
 pub use self::pinned_reader::{PinnedReader, ReaderKind, ReaderStep};
 use self::slow_readers::SlowReaders;
@@ -48,7 +48,7 @@ pub type Checked<T = ()> = Result<T, String>;
 ///
 /// # Errors
 /// The first failure found. The same seed and options reproduce it.
-pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
+pub fn run(seed: u64, options: &Options) -> Checked<Report> {
     let mut config = WorldConfig::seeded(seed);
     config.text = options.text;
     let world = World::new(config);
@@ -74,7 +74,7 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
     }
     driver.heal();
     check_all(&mut driver, &native, &etcd)?;
-    let compacted_reads = readers.finish(&etcd, &mut driver)?;
+    readers.finish(&etcd, &mut driver)?;
     native.delete_all(&mut driver)?;
     etcd.delete_all(&mut driver)?;
     driver.wait("the removal of dead values", SHRINK_TIME_MAX, has_few_values)?;
@@ -86,13 +86,13 @@ pub fn run(seed: u64, options: &Options) -> Checked<(Report, Coverage)> {
     let report = Report {
         trace_hash: world.trace().hash(),
         operations: driver.calls,
-        mirrors: <_>::default(),
+        marks: driver.cluster().marks().counts(),
         elapsed: Duration::from_micros(world.time().0),
         steps: world.steps(),
         lines: world.trace().lines(),
     };
     driver.verify_data_dirs()?;
-    Ok((report, Coverage { compacted_reads, ..driver.coverage() }))
+    Ok(report)
 }
 
 fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {

@@ -15,6 +15,7 @@ use distribkv_shard::members::{Add, Change};
 use crate::cluster::{Cluster, Presence, first_address};
 use crate::disk::Crash;
 use crate::executor::{World, WorldHandle, WorldTime};
+use crate::marks::Mark;
 use crate::random::Random;
 
 /// The time between the end of a node and the start of a stray at its address.
@@ -120,6 +121,7 @@ impl Strays {
         if self.current.is_running(node) && self.current.address(node) == first_address(node) {
             self.current.crash(node, Crash::Process);
             self.displaced.push(node);
+            self.current.marks().set(Mark::StrayDisplacesNode);
         }
         let earlier = self.earlier.clone();
         self.world.after(TAKEOVER_TIME, move || earlier.restart_at(node, first_address(node)));

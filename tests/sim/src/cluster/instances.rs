@@ -13,6 +13,7 @@ use distribkv_log::metadata::mirrored_file::MirroredKind;
 use super::Cluster;
 use crate::disk::Crash;
 use crate::executor::World;
+use crate::marks::Mark;
 use crate::observer::InvariantViolation;
 
 /// The time limit of a restore.
@@ -66,6 +67,7 @@ impl Cluster {
             }
         }
         if was_running {
+            self.marks().set(Mark::NodeUpgraded);
             self.boot(node);
         }
     }

@@ -11,7 +11,7 @@ use distribkv_edge::members::{AdminError, KeyspaceAdmin};
 use distribkv_env::Env;
 use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::table_of_name;
-use distribkv_shard::members::{Catalog, KeyspaceChange};
+use distribkv_shard::members::{Catalog, Keyspace, KeyspaceChange};
 use distribkv_shard::route::place::system_group;
 use distribkv_state::mvcc::Import;
 
@@ -59,6 +59,13 @@ impl Cluster {
         let catalog = self.catalog();
         let created = catalog.iter().flat_map(|it| it.keyspaces().groups()).map(|(_, group)| group.id());
         (0..=system_group(self.config().shards).0).map(ShardId).chain(created).collect()
+    }
+
+    /// Whether the catalog of a node has a group for this name.
+    #[must_use]
+    pub fn serves_keyspace(&self, node: NodeId, name: &str) -> bool {
+        self.catalog_of(node)
+            .is_some_and(|it| it.keyspaces().named(name).and_then(Keyspace::served_group).is_some())
     }
 
     /// Whether every member has exactly these groups, and the catalog names its data directory. It always

@@ -21,6 +21,7 @@ use distribkv::host::node::NodeCore;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
+use distribkv_log::RecoveredAt;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
     Greeting, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing, Verdict,
@@ -32,6 +33,7 @@ use distribkv_shard::route::parcel::{Parcel, Reply};
 use super::{Cluster, Presence};
 use crate::env::SimEnv;
 use crate::executor::{Process, WorldHandle};
+use crate::marks::Mark;
 use crate::network::Endpoint;
 use crate::observer::InvariantViolation;
 use crate::old_copy::stored_starts;
@@ -185,6 +187,8 @@ impl CoreLinks {
     }
 
     fn send_verdict(&self, attempt: Attempt, verdict: Verdict) {
+        let is_refusal = matches!(verdict, Verdict::Rejected(_));
+        self.cluster.marks().set_if(Mark::StrayRefused, is_refusal && self.is_stray(attempt.by.node));
         let (verdict, catalog) = match verdict {
             Verdict::Welcome(by) => (Verdict::Welcome(self.cluster.hello_of_version(by)), None),
             Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }) => {
@@ -235,6 +239,7 @@ impl CoreLinks {
                     continue;
                 }
                 if is_open {
+                    self.mark_parcel(&parcel);
                     let mut bytes = Vec::new();
                     parcel.encode(&mut bytes);
                     self.send(self.cluster.inner.site.host(to), Body::Parcel(bytes.into()));
@@ -243,6 +248,18 @@ impl CoreLinks {
                     self.core.runner.deliver(Parcel::Reply(Reply { id: call.id, outcome }));
                 }
             }
+        }
+    }
+
+    fn mark_parcel(&self, parcel: &Parcel) {
+        match parcel {
+            Parcel::TablePart(_) => self.cluster.marks().set(Mark::TableSent),
+            Parcel::TableAsk(ask)
+                if self.cluster.inner.observer.borrow().is_sole_voter(ask.shard, self.node) =>
+            {
+                self.cluster.marks().set(Mark::SoleVoterAsksLearner);
+            }
+            _ => {}
         }
     }
 
@@ -256,7 +273,10 @@ impl CoreLinks {
             Body::Hello(attempt, ..) if !self.is_connected(&attempt) => {}
             Body::Hello(attempt, hello, greeting) => {
                 match self.core.runner.greet_introduced(&hello, greeting, peer) {
-                    None => self.env.spawn(Rc::clone(self).judge(hello, attempt, peer)),
+                    None => {
+                        let had_catalog = self.core.runner.members().is_activated();
+                        self.env.spawn(Rc::clone(self).judge(hello, attempt, peer, had_catalog));
+                    }
                     Some(rejection) => {
                         let refusal = Refusal { rejection, standing: Standing::Entitled, settings: None };
                         self.send_verdict(attempt, Verdict::Rejected(refusal));
@@ -314,11 +334,25 @@ impl CoreLinks {
         }
     }
 
-    async fn judge(self: Rc<Self>, hello: Hello, attempt: Attempt, peer: Option<Introduction>) {
+    /// `had_catalog`: the members had changed when the greeting was checked.
+    async fn judge(
+        self: Rc<Self>,
+        hello: Hello,
+        attempt: Attempt,
+        peer: Option<Introduction>,
+        had_catalog: bool,
+    ) {
         let sender = attempt.by;
         // The simulated network has no connections, so the link number has no meaning.
         let place = LinkPlace { core: self.endpoint.core, number: 0 };
-        let Some(verdict) = self.core.mesh.ask(Question::Admit(hello, place)).await else { return };
+        let Some(verdict) = self.core.mesh.ask(Question::Admit(hello, place)).await else {
+            if self.is_stray(sender.node) && hello.recovered_at != RecoveredAt::NEVER {
+                let (marks, has_catalog) = (self.cluster.marks(), self.core.runner.members().is_activated());
+                marks.set(Mark::RecoveredStrayHeldBack);
+                marks.set_if(Mark::RecoveredStrayBehindCatalog, has_catalog && !had_catalog);
+            }
+            return;
+        };
         if matches!(verdict, Verdict::Welcome(_)) && self.cluster.inner.world.is_alive(sender) {
             self.check_welcome(&hello, sender);
             self.core.runner.node_instance().admitted(peer);
@@ -342,6 +376,9 @@ impl CoreLinks {
     fn check_welcome(&self, hello: &Hello, sender: Process) {
         let (cluster, node, peer) = (&self.cluster, self.node, hello.node);
         let stored = stored_starts(cluster, node).filter(|_| !cluster.node(node).expects_damage.get());
+        let is_removed = cluster.presence(node) == Presence::Removed;
+        cluster.marks().set_if(Mark::RemovedNodeWelcomesOldCopy, is_removed && cluster.has_old_copy(peer));
+        cluster.marks().set_if(Mark::NodeRecovered, hello.recovered_at != RecoveredAt::NEVER);
         // A removed node may have missed the starts that expose a copy.
         let reason = if self.is_stray(sender.node) {
             "it belongs to another cluster"

@@ -24,6 +24,7 @@ use super::{Cluster, EdgeCore, first_address};
 use crate::disk::Crash;
 use crate::env::SimEnv;
 use crate::inspect::DiskFiles;
+use crate::marks::Mark;
 use crate::observer::InvariantViolation;
 
 /// The pause before a joiner asks the members again.
@@ -125,9 +126,12 @@ impl Cluster {
         let directory =
             Directory::of_files(&store, &DiskFiles::new(self.machine(node).disk(), store.clone()));
         let mut given = self.setup(node, env, &directory);
+        let mut has_waited = false;
         loop {
             if given.origin == Origin::Join {
+                let before = std::mem::take(&mut given.contacts);
                 self.update_addresses(node, &directory, &mut given);
+                self.marks().set_if(Mark::ContactMovedDuringJoin, has_waited && given.contacts != before);
             }
             let Plan { step, setup } = plan(&given, &directory, &answers);
             let mut planned = NodeConfig::new(setup.settings, self.inner.config.cores);
@@ -143,6 +147,7 @@ impl Cluster {
                 }
                 Step::Wait(reason) => {
                     answers.expire(&reason);
+                    has_waited = true;
                     env.sleep(ASK_AFTER).await;
                 }
                 Step::Refuse(refusal) => return Err(self.check_refusal(node, &directory, refusal)),
@@ -195,6 +200,7 @@ impl Cluster {
         if let Some(listed) = self.catalog().and_then(|it| Some(it.member(node)?.address()))
             && directory.node().is_none()
         {
+            self.marks().set_if(Mark::JoinerAddressChanged, setup.own.address != listed);
             setup.own.address = listed;
         }
     }

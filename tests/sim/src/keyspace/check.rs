@@ -7,10 +7,11 @@ use distribkv_state::mvcc::{Event, EventKind, LeaseId, Op, OpResult, Range, Refu
 
 use super::model::{Execution, History, Keys};
 use super::record::{Operation, Outcome, Record};
+use crate::marks::{Mark, Marks};
 
 /// Checks that the requests explain the archive, and the archive every answer.
-pub(super) fn operations(record: &Record) -> Result<(), String> {
-    let history = History { first: record.first, keys: &replay(record)? };
+pub(super) fn operations(record: &Record, marks: &Marks) -> Result<(), String> {
+    let history = History { first: record.first, keys: &replay(record, marks)? };
     let is_unchecked =
         |it: &Operation| matches!(it.outcome, Outcome::Answered(at, _) if record.has_missed(at));
     let is_wrong = |it: &Operation| !is_correct(it, history) || has_skipped_revision(it, record);
@@ -58,7 +59,7 @@ fn has_changed(result: &OpResult) -> bool {
 
 /// Returns the keys at each revision. Every revision must be the effect of the change that was answered with
 /// it, of a change with an unknown outcome, or of an expired lease.
-fn replay(record: &Record) -> Result<Vec<Keys>, String> {
+fn replay(record: &Record, marks: &Marks) -> Result<Vec<Keys>, String> {
     let (mut answered, mut unknown) = (BTreeMap::new(), Vec::new());
     for operation in &record.operations {
         match &operation.outcome {
@@ -84,8 +85,10 @@ fn replay(record: &Record) -> Result<Vec<Keys>, String> {
         if let Some(operation) = answered.get(&revision) {
             execution.run(&operation.op);
         } else if let Some(lease) = expired_lease(events) {
+            marks.set(Mark::LeaseEnded);
             execution.delete(|kv| kv.lease == lease);
         } else if let Some(operation) = take_cause(&mut unknown, history, events) {
+            marks.set(Mark::UnansweredChangeApplied);
             execution.run(&operation.op);
         }
         if execution.events != *events {

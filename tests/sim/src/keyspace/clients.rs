@@ -17,6 +17,7 @@ use distribkv_state::mvcc::{
 use super::context::{Client, Edge, STRAY_CALLS};
 use super::pair::Side;
 use super::record::{Archived, Operation, Outcome, Stage};
+use crate::marks::Mark;
 use crate::random::Random;
 
 const KEYS: u64 = 6;
@@ -129,6 +130,8 @@ pub(super) async fn execute_on(
         }
         Some(Err(_)) | None => Outcome::Unknown,
     };
+    let is_compacted = matches!(outcome, Outcome::Refused(Refusal::Compacted { .. }));
+    client.context.cluster.marks().set_if(Mark::ReadCompacted, is_compacted);
     let mut record = client.context.record();
     let compacted_max = record.compaction_sent;
     let is_answered = matches!(outcome, Outcome::Answered(..));

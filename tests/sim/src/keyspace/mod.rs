@@ -29,7 +29,6 @@ use crate::executor::WorldHandle;
 pub(crate) use clients::TTL;
 pub(crate) use context::Tenant;
 use context::{Client, Context};
-pub use pair::MirrorCounts;
 use record::Stage;
 
 /// How long the clients of a deleted group still try to use it.
@@ -128,12 +127,6 @@ impl KeyspaceWorkload {
         self.context.record().unfinished(&revisions)
     }
 
-    /// What has happened to its mirror.
-    #[must_use]
-    pub fn mirror_counts(&self) -> MirrorCounts {
-        self.context.record().pair.counts
-    }
-
     /// Checks the answers so far, as far as that needs no archive.
     ///
     /// # Errors
@@ -155,7 +148,7 @@ impl KeyspaceWorkload {
     pub fn check(&self, has_steady_clocks: bool) -> Result<(), String> {
         self.check_answers()?;
         let record = self.context.record();
-        check::operations(&record)?;
+        check::operations(&record, self.context.cluster.marks())?;
         if has_steady_clocks {
             check::lease_times(&record)?;
         }

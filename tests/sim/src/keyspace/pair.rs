@@ -22,20 +22,6 @@ impl Side {
     }
 }
 
-/// The procedures of a run that have reported success.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MirrorCounts {
-    pub loads: u64,
-    /// The loads that followed a gap in the source's events.
-    pub reloads: u64,
-    /// The promotions of a sealed mirror.
-    pub switches: u64,
-    /// Those of a former source that has followed its successor without any load.
-    pub returns: u64,
-    pub unfences: u64,
-    pub forced: u64,
-}
-
 /// A forced promotion. The keys at `to` are those at `kept`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Jump {
@@ -64,7 +50,6 @@ pub(super) struct Pair {
     pub(super) jumps: Vec<Jump>,
     /// Violations that count only if no clock has jumped.
     pub(super) lost_leases: Vec<String>,
-    pub(super) counts: MirrorCounts,
 }
 
 impl Pair {

@@ -16,6 +16,7 @@ use futures_lite::future::or;
 use super::clients::draw_keys;
 use super::context::{Client, Context, Edge};
 use super::record::{Delivery, Record, Watcher};
+use crate::marks::Mark;
 use crate::random::Random;
 
 /// Watches a range, on one core after another.
@@ -90,10 +91,14 @@ impl Session {
         let compacted_max = record.compaction_sent;
         // A mirror lacks the events of its base too.
         let cancelled_max = if record.pair.has_mirror { compacted_max.next() } else { compacted_max };
+        let marks = self.context.cluster.marks();
         match (response.body, watcher.next) {
-            (Body::Created, Some(_)) => {}
+            (Body::Created, Some(_)) => marks.set(Mark::WatchResumed),
             (Body::Created, None) if last >= self.observed => watcher.next = Some(last.next()),
-            (Body::Fragment(events), Some(_)) => self.fragments.extend(events.decode()),
+            (Body::Fragment(events), Some(_)) => {
+                marks.set(Mark::WatchFragmented);
+                self.fragments.extend(events.decode());
+            }
             (body @ (Body::Events(_) | Body::Progress), Some(first)) if last.next() >= first => {
                 if let Body::Events(events) = body {
                     self.fragments.extend(events.decode());
@@ -104,6 +109,7 @@ impl Session {
                 record.observe(last);
             }
             (Body::Compacted(compacted), Some(next)) if next < compacted && compacted <= cancelled_max => {
+                marks.set(Mark::WatchCompacted);
                 watcher.next = (self.random.below(4) > 0).then_some(compacted);
                 return false;
             }

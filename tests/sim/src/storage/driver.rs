@@ -12,7 +12,7 @@ use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
 
 use super::faults::Faults;
-use super::files::{Coverage, NodeFiles};
+use super::files::NodeFiles;
 use super::{Checked, ETCD};
 use crate::cluster::{Cluster, Ending};
 use crate::disk::Crash;
@@ -39,7 +39,6 @@ pub struct Driver {
     random: Random,
     next_check: WorldTime,
     files: BTreeMap<NodeId, NodeFiles>,
-    coverage: Coverage,
 }
 
 impl Driver {
@@ -47,8 +46,8 @@ impl Driver {
     pub fn start(scenario: Scenario) -> Checked<Self> {
         scenario.cluster.nodes().into_iter().for_each(|node| scenario.cluster.boot(node));
         let random = scenario.world.random(0x6472_6976);
-        let (corrupted, faults, calls, next_check, files, coverage) = Default::default();
-        let mut driver = Self { scenario, corrupted, faults, calls, random, next_check, files, coverage };
+        let (corrupted, faults, calls, next_check, files) = Default::default();
+        let mut driver = Self { scenario, corrupted, faults, calls, random, next_check, files };
         driver.wait("the first election", LONG, |driver| driver.scenario.leader().is_some())?;
         Ok(driver)
     }
@@ -56,12 +55,6 @@ impl Driver {
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.scenario.cluster
-    }
-
-    /// The jobs and transfers that were seen so far.
-    #[must_use]
-    pub fn coverage(&self) -> Coverage {
-        self.coverage
     }
 
     /// The uncompressed size of the values in a running node's value files, at the last check.
@@ -227,10 +220,10 @@ impl Driver {
             if let Ending::Exit { code, text } = cluster.ending(node) {
                 return Err(format!("node {node} exited with code {code}: {text}"));
             }
-            self.files.entry(node).or_default().update(cluster, node, &mut self.coverage);
+            self.files.entry(node).or_default().update(cluster, node);
         }
         if let Some(faults) = &mut self.faults {
-            faults.advance(&self.scenario, &reports, &mut self.coverage);
+            faults.advance(&self.scenario, &reports);
         }
         Ok(())
     }

@@ -8,10 +8,10 @@ use distribkv_shard::CoreStatus;
 use distribkv_shard::route::call::Request;
 
 use super::ETCD;
-use super::files::Coverage;
 use crate::cluster::Cluster;
 use crate::disk::{Crash, DiskConfig, Latencies, Latency};
 use crate::executor::{World, WorldTime};
+use crate::marks::Mark;
 use crate::random::{Chance, Random};
 use crate::scenario::{SHARD, Scenario};
 
@@ -38,19 +38,14 @@ impl Faults {
     }
 
     /// Starts or ends a fault if that is due.
-    pub(super) fn advance(
-        &mut self,
-        scenario: &Scenario,
-        reports: &[(NodeId, CoreStatus)],
-        coverage: &mut Coverage,
-    ) {
+    pub(super) fn advance(&mut self, scenario: &Scenario, reports: &[(NodeId, CoreStatus)]) {
         let Scenario { world, cluster } = scenario;
         let transfer = reports.iter().find_map(|(node, core)| {
             let replica = core.replicas.iter().find(|it| it.fetch.is_some_and(|it| it.bytes_done > 0))?;
             Some([*node, *node, replica.leader?])
         });
         let ms = if let Some(nodes) = transfer.filter(|_| self.interrupts_transfer && !self.has_outage) {
-            coverage.interrupted_transfers += 1;
+            cluster.marks().set(Mark::TransferInterrupted);
             self.interrupts_transfer = false;
             let node = nodes[self.random.index(nodes.len())];
             self.crash(cluster, &[node])

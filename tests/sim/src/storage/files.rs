@@ -1,7 +1,7 @@
 //! Reads the table files on a simulated disk, and infers from new files which jobs have run.
 
 use std::collections::BTreeMap;
-use std::ops::{AddAssign, Range};
+use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -10,41 +10,11 @@ use distribkv_log::table_of_name;
 use distribkv_state::engine::table::{Footer, PAGE_BYTES};
 
 use crate::cluster::Cluster;
+use crate::marks::Mark;
 
 /// The first byte of the trailer of a run with a prefix, and of a value file.
 const RUN_PREFIX: u8 = 130;
 const VALUE_TRAILER: u8 = 131;
-
-/// Counts events, so that a test can assert that they took place. Short-lived files may be missed.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Coverage {
-    pub flushes: u64,
-    pub partial_merges: u64,
-    pub full_merges: u64,
-    pub collections: u64,
-    /// Value files of flushes and full merges.
-    pub written_value_files: u64,
-    pub fetched_runs: u64,
-    /// A value file is always fetched together with other files.
-    pub fetched_value_files: u64,
-    pub interrupted_transfers: u64,
-    /// Answers to pinned readers from below the compacted revision.
-    pub compacted_reads: u64,
-}
-
-impl AddAssign for Coverage {
-    fn add_assign(&mut self, other: Self) {
-        self.flushes += other.flushes;
-        self.partial_merges += other.partial_merges;
-        self.full_merges += other.full_merges;
-        self.collections += other.collections;
-        self.written_value_files += other.written_value_files;
-        self.fetched_runs += other.fetched_runs;
-        self.fetched_value_files += other.fetched_value_files;
-        self.interrupted_transfers += other.interrupted_transfers;
-        self.compacted_reads += other.compacted_reads;
-    }
-}
 
 /// A complete file.
 #[derive(Clone, Debug)]
@@ -116,7 +86,7 @@ pub(super) struct NodeFiles {
 
 impl NodeFiles {
     /// Reads and counts the new files.
-    pub(super) fn update(&mut self, cluster: &Cluster, node: NodeId, coverage: &mut Coverage) {
+    pub(super) fn update(&mut self, cluster: &Cluster, node: NodeId) {
         let (points, is_running) = (cluster.machine(node).disk().points(), cluster.is_running(node));
         if std::mem::replace(&mut self.points, points) == points && is_running {
             return;
@@ -127,7 +97,7 @@ impl NodeFiles {
             if !self.by_name.contains_key(name)
                 && let Some(file) = TableFile::read(cluster, node, name)
             {
-                *self.counter_of(&file, coverage) += 1;
+                cluster.marks().set(self.mark_of(&file));
                 self.by_name.insert(name.clone(), file);
             }
         }
@@ -135,16 +105,16 @@ impl NodeFiles {
         self.by_name.values_mut().for_each(|file| file.precedes_crash |= !is_running);
     }
 
-    fn counter_of<'a>(&self, file: &TableFile, coverage: &'a mut Coverage) -> &'a mut u64 {
+    fn mark_of(&self, file: &TableFile) -> Mark {
         let is_rewrite = self.by_name.values().any(|older| file.replaces(older));
         match file.kind {
-            FileKind::Run { .. } if file.is_fetched => &mut coverage.fetched_runs,
-            FileKind::Run { .. } if !is_rewrite => &mut coverage.flushes,
-            FileKind::Run { is_full: true, .. } => &mut coverage.full_merges,
-            FileKind::Run { is_full: false, .. } => &mut coverage.partial_merges,
-            FileKind::Values { .. } if file.is_fetched => &mut coverage.fetched_value_files,
-            FileKind::Values { .. } if is_rewrite => &mut coverage.collections,
-            FileKind::Values { .. } => &mut coverage.written_value_files,
+            FileKind::Run { .. } if file.is_fetched => Mark::RunFetched,
+            FileKind::Run { .. } if !is_rewrite => Mark::Flush,
+            FileKind::Run { is_full: true, .. } => Mark::FullMerge,
+            FileKind::Run { is_full: false, .. } => Mark::PartialMerge,
+            FileKind::Values { .. } if file.is_fetched => Mark::ValueFileFetched,
+            FileKind::Values { .. } if is_rewrite => Mark::Collection,
+            FileKind::Values { .. } => Mark::ValueFileWritten,
         }
     }
 

@@ -9,6 +9,7 @@ use distribkv_state::kv::{Answer, Command, KeyValue, Previous, Query, QueryAnswe
 
 use super::driver::{ATTEMPTS_MAX, Driver};
 use super::{Checked, compare, draw_number, draw_value, key};
+use crate::marks::Mark;
 use crate::random::Random;
 use crate::scenario::SHARD;
 
@@ -72,6 +73,7 @@ impl NativeClient {
         if limit > 0 && kvs.len() > limit as usize {
             return Err(format!("the page of node {node} for {query:?} covers {} keys: {body:?}", kvs.len()));
         }
+        driver.cluster().marks().set_if(Mark::ScanPageEndedEarly, !is_complete && kvs.len() < limit as usize);
         compare(&(node, query), &body, &Body::Query(QueryAnswer::Scan { kvs, more })).map(|()| is_complete)
     }
 

@@ -12,6 +12,7 @@ use super::driver::Driver;
 use super::etcd::EtcdClient;
 use super::pinned_reader::{PinnedReader, ReaderKind, ReaderStep};
 use crate::executor::{Process, World};
+use crate::marks::Mark;
 use crate::random::Random;
 
 const READERS_MAX: usize = 3;
@@ -40,14 +41,12 @@ pub(super) struct SlowReaders {
     compacted: Revision,
     /// For each node, the compactions that have overtaken a reader. Each adds at most one view.
     views: BTreeMap<NodeId, usize>,
-    /// The correct answers from below the compacted revision.
-    compacted_reads: u64,
 }
 
 impl SlowReaders {
     pub(super) fn new(world: &World) -> Self {
-        let (readers, compacted, views, compacted_reads) = Default::default();
-        Self { random: world.random(0x7069_6e73), readers, compacted, views, compacted_reads }
+        let (readers, compacted, views) = Default::default();
+        Self { random: world.random(0x7069_6e73), readers, compacted, views }
     }
 
     /// Sometimes starts, continues or drops a reader. It must follow each step of the client.
@@ -63,12 +62,12 @@ impl SlowReaders {
         Ok(())
     }
 
-    /// Completes and drops all readers. Returns the number of answers from below the compacted revision.
-    pub(super) fn finish(mut self, etcd: &EtcdClient, driver: &mut Driver) -> Checked<u64> {
+    /// Completes and drops all readers.
+    pub(super) fn finish(mut self, etcd: &EtcdClient, driver: &mut Driver) -> Checked {
         for at in (0..self.readers.len()).rev() {
             while self.advance(at, etcd, driver)? == ReaderStep::HasMore {}
         }
-        Ok(self.compacted_reads)
+        Ok(())
     }
 
     fn count_views(&mut self, etcd: &EtcdClient, driver: &Driver) {
@@ -103,7 +102,7 @@ impl SlowReaders {
         match step {
             ReaderStep::Unanswered => {}
             ReaderStep::HasMore | ReaderStep::Complete => {
-                self.compacted_reads += u64::from(oldest < etcd.compacted())
+                driver.cluster().marks().set_if(Mark::PinnedReadBelowCompaction, oldest < etcd.compacted());
             }
             ReaderStep::Compacted => {
                 if self.views.get(&node).is_none_or(|views| *views <= VIEWS_MAX) {

@@ -21,6 +21,7 @@ use super::shared::{Shared, UsedGroup};
 use crate::cluster::{AdminStep, EdgeCore};
 use crate::edges::{FAILED_PRECONDITION, Request};
 use crate::keyspace::{KeyspaceWorkload, TTL, Tenant};
+use crate::marks::Mark;
 use crate::random::Random;
 
 /// The revision of every snapshot file, and the lease of some of its keys.
@@ -69,6 +70,7 @@ impl Operator {
     async fn create(&mut self) -> Result<(), String> {
         let new = self.new_group();
         self.change(KeyspaceChange::Create(new)).await?;
+        self.shared.cluster.marks().set(Mark::KeyspaceCreated);
         self.start_clients(self.listed()?.group.as_ref().ok_or("it has no group")?, &[])
     }
 
@@ -91,7 +93,9 @@ impl Operator {
 
     async fn delete(&mut self) -> Result<(), String> {
         let (id, force) = (self.listed()?.id, self.expect_closing()?);
-        self.change(KeyspaceChange::Delete { id, force }).await
+        self.change(KeyspaceChange::Delete { id, force }).await?;
+        self.shared.cluster.marks().set(Mark::KeyspaceDeleted);
+        Ok(())
     }
 
     async fn restore(&mut self) -> Result<(), String> {
@@ -103,7 +107,10 @@ impl Operator {
             let import = Import { leases: vec![(FILE_LEASE, TTL)], keys: part.to_vec(), ..Import::default() };
             self.take(AdminStep::Import(group, import)).await?;
             match self.random.below(24) {
-                0 => return Ok(()),
+                0 => {
+                    self.shared.cluster.marks().set(Mark::RestoreAbandoned);
+                    return Ok(());
+                }
                 1 => return self.change(KeyspaceChange::Unstage(group)).await,
                 2 => self.pause(2000).await,
                 _ => {}
@@ -111,8 +118,10 @@ impl Operator {
         }
         self.take(AdminStep::Verify { group, keys: keys.len() as u64 }).await?;
         let force = self.expect_closing()?;
+        let has_served = self.listed()?.group.is_some();
         self.start_clients(&staged, &keys)?;
         self.change(KeyspaceChange::Switch { group, settings: SettingsChange::default(), force }).await?;
+        self.shared.cluster.marks().set_if(Mark::KeyspaceReplaced, has_served);
         // This deletion races with the end of the switch.
         if self.random.below(10) == 0 { self.delete().await } else { Ok(()) }
     }
@@ -155,6 +164,7 @@ impl Operator {
         for group in self.shared.groups.borrow().iter().filter(|group| group.keyspace == id) {
             group.clients.expect_closing(is_forced);
         }
+        self.shared.cluster.marks().set_if(Mark::ClosingForced, is_forced);
         Ok(is_forced)
     }
 

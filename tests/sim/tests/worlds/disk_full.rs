@@ -11,9 +11,10 @@ use distribkv_state::kv::{Command, Operation, Previous, Query, QueryAnswer, Txn,
 use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::{Crash, Disk, DiskConfig};
 use sim::executor::{World, WorldConfig};
+use sim::marks::Mark;
 use sim::network::NetworkConfig;
 use sim::random::Random;
-use sim::run::{Options, run};
+use sim::run::Options;
 
 const SHARD: ShardId = ShardId(0);
 const LONG: Duration = Duration::from_secs(20);
@@ -479,10 +480,6 @@ fn a_new_node_records_its_peers_on_a_full_disk() {
 /// Random runs in which disks fill up in addition to all other faults.
 #[test]
 fn random_runs_with_full_disks_are_correct() {
-    for seed in 0..number_of("SIM_SEEDS").unwrap_or(24) {
-        let options = Options { disks_fill: true, ..Options::default() };
-        if let Err(failure) = run(seed, &options) {
-            panic!("cargo run --profile sim -p sim -- --seed {seed} --full-disks\n{failure}");
-        }
-    }
+    let seeds = 0..number_of("SIM_SEEDS").unwrap_or(24);
+    crate::seeds::run_seeds("--full-disks", seeds, &[Mark::DiskFull, Mark::WriteRefusedForSpace]);
 }

@@ -11,6 +11,7 @@ use distribkv_shard::route::call::{self, Failure, FailureKind};
 use distribkv_shard::route::etcd::{After, Body, Request};
 use distribkv_state::mvcc::{Command, KeyRange, LeaseId, Op, Put, Query, Range, Sort, SortTarget, Txn};
 use sim::executor::WorldHandle;
+use sim::marks::Mark;
 use sim::random::Random;
 use sim::scenario::{LONG, Scenario};
 use sim::storage::{Checked, Driver, ETCD, EtcdClient, PinnedReader, ReaderKind, ReaderStep, key};
@@ -69,15 +70,15 @@ impl Story {
             let reader = PinnedReader::begin(kind, NODE, &self.etcd, &mut self.driver)?;
             self.readers.push(reader.expect("the node answers"));
         }
-        let before = self.driver.coverage();
+        let before = self.driver.cluster().marks().counts();
         for _ in 0..3 {
             // A third of each value file stays alive, so it needs a collection.
             self.write((0..self.sizes.keys).filter(|number| !number.is_multiple_of(3)))?;
             self.etcd.compact(&mut self.driver)?;
         }
         self.driver.wait("a full merge and a collection", 2 * LONG, |driver| {
-            let seen = driver.coverage();
-            seen.full_merges > before.full_merges && seen.collections > before.collections
+            let has_grown = |mark| driver.cluster().marks().count(mark) > before.of(mark);
+            has_grown(Mark::FullMerge) && has_grown(Mark::Collection)
         })?;
         self.driver.pass(SETTLE)
     }

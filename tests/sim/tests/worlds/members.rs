@@ -74,7 +74,7 @@ fn is_append(message: &Message) -> bool {
     matches!(message.body, Body::Append { .. })
 }
 
-fn is_campaign(message: &Message) -> bool {
+pub(crate) fn is_campaign(message: &Message) -> bool {
     matches!(message.body, Body::PreVote { .. } | Body::TimeoutNow)
 }
 
@@ -82,7 +82,7 @@ fn status(story: &Scenario, node: NodeId) -> ReplicaStatus {
     replica(story, node).expect("the node runs")
 }
 
-fn voters(story: &Scenario, node: NodeId) -> Vec<NodeId> {
+pub(crate) fn voters(story: &Scenario, node: NodeId) -> Vec<NodeId> {
     status(story, node).configuration.voters().map(|voter| voter.node).collect()
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use distribkv_shard::members::Change;
-use sim::disk::Crash;
+use sim::cluster::Presence;
+use sim::disk::{Crash, Stall};
+use sim::marks::Mark;
 use sim::old_copy::OldCopy;
 use sim::scenario::Scenario;
 use sim::strays::{Past, Strays};
@@ -92,6 +94,26 @@ fn a_recovered_stray_does_not_replace_a_founder() {
     detects("StrayRecoveryRecorded", "WrongWelcome", past, |strays| strays.start_in_place(C));
 }
 
+/// The greeting of its hello is checked without a catalog, and the hello is judged with one.
+#[test]
+fn a_recovered_stray_is_held_back_while_the_first_catalog_is_stored() {
+    let story = Scenario::with_spares(3, 1, None, |_| {});
+    let past = Past { has_recovered: true, lacks_instance: true, ..Past::default() };
+    let strays = Strays::found(&story.world, &story.cluster, past);
+    story.cluster.install_version_without_instance(C);
+    begin(&story);
+    story.cluster.upgrade_to_instance(C);
+    story.pass(SECOND);
+    strays.start_elsewhere(C);
+    story.cluster.machine(B).disk().stall(Stall::Writes);
+    drop(story.cluster.change_members(A.into(), Some(add(D)), 2 * SECOND));
+    story.pass(2 * SECOND);
+    story.cluster.machine(B).disk().stall(Stall::Nothing);
+    story.pass(SECOND);
+    assert_eq!((strays.check(), story.cluster.check_invariants()), (Ok(()), Ok(())));
+    assert!(story.cluster.marks().count(Mark::RecoveredStrayBehindCatalog) > 0);
+}
+
 #[test]
 fn a_new_member_does_not_start_on_the_directory_of_another() {
     let story = three_nodes();
@@ -117,6 +139,46 @@ fn a_member_is_reached_after_a_mistyped_update_and_after_a_move() {
         story.pass(2 * SECOND);
         assert_eq!(story.cluster.is_healthy(C), is_reached, "listed at {listed}, running at {actual}");
     }
+    assert_eq!(story.cluster.check_invariants(), Ok(()));
+}
+
+#[test]
+fn a_node_joins_after_a_mistyped_update_of_its_address_and_a_move_of_its_contact() {
+    let story = Scenario::with_spares(1, 1, None, |_| {});
+    story.boot(A.0);
+    for next in [add(B), Change::Update(B, vec!["typo:1".into()]), Change::Update(A, vec!["new:1".into()])] {
+        assert_eq!(change(&story, next), Ok(()));
+    }
+    story.cluster.crash(A, Crash::Process);
+    story.cluster.set_presence(B, Presence::Member);
+    story.boot(B.0);
+    story.cluster.restart_at(A, "new:1".into());
+    story.wait(|story| story.cluster.is_up(B));
+    for mark in [Mark::JoinerAddressChanged, Mark::ContactMovedDuringJoin] {
+        assert!(story.cluster.marks().count(mark) > 0, "{mark:?}");
+    }
+}
+
+#[test]
+fn only_a_removed_node_welcomes_an_old_copy() {
+    let story = three_nodes();
+    assert_eq!(change(&story, add(D)), Ok(()));
+    story.cluster.set_presence(D, Presence::Member);
+    story.boot(D.0);
+    let copy = OldCopy::of(&story.cluster, C);
+    story.cluster.partition(&[D], &[A, B, C]);
+    story.cluster.crash(C, Crash::Process);
+    story.boot(C.0);
+    assert_eq!(change(&story, Change::Remove(D)), Ok(()));
+    story.cluster.set_presence(D, Presence::Removed);
+    copy.put_back(&story.cluster);
+    story.cluster.expect_refusal_of_old_copy(C);
+    story.cluster.heal_network();
+    story.cluster.partition(&[C, D], &[A, B]);
+    story.boot(C.0);
+    assert!(story.cluster.marks().count(Mark::RemovedNodeWelcomesOldCopy) > 0);
+    story.cluster.heal_network();
+    story.wait(|story| story.cluster.marks().count(Mark::OldCopyRefused) > 0);
     assert_eq!(story.cluster.check_invariants(), Ok(()));
 }
 

@@ -7,14 +7,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv::inspect::{Finding, Severity};
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_shard::members::Change;
 use distribkv_shard::route::call::{Consistency, Request};
+use distribkv_shard::route::parcel::Parcel;
 use distribkv_shard::{Damages, Role};
 use distribkv_state::engine::table::Footer;
 use distribkv_state::kv::Query;
-use sim::cluster::{ClusterConfig, EdgeCore, Ending};
+use sim::cluster::{ClusterConfig, EdgeCore, Ending, Presence};
 use sim::disk::{Crash, Fault, Kind, Stall};
+use sim::marks::Mark;
 use sim::random::Random;
 use sim::scenario::{LONG, Scenario, replica, with_small_tables};
+
+use crate::members::{A, B, C, add, change, is_campaign, voters};
 
 /// Three nodes with tables and later log entries; and the value of the key.
 fn with_tables_and_log() -> (Scenario, String) {
@@ -319,6 +324,34 @@ fn a_lost_mapped_page_is_repaired_from_the_peers() {
             assert_counts_towards_quorum(&story, damaged, &wanted);
         }
     }
+}
+
+/// B cannot hand over another group, so the catalog keeps it as a voter. Without one, damage ends A.
+#[test]
+fn the_only_voter_of_a_group_is_repaired_from_a_learner() {
+    let story = Scenario::with_spares(2, 1, None, |config| {
+        (config.snapshot_bytes_max, config.snapshot_keep_entries, config.scrub_bytes_per_s) = (2000, 0, 0);
+    });
+    story.boot(A.0);
+    story.boot(B.0);
+    assert_eq!(change(&story, add(C)), Ok(()));
+    story.cluster.set_presence(C, Presence::Member);
+    story.boot(C.0);
+    let wanted = append(&story, 60);
+    story
+        .cluster
+        .drop_parcels(|_, parcel| matches!(parcel, Parcel::Raft { message, .. } if is_campaign(message)));
+    assert!(change(&story, Change::Remove(B)).is_err(), "B cannot hand over");
+    assert_eq!(voters(&story, A), [A]);
+    let (path, footer) = newest_run(&story, A);
+    story.cluster.expect_damage(A);
+    story.cluster.machine(A).disk().mark_block_bad(&path, footer.index.offset);
+    let is_repaired =
+        happens_soon(&story, |story| replica(story, A).is_some_and(|of| of.damages == REPAIRED));
+    assert!(is_repaired, "{:?}", [A, B].map(|node| (story.cluster.ending(node), replica(&story, node))));
+    assert!(story.cluster.marks().count(Mark::SoleVoterAsksLearner) > 0);
+    story.wait(|story| story.leader() == Some(A));
+    assert_value(&story, A, &wanted);
 }
 
 /// Whether something happens long before a table is rebuilt for its age alone.

@@ -1,147 +1,166 @@
-//! Random runs of whole clusters with faults: a fixed range of seeds, seeds that found faults before, and
-//! repeated runs of one seed.
+//! Random runs of whole clusters with faults: a fixed range of seeds for each mode, seeds for cases that have
+//! revealed faults, and repeated runs of one seed.
+//!
+//! Each test names the coverage marks that its seeds must reach.
 
+use sim::marks::Mark::{self, *};
+use sim::marks::MarkCounts;
+use sim::mode::Mode;
 use sim::run::{Options, run};
+use sim::trace::Text;
 
 /// The number of seeds in the fixed range. Two tests share them, so that two cores can run in parallel.
 const SEEDS: u64 = 1400;
 
-/// The number of runs with clients of the etcd keyspace.
-const KEYSPACE_SEEDS: u64 = 300;
+/// Cases that have revealed faults of the product or of the simulator: the mark, the mode, and a seed that
+/// reaches the mark. If a change alters the run of a seed, replace the seed.
+const REGRESSIONS: [(Mark, &str, u64); 4] = [
+    (FounderWithoutWitnesses, "--members --mistakes=false", 1_798_315_488_989),
+    (EnablingBesideRemovedNode, "--members --access", 2),
+    (DamageBeforeNewGroup, "--tenants", 9_311_427),
+    (NewOperatorMissed, "--tenants --full-disks --access", 9_420_770),
+];
 
-/// The number of runs with a mirror.
-const MIRROR_SEEDS: u64 = 30;
+/// What each half of the fixed range must reach.
+const DEFAULT_MARKS: [Mark; 10] = [
+    LeaderChanged,
+    LogDamaged,
+    MajorityDamaged,
+    StateDamaged,
+    DamageRepaired,
+    LogWriteFailed,
+    TableSent,
+    NodeRecovered,
+    OldCopyRefused,
+    NodeCutOffAtRest,
+];
 
-/// The number of runs with changes of the access policy.
-const ACCESS_SEEDS: u64 = 20;
-
-/// The number of runs with changes of members, and of those among them with mistakes.
-const MEMBER_SEEDS: u64 = 36;
-const MISTAKE_SEEDS: u64 = 15;
-
-/// 2051: the hello of a recovered stray was queued behind the first catalog.
-const MISTAKE_REGRESSIONS: [u64; 2] = [2051, 7_100_019];
-
-/// The number of runs with many clients. Each takes as long as about twenty others.
-const CROWDED_SEEDS: u64 = 24;
-
-/// Seeds that have revealed faults of the product or of the simulator.
-const REGRESSIONS: [u64; 10] = [113, 168, 226, 444, 809, 5036, 5042, 5457, 5575, 701_243];
-const MEMBER_REGRESSIONS: [u64; 5] =
-    [1_798_315_483_633, 1_798_315_488_338, 1_798_315_488_989, 1_798_317_616_871, 1_798_317_617_038];
-
-fn run_all(seeds: impl Iterator<Item = u64>) {
-    run_all_with(&Options::default(), "", seeds);
+/// Runs seeds with the `flags` of the `sim` program. All must pass, and each mark needs one that reaches it.
+fn try_seeds(
+    flags: &str,
+    seeds: impl IntoIterator<Item = u64>,
+    marks: &[Mark],
+) -> Result<MarkCounts, String> {
+    let (mode, mut total, mut failures) = (Mode::of(flags), MarkCounts::default(), Vec::new());
+    for seed in seeds {
+        match mode.run(seed, Text::None) {
+            Ok(report) => total.add(&report.marks),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    // A run that fails reports no marks.
+    if failures.is_empty() {
+        for mark in marks.iter().filter(|mark| total.of(**mark) == 0) {
+            let search = mode.command(&format!("--seeds 20000 --from 0 --find-mark {mark:?}"));
+            failures.push(format!("no seed of this test reaches {mark:?}\nfind one with: {search}"));
+        }
+    }
+    if failures.is_empty() { Ok(total) } else { Err(failures.join("\n")) }
 }
 
-/// `flags` are the flags of the `sim` program that correspond to `options`.
-fn run_all_with(options: &Options, flags: &str, seeds: impl Iterator<Item = u64>) {
-    let failure = |seed| {
-        let failure = run(seed, options).err()?;
-        let repeat = format!("cargo run --profile sim -p sim -- --seed {seed}{flags}");
-        Some(format!("seed {seed}: {failure}\nrepeat: {repeat}"))
-    };
-    let failed: Vec<String> = seeds.filter_map(failure).collect();
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
+/// Like [`try_seeds`], but panics.
+pub(crate) fn run_seeds(flags: &str, seeds: impl IntoIterator<Item = u64>, marks: &[Mark]) -> MarkCounts {
+    try_seeds(flags, seeds, marks).unwrap_or_else(|failures| panic!("{failures}"))
 }
 
 #[test]
 fn runs_with_even_seeds_are_correct() {
-    run_all((0..SEEDS).step_by(2));
+    run_seeds("", (0..SEEDS).step_by(2), &DEFAULT_MARKS);
 }
 
 #[test]
 fn runs_with_odd_seeds_are_correct() {
-    run_all((1..SEEDS).step_by(2));
+    run_seeds("", (1..SEEDS).step_by(2), &DEFAULT_MARKS);
 }
 
-/// With many concurrent writers, the log delays batches to collect more records.
+/// Each run takes as long as about twenty others.
 #[test]
 fn runs_with_many_clients_are_correct() {
-    let options = Options { is_crowded: true, ..Options::default() };
-    run_all_with(&options, " --crowd", 0..CROWDED_SEEDS);
+    run_seeds("--crowd", 0..24, &[BatchDelayed]);
 }
 
 #[test]
 fn runs_with_many_shards_are_correct() {
-    run_all_with(&Options { has_many_shards: true, ..Options::default() }, " --many-shards", 0..10);
+    run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
 
 #[test]
 fn runs_of_the_keyspace_are_correct() {
-    let options = Options { uses_keyspace: true, ..Options::default() };
-    run_all_with(&options, " --keyspace", 0..KEYSPACE_SEEDS);
-    let options = Options { disks_fill: true, ..options };
-    run_all_with(&options, " --keyspace --full-disks", 0..30);
+    let marks =
+        [WatchResumed, WatchCompacted, WatchFragmented, ReadCompacted, LeaseEnded, UnansweredChangeApplied];
+    run_seeds("--keyspace", 0..300, &marks);
+    run_seeds("--keyspace --full-disks", 0..30, &[DiskFull, LeaseEnded]);
 }
 
 #[test]
 fn runs_with_access_control_are_correct() {
-    run_all_with(&Options { changes_policy: true, ..Options::default() }, " --access", 0..ACCESS_SEEDS);
+    run_seeds("--access", 0..20, &[CallDenied, CallPermitted, AccessDisabled, RoleChangeMissed]);
 }
 
 #[test]
 fn runs_with_changes_of_members_are_correct() {
-    let options = Options { changes_members: true, ..Options::default() };
-    run_all_with(
-        &options,
-        " --members --mistakes=false",
-        (MISTAKE_SEEDS..MEMBER_SEEDS).chain(MEMBER_REGRESSIONS),
-    );
-    let options = Options { has_mistakes: true, ..options };
-    run_all_with(&options, " --members", (0..MISTAKE_SEEDS).chain(MISTAKE_REGRESSIONS));
-    let options = Options { uses_keyspace: true, disks_fill: true, ..options };
-    run_all_with(&options, " --members --keyspace --full-disks", 0..MEMBER_SEEDS / 6);
+    let marks = [JoinerPromoted, MemberRemoved, DeadMemberReplaced, RemovedNodeRestarted];
+    run_seeds("--members --mistakes=false", 15..36, &marks);
+    run_seeds("--members", 0..15, &[StrayRefused, MemberMoved, StartOnCopy]);
+    run_seeds("--members --keyspace --full-disks", 0..6, &[JoinerPromoted, DiskFull, WatchResumed]);
 }
 
 #[test]
 fn runs_with_strays_are_correct() {
-    run_all_with(&Options { has_mistakes: true, ..Options::default() }, " --mistakes", 0..6);
+    run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode, NodeUpgraded]);
 }
 
 #[test]
 fn runs_with_members_and_access_control_are_correct() {
-    let options =
-        Options { changes_members: true, changes_policy: true, has_mistakes: true, ..Options::default() };
-    // In the last one, a removed node served calls after `auth enable`.
-    run_all_with(&options, " --members --access", (0..3).chain([200_405]));
+    run_seeds("--members --access", 0..3, &[JoinerPromoted, CallDenied]);
 }
 
 #[test]
 fn runs_with_tenants_are_correct() {
-    let options = Options { has_tenants: true, ..Options::default() };
-    // In the last two, most logs are damaged before the first record of a new group.
-    run_all_with(&options, " --tenants", (0..8).chain([9_310_433, 9_311_427]));
-    let options = Options { disks_fill: true, changes_policy: true, ..options };
-    // In the last two, a node that is cut off has missed a new operator.
-    run_all_with(&options, " --tenants --full-disks --access", [0, 9_420_162, 9_420_770].into_iter());
-    let options =
-        Options { has_tenants: true, changes_members: true, has_mistakes: true, ..Options::default() };
-    run_all_with(&options, " --tenants --members", 0..3);
+    let marks = [KeyspaceCreated, KeyspaceReplaced, KeyspaceDeleted, ClosingForced, RestoreAbandoned];
+    run_seeds("--tenants", 0..8, &marks);
+    run_seeds("--tenants --full-disks --access", 0..1, &[KeyspaceCreated, DiskFull, CallDenied]);
+    run_seeds("--tenants --members", 0..3, &[KeyspaceCreated, JoinerPromoted]);
 }
 
 #[test]
 fn runs_with_mirrors_are_correct() {
-    let options = Options { has_mirrors: true, ..Options::default() };
-    let counts_of = |seed| match run(seed, &options) {
-        Ok(report) => report.mirrors,
-        Err(failure) => {
-            panic!("{failure}\nrepeat: cargo run --profile sim -p sim -- --seed {seed} --mirrors")
-        }
-    };
-    let runs: Vec<_> = (0..MIRROR_SEEDS).map(counts_of).collect();
-    assert!(runs.iter().any(|it| it.switches > 2 && it.returns > 0), "no way back: {runs:?}");
-    assert!(runs.iter().any(|it| it.reloads > 0), "no gap: {runs:?}");
-    assert!(runs.iter().any(|it| it.unfences > 0), "no unfence: {runs:?}");
-    assert!(runs.iter().any(|it| it.forced > 0), "no forced promotion: {runs:?}");
-    run_all_with(&Options { disks_fill: true, ..options.clone() }, " --mirrors --full-disks", 0..4);
-    let options = Options { changes_members: true, has_mistakes: true, ..options };
-    run_all_with(&options, " --mirrors --members", 0..2);
+    let marks = [MirrorPromotedThrice, MirrorReturned, MirrorReloaded, MirrorUnfenced, MirrorForced];
+    run_seeds("--mirrors", 0..30, &marks);
+    run_seeds("--mirrors --full-disks", 0..4, &[MirrorPromoted, DiskFull]);
+    run_seeds("--mirrors --members", 0..2, &[MirrorLoaded, JoinerPromoted]);
 }
 
 #[test]
-fn regression_seeds_are_correct() {
-    run_all(REGRESSIONS.into_iter());
+fn storage_runs_are_correct_and_have_every_kind_of_job_and_transfer() {
+    let least = [
+        (Flush, 20),
+        (PartialMerge, 20),
+        (FullMerge, 20),
+        (Collection, 20),
+        (ValueFileWritten, 20),
+        (RunFetched, 5),
+        (ValueFileFetched, 5),
+        (TransferInterrupted, 5),
+        (PinnedReadBelowCompaction, 50),
+    ];
+    let total = run_seeds("--storage", 1..=40, &least.map(|(mark, _)| mark));
+    for (mark, count) in least {
+        assert!(total.of(mark) >= count, "{mark:?} is reached {} times, not {count}", total.of(mark));
+    }
+}
+
+#[test]
+fn regression_seeds_are_correct_and_reach_their_cases() {
+    let failure = |(mark, flags, seed)| try_seeds(flags, [seed], &[mark]).err();
+    let failures: Vec<String> = REGRESSIONS.into_iter().filter_map(failure).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn a_missed_mark_is_reported_with_the_command_that_searches_it() {
+    let failure = try_seeds("--full-disks", [0], &[MirrorForced]).expect_err("the mode has no mirror");
+    assert!(failure.ends_with("--find-mark MirrorForced --full-disks"), "{failure}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Sorted runs and value files in whole clusters: seeds, planted bugs, transfers, damage and throttling.
+//! Sorted runs and value files in whole clusters: planted bugs, transfers, damage and throttling.
 
 use std::time::Duration;
 
@@ -9,42 +9,20 @@ use distribkv_state::engine::table::{Footer, PAGE_BYTES};
 use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::ClusterConfig;
 use sim::disk::{Crash, Latencies, Stall};
+use sim::marks::Mark;
 use sim::random::Random;
 use sim::run::Options;
 use sim::scenario::{LONG, SHARD, Scenario};
 use sim::storage::{
-    self, Checked, Coverage, Driver, ETCD, EtcdClient, FileKind, NativeClient, key, table_files, value,
+    self, Checked, Driver, ETCD, EtcdClient, FileKind, NativeClient, key, table_files, value,
 };
 
 /// Long enough for the jobs that are due to end.
 const SETTLE: Duration = Duration::from_secs(3);
 
 #[test]
-fn seeds_pass_and_run_every_kind_of_job_and_transfer() {
-    let mut total = Coverage::default();
-    for seed in 1..=40 {
-        match storage::run(seed, &Options::default()) {
-            Ok((_, coverage)) => total += coverage,
-            Err(failure) => panic!("{failure}\ncargo run --profile sim -p sim -- --storage --seed {seed}"),
-        }
-    }
-    println!("{total:?}");
-    let jobs = [total.flushes, total.partial_merges, total.full_merges, total.collections];
-    let transfers = [total.fetched_runs, total.fetched_value_files, total.interrupted_transfers];
-    assert!(jobs.iter().all(|count| *count >= 20) && transfers.iter().all(|count| *count >= 5), "{total:?}");
-    assert!(total.compacted_reads >= 50, "{total:?}");
-}
-
-#[test]
-fn a_page_of_a_scan_may_end_early() {
-    for seed in [26_125_187, 26_128_449] {
-        assert_eq!(storage::run(seed, &Options::default()).err(), None, "seed {seed}");
-    }
-}
-
-#[test]
 fn a_seed_repeats_its_trace() {
-    let hash = || storage::run(2, &Options::default()).expect("the seed passes").0.trace_hash;
+    let hash = || storage::run(2, &Options::default()).expect("the seed passes").trace_hash;
     assert_eq!(hash(), hash());
 }
 
@@ -303,11 +281,9 @@ fn values_stay_inline_beside_an_earlier_version_which_catches_up_by_snapshot() -
     driver.cluster().boot(earlier);
     driver.converge_group(SHARD)?;
     assert!(native.read_all(&mut driver, earlier)?);
-    let seen = driver.coverage();
-    assert!(
-        has_inline_values(&driver) && seen.fetched_runs == 1 && seen.fetched_value_files == 0,
-        "{seen:?}"
-    );
+    assert!(has_inline_values(&driver));
+    let fetched = [Mark::RunFetched, Mark::ValueFileFetched].map(|mark| driver.cluster().marks().count(mark));
+    assert_eq!(fetched, [1, 0]);
 
     driver.cluster().install_current_version(&driver.scenario.world, earlier);
     driver.cluster().boot(earlier);

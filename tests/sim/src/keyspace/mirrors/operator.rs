@@ -10,6 +10,7 @@ use super::actor::{Actor, Fault, Remote, View};
 use crate::cluster::AdminStep;
 use crate::keyspace::context::Client;
 use crate::keyspace::pair::{Jump, Side};
+use crate::marks::Mark;
 
 const NAME: &str = "mirror";
 const ATTEMPT_MS_MAX: u64 = 900;
@@ -115,7 +116,7 @@ async fn unfence(actor: &Actor) -> Result<(), Fault> {
     let (target, source) = (actor.remote(side), actor.remote(side.other()));
     let planted = actor.context.cluster.config().planted;
     mirroring::unfence(&target, side.other().id(), &fence_of(&source, side), planted).await?;
-    actor.record().pair.counts.unfences += 1;
+    actor.context.cluster.marks().set(Mark::MirrorUnfenced);
     Ok(())
 }
 
@@ -131,8 +132,10 @@ async fn promote(actor: &Actor) -> Result<(), Fault> {
         record.violations.push(format!("{mirror:?} was promoted, and its source was {source:?}"));
     }
     record.pair.serving = side;
-    record.pair.counts.switches += 1;
-    record.pair.counts.returns += u64::from(mirror.mirror.loads == 0);
+    let marks = actor.context.cluster.marks();
+    marks.set(Mark::MirrorPromoted);
+    marks.set_if(Mark::MirrorPromotedThrice, marks.count(Mark::MirrorPromoted) == 3);
+    marks.set_if(Mark::MirrorReturned, mirror.mirror.loads == 0);
     Ok(())
 }
 
@@ -172,6 +175,6 @@ async fn stop_source_and_promote(actor: &Actor) -> Result<(), Fault> {
     }
     record.pair.jumps.push(Jump { kept: Revision(to.0 - skipped), lost, to });
     (record.archived, record.pair.serving) = (to, side);
-    record.pair.counts.forced += 1;
+    actor.context.cluster.marks().set(Mark::MirrorForced);
     Ok(())
 }

@@ -11,6 +11,7 @@ use distribkv_state::mvcc::{
 use super::actor::{ALL_BYTES, Actor, Fault, Remote, View};
 use crate::keyspace::clients::{self, TTL};
 use crate::keyspace::context::Client;
+use crate::marks::Mark;
 
 const ATTEMPT_MS_MAX: u64 = 2500;
 /// The pages of events after which a runner starts again from the mirror's status.
@@ -53,7 +54,7 @@ async fn step(actor: &Actor) -> Result<(), Fault> {
                     return Err(Fault::Ended);
                 }
                 runner.load(&status).await?;
-                actor.record().pair.counts.reloads += 1;
+                actor.context.cluster.marks().set(Mark::MirrorReloaded);
             }
             Ok(())
         }
@@ -104,7 +105,7 @@ impl Runner<'_> {
         }
         mirroring::load(&self.session, &snapshot, planted).await?;
         self.session.send(Step::Follow { address: String::new() }).await?;
-        actor.record().pair.counts.loads += 1;
+        actor.context.cluster.marks().set(Mark::MirrorLoaded);
         Ok(())
     }
 
