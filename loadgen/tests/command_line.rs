@@ -1,5 +1,9 @@
 //! The load generator as a process: what it ends with.
 
+#[allow(dead_code, reason = "the tests of nodes use the rest")]
+#[path = "../../tests/nodes/processes/wait.rs"]
+mod wait;
+
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, Sender};
@@ -211,12 +215,9 @@ fn signal_at(text: &str, signal: &str, line: &str) -> (Option<i32>, String, Stri
         assert!(errors.read_line(&mut printed).expect("text") > 0, "no {text:?} in {printed}");
     }
     assert!(shell(&format!("kill -{signal} {}", run.id())).status.success());
-    let signalled = Instant::now();
-    while run.try_wait().expect("it is ours").is_none() {
-        if signalled.elapsed() > Duration::from_secs(20) {
-            run.kill().expect("it is ours");
-        }
-        std::thread::sleep(Duration::from_millis(10));
+    let has_exited = || run.try_wait().expect("it is ours").is_some();
+    if wait::OFTEN.within(Duration::from_secs(20)).try_block(has_exited).is_err() {
+        run.kill().expect("it is ours");
     }
     errors.read_to_string(&mut printed).expect("text");
     let done = run.wait_with_output().expect("it is ours");

@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::support::{Order, SHARD_WITHOUT_TABLE, SHARDS, TestEdge, backup_pieces};
+use crate::wait::OFTEN;
 
 /// Runs the client part of a test on its own runtime.
 fn with_client<F: Future<Output = ()>>(edge: &TestEdge, test: impl FnOnce(Channel) -> F) {
@@ -430,9 +431,8 @@ fn backups_over_the_limit_of_a_core_are_refused() {
         let third = maintenance.backup(v1::BackupRequest {}).await;
         assert_fails(third, Code::ResourceExhausted, Reason::Overloaded);
         drop((first, second));
-        while maintenance.backup(v1::BackupRequest {}).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        let backup = async || maintenance.backup(v1::BackupRequest {}).await;
+        OFTEN.until("a backup is admitted", backup).await;
     });
 }
 

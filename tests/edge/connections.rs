@@ -2,13 +2,14 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv_edge::EdgeLimits;
 
 use crate::h2_client::{WAIT_MAX, call, connect, get, request, run, whole};
 use crate::raw::assert_serves;
 use crate::support::{Order, TestEdge};
+use crate::wait::wait_until;
 use crate::wire::time_to_close;
 
 const GET: &str = "/distribkv.v1.KV/Get";
@@ -92,18 +93,12 @@ fn a_client_over_the_connection_limit_gets_the_reason() {
         let text = format!("{error:?}");
         assert!(text.contains("2 connections on this core: no more are accepted"), "{text}");
         drop(first);
-        let started = Instant::now();
-        loop {
-            // A new client is accepted once the edge has noticed that the first connection is closed.
+        // A new client is accepted once the edge has noticed that the first connection is closed.
+        wait_until("a new client is accepted", async || {
             let (client, _connection) = connect(&edge).await;
-            if call(&client, request(GET, &[]), &[get("a")]).await.await.is_ok() {
-                break;
-            }
-            assert!(
-                started.elapsed() < WAIT_MAX,
-                "no client is accepted after the first connection was closed"
-            );
-        }
+            call(&client, request(GET, &[]), &[get("a")]).await.await.map(drop)
+        })
+        .await;
     });
     edge.order(Order::Drain(Duration::ZERO));
 }

@@ -3,7 +3,7 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv_client::wire::v1;
 use distribkv_edge::EdgeLimits;
@@ -11,6 +11,7 @@ use distribkv_edge::EdgeLimits;
 use crate::hpack::{DYNAMIC, index, literal, with_indexing};
 use crate::raw::*;
 use crate::support::TestEdge;
+use crate::wait::{OFTEN, observe};
 
 /// The most that the socket buffers and the edge accept from a client that does not read its responses.
 const UNREAD_BYTES_MAX: usize = 64 << 20;
@@ -278,19 +279,15 @@ fn with_few_connections() -> TestEdge {
 
 /// Waits until the edge has released its closed connections, and asserts that it serves.
 fn wait_until_serving(edge: &TestEdge) {
-    let started = Instant::now();
-    loop {
+    let mut conn = OFTEN.block_until("closed connections are released", || {
         let mut conn = Conn::connect(edge);
         conn.send([PREFACE, &settings(&[])].concat());
         conn.expect_acks(1);
         // A refused connection gets the server's settings too, but no acknowledgement.
         while conn.settings_acks == 0 && conn.step().is_some() {}
-        if conn.settings_acks == 1 {
-            return conn.assert_serves(1);
-        }
-        assert!(started.elapsed() < WAIT_MAX, "closed connections are not released");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+        observe(conn.settings_acks, |acks| *acks == 1).map(|_| conn)
+    });
+    conn.assert_serves(1);
 }
 
 #[test]

@@ -4,6 +4,9 @@ mod h2_client;
 mod hpack;
 mod raw;
 mod support;
+#[allow(dead_code, reason = "the tests of nodes use the rest")]
+#[path = "../nodes/processes/wait.rs"]
+mod wait;
 
 mod calls;
 mod connections;

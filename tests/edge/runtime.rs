@@ -21,7 +21,7 @@ use futures_lite::future::{poll_once, yield_now};
 use glommio::io::PollableFd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::raw::WAIT_MAX;
+use crate::wait::{WAIT, observe};
 
 /// The requests that a test drops at once: several times as many as a ring holds.
 const DROPPED: usize = 800;
@@ -88,11 +88,10 @@ fn target_of(io: &TcpIo) -> (String, PathBuf) {
 }
 
 async fn assert_closed(env: &RingEnv, targets: &[(String, PathBuf)]) {
-    let began = Instant::now();
-    while targets.iter().any(|(link, target)| std::fs::read_link(link).is_ok_and(|now| now == *target)) {
-        assert!(began.elapsed() < WAIT_MAX, "a dropped connection keeps its descriptor");
-        env.sleep(PAUSE).await;
-    }
+    let is_open =
+        |(link, target): &&(String, PathBuf)| std::fs::read_link(link).is_ok_and(|now| now == *target);
+    let open = async || observe(targets.iter().filter(is_open).count(), |open| *open == 0);
+    WAIT.try_until(|_| env.sleep(PAUSE), open).await.expect("dropped connections close their descriptors");
 }
 
 #[test]
@@ -149,11 +148,9 @@ fn a_dropped_file_read_runs_to_its_end() {
         file.close().await.expect("a dropped read does not fail a close");
         env.sleep(5 * PAUSE).await;
         writer.write_all(b"x").expect("the pipe has room");
-        let began = Instant::now();
-        while rustix::io::ioctl_fionread(&writer).expect("it is a pipe") > 0 {
-            assert!(began.elapsed() < WAIT_MAX, "the read was cancelled");
-            env.sleep(PAUSE).await;
-        }
+        let unread =
+            async || observe(rustix::io::ioctl_fionread(&writer).expect("it is a pipe"), |it| *it == 0);
+        WAIT.try_until(|_| env.sleep(PAUSE), unread).await.expect("the read is not cancelled");
     });
 }
 

@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::hpack;
 use crate::raw::*;
 use crate::support::{Order, TestEdge, backup_pieces, with_pipe};
+use crate::wait::{OFTEN, observe};
 
 const BACKUP_PATH: &str = "/distribkv.v1.Maintenance/Backup";
 const SCAN_PATH: &str = "/distribkv.v1.KV/Scan";
@@ -212,11 +213,8 @@ fn a_client_that_neither_reads_nor_sends_is_disconnected() {
         // The first bytes show that the connection is being served.
         ours.read_exact(&mut [0; 1000]).await.expect("the pipe is open");
         assert_eq!(edge.connections(), 1);
-        let started = env.now();
-        while edge.connections() > 0 {
-            assert!(env.now().since(started) < WAIT_MAX, "the connection is not closed");
-            env.sleep(Duration::from_millis(10)).await;
-        }
+        let open = async || observe(edge.connections(), |open| *open == 0);
+        OFTEN.try_until(|pause| env.sleep(pause), open).await.expect("the connection is closed");
     });
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Exit, Process, etcd};
 
 /// Few keys, so that every key is read soon after it is written; `--route any` reads from every node.
@@ -73,7 +74,7 @@ async fn the_audit_passes_while_a_node_is_killed_and_restarted() {
         start_load(&cluster, "--workload mixed:50 --duration 4s --timeout 1s --errors-max-percent 100");
     load.wait_for_line("op/s").await;
     cluster.kill(2);
-    etcd::wait_until("the others lead all shards", async || !cluster.leaders(1).await.contains(&2)).await;
+    wait_until("the others lead all shards", async || !cluster.leaders(1).await.contains(&2)).await;
     cluster.start(2);
     let exit = load.wait_for_exit().await;
     let audit = audit_of(&exit);

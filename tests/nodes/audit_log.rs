@@ -1,14 +1,13 @@
 //! The audit lines of a real node.
 
-use std::process::Command;
-
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::http2::Client;
-use crate::processes::etcd::wait_until;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::web::{post, request, sum, wait_for};
 use crate::processes::{Cluster, Exit, Node, Process, free_port};
 
@@ -22,9 +21,7 @@ async fn with_json_log() -> Cluster {
 }
 
 async fn kvctl(node: &Node, arguments: &str) -> Exit {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &node.address, "--timeout", "25s"]).args(arguments.split(' '));
-    Process::start(command).wait_for_exit().await
+    Process::run(Kvctl(node.address.clone()).command(&format!("--timeout 25s {arguments}"))).await
 }
 
 /// The fields of the lines of the audit log that have these ones.
@@ -49,7 +46,7 @@ async fn create_blue(node: &Node) -> String {
         .await
         .assert_prints(&[]);
     let address = format!("{}:{port}", node.address.rsplit_once(':').expect("it has a port").0);
-    wait_until("the port is open", async || TcpStream::connect(&address).await.is_ok()).await;
+    wait_until("the port is open", async || TcpStream::connect(&address).await).await;
     address
 }
 
@@ -129,7 +126,10 @@ async fn a_flood_is_counted_and_suppresses_only_its_own_kind() {
     }
     let escaped = FORGERY.replace('\u{85}', "\\u{85}").replace('\u{2028}', "\\u{2028}");
     for expected in [json!({"call": "RoleAdd", "result": "ok"}), json!({"name": escaped, "user": null})] {
-        wait_until(&format!("ten of {expected}"), async || lines(node, &expected).len() == 10).await;
+        wait_until(&format!("ten of {expected}"), async || {
+            observe(lines(node, &expected).len(), |it| *it == 10)
+        })
+        .await;
     }
     let scrape = wait_for(node, "/metrics", 200, |_| true).await;
     let suppressed = sum(&scrape, "distribkv_audit_suppressed_lines_total");

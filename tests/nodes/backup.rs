@@ -13,7 +13,8 @@ use distribkv::route::slot::shard_of_key;
 use distribkv::wire::v1;
 use tonic::Code;
 
-use crate::processes::{Cluster, Exit, Process, SHARDS, assert_refused, get, key_of, put};
+use crate::processes::wait::{WAIT, observe};
+use crate::processes::{Cluster, Exit, KVCTL, Process, SHARDS, WAIT_MAX, assert_refused, get, key_of, put};
 
 /// Keys written before the backup; some of them are then overwritten and some deleted.
 const KEYS: usize = 200;
@@ -101,10 +102,12 @@ impl Writer {
     /// Waits until this many further writes are acknowledged.
     async fn wait_for_writes(&self, more: usize) {
         let until = self.acknowledged.get() + more;
-        while self.acknowledged.get() < until {
+        let count = async || {
             assert!(!self.task.is_finished(), "the writer panicked");
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
+            observe(self.acknowledged.get(), |count| *count >= until)
+        };
+        // Each write waits for the one before it.
+        WAIT.within(10 * WAIT_MAX).every_ms(1).until("further writes", count).await;
     }
 
     async fn stop(self) -> usize {
@@ -116,7 +119,7 @@ impl Writer {
 
 /// Runs kvctl without blocking the tasks of the test.
 async fn kvctl(cluster: &Cluster, args: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let mut command = Command::new(KVCTL);
     command.args(args).env("KVCTL_ENDPOINTS", cluster.addresses().join(","));
     let output = tokio::task::spawn_blocking(move || command.output()).await;
     output.expect("the blocking task does not panic").expect("the binary was just built")
@@ -133,17 +136,9 @@ async fn back_up(cluster: &Cluster, name: &str) -> PathBuf {
 
 /// Restores a node into a directory.
 async fn restore(cluster: &Cluster, id: u32, from: &Path, dir: &Path, more: &[&str]) -> Exit {
-    let node = cluster.bare_command(id);
-    let mut command = Command::new(node.get_program());
-    command
-        .arg("restore")
-        .args(node.get_args())
-        .arg("--from")
-        .arg(from)
-        .arg("--data-dir")
-        .arg(dir)
-        .args(more);
-    Process::start(command).wait_for_exit().await
+    let mut command = cluster.restore_command(id, "--from");
+    command.arg(from).arg("--data-dir").arg(dir).args(more);
+    Process::run(command).await
 }
 
 /// Restores every node of a stopped cluster.
@@ -297,7 +292,7 @@ async fn only_its_own_nodes_are_admitted(cluster: &mut Cluster, other_backup: &P
     let flag = flag.expect("the refusal names the flag").trim_end_matches(|c: char| !c.is_ascii_hexdigit());
     let mut of_another = cluster.bare_command(3);
     of_another.arg("--data-dir").arg(other).arg(flag);
-    Process::start(of_another).wait_for_exit().await.assert_error(15, &["not"]);
+    Process::run(of_another).await.assert_error(15, &["not"]);
     let mut command = cluster.command(3);
     command.arg(flag);
     let recovering = Process::start(command);
@@ -405,7 +400,7 @@ async fn an_interrupted_restore_cannot_be_started(cluster: &mut Cluster, dir: &P
     for name in ["identity-a", "identity-b"] {
         fs::remove_file(dir.join(name)).expect("the restore wrote it");
     }
-    let exit = Process::start(cluster.command(1)).wait_for_exit().await;
+    let exit = Process::run(cluster.command(1)).await;
     exit.assert_error(17, &["identity"]);
     let file = cluster.dir().join("good.backup");
     restore(cluster, 1, &file, dir, &[]).await.assert_error(2, &["not empty"]);

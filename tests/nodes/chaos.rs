@@ -12,14 +12,14 @@ use distribkv::wire::v1;
 use v1::kv_client::KvClient;
 
 use crate::processes::load::Load;
-use crate::processes::{Cluster, SHARDS, WAIT_MAX, key_of, put, within};
+use crate::processes::wait::WAIT;
+use crate::processes::{Cluster, SHARDS, key_of, put, within};
 
 const ROUNDS: u32 = 20;
 /// The default election timeout.
 const ELECTION: Duration = Duration::from_millis(1000);
 /// The timeout of one probe.
 const PROBE_MAX: Duration = Duration::from_millis(150);
-const PROBE_EVERY: Duration = Duration::from_millis(3);
 
 #[ignore = "takes some minutes"]
 #[tokio::test]
@@ -61,8 +61,7 @@ async fn rounds() {
             clerk_outages.push(clerk_slowest);
         }
         load.wait_for_writes(500).await;
-        cluster.start(victim);
-        cluster.wait_until_ready(victim).await;
+        cluster.start_ready(&[victim]).await;
     }
     let tally = load.stop_and_check().await;
     cluster.wait_until_converged().await;
@@ -91,15 +90,9 @@ async fn put_through(clerk: Clerk, shard: u32, killed: Instant) -> Duration {
 /// Returns the time from the kill until the shard acknowledges a probe that was sent after it.
 async fn probe(mut kv: KvClient<tonic::transport::Channel>, shard: u32, killed: Instant) -> Duration {
     let key = key_of(shard, "probe/");
-    loop {
-        match kv.put(within(PROBE_MAX, put(&key, "p"))).await {
-            Ok(_) => return killed.elapsed(),
-            Err(status) => {
-                assert!(killed.elapsed() < WAIT_MAX, "shard {shard} acknowledges no write: {status}");
-                tokio::time::sleep(PROBE_EVERY).await;
-            }
-        }
-    }
+    let write = async || kv.put(within(PROBE_MAX, put(&key, "p"))).await;
+    WAIT.every_ms(3).until(&format!("shard {shard} acknowledges a write"), write).await;
+    killed.elapsed()
 }
 
 fn report(seen_by: &str, mut outages: Vec<Duration>) {

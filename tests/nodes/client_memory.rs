@@ -14,8 +14,9 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::long_calls::{all, assert_puts, create, in_time, wait_for_metric};
 use crate::processes::cgroup::{Cgroup, Limit};
-use crate::processes::etcd::{self, prefix, put, wait_until};
-use crate::processes::{Cluster, Node, Process};
+use crate::processes::etcd::{self, prefix, put};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, Node};
 
 /// It gives 24 MiB for one answer, and 48 MiB for long-lived calls.
 const MEMORY_BYTES: u64 = 384 << 20;
@@ -25,7 +26,7 @@ const REFUSALS: &str = "distribkv_network_client_refusals_total";
 async fn small_node() -> Option<(Cluster, Cgroup)> {
     let cgroup = Cgroup::or_skip(Limit::MemoryBytes, MEMORY_BYTES)?;
     let mut cluster = Cluster::new_quick(1);
-    cluster.nodes[0].process = Some(Process::start(cgroup.enclose(&cluster.command(1))));
+    cluster.launch(1, cgroup.enclose(&cluster.command(1)));
     cluster.wait_until_ready(1).await;
     Some((cluster, cgroup))
 }
@@ -242,7 +243,7 @@ async fn cancelled_reads_end() {
         let slow = slow.clone();
         reads.spawn(async move { kv.txn(slow).await });
     }
-    wait_until("the reads run", async || cpu_ticks(node) > before + 100).await;
+    wait_until("the reads run", async || observe(cpu_ticks(node), |it| *it > before + 100)).await;
     // The oldest reads finish first.
     while reads.try_join_next().is_some() {}
     assert!(reads.len() > 50, "only {} reads are left", reads.len());

@@ -17,8 +17,7 @@ async fn nothing_is_lost_or_repeated_when_leaders_are_killed_under_load() {
                 let victim = cluster.leaders(1).await[round];
                 cluster.kill(victim);
                 load.wait_for_writes(500).await;
-                cluster.start(victim);
-                cluster.wait_until_ready(victim).await;
+                cluster.start_ready(&[victim]).await;
                 load.wait_for_writes(200).await;
             }
             let tally = load.stop_and_check().await;
@@ -41,8 +40,7 @@ async fn each_node_restarts_after_a_kill_under_load() {
             for id in [3, 2, 1] {
                 load.wait_for_writes(300).await;
                 cluster.kill(id);
-                cluster.start(id);
-                cluster.wait_until_ready(id).await;
+                cluster.start_ready(&[id]).await;
             }
             println!("{:?}", load.stop_and_check().await);
             cluster.wait_until_converged().await;

@@ -4,7 +4,7 @@
 //! `chaos.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::health::{HealthCheckRequest, HealthListRequest};
@@ -16,7 +16,7 @@ use v1::operation::Operation as Op;
 use v1::operation_result::Result as OpResult;
 use v1::pipeline_response::Outcome;
 
-use crate::processes::etcd::wait_until;
+use crate::processes::wait::{OFTEN, observe, wait_until};
 use crate::processes::{self, Cluster, Node, SHARDS, WAIT_MAX, error_of, get, key_of, put, within};
 
 fn append(key: &str, value: &str) -> v1::AppendRequest {
@@ -326,26 +326,12 @@ async fn leadership_is_transferred_on_request_and_every_node_learns_it() {
 
 /// Retries a transfer until it succeeds: right after an election it may be refused.
 async fn move_leader(cluster: &Cluster, through: &Node, shard: u32, to: u32) {
-    let started = std::time::Instant::now();
-    loop {
-        let request = v1::TransferLeadershipRequest { shard, to };
-        match through.maintenance().transfer_leadership(request).await {
-            Ok(answer) => {
-                assert_eq!(answer.into_inner().leader, to);
-                break;
-            }
-            Err(status) => assert!(started.elapsed() < WAIT_MAX, "shard {shard} to node {to}: {status:?}"),
-        }
-    }
+    let request = v1::TransferLeadershipRequest { shard, to };
+    let transfer = async || through.maintenance().transfer_leadership(request).await;
+    assert_eq!(OFTEN.until(&format!("shard {shard} moves to {to}"), transfer).await.into_inner().leader, to);
     for node in &cluster.nodes {
-        while cluster.leaders(node.id).await[shard as usize] != to {
-            assert!(
-                started.elapsed() < WAIT_MAX,
-                "node {} does not learn the leader of shard {shard}",
-                node.id
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let leaders = async || observe(cluster.leaders(node.id).await, |it| it[shard as usize] == to);
+        OFTEN.until(&format!("node {} learns the leader of shard {shard}", node.id), leaders).await;
         // The new leader answers a call through any node.
         let key = key_of(shard, "moved/");
         let answer = node.kv().put(put(&key, "v")).await.expect("the call succeeds").into_inner();
@@ -398,7 +384,7 @@ async fn health_is_serving_only_with_a_quorum() {
             let answer = node.health().list(HealthListRequest {}).await.expect("the call succeeds");
             let list = answer.into_inner().statuses;
             assert!(names.iter().all(|name| list.contains_key(*name)), "{:?}", list.keys());
-            list.values().all(|one| one.status() == ServingStatus::Serving)
+            observe(list, |list| list.values().all(|one| one.status() == ServingStatus::Serving))
         })
         .await;
     }
@@ -462,10 +448,7 @@ async fn cancelled_calls_leave_the_cluster_consistent() {
         cluster.node(other).process().signal("CONT");
     }
     let mut kv = kv.clone();
-    let started = std::time::Instant::now();
-    while let Err(status) = kv.put(put(&key, "last")).await {
-        assert!(started.elapsed() < WAIT_MAX, "{status}");
-    }
+    wait_until("the last put", async || kv.put(put(&key, "last")).await).await;
     // A cancelled write may be applied or not, even after the last one. All replicas must agree.
     cluster.wait_until_converged().await;
     let read = cluster.node(2).kv().get(get(&key)).await.expect("the call succeeds").into_inner().kv;
@@ -533,8 +516,7 @@ async fn a_node_reports_not_serving_before_it_stops() {
     until(&mut watch, ServingStatus::Serving).await;
     cluster.node(2).process().signal("TERM");
     until(&mut watch, ServingStatus::NotServing).await;
-    let mut process = cluster.nodes[1].process.take().expect("the process was started");
-    assert_eq!(process.wait_for_exit().await.code, Some(0));
+    assert_eq!(cluster.exit_of(2).await.code, Some(0));
     // It transferred its leaderships before it stopped, so the others serve without an election.
     for shard in 0..SHARDS {
         let read = cluster.node(1).kv().get(get(&key_of(shard, "kept/"))).await.expect("the call succeeds");
@@ -572,12 +554,11 @@ async fn nodes_of_two_cores_serve_on_every_connection() {
     for shard in 0..SHARDS {
         let key = key_of(shard, "later/");
         // A write in flight to the killed node fails with UNKNOWN, because its outcome is unknown.
-        let started = Instant::now();
-        let mut written = cluster.node(2).kv().put(within(WAIT_MAX, put(&key, "v"))).await;
-        while written.as_ref().is_err_and(|status| status.code() == Code::Unknown) {
-            assert!(started.elapsed() < WAIT_MAX, "two of three serve shard {shard}: {written:?}");
-            written = cluster.node(2).kv().put(within(WAIT_MAX, put(&key, "v"))).await;
-        }
+        let write = async || {
+            let written = cluster.node(2).kv().put(within(WAIT_MAX, put(&key, "v"))).await;
+            observe(written, |it| !it.as_ref().is_err_and(|status| status.code() == Code::Unknown))
+        };
+        let written = wait_until(&format!("two of three serve shard {shard}"), write).await;
         assert!(written.is_ok(), "two of three serve shard {shard}: {written:?}");
     }
     cluster.start_all().await;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::{Cluster, Exit, Process, free_port, get, put};
+use crate::processes::{Cluster, Exit, KVSERVER, Process, free_port, get, put};
 
 const FILE: &str = "cluster.toml";
 
@@ -18,20 +18,15 @@ fn with_peers(command: &Command, peers: &str) -> Command {
     changed
 }
 
-async fn run(command: Command) -> Exit {
-    Process::start(command).wait_for_exit().await
-}
-
 async fn run_with(cluster: &Cluster, id: u32, more: &[&str]) -> Exit {
     let mut command = cluster.command(id);
     command.args(more);
-    run(command).await
+    Process::run(command).await
 }
 
 /// Runs `kvserver verify` on an undamaged directory and returns its output.
 fn verified(dir: &Path) -> String {
-    let output =
-        Command::new(env!("CARGO_BIN_EXE_kvserver")).arg("verify").arg("--data-dir").arg(dir).output();
+    let output = Command::new(KVSERVER).arg("verify").arg("--data-dir").arg(dir).output();
     let output = output.expect("the program was built with the test");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(0), "{text}");
@@ -48,9 +43,9 @@ async fn a_start_with_changed_settings_names_old_and_new_values() {
     let named = |setting: &str, old: &str, new: &str| format!("{setting} was {old} and is now {new}.");
     let remedy = ["node-1", "use the old settings", "another --data-dir", "Nothing was changed"];
 
-    let moved = run(with_peers(&cluster.command(1), &new)).await;
+    let moved = Process::run(with_peers(&cluster.command(1), &new)).await;
     moved.assert_error(15, &[&remedy[..], &[&named("--peers", &old, &new), "kvctl backup"]].concat());
-    let grown = run(with_peers(&cluster.command(1), &format!("{old},{new}"))).await;
+    let grown = Process::run(with_peers(&cluster.command(1), &format!("{old},{new}"))).await;
     grown.assert_error(15, &[&named("--peers", &old, &format!("{old},{new}"))]);
     let renamed = run_with(&cluster, 1, &["--cluster-name", "billing"]).await;
     renamed.assert_error(15, &[&remedy[..], &[&named("--cluster-name", "default", "billing")]].concat());
@@ -78,11 +73,11 @@ async fn a_directory_without_cluster_toml_gets_it_at_the_next_successful_start()
     // The identity stores the number of shards and of peers, and a hash of the other settings.
     let split = run_with(&cluster, 1, &["--shards", "16"]).await;
     split.assert_error(15, &["--shards was 8 and is now 16"]);
-    let grown = run(with_peers(&cluster.command(1), &format!("{old},{new}"))).await;
+    let grown = Process::run(with_peers(&cluster.command(1), &format!("{old},{new}"))).await;
     grown.assert_error(15, &["--peers had 1 addresses and has now 2"]);
     let renamed = run_with(&cluster, 1, &["--cluster-name", "billing"]).await;
     renamed.assert_error(15, &["--cluster-name was default and is now billing"]);
-    let moved = run(with_peers(&cluster.command(1), &new)).await;
+    let moved = Process::run(with_peers(&cluster.command(1), &new)).await;
     moved.assert_error(15, &["--cluster-name or --peers has changed", &new, "cluster id "]);
     let ids = moved.output.split(|letter: char| !letter.is_ascii_hexdigit()).filter(|word| word.len() == 16);
     assert_eq!(ids.count(), 2, "{}", moved.output);
@@ -106,19 +101,21 @@ async fn a_refused_node_names_the_setting_that_differs_from_its_peers() {
 
     let other_peers = with_peers(&fresh("peers"), &format!("{first},{second},{wrong}"));
     let difference = format!("--peers has {wrong} here and another address in its place");
-    run(other_peers).await.assert_error(19, &["refused by node 1", "belongs to cluster", &difference]);
+    Process::run(other_peers)
+        .await
+        .assert_error(19, &["refused by node 1", "belongs to cluster", &difference]);
     let mut other_name = fresh("name");
     other_name.args(["--cluster-name", "billing"]);
     let difference = "--cluster-name is \"billing\" here and another one on ";
-    run(other_name).await.assert_error(19, &["refused by node 1", difference]);
+    Process::run(other_name).await.assert_error(19, &["refused by node 1", difference]);
     let mut other_shards = fresh("shards");
     other_shards.args(["--shards", "16"]);
-    run(other_shards).await.assert_error(19, &["--shards is 16 here and 8 on "]);
+    Process::run(other_shards).await.assert_error(19, &["--shards is 16 here and 8 on "]);
     let text = cluster.node(1).process().wait_for_line("this node refuses").await;
     assert!(text.contains(&third) && text.contains("--cluster-name, --peers and --shards"), "{text}");
     let file = cluster.dir().join("other.toml");
     fs::write(&file, "[cluster]\nlease_reads = true\n").expect("the test directory is writable");
     let mut other_reads = fresh("reads");
     other_reads.arg("--config").arg(&file);
-    run(other_reads).await.assert_error(19, &["lease_reads is true here and false on "]);
+    Process::run(other_reads).await.assert_error(19, &["lease_reads is true here and false on "]);
 }

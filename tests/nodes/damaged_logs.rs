@@ -3,23 +3,21 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv::env::BLOCK_BYTES;
 use distribkv::wire::v1;
 use distribkv_log::format::batch::Batch;
 use distribkv_log::metadata::reach::Reach;
 
-use crate::processes::etcd::wait_until;
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::stored::{Stored, lane_files};
+use crate::processes::wait::{WAIT, observe, wait_until};
 use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, put, within};
 
 const A: u32 = 1;
 const B: u32 = 2;
 const C: u32 = 3;
-
-const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 const OLD: &str = "the old value";
 const NEW: &str = "the new value";
@@ -27,29 +25,20 @@ const NEW: &str = "the new value";
 /// The output of all running nodes.
 fn logs(cluster: &Cluster) -> String {
     let processes = cluster.nodes.iter().filter_map(|node| node.process.as_ref());
-    processes.map(|process| process.output_lines().join("\n")).collect::<Vec<_>>().join("\n\n")
+    processes.map(|process| process.output()).collect::<Vec<_>>().join("\n\n")
 }
 
 /// Puts a key through A, and retries during elections.
 async fn write(cluster: &Cluster, key: &str, value: &str) {
-    let started = Instant::now();
-    while let Err(status) = cluster.node(A).kv().put(within(WAIT_MAX, put(key, value))).await {
-        assert!(started.elapsed() < WAIT_MAX, "put {key}: {status}\n{}", logs(cluster));
-        tokio::time::sleep(RETRY_AFTER).await;
-    }
+    let write = async || cluster.node(A).kv().put(within(WAIT_MAX, put(key, value))).await;
+    wait_until(&format!("put {key}"), async || write().await.map_err(|status| (status, logs(cluster)))).await;
 }
 
 /// The first answer to a read within `limit`, empty for a missing key; `None` if there is no answer.
 async fn read(cluster: &Cluster, id: u32, request: v1::GetRequest, limit: Duration) -> Option<String> {
-    let started = Instant::now();
-    while started.elapsed() < limit {
-        if let Ok(answer) = cluster.node(id).kv().get(within(QUICK_ELECTION, request.clone())).await {
-            let value = answer.into_inner().kv.unwrap_or_default().value;
-            return Some(String::from_utf8_lossy(&value).into_owned());
-        }
-        tokio::time::sleep(RETRY_AFTER).await;
-    }
-    None
+    let read = async || cluster.node(id).kv().get(within(QUICK_ELECTION, request.clone())).await;
+    let answer = WAIT.within(limit).every_ms(20).try_until(tokio::time::sleep, read).await.ok()?;
+    Some(String::from_utf8_lossy(&answer.into_inner().kv.unwrap_or_default().value).into_owned())
 }
 
 async fn assert_value(cluster: &Cluster, id: u32, key: &str, value: &str) {
@@ -229,15 +218,12 @@ async fn a_majority_that_lost_its_votes_waits_and_names_the_restore() {
     zero_segments(&cluster.node(B).data_dir);
     start(&mut cluster, &[A, B, C]).await;
     let names_restore = |line: &str| line.contains("ERROR") && line.contains("restore --from-data-dir");
-    let started = Instant::now();
-    loop {
+    wait_until("an error names the command", async || {
         let found = read(&cluster, C, get("k"), QUICK_ELECTION * 5).await;
         assert_eq!(found, None, "the cluster goes on without an acknowledged write\n{}", logs(&cluster));
-        if logs(&cluster).lines().any(names_restore) {
-            break;
-        }
-        assert!(started.elapsed() < WAIT_MAX, "no error names the command\n{}", logs(&cluster));
-    }
+        observe(logs(&cluster), |logs| logs.lines().any(names_restore))
+    })
+    .await;
 }
 
 #[tokio::test]

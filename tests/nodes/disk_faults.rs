@@ -8,8 +8,8 @@ use distribkv::wire::v1;
 use tonic::{Code, Response, Status};
 
 use crate::processes::disk::Disk;
-use crate::processes::etcd::wait_until;
 use crate::processes::load::Load;
+use crate::processes::wait::{OFTEN, observe, wait_until};
 use crate::processes::{Cluster, QUICK_ELECTION, SHARDS, WAIT_MAX, get, key_of, put, within};
 
 /// The timeout of a call through the node whose disk hangs.
@@ -31,8 +31,7 @@ async fn fail_disk_under_load(disk: &Disk, inject_fault: fn(&Disk, &Cluster), ca
     load.wait_for_writes(300).await;
     cluster.shard_led_by(1).await;
     inject_fault(disk, &cluster);
-    let mut process = cluster.nodes[0].process.take().expect("the process was started");
-    let exit = process.wait_for_exit().await;
+    let exit = cluster.exit_of(1).await;
     let lane = cluster.node(1).data_dir.join("lane-");
     // The next segment or a manifest may be written in the background, and that write can fail first.
     exit.assert_error(18, &[cause]);
@@ -45,13 +44,11 @@ async fn fail_disk_under_load(disk: &Disk, inject_fault: fn(&Disk, &Cluster), ca
         "node 1 has exited and is still known as a leader"
     );
     disk.repair();
-    cluster.start(1);
-    cluster.wait_until_ready(1).await;
+    cluster.start_ready(&[1]).await;
     // With node 2 down, every acknowledgement needs the disk of node 1.
     cluster.kill(2);
     load.wait_for_writes(300).await;
-    cluster.start(2);
-    cluster.wait_until_ready(2).await;
+    cluster.start_ready(&[2]).await;
     println!("{cause}: {:?}", load.stop_and_check().await);
     cluster.wait_until_converged().await;
 }
@@ -92,7 +89,7 @@ async fn hang_disk_under_load(disk: &Disk) {
     load.wait_for_writes(300).await;
     let keys: Vec<String> = (0..SHARDS).map(|shard| key_of(shard, "hangs/")).collect();
     for key in &keys {
-        wait_until("a put", async || cluster.node(1).kv().put(put(key, "before")).await.is_ok()).await;
+        wait_until("a put", async || cluster.node(1).kv().put(put(key, "before")).await).await;
     }
     let shard = cluster.shard_led_by(1).await;
     let frozen = disk.freeze();
@@ -124,8 +121,7 @@ async fn hang_disk_under_load(disk: &Disk) {
     // With node 3 down, every acknowledgement needs the disk of node 1.
     cluster.kill(3);
     load.wait_for_writes(300).await;
-    cluster.start(3);
-    cluster.wait_until_ready(3).await;
+    cluster.start_ready(&[3]).await;
     println!("{:?}", load.stop_and_check().await);
     cluster.wait_until_converged().await;
     outcome_was_correct(&cluster, &at_once, result.await.expect("the task does not panic")).await;
@@ -133,25 +129,17 @@ async fn hang_disk_under_load(disk: &Disk) {
 
 /// Waits until both other nodes know a leader of each shard, and it is not this node.
 async fn no_shard_is_led_by(cluster: &Cluster, id: u32) {
-    let started = Instant::now();
     for node in cluster.nodes.iter().filter(|node| node.id != id) {
-        while cluster.leaders(node.id).await.contains(&id) {
-            assert!(started.elapsed() < WAIT_MAX, "node {} still reports node {id} as a leader", node.id);
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let leaders = async || observe(cluster.leaders(node.id).await, |it| !it.contains(&id));
+        OFTEN.until(&format!("node {} knows other leaders than {id}", node.id), leaders).await;
     }
 }
 
 /// Asserts that the first answered linearizable read of each key through node 1 has the latest value.
 async fn reads_are_linearizable(cluster: &Cluster, keys: &[String]) {
-    let started = Instant::now();
     for key in keys {
-        let read = loop {
-            match cluster.node(1).kv().get(within(CALL_MAX, get(key))).await {
-                Ok(read) => break read.into_inner(),
-                Err(status) => assert!(started.elapsed() < WAIT_MAX, "node 1 answers no read: {status}"),
-            }
-        };
+        let read = async || cluster.node(1).kv().get(within(CALL_MAX, get(key))).await;
+        let read = OFTEN.until("node 1 answers a read", read).await.into_inner();
         assert_eq!(read.kv.map(|kv| kv.value), Some("after".into()), "node 1 has an old value of {key}");
     }
 }

@@ -17,6 +17,7 @@ use crate::processes::load::Load;
 use crate::processes::skip::works_or_skip;
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::stored::noise;
+use crate::processes::wait::{WAIT, observe, wait_until};
 use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, WAIT_MAX, assert_refused, error_of, get, put};
 
@@ -71,30 +72,28 @@ fn a_failed_allocation_releases_its_space_at_once() {
 /// Repeats an idempotent call while a slow disk causes an election.
 async fn retry<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> Result<T, Status> {
     use v1::Reason::{NoLeader, NotLeader, OutcomeUnknown};
-    let started = Instant::now();
-    loop {
-        match call().await {
-            Err(status) if [NoLeader, NotLeader, OutcomeUnknown].contains(&error_of(&status).reason()) => {
-                assert!(started.elapsed() < WAIT_MAX, "{status}");
-            }
-            outcome => return outcome.map(Response::into_inner),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_election =
+        |status: &Status| [NoLeader, NotLeader, OutcomeUnknown].contains(&error_of(status).reason());
+    let outcome = async || match call().await {
+        Err(status) if is_election(&status) => Err(status),
+        outcome => Ok(outcome.map(Response::into_inner)),
+    };
+    wait_until("a leader answers", outcome).await
 }
 
 /// Puts a key, and retries while the node is overloaded. Returns an error if the disk is full.
 async fn put_retrying(kv: &mut Kv, number: usize) -> Result<(), Status> {
-    let started = Instant::now();
-    while let Err(status) = retry(async || kv.put(put(&name(number), value(number))).await).await {
+    let outcome = async || {
+        let Err(status) = retry(async || kv.put(put(&name(number), value(number))).await).await else {
+            return Ok(Ok(()));
+        };
         match error_of(&status).reason() {
-            v1::Reason::Overloaded => assert!(started.elapsed() < WAIT_MAX, "key {number}: {status}"),
-            v1::Reason::DiskFull => return Err(status),
+            v1::Reason::Overloaded => Err(status),
+            v1::Reason::DiskFull => Ok(Err(status)),
             other => panic!("key {number} is refused for {other:?}: {status}"),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    };
+    WAIT.every_ms(20).until(&format!("key {number} is admitted"), outcome).await
 }
 
 /// Puts keys from `first` on until one is refused; returns its number and the refusal.
@@ -110,14 +109,11 @@ async fn fill(kv: &mut Kv, first: usize) -> (usize, Status) {
 /// Waits until a put succeeds again.
 async fn serves_again(kv: &mut Kv) {
     let started = Instant::now();
-    while let Err(status) = retry(async || kv.put(put("again", "v")).await).await {
-        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(
-            started.elapsed() < RESUME_MAX,
-            "no put succeeds {RESUME_MAX:?} after space was freed: {status}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let write = async || {
+        let outcome = retry(async || kv.put(put("again", "v")).await).await;
+        outcome.inspect_err(|status| assert_eq!(status.code(), Code::ResourceExhausted, "{status}"))
+    };
+    WAIT.within(RESUME_MAX).until("a put after space was freed", write).await;
     println!("serves again after {:?}", started.elapsed());
 }
 
@@ -142,16 +138,16 @@ async fn disk_full_lanes(cluster: &Cluster, id: u32) -> usize {
 /// refusal and the report frees space, so that more keys fit.
 async fn fill_until_reported(cluster: &Cluster, kv: &mut Kv) -> (usize, Status) {
     let mut refused = fill(kv, 0).await;
-    let started = Instant::now();
-    loop {
+    let report = async || {
         for node in &cluster.nodes {
             if disk_full_lanes(cluster, node.id).await > 0 {
-                return refused;
+                return Ok(refused.clone());
             }
         }
-        assert!(started.elapsed() < WAIT_MAX, "no node reports a full disk after: {}", refused.1);
         refused = fill(kv, refused.0).await;
-    }
+        Err(refused.clone())
+    };
+    WAIT.within(2 * WAIT_MAX).every_ms(0).until("a node reports a full disk", report).await
 }
 
 #[tokio::test]
@@ -184,14 +180,11 @@ async fn a_full_disk_refuses_growing_writes_and_deletes_free_space() {
     }
     serves_again(&mut kv).await;
     let started = Instant::now();
-    while disks.iter().any(|disk| disk.free_bytes() < before + 20 * MIB) {
+    wait_until(&format!("20 MiB more than {before} bytes are free"), async || {
         let free: Vec<u64> = disks.iter().map(SmallDisk::free_bytes).collect();
-        assert!(
-            started.elapsed() < WAIT_MAX,
-            "at most {before} bytes were free before the deletes, now {free:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        observe(free, |free| free.iter().all(|bytes| *bytes >= before + 20 * MIB))
+    })
+    .await;
     println!("every disk has freed space {:?} after the last delete", started.elapsed());
     check(&mut kv, end, &deleted).await;
     (1..=3).for_each(|id| cluster.kill(id));
@@ -218,10 +211,8 @@ async fn fill_with_other_files(io: &str) {
         put_retrying(&mut kv, number).await.expect("the disk has space");
     }
     disk.fill();
-    let started = Instant::now();
-    while retry(async || kv.put(put("last", "v")).await).await.is_ok() {
-        assert!(started.elapsed() < RESUME_MAX, "puts succeed although no space is free");
-    }
+    let write = async || retry(async || kv.put(put("last", "v")).await).await.is_err();
+    WAIT.within(RESUME_MAX).every_ms(0).until("a put fails without space", write).await;
     assert_refused(kv.put(put("last", "v")).await, Code::ResourceExhausted, v1::Reason::DiskFull);
     assert_eq!(disk_full_lanes(&cluster, 1).await, 1);
     wait_for(cluster.node(1), "/health", 503, |body| body.contains("ALARM NOSPACE")).await;
@@ -255,8 +246,7 @@ async fn fill_with_other_files(io: &str) {
     assert!(exit.output.contains("the disk has room again"), "{}", exit.output);
     // A node started on a full disk serves reads.
     disk.fill();
-    cluster.start(1);
-    cluster.wait_until_ready(1).await;
+    cluster.start_ready(&[1]).await;
     check(&mut cluster.node(1).kv(), 200, &BTreeSet::new()).await;
 }
 
@@ -312,14 +302,12 @@ async fn a_log_write_over_the_file_size_limit_stops_the_node_and_loses_no_write(
             for (id, limit) in [(1, "411000"), (2, "1050000")] {
                 load.wait_for_writes(300).await;
                 limit_files(cluster.node(id).process().id(), limit);
-                let mut process = cluster.nodes[id as usize - 1].process.take().expect("the node runs");
-                process
-                    .wait_for_exit()
+                cluster
+                    .exit_of(id)
                     .await
                     .assert_error(18, &["a log write failed", "lane-", "seg-", " at byte "]);
                 load.wait_for_writes(200).await;
-                cluster.start(id);
-                cluster.wait_until_ready(id).await;
+                cluster.start_ready(&[id]).await;
             }
             println!("{:?}", load.stop_and_check().await);
             cluster.wait_until_converged().await;
@@ -336,8 +324,7 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
     // The value file of a flush is longer than a segment, unless a full log starts the flush early.
     let settings = "snapshot_bytes_max = 16777216\nsnapshot_bytes_min = 16777216\nlog_segments_max = 4\n";
     let mut cluster = Cluster::with_small_files(1, settings, &["--shards", "1"]);
-    cluster.start(1);
-    cluster.wait_until_ready(1).await;
+    cluster.start_ready(&[1]).await;
     let mut kv = cluster.node(1).kv();
     let process = cluster.node(1).process().id();
     limit_files(process, "13631488");
@@ -350,8 +337,7 @@ async fn a_snapshot_over_the_file_size_limit_is_retried() {
     serves_again(&mut kv).await;
     check(&mut kv, end, &BTreeSet::new()).await;
     cluster.kill(1);
-    cluster.start(1);
-    cluster.wait_until_ready(1).await;
+    cluster.start_ready(&[1]).await;
     check(&mut cluster.node(1).kv(), end, &BTreeSet::new()).await;
 }
 
@@ -365,6 +351,6 @@ async fn a_start_without_space_for_a_segment_names_the_cause() {
     let mut command = Command::new("prlimit");
     command.arg("--fsize=1000000:1000000").arg(cluster.command(1).get_program());
     command.args(cluster.command(1).get_args());
-    let exit = processes::Process::start(command).wait_for_exit().await;
+    let exit = processes::Process::run(command).await;
     exit.assert_error(1, &["seg-", "File too large"]);
 }

@@ -9,8 +9,9 @@ use pb::response_op::Response::ResponseRange;
 use tonic::{Code, Request};
 
 use crate::processes::Cluster;
-use crate::processes::etcd::{self, assert_fails, get, prefix, put, wait_until};
+use crate::processes::etcd::{self, assert_fails, get, prefix, put};
 use crate::processes::small_disk::{SmallDisk, exceeds_largest_reserve};
+use crate::processes::wait::{observe, wait_until};
 
 #[tokio::test]
 async fn requests_have_a_size_limit_and_answers_may_be_much_larger() {
@@ -108,7 +109,10 @@ async fn the_leader_moves_and_its_loss_is_reported() {
     kv.range(get("a")).await.expect("node 1 applies the Put");
     (2..=3).for_each(|id| cluster.kill(id));
     let node = cluster.node(1);
-    wait_until("no leader", async || etcd::status(node).await.errors == ["etcdserver: no leader"]).await;
+    wait_until("no leader", async || {
+        observe(etcd::status(node).await.errors, |it| *it == ["etcdserver: no leader"])
+    })
+    .await;
 
     let stale = pb::RangeRequest { serializable: true, ..get("a") };
     assert_eq!(kv.range(stale.clone()).await.expect("it needs no leader").into_inner().count, 1);
@@ -138,7 +142,10 @@ async fn a_disk_that_is_short_of_space_raises_an_alarm() {
     }
     cluster.start_all().await;
     let node = cluster.node(1);
-    wait_until("an alarm", async || etcd::status(node).await.errors == ["memberID:1 alarm:NOSPACE"]).await;
+    wait_until("an alarm", async || {
+        observe(etcd::status(node).await.errors, |it| *it == ["memberID:1 alarm:NOSPACE"])
+    })
+    .await;
     let listed = etcd::maintenance(node).alarm(pb::AlarmRequest::default()).await.expect("a list");
     let own = pb::AlarmMember { member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     assert_eq!(listed.into_inner().alarms, [own]);

@@ -4,9 +4,10 @@ use distribkv::wire::etcdserverpb as pb;
 use tonic::Code;
 
 use crate::processes::etcd::{
-    assert_fails, delete_prefix, get, kv, leader, maintenance, prefix, put, put_op, status, wait_until,
+    assert_fails, delete_prefix, get, kv, leader, maintenance, prefix, put, put_op, status,
 };
 use crate::processes::stored::noise;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Node};
 
 async fn started(nodes: u32, flags: &[&str]) -> Cluster {
@@ -87,7 +88,7 @@ async fn values_of_10_mib_are_replicated_and_recovered_with_the_smallest_segment
     for node in &cluster.nodes {
         let request = put(&format!("k/{}", node.id), value(node.id));
         // A large entry may outlast the short election timeout.
-        wait_until("the put is served", async || kv(node).put(request.clone()).await.is_ok()).await;
+        wait_until("the put is served", async || kv(node).put(request.clone()).await).await;
     }
     let refused = kv(cluster.node(1)).put(put("k", vec![0; 10 << 20])).await;
     assert_fails(refused, Code::InvalidArgument, "request is too large");

@@ -6,7 +6,8 @@ use distribkv::wire::etcdserverpb as pb;
 use futures_lite::{StreamExt as _, stream};
 use tonic::{Code, Request, Streaming};
 
-use crate::processes::etcd::{self, assert_fails, prefix, put, wait_until};
+use crate::processes::etcd::{self, assert_fails, prefix, put};
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Node};
 
 async fn grant(node: &Node, ttl: i64) -> i64 {

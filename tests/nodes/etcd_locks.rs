@@ -11,7 +11,8 @@ use distribkv::wire::{etcdserverpb as pb, mvccpb};
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
-use crate::processes::etcd::{self, assert_fails, get, prefix, put, wait_until};
+use crate::processes::etcd::{self, assert_fails, get, prefix, put};
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Node, WAIT_MAX, within};
 
 /// A running cluster with the leases 1 to 6.
@@ -44,7 +45,7 @@ async fn queue(node: &Node) -> Vec<mvccpb::KeyValue> {
 }
 
 async fn wait_for_queue(node: &Node, leases: &[i64]) {
-    let holds = async || queue(node).await.iter().map(|kv| &kv.lease).eq(leases);
+    let holds = async || observe(queue(node).await, |it| it.iter().map(|kv| &kv.lease).eq(leases));
     wait_until(&format!("the queue is {leases:?}"), holds).await;
 }
 
@@ -98,7 +99,7 @@ async fn waiters_that_give_up_or_lose_their_lease_leave_the_queue() {
 
     // A second call of a lease takes its key over, so that the end of the first call does not delete it.
     let repeated = lock(node, 5, WAIT_MAX);
-    wait_until("the key is taken over", async || queue(node).await[3].version == 2).await;
+    wait_until("the key is taken over", async || observe(queue(node).await, |it| it[3].version == 2)).await;
     abandoned.abort();
     cancelled.abort();
     revoke(node, 4).await;
@@ -121,7 +122,7 @@ async fn a_waiter_survives_the_withdrawal_of_another_call_with_its_lease() {
     let waiting = lock(node, 2, WAIT_MAX);
     wait_for_queue(node, &[1, 2]).await;
     let (created, abandoned) = (queue(node).await[1].create_revision, lock(node, 2, WAIT_MAX));
-    wait_until("the key is taken over", async || queue(node).await[1].version == 2).await;
+    wait_until("the key is taken over", async || observe(queue(node).await, |it| it[1].version == 2)).await;
     abandoned.abort();
     let is_back = async || queue(node).await.get(1).is_some_and(|kv| kv.create_revision > created);
     wait_until("the first call ends or is back", async || waiting.is_finished() || is_back().await).await;

@@ -8,7 +8,7 @@ use distribkv::wire::etcdserverpb as pb;
 
 use crate::processes::etcd::{kv, put};
 use crate::processes::web::{samples, sum, wait_for};
-use crate::processes::{Cluster, Node, Process, WAIT_MAX, die_with_parent_flag, free_port};
+use crate::processes::{Cluster, KVSERVER, Node, Process, WAIT_MAX, die_with_parent_flag, free_port};
 
 /// The order of the ids is that of the names.
 const NAMES: [&str; 3] = ["c", "a", "b"];
@@ -19,7 +19,7 @@ fn new_address() -> String {
 
 /// Another port of a node.
 fn port(address: &str) -> Node {
-    Node { id: 0, address: address.to_owned(), data_dir: "".into(), process: None }
+    Node { address: address.to_owned(), ..Node::default() }
 }
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn members_start_with_the_settings_of_etcd_and_have_its_metrics() {
     let initial: Vec<_> = NAMES.iter().zip(&peers).map(|(name, at)| format!("{name}=http://{at}")).collect();
     let sockets = tempfile::tempdir().expect("a directory with a short path");
     let [program, unix, notify] = ["etcd", "clients", "notify"].map(|name| sockets.path().join(name));
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kvserver"), &program).expect("it is writable");
+    std::os::unix::fs::symlink(KVSERVER, &program).expect("it is writable");
     let systemd = UnixDatagram::bind(&notify).expect("it is writable");
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         let (mut command, url) = (Command::new(&program), format!("http://{}", node.address));
@@ -117,10 +117,10 @@ async fn a_node_with_an_ignored_setting_drains_on_a_signal() {
 async fn assert_file_is_refused(cluster: &Cluster, text: &str, flag: &str, cause: &str) {
     let text = format!("listen-peer-urls: http://{}\n{}", new_address(), text.replace("URL", &new_address()));
     std::fs::write(cluster.dir().join("etcd.yml"), text).expect("it is writable");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args([&die_with_parent_flag(), "--profile=dev", "--config-file=etcd.yml"]);
     command.args(flag.replace("URL", &new_address()).split_whitespace()).current_dir(cluster.dir());
-    Process::start(command).wait_for_exit().await.assert_error(2, &[cause]);
+    Process::run(command).await.assert_error(2, &[cause]);
 }
 
 #[tokio::test]

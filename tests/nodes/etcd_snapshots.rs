@@ -10,10 +10,11 @@ use std::process::Command;
 use distribkv::wire::etcdserverpb as pb;
 use tonic::{Code, Request};
 
-use crate::processes::etcd::{assert_fails, get, kv, leases, maintenance, prefix, put, wait_until};
+use crate::processes::etcd::{assert_fails, get, kv, leases, maintenance, prefix, put};
 use crate::processes::stored::noise;
 use crate::processes::tools::fixture;
-use crate::processes::{Cluster, Node, Process};
+use crate::processes::wait::wait_until;
+use crate::processes::{Cluster, KVSERVER, Node, Process};
 
 async fn log_in(node: &Node, name: &str, password: &str) -> Result<String, tonic::Status> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
@@ -137,7 +138,7 @@ async fn a_directory_of_one_member_warns_of_a_longer_initial_cluster() {
     let file = cluster.backup_file();
     fs::copy(fixture("etcd-snapshot"), &file).expect("the test directory is writable");
     cluster.restore_node(1, &file, &[]).await.assert_prints(&["1 of 1"]);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.arg(format!("--initial-cluster=default=http://{},b={url}", cluster.node(1).address));
     command.arg("--data-dir").arg(&cluster.node(1).data_dir);
     command.args(["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use v1::operation::Operation as Op;
 use v1::pipeline_response::Outcome;
 
-use crate::processes::etcd::wait_until;
+use crate::processes::wait::{OFTEN, observe, wait_until};
 use crate::processes::{
     Cluster, SHARDS, WAIT_MAX, assert_refused, error_of, get, key_of, new_dir, put, within,
 };
@@ -104,20 +104,14 @@ async fn a_call_without_a_leader_is_refused_before_its_deadline() {
 /// that a leader accepted before it stepped down may still be applied.
 async fn leaderless(cluster: &Cluster, id: u32) {
     let (mut health, mut client) = (cluster.node(id).health(), cluster.node(id).cluster());
-    let started = Instant::now();
-    loop {
+    let state = async || {
         let service = HealthCheckRequest { service: String::new() };
         let serving = health.check(service).await.expect("the node answers").into_inner().status();
         let shards = client.shards(v1::ShardsRequest {}).await.expect("the node answers").into_inner().shards;
-        if serving == ServingStatus::NotServing && shards.iter().all(|shard| shard.leader == 0) {
-            return;
-        }
-        assert!(
-            started.elapsed() < WAIT_MAX,
-            "node {id} without a quorum reports {serving:?} and {shards:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        let has_no_leader = shards.iter().all(|shard| shard.leader == 0);
+        observe((serving, shards), |_| serving == ServingStatus::NotServing && has_no_leader)
+    };
+    OFTEN.until(&format!("node {id} notices the lost quorum"), state).await;
 }
 
 #[tokio::test]
@@ -265,20 +259,11 @@ async fn calls_over_the_limit_of_a_node_are_refused_at_once() {
     for other in [2, 3] {
         cluster.node(other).process().signal("CONT");
     }
-    let refused = wait_for_free_call_slot(&cluster).await;
-    println!("refused {} times before a call slot was free", refused.len());
-}
-
-/// Retries a put until it is accepted, and returns the refusals. A call occupies its slot until the node's
-/// own deadline for it, which is later than the client's by the transit time of the request.
-async fn wait_for_free_call_slot(cluster: &Cluster) -> Vec<Status> {
-    let started = Instant::now();
-    let mut refused = Vec::new();
-    while let Err(status) = cluster.node(1).kv().put(within(WAIT_MAX, put("many", "v"))).await {
-        assert!(started.elapsed() < WAIT_MAX, "no call slot becomes free: {status}");
-        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        refused.push(status);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    refused
+    // A call occupies its slot until the node's own deadline for it, which is later than the client's by the
+    // transit time of the request.
+    wait_until("a call slot is free", async || {
+        let outcome = cluster.node(1).kv().put(within(WAIT_MAX, put("many", "v"))).await;
+        outcome.inspect_err(|status| assert_eq!(status.code(), Code::ResourceExhausted, "{status}"))
+    })
+    .await;
 }

@@ -1,10 +1,10 @@
 //! The memory and the disk space of a node with the default profile.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
 use crate::processes::stored::noise;
-use crate::processes::{Cluster, WAIT_MAX, put};
+use crate::processes::wait::{WAIT, observe, wait_until};
+use crate::processes::{Cluster, put};
 
 const MIB: u64 = 1 << 20;
 
@@ -12,16 +12,14 @@ const MIB: u64 = 1 << 20;
 async fn empty_node(cores: &str) -> (Cluster, u64) {
     let mut cluster = Cluster::new(1, &["--profile", "balanced", "--no-pin", "--cores", cores]);
     cluster.start_all().await;
-    let started = Instant::now();
-    loop {
+    let lanes = async || {
         let status = cluster.node(1).cluster().status(distribkv::wire::v1::StatusRequest {}).await;
-        let lanes = status.expect("the node answers").into_inner().lanes;
-        if lanes.iter().all(|lane| lane.segments == 2) {
-            return (cluster, lanes.iter().map(|lane| lane.log_bytes).sum());
-        }
-        assert!(started.elapsed() < WAIT_MAX, "{lanes:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        observe(status.expect("the node answers").into_inner().lanes, |it| {
+            it.iter().all(|lane| lane.segments == 2)
+        })
+    };
+    let lanes = WAIT.every_ms(20).until("each lane has two segments", lanes).await;
+    (cluster, lanes.iter().map(|lane| lane.log_bytes).sum())
 }
 
 /// A number in the kernel's status of a process.
@@ -48,9 +46,6 @@ async fn a_growing_heap_gets_huge_pages() {
     for number in 0..32 {
         kv.put(put(&format!("k{number}"), noise(number, 1_000_000))).await.expect("the call succeeds");
     }
-    let started = Instant::now();
-    while status_of(process, "THP_enabled:") != status_of(std::process::id(), "THP_enabled:") {
-        assert!(started.elapsed() < WAIT_MAX, "huge pages stay disabled");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let setting = |process| status_of(process, "THP_enabled:");
+    wait_until("huge pages are enabled", async || setting(process) == setting(std::process::id())).await;
 }

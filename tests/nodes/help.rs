@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use crate::processes::{KVCTL, KVSERVER};
+
 struct Help {
     /// The subcommand, such as `member add`.
     name: String,
@@ -38,7 +40,7 @@ impl Help {
 
 #[test]
 fn kvctl_lists_own_flags_first_and_the_keyspace_only_with_a_choice() {
-    let all = walk(env!("CARGO_BIN_EXE_kvctl"), "");
+    let all = walk(KVCTL, "");
     assert!(all.iter().any(|help| help.name == "member add" && help.lists("learner")));
     for help in &all[1..] {
         help.assert_own_flags_precede(&all[0]);
@@ -55,7 +57,7 @@ fn kvctl_lists_own_flags_first_and_the_keyspace_only_with_a_choice() {
 
 #[test]
 fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
-    let all = walk(env!("CARGO_BIN_EXE_kvserver"), "");
+    let all = walk(KVSERVER, "");
     assert!(all.iter().any(|help| help.name == "restore" && help.lists("peers") && !help.lists("join")));
     for help in &all[1..] {
         assert!(help.flags.len() <= 25, "{}: {:?}", help.name, help.flags);
@@ -71,7 +73,7 @@ fn kvserver_lists_own_flags_first_and_none_that_only_a_start_uses() {
 
 #[test]
 fn the_last_paragraph_of_the_help_is_wrapped_once() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     let output = command.arg("--help").env("COLUMNS", "80").output().expect("it was built");
     let text = String::from_utf8(output.stdout).expect("text");
     let lines: Vec<_> = text.trim_end().rsplit("\n\n").next().expect("a paragraph").lines().collect();
@@ -83,7 +85,7 @@ fn the_version_is_the_second_word_and_only_the_long_flag_adds_the_commit() {
     let is_checkout = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists();
     let has_commit = is_checkout
         && Command::new("git").args(["rev-parse", "HEAD"]).output().is_ok_and(|it| it.status.success());
-    for program in [env!("CARGO_BIN_EXE_kvctl"), env!("CARGO_BIN_EXE_kvserver")] {
+    for program in [KVCTL, KVSERVER] {
         let [short, long] = ["-V", "--version"].map(|flag| {
             String::from_utf8(Command::new(program).arg(flag).output().expect("it was built").stdout)
                 .expect("text")

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::access::methods::request_of;
 use crate::access::support::{add_users, as_root, token_of};
-use crate::processes::etcd::wait_until;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, WAIT_MAX};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";

@@ -6,10 +6,10 @@ use distribkv::client::Security;
 use distribkv::wire::etcdserverpb::kv_client::KvClient;
 use distribkv::wire::v1;
 
-use crate::access::support::kvctl;
-use crate::processes::etcd::{self, wait_until};
-use crate::processes::{Cluster, Node, WAIT_MAX};
-use crate::upgrade::{earlier_cluster, earlier_kvserver, exit_of};
+use crate::processes::etcd::{self};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, KVSERVER, Node, WAIT_MAX};
+use crate::upgrade::{earlier_cluster, earlier_kvserver};
 
 async fn identify(node: &Node) -> v1::IdentifyResponse {
     node.cluster().identify(v1::IdentifyRequest {}).await.expect("the node answers").into_inner()
@@ -20,18 +20,14 @@ async fn header_ids(node: &Node) -> Vec<u64> {
     let mut ids = Vec::new();
     for security in [Security::default(), Security::default().with_keyspace("red")] {
         let mut client = KvClient::new(security.channel(&node.address, WAIT_MAX).expect("an address"));
-        wait_until("the keyspace answers", async || {
-            let Ok(answer) = client.range(etcd::get("key")).await else { return false };
-            ids.push(answer.into_inner().header.expect("a header").cluster_id);
-            true
-        })
-        .await;
+        let answer = wait_until("the keyspace answers", async || client.range(etcd::get("key")).await).await;
+        ids.push(answer.into_inner().header.expect("a header").cluster_id);
     }
     ids
 }
 
 async fn create_red(cluster: &Cluster) {
-    kvctl(cluster, "keyspace create red").await.assert_prints(&[]);
+    cluster.kvctl("keyspace create red").await.assert_prints(&[]);
 }
 
 #[tokio::test]
@@ -41,8 +37,8 @@ async fn a_restart_keeps_the_ids_and_a_wipe_changes_them() {
     create_red(&cluster).await;
     let (native, ids) = (identify(cluster.node(1)).await, header_ids(cluster.node(1)).await);
     let instance = format!("{:016x}", native.instance);
-    kvctl(&cluster, "status --output json").await.assert_prints(&[&format!(r#""instance":"{instance}""#)]);
-    kvctl(&cluster, "status --all").await.assert_prints(&[&format!("nodes of instance {instance}: 1")]);
+    cluster.kvctl("status --output json").await.assert_prints(&[&format!(r#""instance":"{instance}""#)]);
+    cluster.kvctl("status --all").await.assert_prints(&[&format!("nodes of instance {instance}: 1")]);
     cluster.kill(1);
     let verified = cluster.verify(1);
     assert!(verified.code == Some(0) && !verified.output.contains("instance-"), "{verified:?}");
@@ -96,13 +92,16 @@ async fn a_rolling_upgrade_keeps_the_ids() {
     let mut cluster = earlier_cluster().await;
     create_red(&cluster).await;
     let ids = header_ids(cluster.node(1)).await;
-    let (current, earlier) = (&env!("CARGO_BIN_EXE_kvserver").into(), &earlier_kvserver());
+    let (current, earlier) = (&KVSERVER.into(), &earlier_kvserver());
     for (id, program) in [(1, current), (2, current), (1, earlier), (3, current), (1, current)] {
         cluster.terminate(id).await.assert_prints(&[]);
         cluster.start_program(id, program, &[]);
         cluster.wait_until_ready(id).await;
         if program == current {
-            wait_until("it has an instance", async || identify(cluster.node(id)).await.instance != 0).await;
+            wait_until("it has an instance", async || {
+                observe(identify(cluster.node(id)).await.instance, |it| *it != 0)
+            })
+            .await;
         }
         for node in &cluster.nodes {
             assert_eq!(header_ids(node).await, ids, "after the restart of node {id}");
@@ -117,7 +116,7 @@ async fn a_node_that_recovers_among_earlier_versions_keeps_the_id() {
     let mut cluster = earlier_cluster().await;
     let id = etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id;
     cluster.wipe(1);
-    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--recover"]);
+    cluster.start_with(1, "--recover");
     cluster.wait_until_ready(1).await;
     assert_eq!(etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id, id);
 }
@@ -128,5 +127,5 @@ async fn a_new_cluster_refuses_an_earlier_version() {
     let mut cluster = Cluster::quick(3).await;
     cluster.wipe(3);
     cluster.start_program(3, earlier_kvserver(), &["--recover"]);
-    exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
+    cluster.exit_of(3).await.assert_error(16, &["link format"]);
 }

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use crate::processes::kvctl::Kvctl;
 use crate::processes::{Cluster, Process};
 
 /// The same command with both outputs in the pipe of its standard output. systemd's variable names that pipe,
@@ -23,7 +24,7 @@ async fn a_node_gives_its_lines_priorities_only_in_the_journal() {
     assert!(node.wait_for_line("kvserver ready").await.starts_with("<6>kvserver ready"));
 
     for (is_journal, start) in [(true, "<3>kvserver: "), (false, "kvserver: ")] {
-        let exit = Process::start(under_systemd(&cluster.command(1), is_journal)).wait_for_exit().await;
+        let exit = Process::run(under_systemd(&cluster.command(1), is_journal)).await;
         assert_eq!(exit.code, Some(10), "{}", exit.output);
         assert!(exit.output.lines().any(|line| line.starts_with(start)), "{}", exit.output);
         assert!(exit.output.lines().all(|line| line.starts_with('<') == is_journal), "{}", exit.output);
@@ -34,8 +35,7 @@ async fn a_node_gives_its_lines_priorities_only_in_the_journal() {
 async fn the_archiver_logs_warnings_and_its_exit_with_their_priorities() {
     let cluster = Cluster::quick(1).await;
     let archiver = |flags: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.args(["--endpoints", &cluster.node(1).address, "archive", "run"]);
+        let mut command = Kvctl(cluster.address(1).into()).command("archive run");
         command.arg(cluster.dir().join("archive")).args(flags);
         Process::start(under_systemd(&command, true))
     };

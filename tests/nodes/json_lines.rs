@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::processes::{Cluster, Exit, Process, die_with_parent_flag, new_dir};
+use crate::processes::{Cluster, Exit, KVSERVER, Process, die_with_parent_flag, new_dir};
 
 /// Parses each line as a JSON object, and asserts that it has the fields of a log line.
 fn parsed(text: &str) -> Vec<Value> {
@@ -39,10 +39,6 @@ fn assert_exit(exit: &Exit, code: i32, word: &str) {
     assert_eq!((&event["fields"]["code"], &event["level"]), (&code.into(), &"ERROR".into()));
 }
 
-async fn run(command: Command) -> Exit {
-    Process::start(command).wait_for_exit().await
-}
-
 #[tokio::test]
 async fn a_node_logs_waiting_ready_and_exit_events_in_json() {
     let mut cluster = Cluster::new_quick(2);
@@ -53,7 +49,7 @@ async fn a_node_logs_waiting_ready_and_exit_events_in_json() {
     };
     let mut first = Process::start(json(1, &[]));
     first.wait_for_line("kvserver waiting: node 1 of 2").await;
-    assert_exit(&run(json(1, &[])).await, 10, "in use");
+    assert_exit(&Process::run(json(1, &[])).await, 10, "in use");
     let mut second = Process::start(json(2, &[]));
     // Neither node becomes ready without the other.
     for node in [&first, &second] {
@@ -68,11 +64,11 @@ async fn a_node_logs_waiting_ready_and_exit_events_in_json() {
         assert!(ready[0].starts_with(&format!("kvserver ready: node {id} of 2, listening on ")), "{ready:?}");
         assert!(ready.len() == 1 && (id == 2 || !messages(&lines, "waiting").is_empty()), "{}", exit.output);
     }
-    assert_exit(&run(json(2, &["--shards", "16"])).await, 15, "--shards was 8 and is now 16");
+    assert_exit(&Process::run(json(2, &["--shards", "16"])).await, 15, "--shards was 8 and is now 16");
     let file = cluster.node(1).data_dir.join("identity-a");
     fs::write(&file, "no identity").expect("the test directory is writable");
     fs::remove_file(file.with_file_name("identity-b")).expect("the second copy exists");
-    assert_exit(&run(json(1, &[])).await, 17, "identity-a");
+    assert_exit(&Process::run(json(1, &[])).await, 17, "identity-a");
     cluster.nodes.clear();
 }
 
@@ -81,9 +77,9 @@ async fn invalid_settings_are_reported_in_json_if_the_format_is_known() {
     let dir = new_dir();
     let file = dir.path().join("json.toml");
     let node = |args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut command = Command::new(KVSERVER);
         command.arg(die_with_parent_flag()).args(args).arg("--data-dir").arg(dir.path().join("data"));
-        run(command)
+        Process::run(command)
     };
     fs::write(&file, "[node]\nlog_format = \"json\"\nspin_us = 5000\n")
         .expect("the test directory is writable");
@@ -102,7 +98,7 @@ async fn invalid_settings_are_reported_in_json_if_the_format_is_known() {
 #[tokio::test]
 async fn a_local_cluster_adds_the_node_to_each_json_line() {
     let (dir, port) = (new_dir(), crate::processes::free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(["local", "--nodes", "1", "--log-format", "json", "--base-port", &port.to_string()]);
     command.arg("--data-dir").arg(dir.path());
     let mut local = Process::start(command);

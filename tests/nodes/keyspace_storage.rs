@@ -1,14 +1,13 @@
 //! The etcd keyspace in everything that stores or moves a shard: log, tables, repair, backup and restore.
 
-use std::time::{Duration, Instant};
-
 use distribkv::wire::v1;
 use tonic::Code;
 
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::stored::{Stored, noise};
 use crate::processes::tools::{backup_format, fixture};
-use crate::processes::{Cluster, SHARDS, WAIT_MAX, get, sample};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, SHARDS, get, sample};
 
 /// The prefix of the keyspace's table files.
 const TABLE: &str = "table-00008";
@@ -76,7 +75,7 @@ async fn lagging_damaged_and_wiped_replicas_get_history_and_leases() {
     cluster.wait_until_recovered(2).await;
 
     cluster.wipe(1);
-    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--recover"]);
+    cluster.start_with(1, "--recover");
     cluster.wait_until_ready(1).await;
     cluster.wait_until_recovered(1).await;
     cluster.wait_until_converged().await;
@@ -156,19 +155,15 @@ async fn the_keyspace_is_restored_from_the_table_and_the_log_of_a_survivor() {
 
 /// Puts a key until it is refused for lack of space, or until it is accepted.
 async fn wait_for_space(cluster: &Cluster, is_full: bool) {
-    let started = Instant::now();
-    loop {
+    wait_until("the node notices the change", async || {
         let refusal = sample::put(cluster.node(1), "probe", "", 0).await.err();
         if let Some(status) = &refusal {
             let expected = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
             assert_eq!((status.code(), status.message()), expected);
         }
-        if refusal.is_some() == is_full {
-            return;
-        }
-        assert!(started.elapsed() < WAIT_MAX, "the node does not notice the change: {refusal:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        observe(refusal, |refusal| refusal.is_some() == is_full)
+    })
+    .await;
 }
 
 #[tokio::test]

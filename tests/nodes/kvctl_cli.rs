@@ -9,7 +9,7 @@ use distribkv::wire::v1;
 use serde_json::{Value, json};
 
 use crate::processes::skip::works_or_skip;
-use crate::processes::{self, Cluster, SHARDS};
+use crate::processes::{self, Cluster, KVCTL, SHARDS};
 
 /// Runs kvctl with an endpoint that refuses connections, and an empty standard input.
 fn kvctl(args: &[&str]) -> Output {
@@ -21,7 +21,7 @@ fn kvctl_with_input(args: &[&str], input: &[u8]) -> Output {
 }
 
 fn kvctl_at(endpoints: &str, args: &[&str], input: &[u8]) -> Output {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_kvctl"))
+    let mut child = Command::new(KVCTL)
         .args(args)
         .env("KVCTL_ENDPOINTS", endpoints)
         .stdin(Stdio::piped())
@@ -309,7 +309,7 @@ async fn snapshots_and_backups_are_written() {
 async fn the_exit_code_reports_a_change_whose_response_cannot_be_printed() {
     let test = KvctlTest::start().await;
     let run = |args: &[&str], out: Stdio| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+        let mut command = Command::new(KVCTL);
         command.args(args).env("KVCTL_ENDPOINTS", &test.cluster.node(1).address).stdout(out);
         let output = command.stderr(Stdio::piped()).output().expect("the binary was just built");
         (output.status.code(), text(&output.stderr))
@@ -479,7 +479,7 @@ async fn a_prefix_is_deleted_during_concurrent_writes() {
 fn the_environment_does_not_change_help_and_usage_texts() {
     for args in [&["--help"][..], &["get", "--help"], &["backup", "--help"], &["get"], &["-h"]] {
         let printed = |endpoints: Option<&str>| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+            let mut command = Command::new(KVCTL);
             command.args(args).env_remove("KVCTL_ENDPOINTS");
             command.envs(endpoints.map(|endpoints| ("KVCTL_ENDPOINTS", endpoints)));
             let output = command.output().expect("the binary was just built");
@@ -503,7 +503,7 @@ fn an_empty_variable_counts_as_unset() {
     }
     let mut command = Command::new("unshare");
     command.args(alone.split(' '));
-    command.arg(env!("CARGO_BIN_EXE_kvctl")).args(["--timeout", "300ms", "get", "k"]);
+    command.arg(KVCTL).args(["--timeout", "300ms", "get", "k"]);
     let output = command.env("KVCTL_ENDPOINTS", "").output().expect("unshare is installed");
     assert_fails(&output, 3, "localhost:1000");
 }

@@ -12,36 +12,10 @@ use distribkv::wire::etcdserverpb::{
 use serde_json::{Value, json};
 
 use crate::keyspace_clerk::{all_keys, connect};
-use crate::processes::etcd::{leader, wait_until};
-use crate::processes::{Cluster, Process, SHARDS, WAIT_MAX, die_with_parent_flag, free_port};
-
-/// Runs kvctl with these endpoints.
-pub struct Kvctl(pub String);
-
-impl Kvctl {
-    pub fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.args(["--endpoints", &self.0]).args(line.split(' '));
-        command
-    }
-
-    /// The standard output of a successful command.
-    pub fn text(&self, line: &str) -> String {
-        let output = self.command(line).output().expect("kvctl was built");
-        assert!(output.status.success(), "{line}: {output:?}");
-        String::from_utf8(output.stdout).expect("text")
-    }
-
-    pub fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.text(&format!("--output json {line}"))).expect("one object")
-    }
-
-    pub fn assert_fails(&self, line: &str, code: i32, message: &str) {
-        let output = self.command(line).output().expect("kvctl was built");
-        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{line}: {output:?}");
-    }
-}
+use crate::processes::etcd::leader;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, KVSERVER, Process, SHARDS, WAIT_MAX, die_with_parent_flag, free_port};
 
 #[tokio::test]
 async fn both_keyspaces_have_the_same_output_and_exit_status() {
@@ -104,7 +78,7 @@ async fn the_etcd_keyspace_is_counted_and_named_like_a_shard() {
     // For at least one of these transfers, the leader is not the endpoint.
     for node in [2, 3] {
         assert_eq!(kvctl.text(&format!("transfer etcd {node}")), format!("ok shard=etcd leader={node}\n"));
-        wait_until("the target leads", async || leader(&cluster).await == node).await;
+        wait_until("the target leads", async || observe(leader(&cluster).await, |it| *it == node)).await;
     }
     assert_ne!(kvctl.json("transfer etcd")["leader"], 3);
     kvctl.assert_fails("transfer etcd 9", 2, "bad leader transferee");
@@ -158,7 +132,7 @@ async fn contents(keyspace: &Keyspace) -> Vec<PutRequest> {
 /// Starts a second distribKV, which stands in for etcd. Returns it with its address.
 fn start_source(cluster: &Cluster) -> (Process, String) {
     let address = format!("127.0.0.1:{}", free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args([&die_with_parent_flag(), "--id", "1", "--profile", "dev", "--peers", &address]);
     command.arg("--data-dir").arg(cluster.dir().join("source"));
     (Process::start(command), address)
@@ -320,7 +294,7 @@ async fn an_unwritable_standard_error_does_not_change_the_exit_status() {
         assert_eq!(code(command.arg("--cert").arg(&missing).arg("--key").arg(&missing)), Some(1), "{tool}");
     }
     cluster.kill(1);
-    let mut dump = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut dump = Command::new(KVSERVER);
     let output = dump.args(["dump", "--data-dir"]).arg(dir).stdout(full()).output().expect("it was built");
     assert!(String::from_utf8_lossy(&output.stderr).starts_with("kvserver: output: "), "{output:?}");
     assert_eq!(code(&mut dump), Some(1));

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use distribkv::kv::backup::BackupReader;
 
-use crate::processes::etcd::wait_until;
 use crate::processes::small_disk::SmallDisk;
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX, new_dir, obeying_signals, put};
+use crate::processes::wait::{OFTEN, observe, wait_until};
+use crate::processes::{Cluster, Exit, KVCTL, Process, new_dir, obeying_signals, put};
 
 /// The longest time for a command with a timeout of one second, on a busy machine.
 const COMMAND_MAX: Duration = Duration::from_secs(5);
 
 fn kvctl(endpoints: &str, args: &[&str]) -> Process {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let mut command = Command::new(KVCTL);
     command.args(["--endpoints", endpoints]).args(args);
     Process::start(command)
 }
@@ -101,7 +101,7 @@ async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
     let names_free_space = async || {
         let output = run(full, &["snapshot"]).await.output;
         assert!(output.contains("disk full"), "{output}");
-        output.contains("bytes are free")
+        observe(output, |output| output.contains("bytes are free"))
     };
     wait_until("the node measures the full disk", names_free_space).await;
     let file = cluster.dir().join("a.backup");
@@ -120,7 +120,7 @@ async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
     let moved = run(&both, &["backup", &name]).await;
     assert_eq!(moved.code, Some(0), "{}", moved.output);
     assert!(moved.output.contains("disk full") && moved.output.contains("node=2"), "{}", moved.output);
-    let mut piped = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let mut piped = Command::new(KVCTL);
     piped.args(["--endpoints", &both, "backup", "-"]).stderr(Stdio::null());
     let piped = piped.output().expect("the binary was just built");
     let mut reader = BackupReader::default();
@@ -133,14 +133,6 @@ async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {
     assert_eq!(again.code, Some(0), "{}", again.output);
 }
 
-async fn wait_until_exists(path: &Path) {
-    let started = Instant::now();
-    while !path.exists() {
-        assert!(started.elapsed() < WAIT_MAX, "{} does not appear", path.display());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 #[tokio::test]
 async fn an_interrupted_backup_removes_its_partial_file_and_keeps_the_older_backup() {
     let (_listener, address) = silent_endpoint();
@@ -148,10 +140,10 @@ async fn an_interrupted_backup_removes_its_partial_file_and_keeps_the_older_back
     let (file, partial) = (dir.path().join("a.backup"), dir.path().join("a.backup.partial"));
     fs::write(&file, "an older one").expect("the test directory is writable");
     for (name, number) in [("INT", 2), ("TERM", 15), ("HUP", 1)] {
-        let mut backup = obeying_signals(env!("CARGO_BIN_EXE_kvctl"));
+        let mut backup = obeying_signals(KVCTL);
         backup.args(["--endpoints", &address, "--timeout", "1m", "backup"]).arg(&file);
         let mut backup = Process::start(backup);
-        wait_until_exists(&partial).await;
+        OFTEN.until("the partial file exists", async || partial.exists()).await;
         backup.signal(name);
         let exit = backup.wait_for_exit().await;
         assert_eq!(exit.status.signal(), Some(number), "{}", exit.output);
@@ -171,8 +163,8 @@ async fn a_backup_is_readable_only_by_its_owner() {
         fs::set_permissions(&partial, Permissions::from_mode(0o666)).expect("the mode can be changed");
         let mut shell = Command::new("sh");
         let script = format!("umask {umask}; exec \"$0\" --endpoints \"$1\" backup \"$2\"");
-        shell.args(["-c", &script, env!("CARGO_BIN_EXE_kvctl"), &cluster.node(1).address]).arg(&file);
-        let exit = Process::start(shell).wait_for_exit().await;
+        shell.args(["-c", &script, KVCTL, &cluster.node(1).address]).arg(&file);
+        let exit = Process::run(shell).await;
         assert_eq!((exit.code, mode(&file)), (Some(0), 0o600), "umask {umask}: {}", exit.output);
         assert!(!partial.exists());
         fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("the mode can be changed");

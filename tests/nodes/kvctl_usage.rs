@@ -5,7 +5,7 @@ use tokio::io::{self, AsyncReadExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::keyspace_clerk::connect;
-use crate::kvctl_keyspace::Kvctl;
+use crate::processes::kvctl::Kvctl;
 use crate::processes::{Cluster, Process};
 
 const TABLES: &str = r"

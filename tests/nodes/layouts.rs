@@ -9,9 +9,8 @@ use distribkv::host::open::{NodeConfig, open_identity};
 use distribkv_log::{LANE_DIR_PREFIX, table_of_name};
 use distribkv_shard::config::Settings;
 
-use crate::access::support::kvctl;
-use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, SHARDS, get, key_of, put, web};
+use crate::processes::wait::wait_until;
+use crate::processes::{Cluster, KVCTL, SHARDS, get, key_of, put, web};
 
 /// The lanes of the shards, of `etcd`, of the system group and of one created keyspace, on three cores.
 const EARLIER: [u32; 11] = [0, 0, 0, 1, 1, 1, 2, 2, 2, 0, 0];
@@ -31,14 +30,14 @@ fn create_earlier_identity(cluster: &Cluster, id: u32) {
 }
 
 fn start(cluster: &mut Cluster, id: u32, cores: &str) {
-    cluster.start_program(id, env!("CARGO_BIN_EXE_kvserver"), &["--cores", cores]);
+    cluster.start_with(id, &format!("--cores {cores}"));
 }
 
 /// The lane that has the tables of each group, in the order of the groups.
 async fn lanes_with_tables(cluster: &Cluster, id: u32) -> Vec<u32> {
     // A backup flushes every group.
-    let kvctl = env!("CARGO_BIN_EXE_kvctl");
-    wait_until("a backup succeeds", async || cluster.back_up_with(kvctl, id).await.code == Some(0)).await;
+    let kvctl = KVCTL;
+    wait_until("a backup succeeds", async || cluster.back_up_with(kvctl, id).await.observe(0, "")).await;
     let mut lanes = BTreeMap::new();
     for lane in 0..3 {
         let dir = cluster.node(id).data_dir.join(format!("{LANE_DIR_PREFIX}{lane}"));
@@ -63,11 +62,11 @@ async fn an_earlier_directory_keeps_its_lanes_beside_new_ones_until_it_is_replac
     }
     let keys = || (0..SHARDS).map(|shard| key_of(shard, "key"));
     for key in keys() {
-        wait_until("the key is put", async || cluster.node(1).kv().put(put(&key, "v")).await.is_ok()).await;
+        wait_until("the key is put", async || cluster.node(1).kv().put(put(&key, "v")).await).await;
     }
-    kvctl(&cluster, "keyspace create red").await.assert_prints(&[]);
+    cluster.kvctl("keyspace create red").await.assert_prints(&[]);
     for line in ["--keyspace etcd put key v", "--keyspace red put key v"] {
-        wait_until(line, async || kvctl(&cluster, line).await.code == Some(0)).await;
+        wait_until(line, async || cluster.kvctl(line).await.observe(0, "")).await;
     }
 
     // The number of cores changes no lane.
@@ -79,7 +78,7 @@ async fn an_earlier_directory_keeps_its_lanes_beside_new_ones_until_it_is_replac
     }
 
     cluster.wipe(1);
-    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--cores", "3", "--recover"]);
+    cluster.start_with(1, "--cores 3 --recover");
     cluster.wait_until_ready(1).await;
     cluster.wait_until_recovered(1).await;
     assert_eq!(lanes_with_tables(&cluster, 1).await, SPREAD);
@@ -106,9 +105,9 @@ async fn a_keyspace_in_an_unused_lane_takes_little_space_and_survives_a_kill() {
     let before = (9.0 * (24.0 + 64.0 + 1.0) + 1.0) * MIB;
     start(&mut cluster, 1, "10");
     cluster.wait_until_ready(1).await;
-    kvctl(&cluster, "keyspace create red").await.assert_prints(&[]);
+    cluster.kvctl("keyspace create red").await.assert_prints(&[]);
     for line in ["--keyspace red put one first-value", "--keyspace red put two second-value"] {
-        wait_until(line, async || kvctl(&cluster, line).await.code == Some(0)).await;
+        wait_until(line, async || cluster.kvctl(line).await.observe(0, "")).await;
     }
     let added = watermark_above(&cluster, before + 4.0 * MIB).await - before;
     assert!(added < 30.0 * MIB, "the keyspace reserves {added} bytes");
@@ -119,10 +118,10 @@ async fn a_keyspace_in_an_unused_lane_takes_little_space_and_survives_a_kill() {
     assert!(files().any(|file| fs::read(file.path()).is_ok_and(has_value)), "the keyspace is in lane 9");
     start(&mut cluster, 1, "2");
     cluster.wait_until_ready(1).await;
-    let read = async || kvctl(&cluster, "--keyspace red get one").await.code == Some(0);
+    let read = async || cluster.kvctl("--keyspace red get one").await.observe(0, "");
     wait_until("the keyspace serves", read).await;
-    kvctl(&cluster, "--keyspace red get one").await.assert_prints(&["first-value"]);
-    kvctl(&cluster, "--keyspace red get two").await.assert_prints(&["second-value"]);
+    cluster.kvctl("--keyspace red get one").await.assert_prints(&["first-value"]);
+    cluster.kvctl("--keyspace red get two").await.assert_prints(&["second-value"]);
     let largest = files().filter_map(|file| Some(file.metadata().ok()?.len())).max();
     assert!(largest <= Some(4 << 20), "the lane ignores segment_bytes_min: {largest:?}");
 }

@@ -12,7 +12,7 @@ use tonic::transport::Endpoint;
 use v1::kv_client::KvClient;
 
 use crate::processes::skip::works_or_skip;
-use crate::processes::{self, Process, free_port, get, new_dir, put};
+use crate::processes::{self, KVSERVER, Process, free_port, get, new_dir, put};
 
 /// The first of three consecutive free ports that no other test uses.
 fn base_port() -> u16 {
@@ -29,7 +29,7 @@ fn base_port() -> u16 {
 #[tokio::test]
 async fn a_local_cluster_serves_and_stops_on_an_interrupt() {
     let (dir, port) = (new_dir(), base_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.arg("local").args(["--base-port", &port.to_string()]).arg("--data-dir").arg(dir.path());
     let mut local = Process::start(command);
     let endpoints: Vec<String> = (port..port + 3).map(|port| format!("localhost:{port}")).collect();
@@ -69,7 +69,7 @@ pub fn in_container_or_skip(command: &Command) -> Option<Command> {
 #[tokio::test]
 async fn a_local_cluster_serves_as_process_1_of_a_container() {
     let (dir, port) = (new_dir(), free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command
         .args(["local", "--nodes", "1", "--base-port", &port.to_string()])
         .arg("--data-dir")
@@ -105,7 +105,7 @@ impl Drop for KillOnDrop {
 #[tokio::test]
 async fn a_local_cluster_survives_a_closed_output_and_a_killed_node() {
     let (dir, port) = (new_dir(), base_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.arg("local").args(["--base-port", &port.to_string()]).arg("--data-dir").arg(dir.path());
     let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let mut local = KillOnDrop(started.expect("the program was built with the test"));

@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::processes::etcd::{self, prefix, put, wait_until};
+use crate::processes::etcd::{self, prefix, put};
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Node, WAIT_MAX, web};
 
 /// More than the concurrent short calls of a connection.
@@ -102,7 +103,7 @@ async fn a_half_closed_watch_stream_ends_with_its_last_watcher() {
 async fn wait_for_waiters(node: &Node, name: &str) {
     let count = pb::RangeRequest { count_only: true, ..prefix(name) };
     let count = async || etcd::kv(node).range(count.clone()).await.expect("it answers").into_inner().count;
-    wait_until("all calls wait", async || count().await == (QUEUES + CALLS) as i64).await;
+    wait_until("all calls wait", async || observe(count().await, |it| *it == (QUEUES + CALLS) as i64)).await;
 }
 
 #[tokio::test]

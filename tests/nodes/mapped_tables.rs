@@ -1,11 +1,11 @@
 //! Mapped pages of tables that disappear under a running node, because the files are truncated.
 
 use std::fs::{self, File};
-use std::time::Instant;
 
 use distribkv::wire::v1::{self, Consistency};
 
-use crate::processes::{Cluster, SHARDS, WAIT_MAX, get, key_of, put};
+use crate::processes::wait::{OFTEN, observe};
+use crate::processes::{Cluster, SHARDS, get, key_of, put};
 
 /// The damages that a node has counted, and the repaired ones among them.
 async fn damage_counters(cluster: &Cluster, id: u32) -> (u64, u64) {
@@ -46,8 +46,7 @@ async fn truncated_tables_are_repaired_without_a_restart() {
     }
     assert!(cut >= SHARDS, "{cut} tables of {SHARDS} shards");
 
-    let started = Instant::now();
-    while damage_counters(&cluster, 1).await != (u64::from(SHARDS), u64::from(SHARDS)) {
+    let counters = async || {
         for shard in 0..SHARDS {
             let mut stale = get(&key_of(shard, "k"));
             stale.consistency = Consistency::Stale as i32;
@@ -56,12 +55,9 @@ async fn truncated_tables_are_repaired_without_a_restart() {
                 assert_eq!(answer.into_inner().kv.expect("the key was written").value, b"v"[..]);
             }
         }
-        assert!(
-            started.elapsed() < WAIT_MAX,
-            "damaged and repaired: {:?}",
-            damage_counters(&cluster, 1).await
-        );
-    }
+        observe(damage_counters(&cluster, 1).await, |it| *it == (SHARDS.into(), SHARDS.into()))
+    };
+    OFTEN.until("each shard is damaged and repaired", counters).await;
     cluster.wait_until_recovered(1).await;
     assert!(!cluster.nodes[0].process.as_mut().expect("the node was started").has_exited());
     // Without node 3, every quorum needs the repaired replicas.

@@ -8,12 +8,13 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv::edge::EdgeLimits;
 use distribkv::env::os::process::raise_open_files;
 use tokio::task::{LocalSet, spawn_local};
 
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Node, WAIT_MAX, put};
 
 const CONNECTIONS: usize = 3500;
@@ -76,11 +77,7 @@ async fn round(node: &Node) -> Result<(), Box<dyn std::error::Error>> {
     });
     tokio::time::sleep(EdgeLimits::DEFAULT.close_timeout).await;
     node.process().signal("CONT");
-    let resumed = Instant::now();
-    while descriptors(node) > 100 {
-        assert!(resumed.elapsed() < WAIT_MAX, "the node keeps {} descriptors", descriptors(node));
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("the descriptors are closed", async || observe(descriptors(node), |it| *it <= 100)).await;
     is_closed.set(true);
     for writer in writers {
         writer.await??;
@@ -97,7 +94,7 @@ async fn closing_many_connections_fails_no_write() {
     // A table is due whenever the node continues. Its file operations are the likeliest to be hit.
     let config = cluster.dir().join("tables.toml");
     fs::write(&config, "[node]\nsnapshot_interval_s = 1\n").expect("the test directory is writable");
-    cluster.start_program(1, env!("CARGO_BIN_EXE_kvserver"), &["--config", &config.to_string_lossy()]);
+    cluster.start_with(1, "--config tables.toml");
     cluster.wait_until_ready(1).await;
     let node = cluster.node(1);
     for number in 1..=rounds {

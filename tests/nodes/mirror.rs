@@ -8,7 +8,7 @@ use distribkv::client::{Clerk, Options, Security};
 use futures_lite::future::{or, zip};
 use serde_json::Value;
 
-use crate::processes::etcd::wait_until;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Exit, Process, WAIT_MAX, obeying_signals};
 
 /// A keyspace of a cluster.

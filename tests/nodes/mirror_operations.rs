@@ -12,11 +12,11 @@ use distribkv::wire::v1::mirror_request::Call;
 use distribkv_state::mvcc::{Command, KeyValue, LeaseId, MirrorCommand, Step, decode_outcome};
 
 use crate::archive::site::{Site, assert_has};
-use crate::members::fleet::Fleet;
-use crate::processes::etcd::{kv, leases, put, wait_until};
+use crate::processes::etcd::{kv, leases, put};
+use crate::processes::wait::wait_until;
 use crate::processes::web::{sum, wait_for};
 use crate::processes::{Cluster, Process, WAIT_MAX};
-use crate::upgrade::{earlier_kvserver, exit_of};
+use crate::upgrade::earlier_kvserver;
 
 const LEFT_OUT: &str = "is left out, because it was a mirror whose load was not finished";
 
@@ -293,57 +293,57 @@ fn an_archiver_that_starts_after_a_fence_stores_the_last_writes_or_fails() {
 
 #[tokio::test]
 async fn a_standby_is_promoted_after_a_restart_without_one_member() {
-    let mut fleet = Fleet::plain(3).await;
-    let source = format!("{} --source-keyspace a", fleet.address(1));
+    let mut cluster = Cluster::elastic(3).await;
+    let source = format!("{} --source-keyspace a", cluster.address(1));
     for line in ["keyspace create a", "--keyspace a put k v"] {
-        fleet.kvctl(line).await.assert_prints(&[]);
+        cluster.kvctl(line).await.assert_prints(&[]);
     }
-    let mut runner = fleet.start_kvctl(&format!("mirror run {source}"));
+    let mut runner = cluster.start_kvctl(&format!("mirror run {source}"));
     runner.wait_for_line("following the source").await;
     runner.kill();
     for id in 1..=3 {
-        fleet.cluster.kill(id);
+        cluster.kill(id);
     }
-    fleet.start_ready(&[1, 2]).await;
-    let is_promoted = async || fleet.kvctl_at(1, "mirror promote --force").await.code == Some(0);
+    cluster.start_ready(&[1, 2]).await;
+    let is_promoted = async || cluster.kvctl_at(1, "mirror promote --force").await.code == Some(0);
     wait_until("the promotion", is_promoted).await;
-    fleet.kvctl_at(2, "--keyspace etcd get k").await.assert_prints(&["v"]);
+    cluster.kvctl_at(2, "--keyspace etcd get k").await.assert_prints(&["v"]);
 }
 
 #[tokio::test]
 async fn a_mirror_survives_a_recovery_and_a_change_of_members() {
-    let mut fleet = Fleet::plain(3).await;
-    let source = format!("{} --source-keyspace a", fleet.address(1));
+    let mut cluster = Cluster::elastic(3).await;
+    let source = format!("{} --source-keyspace a", cluster.address(1));
     for line in ["keyspace create a", "--keyspace a put before v"] {
-        fleet.kvctl(line).await.assert_prints(&[]);
+        cluster.kvctl(line).await.assert_prints(&[]);
     }
-    let mut runner = fleet.start_kvctl(&format!("mirror run {source}"));
+    let mut runner = cluster.start_kvctl(&format!("mirror run {source}"));
     runner.wait_for_line("following the source").await;
     // The new replicas get the record of the mirror in tables.
-    fleet.kvctl("snapshot").await.assert_prints(&[]);
+    cluster.kvctl("snapshot").await.assert_prints(&[]);
 
-    fleet.cluster.wipe(3);
-    fleet.start(3, "--recover");
-    fleet.ready(3).await;
-    fleet.kvctl("--keyspace a put between v").await.assert_prints(&[]);
-    fleet.add("").await;
-    fleet.kvctl("member remove 2").await.assert_prints(&[]);
-    fleet.exit(2).await;
-    fleet.kvctl("--keyspace a put after v").await.assert_prints(&[]);
+    cluster.wipe(3);
+    cluster.start_with(3, "--recover");
+    cluster.wait_until_ready(3).await;
+    cluster.kvctl("--keyspace a put between v").await.assert_prints(&[]);
+    cluster.add("").await;
+    cluster.kvctl("member remove 2").await.assert_prints(&[]);
+    cluster.exit_of(2).await;
+    cluster.kvctl("--keyspace a put after v").await.assert_prints(&[]);
     for id in [3, 4] {
-        wait_for(fleet.cluster.node(id), "/metrics", 200, |body| {
+        wait_for(cluster.node(id), "/metrics", 200, |body| {
             let values =
                 ["distribkv_mirror_stage", "distribkv_mirror_loads", "distribkv_mvcc_current_revision"];
             values.map(|name| sum(body, name) as u64) == [2, 1, 4]
         })
         .await;
     }
-    fleet.kvctl(&format!("mirror verify {source}")).await.assert_prints(&[]);
+    cluster.kvctl(&format!("mirror verify {source}")).await.assert_prints(&[]);
     let fence = format!("mirror fence --yes {source}");
-    wait_until("the fence", async || fleet.kvctl(&fence).await.code == Some(0)).await;
-    fleet.kvctl(&format!("mirror promote {source}")).await.assert_prints(&["promoted"]);
+    wait_until("the fence", async || cluster.kvctl(&fence).await.code == Some(0)).await;
+    cluster.kvctl(&format!("mirror promote {source}")).await.assert_prints(&["promoted"]);
     runner.wait_for_exit().await.assert_prints(&[]);
-    fleet.kvctl_at(4, "--keyspace etcd get between").await.assert_prints(&["v"]);
+    cluster.kvctl_at(4, "--keyspace etcd get between").await.assert_prints(&["v"]);
 }
 
 fn files_below(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -364,6 +364,6 @@ fn an_earlier_version_refuses_a_directory_with_a_mirror() {
     runtime.block_on(cluster.terminate(1)).assert_prints(&[]);
     let before = files_below(&cluster.node(1).data_dir);
     cluster.start_program(1, earlier_kvserver(), &["--shards=2"]);
-    runtime.block_on(exit_of(cluster, 1)).assert_error(16, &["identity"]);
+    runtime.block_on(cluster.exit_of(1)).assert_error(16, &["identity"]);
     assert!(before == files_below(&cluster.node(1).data_dir), "the directory has changed");
 }

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use distribkv::wire::v1;
 
+use crate::processes::Cluster;
 use crate::processes::load::Load;
 use crate::processes::small_disk::SmallDisk;
-use crate::processes::{self, Cluster, WAIT_MAX};
+use crate::processes::wait::{WAIT, wait_until};
 
 /// The node whose files are damaged. It is a follower of some shards and the leader of others.
 const VICTIM: u32 = 3;
@@ -100,8 +101,7 @@ impl Scene {
         self.cluster.wait_until_recovered(VICTIM).await;
         self.cluster.kill(1);
         self.load.wait_for_writes(60).await;
-        self.cluster.start(1);
-        self.cluster.wait_until_ready(1).await;
+        self.cluster.start_ready(&[1]).await;
     }
 
     /// Flips a bit in a file of the running victim, and waits until the damage is found and repaired. If the
@@ -109,11 +109,11 @@ impl Scene {
     /// next file is damaged. No file is damaged twice, because a second flip would restore the bit.
     async fn damage_running(&mut self, kind: (&str, &str)) {
         let (before, _) = self.damage_counters().await;
-        let started = Instant::now();
         let (mut damaged_at, mut names) = (None, Vec::new());
-        while self.damage_counters().await.0 == before {
-            let text = self.cluster.node(VICTIM).process().output_lines().join("\n");
-            assert!(started.elapsed() < WAIT_MAX, "node {VICTIM} does not detect the damage:\n{text}");
+        let detect = async || {
+            if self.damage_counters().await.0 != before {
+                return Ok(());
+            }
             let is_due = damaged_at.is_none_or(|at: Instant| at.elapsed() > SCRUB_MAX);
             let files = self.files(kind.0, kind.1);
             let fresh = files.into_iter().find(|path| !names.contains(&name(path)));
@@ -122,8 +122,9 @@ impl Scene {
                 names.push(name(&path));
                 damaged_at = Some(Instant::now());
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            Err(self.cluster.node(VICTIM).process().output())
+        };
+        WAIT.every_ms(20).until("the victim detects the damage", detect).await;
         self.assert_recovered().await;
     }
 
@@ -136,29 +137,18 @@ impl Scene {
         println!("stopped, {damage:?}: {names:?}");
         assert_eq!(self.cluster.verify(VICTIM).code, Some(3), "{names:?} must be repairable from peers");
         self.load.wait_for_writes(60).await;
-        self.cluster.start(VICTIM);
-        self.cluster.wait_until_ready(VICTIM).await;
+        self.cluster.start_ready(&[VICTIM]).await;
         self.assert_recovered().await;
     }
 
     /// Fills the victim's disk with another file, and frees it again.
     async fn fill_disk(&mut self, disk: &SmallDisk) {
         disk.fill();
-        let started = Instant::now();
-        while !self.reports_full().await {
-            assert!(started.elapsed() < WAIT_MAX, "node {VICTIM} does not notice that its disk is full");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait_until("the victim reports a full disk", async || self.reports_full().await).await;
         // The other two nodes still have space.
         self.load.wait_for_writes(100).await;
         disk.free();
-        while self.reports_full().await {
-            assert!(
-                started.elapsed() < WAIT_MAX,
-                "node {VICTIM} does not notice that its disk has space again"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait_until("the victim has space again", async || !self.reports_full().await).await;
         println!("filled the disk and freed it again");
         self.assert_recovered().await;
     }
@@ -175,9 +165,7 @@ impl Scene {
         let dir = self.cluster.node(VICTIM).data_dir.clone();
         fs::remove_dir_all(&dir).expect("the node is stopped");
         self.load.wait_for_writes(60).await;
-        let mut command = self.cluster.command(VICTIM);
-        command.arg("--recover");
-        self.cluster.nodes[VICTIM as usize - 1].process = Some(processes::Process::start(command));
+        self.cluster.start_with(VICTIM, "--recover");
         self.cluster.wait_until_ready(VICTIM).await;
         println!("wiped and recovered");
         self.assert_recovered().await;

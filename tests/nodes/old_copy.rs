@@ -3,17 +3,12 @@
 use std::fs;
 use std::process::Command;
 
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, get, put};
 
 /// Writes `k` through a node, with retries while a new leader is elected.
 async fn write(cluster: &Cluster, id: u32, value: &str) {
-    for _ in 0..100 {
-        if cluster.node(id).kv().put(put("k", value)).await.is_ok() {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    panic!("node {id} accepts no write");
+    wait_until(&format!("node {id} writes"), async || cluster.node(id).kv().put(put("k", value)).await).await;
 }
 
 #[tokio::test]
@@ -33,24 +28,22 @@ async fn an_old_copy_is_refused_and_the_newest_directory_is_accepted_again() {
     write(&cluster, 1, "new").await;
     // Node 3 misses this start, so the newest directory needs a second hello below.
     cluster.kill(2);
-    cluster.start(2);
-    cluster.wait_until_ready(2).await;
+    cluster.start_ready(&[2]).await;
     cluster.kill(1);
     cluster.kill(2);
     fs::rename(&dir, &newest).and_then(|()| fs::rename(&copy, &dir)).expect("the node is stopped");
 
     let words = ["refused by node 3", "an older copy", "--recover"];
     cluster.start(3);
-    Process::start(cluster.command(2)).wait_for_exit().await.assert_error(20, &words);
+    Process::run(cluster.command(2)).await.assert_error(20, &words);
     cluster.kill(3);
-    Process::start(cluster.command(2)).wait_for_exit().await.assert_error(20, &words);
+    Process::run(cluster.command(2)).await.assert_error(20, &words);
     let verified = cluster.verify(2);
     assert!(verified.code == Some(4) && verified.output.contains("an older copy"), "{verified:?}");
 
     fs::remove_dir_all(&dir).and_then(|()| fs::rename(&newest, &dir)).expect("the node is stopped");
     cluster.start(2);
-    cluster.start(3);
-    cluster.wait_until_ready(3).await;
+    cluster.start_ready(&[3]).await;
     let read = cluster.node(3).kv().get(get("k")).await.expect("two nodes are a quorum").into_inner();
     assert_eq!(read.kv.expect("the key exists").value, &b"new"[..]);
 }

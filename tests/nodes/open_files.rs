@@ -15,14 +15,14 @@ use crate::processes::{Cluster, Exit, Process, WAIT_MAX, put, sample};
 const OPEN_FILES_MAX: usize = 100;
 
 /// Starts `kvserver` with a limit on open files, as `prlimit` takes it.
-fn start_limited(limit: &str, subcommand: &[&str], node: &Command) -> Process {
+fn limited(limit: &str, subcommand: &[&str], node: &Command) -> Command {
     let mut command = Command::new("prlimit");
     command.arg(format!("--nofile={limit}")).arg(node.get_program()).args(subcommand).args(node.get_args());
-    Process::start(command)
+    command
 }
 
 async fn run_limited(limit: &str, subcommand: &[&str], node: &Command) -> Exit {
-    start_limited(limit, subcommand, node).wait_for_exit().await
+    Process::run(limited(limit, subcommand, node)).await
 }
 
 /// The first bytes of an idle gRPC client.
@@ -50,7 +50,7 @@ async fn idle_clients_leave_the_files_for_a_flush() {
     let cases = [("64", "epoll", &[GRPC][..]), ("4", "auto", of_each_kind), ("1", "auto", &[b""])];
     for (cores, io, bytes) in cases {
         let mut cluster = Cluster::new(1, &["--cores", cores, "--io", io]);
-        cluster.nodes[0].process = Some(start_limited("1024", &[], &cluster.command(1)));
+        cluster.launch(1, limited("1024", &[], &cluster.command(1)));
         cluster.wait_until_ready(1).await;
         let (node, channel) = (cluster.node(1), cluster.node(1).channel());
         let mut kv = v1::kv_client::KvClient::new(channel.clone());
@@ -63,7 +63,7 @@ async fn idle_clients_leave_the_files_for_a_flush() {
         let mut maintenance = v1::maintenance_client::MaintenanceClient::new(channel);
         let flushed =
             tokio::time::timeout(WAIT_MAX, maintenance.snapshot(v1::SnapshotRequest::default())).await;
-        let log = node.process().output_lines().join("\n");
+        let log = node.process().output();
         assert!(matches!(flushed, Ok(Ok(_))), "{cores} cores: {flushed:?}\n{log}");
         assert!(!log.contains("Too many open files"), "{cores} cores: {log}");
     }
@@ -72,12 +72,12 @@ async fn idle_clients_leave_the_files_for_a_flush() {
 #[tokio::test]
 async fn a_peer_links_to_a_node_whose_clients_have_all_connections() {
     let mut cluster = Cluster::new(2, &["--cores", "8"]);
-    cluster.nodes[0].process = Some(start_limited("400", &[], &cluster.command(1)));
+    cluster.launch(1, limited("400", &[], &cluster.command(1)));
     cluster.start_all().await;
     cluster.kill(2);
     let Some(_clients) = idle_clients(&cluster.node(1).address, &[GRPC]) else { return };
     cluster.start_all().await;
-    let log = cluster.node(1).process().output_lines().join("\n");
+    let log = cluster.node(1).process().output();
     assert!(log.contains("no more are accepted") && !log.contains("Too many open files"), "{log}");
 }
 

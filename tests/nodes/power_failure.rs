@@ -5,11 +5,11 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::time::{Duration, Instant};
 
 use crate::processes::load::Load;
 use crate::processes::small_disk::{PowerCut, SmallDisk};
-use crate::processes::{BACKENDS, Cluster, Exit, Process, WAIT_MAX};
+use crate::processes::wait::OFTEN;
+use crate::processes::{BACKENDS, Cluster, Exit, Process};
 
 /// The number of power cuts in each of the two tests: every kind, with and without waiting for the exit.
 const ROUNDS: usize = 2 * CUTS.len();
@@ -55,16 +55,14 @@ async fn rounds(nodes: u32) {
 /// write of the dead file system. A node without a quorum writes nothing and keeps running: pre-votes (Raft
 /// dissertation, section 9.6) are not persisted.
 async fn wait_for_disk_errors(cluster: &mut Cluster) {
-    let started = Instant::now();
     let quorum = cluster.nodes.len() / 2 + 1;
     let mut running: Vec<Process> =
         cluster.nodes.iter_mut().map(|node| node.process.take().expect("the node was started")).collect();
     while running.len() >= quorum {
-        assert!(started.elapsed() < WAIT_MAX, "{}", running[0].output_lines().join("\n"));
-        match running.iter_mut().position(Process::has_exited) {
-            Some(exit) => assert_disk_error(&running.swap_remove(exit).wait_for_exit().await),
-            None => tokio::time::sleep(Duration::from_millis(5)).await,
-        }
+        let exited =
+            async || running.iter_mut().position(Process::has_exited).ok_or_else(|| running[0].output());
+        let exited = OFTEN.until("a node exits", exited).await;
+        assert_disk_error(&running.swap_remove(exited).wait_for_exit().await);
     }
     for mut process in running {
         if process.has_exited() {

@@ -7,12 +7,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use crate::processes::small_disk::SmallDisk;
+use crate::processes::wait::OFTEN;
 use crate::processes::{
-    Cluster, Process, WAIT_MAX, free_port, get, obeying_signals, put, sample, send_signal,
+    Cluster, KVSERVER, Process, free_port, get, obeying_signals, put, sample, send_signal,
 };
 
 /// Creates a cluster of one node with one key, takes a backup and stops the node.
@@ -20,9 +19,7 @@ async fn backed_up() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::quick(1).await;
     cluster.node(1).kv().put(put("k", "v")).await.expect("the call succeeds");
     let file = cluster.dir().join("a.backup");
-    let mut backup = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    backup.args(["--endpoints", &cluster.node(1).address, "backup"]).arg(&file);
-    assert!(backup.output().expect("the binary was just built").status.success());
+    cluster.kvctl("backup a.backup").await.assert_prints(&[]);
     assert_eq!(cluster.terminate(1).await.code, Some(0));
     (cluster, file)
 }
@@ -121,11 +118,7 @@ async fn an_interrupted_restore_from_a_pipe_leaves_the_directory_empty() {
             restore_command(&cluster, Path::new("-"), &dir).spawn().expect("the binary was just built");
         let mut stdin = child.stdin.take().expect("the stream is piped");
         stdin.write_all(&bytes[..bytes.len() / 2]).expect("the process reads its input");
-        let started = Instant::now();
-        while !dir.join("LOCK").exists() {
-            assert!(started.elapsed() < WAIT_MAX, "the restore does not start");
-            thread::sleep(Duration::from_millis(5));
-        }
+        OFTEN.block_until("the restore starts", || dir.join("LOCK").exists());
         send_signal(child.id(), name);
         let exit = child.wait().expect("the process was started");
         assert_eq!((exit.signal(), names(&dir)), (Some(number), vec!["LOCK".to_owned()]), "SIG{name}");
@@ -233,7 +226,7 @@ async fn a_directory_of_etcd_is_refused_with_or_without_a_node() {
         fs::write(dir.join("member/snap/db"), [0; 4096]).expect("the test directory is writable");
     }
     let kvserver = |args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut command = Command::new(KVSERVER);
         command.args(args).arg("--data-dir").arg(&etcd);
         command
     };
@@ -245,7 +238,7 @@ async fn a_directory_of_etcd_is_refused_with_or_without_a_node() {
     let local = kvserver(&["local", "--nodes", "1", "--base-port", &free_port().to_string()]);
     let restore = restore_command(&cluster, &file, &etcd);
     for command in [node(&etcd), node(&etcd.join("member")), local, restore, kvserver(&["verify"])] {
-        let exit = Process::start(command).wait_for_exit().await;
+        let exit = Process::run(command).await;
         assert!(exit.code == Some(15) && exit.output.contains("kvctl import-etcd"), "{exit:?}");
     }
     assert_eq!((names(&etcd), names(&etcd.join("member"))), (vec!["member".into()], vec!["snap".into()]));
@@ -257,7 +250,7 @@ async fn a_directory_of_etcd_is_refused_with_or_without_a_node() {
     let mut beside = cluster.bare_command(1);
     beside.arg("--data-dir").arg(&own);
     let ways = ["two stores", "member out of the directory", "kvserver restore --from"];
-    Process::start(beside).wait_for_exit().await.assert_error(15, &ways);
+    Process::run(beside).await.assert_error(15, &ways);
     fs::remove_dir_all(own.join("member")).expect("the node is stopped");
     assert_serves(&mut cluster, own).await;
 }
@@ -287,7 +280,7 @@ async fn only_the_owner_can_enter_new_directories() {
     assert_eq!(mode(&cluster.node(1).data_dir), 0o700);
 
     let local = cluster.dir().join("local");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(["local", "--tls", "--nodes", "1", "--base-port", &free_port().to_string(), "--data-dir"]);
     command.arg(&local);
     let running = Process::start(command);

@@ -12,27 +12,22 @@ use std::time::Duration;
 use distribkv::env::os::cpu;
 
 use crate::processes::skip::works_or_skip;
-use crate::processes::{Cluster, Exit, Process, die_with_parent_flag, get, put};
+use crate::processes::{Cluster, KVSERVER, Process, die_with_parent_flag, get, put};
 
 const BLOCK: usize = 4096;
-
-/// Runs a node until it exits.
-async fn run(command: std::process::Command) -> Exit {
-    Process::start(command).wait_for_exit().await
-}
 
 /// Runs a node with further flags, and asserts its exit code and a word of the error.
 async fn assert_exits(cluster: &Cluster, id: u32, more: &[&str], code: i32, word: &str) {
     let mut command = cluster.command(id);
     command.args(more);
-    run(command).await.assert_error(code, &[word]);
+    Process::run(command).await.assert_error(code, &[word]);
 }
 
 /// Like [`assert_exits`], for the last node with another data directory.
 async fn assert_exits_in(cluster: &Cluster, dir: &str, more: &[&str], code: i32, word: &str) {
     let mut command = cluster.bare_command(cluster.nodes.last().expect("the cluster has nodes").id);
     command.arg("--data-dir").arg(cluster.dir().join(dir)).args(more);
-    run(command).await.assert_error(code, &[word]);
+    Process::run(command).await.assert_error(code, &[word]);
 }
 
 #[tokio::test]
@@ -41,7 +36,7 @@ async fn invalid_settings_are_refused_before_the_data_directory_is_created() {
     let node = |more: &[&str]| {
         let mut command = cluster.command(1);
         command.args(more);
-        run(command)
+        Process::run(command)
     };
     for (more, word) in [
         (&["--shards", "0"][..], "--shards"),
@@ -53,10 +48,10 @@ async fn invalid_settings_are_refused_before_the_data_directory_is_created() {
         assert_eq!(exit.code, Some(2), "{more:?}: {}", exit.output);
         assert!(exit.output.contains(word), "{more:?}: {}", exit.output);
     }
-    let mut stranger = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut stranger = Command::new(KVSERVER);
     stranger.args(["--id", "9", "--peers", &cluster.addresses().join(","), "--data-dir"]);
     stranger.arg(&cluster.node(1).data_dir);
-    let exit = run(stranger).await;
+    let exit = Process::run(stranger).await;
     assert_eq!(exit.code, Some(2), "{}", exit.output);
     assert!(exit.output.contains("--id"), "{}", exit.output);
     assert!(!cluster.node(1).data_dir.exists(), "the data directory must not be created");
@@ -76,9 +71,9 @@ async fn an_invalid_address_is_refused_before_the_data_directory_is_created() {
         (["--listen", "localhost:0"], ["--listen", "localhost:0", "65535", "host:port"]),
         (["--config", file], ["peers.toml", "fe80::1", "brackets", "host:port"]),
     ] {
-        let mut node = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut node = Command::new(KVSERVER);
         node.args(["--id", "1", &die_with_parent_flag(), "--data-dir"]).arg(&dir).args(flags);
-        run(node).await.assert_error(2, &words);
+        Process::run(node).await.assert_error(2, &words);
         assert!(!dir.exists(), "{flags:?}: the data directory must not be created");
     }
 }
@@ -103,7 +98,7 @@ async fn a_start_without_enough_lockable_memory_names_the_limit() {
     let cluster = Cluster::new(1, &[]);
     let limited = |io| with_lockable_kib_or_skip(0, cluster.command(1).args(["--io", io]));
     let (Some(strict), Some(auto)) = (limited("io_uring"), limited("auto")) else { return };
-    run(strict).await.assert_error(13, &["ulimit -l"]);
+    Process::run(strict).await.assert_error(13, &["ulimit -l"]);
     let process = Process::start(auto);
     assert!(process.wait_for_line("using epoll").await.contains("ulimit -l"));
     process.wait_for_line("kvserver ready").await;
@@ -167,20 +162,20 @@ async fn executors_are_pinned_only_to_the_allowed_cpus_of_the_process() {
         assert!(!on.is_empty() && on.iter().all(|cpu| *cpu == last.to_string()), "--cores {cores}: {on:?}");
     }
     let ours = format!("this process may use 1 ({last})");
-    run(pinned(&["--cores", "2"])).await.assert_error(14, &["2 CPUs", &ours, "--no-pin"]);
+    Process::run(pinned(&["--cores", "2"])).await.assert_error(14, &["2 CPUs", &ours, "--no-pin"]);
     for other in [first, last + 1].into_iter().filter(|other| *other != last) {
         let (list, named) = (format!("{other}-{other},{last}"), format!("CPU {other} "));
-        run(pinned(&["--cores", &list])).await.assert_error(14, &[&named, &ours, "--cores"]);
+        Process::run(pinned(&["--cores", &list])).await.assert_error(14, &[&named, &ours, "--cores"]);
     }
 }
 
 #[tokio::test]
 async fn a_node_exits_if_its_parent_is_not_the_named_process() {
     let cluster = Cluster::new(1, &[]);
-    let mut orphan = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut orphan = Command::new(KVSERVER);
     // The parent is this test process, not process 1.
     orphan.arg("--die-with-parent=1").arg("--data-dir").arg(&cluster.node(1).data_dir);
-    run(orphan).await.assert_error(1, &["the process that started this one has ended"]);
+    Process::run(orphan).await.assert_error(1, &["the process that started this one has ended"]);
     assert!(!cluster.node(1).data_dir.exists(), "the data directory must not be created");
 }
 
@@ -207,7 +202,7 @@ async fn nodes_of_another_cluster_and_wiped_nodes_are_refused() {
 async fn new_nodes_wait_while_a_foreign_node_occupies_a_peers_address() {
     let mut cluster = Cluster::new_quick(3);
     // A cluster of one node is ready at once, and refuses both others as nodes of another cluster.
-    let mut alone = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut alone = Command::new(KVSERVER);
     alone.args([
         &die_with_parent_flag(),
         "--profile",
@@ -226,7 +221,7 @@ async fn new_nodes_wait_while_a_foreign_node_occupies_a_peers_address() {
         let text = cluster.node(id).process().wait_for_line("refused by node 3").await;
         assert!(text.contains("belongs to cluster") && text.contains("--peers"), "{text}");
         cluster.node(id).process().wait_for_line("kvserver waiting: ").await;
-        assert!(!cluster.nodes[id as usize - 1].process.as_mut().expect("the node was started").has_exited());
+        assert!(!cluster.node_mut(id).process.as_mut().expect("the node was started").has_exited());
     }
     stranger.kill();
     cluster.start(3);
@@ -251,7 +246,7 @@ async fn a_node_with_other_settings_than_its_peers_is_refused_with_the_differenc
     // A node that has voted before exits once both peers refuse it, because they are a majority.
     let mut differs = cluster.command(3);
     differs.arg("--config").arg(&file);
-    let exit = run(differs).await;
+    let exit = Process::run(differs).await;
     exit.assert_error(19, &["refused by node 1", " and node 2", "--election-timeout-ms", "lease_reads=true"]);
     cluster.node(1).kv().put(put("k", "v")).await.expect("the other two nodes serve");
     cluster.node(2).process().wait_for_line("node 3").await;
@@ -259,11 +254,11 @@ async fn a_node_with_other_settings_than_its_peers_is_refused_with_the_differenc
     let other = cluster.dir().join("other");
     let mut new = cluster.bare_command(3);
     new.arg("--data-dir").arg(&other).arg("--config").arg(&file);
-    run(new).await.assert_error(19, &["settings", "--election-timeout-ms"]);
+    Process::run(new).await.assert_error(19, &["settings", "--election-timeout-ms"]);
     fs::remove_dir_all(&other).expect("the directory was created");
     let mut new = cluster.bare_command(3);
     new.arg("--data-dir").arg(&other).args(["--shards", "16"]);
-    run(new).await.assert_error(19, &["cluster", "--shards"]);
+    Process::run(new).await.assert_error(19, &["cluster", "--shards"]);
     cluster.start_all().await;
     cluster.wait_until_converged().await;
 }
@@ -275,16 +270,13 @@ async fn at_the_first_start_only_the_node_with_other_settings_exits() {
     cluster.start(1);
     cluster.start(2);
     let mut differs = cluster.command(3);
-    let differing = Process::start({
-        differs.arg("--config").arg(&file);
-        differs
-    });
-    cluster.nodes[2].process = Some(differing);
+    differs.arg("--config").arg(&file);
+    cluster.launch(3, differs);
     // Both others refuse this node, whereas each of them is refused by this node alone.
     let exit = cluster.nodes[2].process.as_mut().expect("the node was started").wait_for_exit().await;
     exit.assert_error(19, &["settings", "--election-timeout-ms"]);
     for node in &cluster.nodes {
-        let text = node.process().output_lines().join("\n");
+        let text = node.process().output();
         assert!(
             !text.contains("kvserver ready"),
             "node {} is ready, although the settings of the nodes differ",
@@ -297,7 +289,7 @@ async fn at_the_first_start_only_the_node_with_other_settings_exits() {
             text.contains("node 3") && text.contains("lease_reads=false"),
             "the line must name the node's own values: {text}"
         );
-        assert!(!cluster.nodes[id as usize - 1].process.as_mut().expect("the node runs").has_exited());
+        assert!(!cluster.node_mut(id).process.as_mut().expect("the node runs").has_exited());
     }
     // Once the settings agree, the first start completes.
     cluster.nodes[2].process = None;
@@ -316,13 +308,13 @@ async fn the_data_directory_of_another_node_or_cluster_is_refused() {
     assert_eq!(cluster.terminate(2).await.code, Some(0));
     let mut wrong = cluster.bare_command(2);
     wrong.arg("--data-dir").arg(&cluster.node(1).data_dir);
-    run(wrong).await.assert_error(15, &["node-1", "it belongs to node 1, not to node 2"]);
+    Process::run(wrong).await.assert_error(15, &["node-1", "it belongs to node 1, not to node 2"]);
     let mut wrong = cluster.command(2);
     wrong.args(["--cluster-name", "other"]);
-    run(wrong).await.assert_error(15, &["node-2", "cluster"]);
+    Process::run(wrong).await.assert_error(15, &["node-2", "cluster"]);
     let mut wrong = cluster.command(2);
     wrong.args(["--shards", "4"]);
-    run(wrong).await.assert_error(15, &["shards"]);
+    Process::run(wrong).await.assert_error(15, &["shards"]);
     cluster.start_all().await;
     assert_eq!(cluster.node(2).address, address);
     cluster.node(2).kv().put(put("k", "v")).await.expect("the node serves again");
@@ -370,7 +362,7 @@ async fn damage_in_any_part_of_a_segment_stops_the_start_and_changes_nothing() {
         let before = fs::read(&first).expect("the segment exists");
         let block = (at / BLOCK * BLOCK).to_string();
         let place = format!("damaged at byte {block}");
-        run(cluster.command(1)).await.assert_error(17, &[&name, &place, "nothing was changed"]);
+        Process::run(cluster.command(1)).await.assert_error(17, &[&name, &place, "nothing was changed"]);
         assert!(
             fs::read(&first).expect("the segment exists") == before,
             "damage at byte {at} changed the file"
@@ -404,7 +396,7 @@ async fn a_torn_tail_is_truncated_and_acknowledged_writes_are_kept() {
             cluster.kill(1);
         }
         cluster.start_all().await;
-        let text = cluster.node(1).process().output_lines().join("\n");
+        let text = cluster.node(1).process().output();
         assert!(text.contains("torn tail truncated"), "round {round}:\n{text}");
         for number in 0..acknowledged {
             let read = cluster.node(1).kv().get(get(&format!("k{number}"))).await.expect("the call succeeds");

@@ -7,16 +7,12 @@ use std::process::Command;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-use crate::processes::{Cluster, Exit, Process, die_with_parent_flag, free_port, get, put};
+use crate::processes::{Cluster, KVSERVER, Process, die_with_parent_flag, free_port, get, put};
 
 fn kvserver(flags: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(flags.split_whitespace()).args([&die_with_parent_flag(), "--profile", "dev"]);
     command
-}
-
-async fn run(command: Command) -> Exit {
-    Process::start(command).wait_for_exit().await
 }
 
 async fn start_and_stop(command: Command) {
@@ -62,11 +58,11 @@ async fn a_settings_file_in_the_data_directory_is_never_replaced() {
     fs::create_dir(cluster.dir().join("tls"))
         .and_then(|()| fs::write(&foreign, "mine"))
         .expect("it is writable");
-    let mut local = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut local = Command::new(KVSERVER);
     local
         .args(["local", "--nodes=1", "--tls", "--base-port", &free_port().to_string(), "--data-dir"])
         .arg(cluster.dir());
-    let refused = run(local).await;
+    let refused = Process::run(local).await;
     assert!(refused.code == Some(1) && refused.output.contains("ca.crt is not from"), "{}", refused.output);
     assert_eq!(fs::read(foreign).expect("it is still there"), b"mine");
 }
@@ -122,7 +118,7 @@ async fn a_refused_start_changes_nothing() {
         {
             let mut command = cluster.command(1);
             command.args(flags.split(' ')).arg(&more);
-            run(command).await.assert_error(code, &[word]);
+            Process::run(command).await.assert_error(code, &[word]);
             assert_eq!(files(cluster.dir()), before, "{flags} {more}");
         }
     }
@@ -135,7 +131,7 @@ async fn a_refused_start_changes_nothing() {
 async fn a_flag_without_its_value_takes_no_later_word() {
     for flags in ["--trusted-ca-file --no-pin ca.pem", "--client-crl-file --auto-tls", "--data-dir -no-pin d"]
     {
-        let exit = run(kvserver(&format!("--dry-run {flags}"))).await;
+        let exit = Process::run(kvserver(&format!("--dry-run {flags}"))).await;
         assert_eq!(exit.code, Some(2), "{flags}: {}", exit.output);
     }
 }
@@ -161,7 +157,7 @@ async fn a_start_reads_no_file_before_it_has_the_lock() {
     lock.lock().expect("the node has ended");
     let events = inotify::init(CreateFlags::NONBLOCK).expect("inotify is available");
     inotify::add_watch(&events, dir.join("identity-a"), WatchFlags::OPEN).expect("the file exists");
-    run(cluster.command(1)).await.assert_error(10, &["in use"]);
+    Process::run(cluster.command(1)).await.assert_error(10, &["in use"]);
     assert_eq!(rustix::io::read(&events, &mut [0; 1024]), Err(rustix::io::Errno::AGAIN));
 }
 
@@ -172,7 +168,7 @@ async fn a_dry_run_prints_the_plan_and_each_source_but_no_secret() {
         let mut command = cluster.command(1);
         command.arg("--dry-run").args(flags.split_whitespace());
         command.env("ETCD_AUTH_TOKEN_TTL", "1m").env("ETCD_ROOT_PASSWORD", "unguessable");
-        run(command).await
+        Process::run(command).await
     };
     let first = dry_run(&cluster, "--memory-bytes 2GiB --auto-tls").await;
     first.assert_prints(&[

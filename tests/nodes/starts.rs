@@ -9,10 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use crate::local::in_container_or_skip;
-use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, obeying_signals, put, send_signal};
+use crate::processes::wait::wait_until;
+use crate::processes::{Cluster, Process, die_with_parent_flag, obeying_signals, put, send_signal};
 
 /// The size of the first segment after a start.
 const SEGMENT_BYTES: u64 = 2 << 20;
@@ -106,19 +106,10 @@ async fn a_node_whose_output_is_never_read_serves_and_stops_in_order() {
         .stderr(stderr)
         .spawn()
         .expect("the program was built with the test");
-    let started = Instant::now();
-    while let Err(status) = cluster.node(1).kv().put(put("key", "v")).await {
-        assert!(started.elapsed() < WAIT_MAX, "no put succeeds: {status}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("a put", async || cluster.node(1).kv().put(put("key", "v")).await).await;
     send_signal(node.id(), "TERM");
-    while node.try_wait().expect("it is a child process").is_none() {
-        if started.elapsed() > WAIT_MAX {
-            node.kill().expect("it is a child process");
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert_eq!(node.wait().expect("it is a child process").code(), Some(0));
+    let status = async || node.try_wait().expect("it is a child process").ok_or("it runs");
+    assert_eq!(wait_until("the node exits", status).await.code(), Some(0));
 }
 
 #[tokio::test]

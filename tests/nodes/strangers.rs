@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use crate::audit::LOADGEN;
 use crate::keyspace_clerk::{all_keys, connect};
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX};
 
 const STRANGER: &str = "a node of another cluster has this address";
@@ -43,12 +43,7 @@ async fn let_in(cluster: &mut Cluster, strangers: &[PathBuf]) {
         node.process = None;
         node.data_dir.clone_from(directory);
     }
-    for id in [2, 3] {
-        cluster.start(id);
-    }
-    for id in [2, 3] {
-        cluster.wait_until_ready(id).await;
-    }
+    cluster.start_ready(&[2, 3]).await;
 }
 
 /// Founds two clusters, and watches the second with `flags` while the first takes its addresses. `setup`
@@ -137,7 +132,7 @@ async fn no_call_reaches_a_stranger_while_an_endpoint_has_the_cluster() {
     ] {
         assert!(result.expect_err("a stranger").to_string().contains(STRANGER));
     }
-    let status = Process::start(kvctl_at(&cluster, 1).command("status")).wait_for_exit().await;
+    let status = Process::run(kvctl_at(&cluster, 1).command("status")).await;
     assert!(status.output.contains(STRANGER), "{status:?}");
     clerks[1].status_at(address).await.expect("any endpoint reports its status");
 
@@ -197,7 +192,7 @@ async fn loadgen_writes_nothing_to_a_stranger() {
     let_in(&mut cluster, &strangers).await;
     command.args(["--endpoints", &cluster.node(1).address]);
     command.args("--workload put --keys 8 --rate 100 --warmup 0s --duration 1s --timeout 1s".split(' '));
-    let exit = Process::start(command).wait_for_exit().await;
+    let exit = Process::run(command).await;
     assert_eq!(clerk_of(&cluster, &[2]).scan(Default::default()).next().await, Ok(None));
     assert!(exit.output.contains(STRANGER), "{exit:?}");
 }

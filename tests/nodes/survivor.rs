@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use distribkv::wire::v1;
 
+use crate::processes::kvctl::Kvctl;
 use crate::processes::stored::{Stored, lane_files, noise};
-use crate::processes::{Cluster, Exit, Process, SHARDS, WAIT_MAX, error_of, get, key_of, put};
+use crate::processes::wait::WAIT;
+use crate::processes::{Cluster, Exit, Process, SHARDS, error_of, get, key_of, put};
 
 /// Runs a restore of node `id` into `dir`.
 async fn restore(cluster: &Cluster, id: u32, from: &Path, dir: &Path, more: &[&str]) -> Exit {
@@ -18,7 +20,7 @@ async fn restore(cluster: &Cluster, id: u32, from: &Path, dir: &Path, more: &[&s
     let mut command = Command::new(node.get_program());
     command.arg("restore").args(node.get_args()).arg("--from-data-dir").arg(from);
     command.arg("--data-dir").arg(dir).args(more);
-    Process::start(command).wait_for_exit().await
+    Process::run(command).await
 }
 
 /// Gives a stopped node a restored directory, and returns the report.
@@ -74,9 +76,9 @@ async fn snapshot(cluster: &Cluster) {
 }
 
 async fn kvctl_scan(cluster: &Cluster, args: &[&str]) -> Exit {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &cluster.addresses().join(","), "scan", "--keys-only"]).args(args);
-    Process::start(command).wait_for_exit().await
+    let mut command = Kvctl(cluster.addresses().join(",")).command("scan --keys-only");
+    command.args(args);
+    Process::run(command).await
 }
 
 #[track_caller]
@@ -102,14 +104,8 @@ async fn a_stale_scan_reads_from_a_lone_survivor_also_right_after_its_restart() 
     cluster.start(3);
     // The first answer must not come from a partly replayed log.
     let stale = v1::GetRequest { consistency: v1::Consistency::Stale.into(), ..get("key-399") };
-    let started = Instant::now();
-    let first = loop {
-        match cluster.node(3).kv().get(stale.clone()).await {
-            Ok(answer) => break answer.into_inner(),
-            Err(status) => assert!(started.elapsed() < WAIT_MAX, "{status}"),
-        }
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    };
+    let read = async || cluster.node(3).kv().get(stale.clone()).await;
+    let first = WAIT.every_ms(1).until("node 3 answers", read).await.into_inner();
     assert!(first.kv.is_some(), "{first:?}");
     assert_eq!(kvctl_scan(&cluster, &["--stale", "--prefix", "key-"]).await.output, expected.join("\n"));
 }
@@ -145,7 +141,7 @@ async fn a_new_cluster_has_all_writes_of_the_survivor_and_refuses_other_survivor
     replace(&mut cluster, 2, &copy, &["--cores", "2"]).await;
     replace(&mut cluster, 3, &other, &[]).await;
     (1..=2).for_each(|id| cluster.start(id));
-    Process::start(cluster.command(3)).wait_for_exit().await.assert_error(19, &["belongs to cluster"]);
+    Process::run(cluster.command(3)).await.assert_error(19, &["belongs to cluster"]);
     replace(&mut cluster, 3, &survivor, &[]).await;
     assert_eq!(modified(&survivor), before);
 

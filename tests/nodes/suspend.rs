@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::processes::{Cluster, Process, get, key_of, put, within};
+use crate::processes::{Cluster, get, key_of, put, within};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(1000);
 
@@ -23,14 +23,11 @@ async fn start_suspendable(cluster: &mut Cluster) -> fs::File {
     let timeout = ELECTION_TIMEOUT.as_millis();
     fs::write(&config, format!("[cluster]\nlease_reads = true\nelection_timeout_ms = {timeout}\n"))
         .expect("the test directory is writable");
-    for id in 1..=3 {
-        let mut command = cluster.command(id);
-        command.arg("--config").arg(&config).env("LD_PRELOAD", &library).env("SUSPENDED_FILE", &lag);
-        cluster.nodes[id as usize - 1].process = Some(Process::start(command));
-    }
-    for id in 1..=3 {
-        cluster.wait_until_ready(id).await;
-    }
+    cluster
+        .start_all_with(|_, command| {
+            command.arg("--config").arg(&config).env("LD_PRELOAD", &library).env("SUSPENDED_FILE", &lag);
+        })
+        .await;
     file
 }
 

@@ -23,7 +23,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::processes::skip::works_or_skip;
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port, get, new_dir, put};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, Exit, KVCTL, KVSERVER, Process, WAIT_MAX, free_port, get, new_dir, put};
 
 mod bursts;
 mod forms;
@@ -37,9 +38,6 @@ const FOR_CLIENTS: &str =
     " --cert-file node.crt --key-file node.key --trusted-ca-file ca.crt --client-cert-auth";
 const FOR_PEERS: &str = " --peer-cert-file node.crt --peer-key-file node.key --peer-trusted-ca-file ca.crt";
 const AS_CLIENT: &str = "--cacert ca.crt --cert client.crt --key client.key";
-
-const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
-const KVSERVER: &str = env!("CARGO_BIN_EXE_kvserver");
 
 /// A directory with the files of a CA, a node and a client. Programs run in it.
 struct Pki {
@@ -72,9 +70,13 @@ impl Pki {
         ClientTls::load(files).expect("valid files")
     }
 
-    fn spawn(&self, mut command: Command, flags: &str) -> Process {
+    fn command(&self, mut command: Command, flags: &str) -> Command {
         command.args(flags.split_whitespace()).current_dir(self.dir.path());
-        Process::start(command)
+        command
+    }
+
+    fn spawn(&self, command: Command, flags: &str) -> Process {
+        Process::start(self.command(command, flags))
     }
 
     async fn run(&self, program: &str, flags: &str) -> Exit {
@@ -82,15 +84,14 @@ impl Pki {
     }
 
     fn start(&self, cluster: &mut Cluster, id: u32, flags: &str) {
-        cluster.nodes[id as usize - 1].process = Some(self.spawn(cluster.command(id), flags));
+        cluster.launch(id, self.command(cluster.command(id), flags));
     }
 
     async fn cluster(&self, nodes: u32, flags: &str) -> Cluster {
         let mut cluster = Cluster::new(nodes, &["--shards", "2"]);
-        (1..=nodes).for_each(|id| self.start(&mut cluster, id, flags));
-        for id in 1..=nodes {
-            cluster.wait_until_ready(id).await;
-        }
+        cluster
+            .start_all_with(|_, command| _ = command.args(flags.split_whitespace()).current_dir(&self.dir))
+            .await;
         cluster
     }
 }
@@ -102,14 +103,12 @@ fn assert_exit(exit: &Exit, code: i32, part: &str) {
 
 /// Waits until every node has reloaded its files for clients and for peers this number of times.
 async fn wait_for_reloads(cluster: &Cluster, times: usize) {
-    let reloaded = async {
-        for node in &cluster.nodes {
-            while node.process().output_lines().concat().matches("reloaded the TLS").count() < 2 * times {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-    };
-    tokio::time::timeout(WAIT_MAX, reloaded).await.expect("the nodes reload their files");
+    for node in &cluster.nodes {
+        let log = async || {
+            observe(node.process().output(), |it| it.matches("reloaded the TLS").count() >= 2 * times)
+        };
+        wait_until(&format!("node {} reloads its files", node.id), log).await;
+    }
 }
 
 #[tokio::test]
@@ -150,7 +149,7 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
     assert_eq!(clerk.get("count").await.expect("a read").kv.map(|kv| kv.value.len()), Some(appends));
     for node in &cluster.nodes {
         node.process().wait_for_line("the certificate node.crt expires on").await;
-        let log = node.process().output_lines().join("\n");
+        let log = node.process().output();
         assert!(!log.contains("link down") && !log.contains("connection failed"), "{log}");
     }
     // The restarted node trusts only the new CA.

@@ -6,15 +6,15 @@ mod host_limits;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
-use crate::processes::{Process, free_port, send_signal};
+use crate::processes::wait::{OFTEN, observe};
+use crate::processes::{KVSERVER, Process, WAIT_MAX, free_port, send_signal};
 
 /// The exit codes of a completed check: the host is suitable, or it is not.
 const JUDGED: [Option<i32>; 2] = [Some(0), Some(21)];
 
 fn tune(dir: &Path, more: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.arg("tune").arg("--data-dir").arg(dir.join("data")).args(more);
     command.output().expect("the program was built with the test")
 }
@@ -54,7 +54,7 @@ fn a_profile_is_not_overwritten_without_force_and_a_node_accepts_it() {
     assert_eq!((ran.status.code(), ran.stdout.is_empty()), (Some(2), true), "{ran:?}");
 
     // A node accepts the profile. It exits at once, because its address cannot be resolved.
-    let mut node = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut node = Command::new(KVSERVER);
     node.args(["--profile", file_text, "--listen", "host.invalid:1", "--data-dir"])
         .arg(dir.path().join("data"));
     let ran = node.output().expect("the program was built with the test");
@@ -76,18 +76,15 @@ fn json_output_is_one_object() {
 #[test]
 fn an_interrupted_measurement_removes_its_scratch_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(["tune", "--seconds", "60", "--data-dir"]).arg(dir.path());
     let mut child = command
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .expect("the program was built with the test");
-    let started = Instant::now();
-    while !names(dir.path()).iter().any(|name| name.starts_with("tune-scratch-")) {
-        assert!(started.elapsed() < Duration::from_secs(60), "the measurement does not start");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let files = || observe(names(dir.path()), |it| it.iter().any(|name| name.starts_with("tune-scratch-")));
+    OFTEN.within(2 * WAIT_MAX).block_until("the measurement starts", files);
     send_signal(child.id(), "INT");
     assert_eq!(child.wait().expect("it is a child process").code(), Some(130));
     assert_eq!(names(dir.path()), [""; 0]);
@@ -97,7 +94,7 @@ fn an_interrupted_measurement_removes_its_scratch_file() {
 async fn a_node_warns_at_startup_about_an_unsuitable_host() {
     // A data directory in memory causes a warning on every host.
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     let address = format!("localhost:{}", free_port());
     command.args(["--profile", "dev", "--id", "1", "--peers", &address, "--data-dir"]).arg(dir.path());
     let mut node = Process::start(command);

@@ -15,11 +15,12 @@ use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
 
-use crate::processes::etcd::{self, wait_until};
+use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::stored::noise;
 use crate::processes::tools::fixture;
-use crate::processes::{Cluster, Exit, put, sample, web};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, KVCTL, KVSERVER, put, sample, web};
 
 /// Gives a node a copy of the fixture `directory-1`, whose identity is changed to a recovered directory of
 /// that node. Its version stays 1.
@@ -71,7 +72,7 @@ async fn a_cluster_of_version_1_is_upgraded_under_load() {
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
 async fn a_node_recovers_with_either_version_among_those_of_version_1() {
     let mut cluster = earlier_cluster().await;
-    for kvserver in [env!("CARGO_BIN_EXE_kvserver").into(), earlier_kvserver()] {
+    for kvserver in [KVSERVER.into(), earlier_kvserver()] {
         cluster.wipe(1);
         // Until they restart, the peers remember the high start ids of the current version.
         for id in [2, 3].into_iter().filter(|_| kvserver == earlier_kvserver()) {
@@ -80,8 +81,9 @@ async fn a_node_recovers_with_either_version_among_those_of_version_1() {
         }
         cluster.start_program(1, kvserver, &["--recover"]);
         cluster.wait_until_ready(1).await;
-        wait_until("node 1 recovers", async || cluster.recovering_replicas(1).await == 0).await;
-        wait_until("node 1 serves", async || cluster.node(1).kv().put(put("k", "v")).await.is_ok()).await;
+        wait_until("node 1 recovers", async || observe(cluster.recovering_replicas(1).await, |it| *it == 0))
+            .await;
+        wait_until("node 1 serves", async || cluster.node(1).kv().put(put("k", "v")).await).await;
         assert_eq!(cluster.back_up(1).await, 1);
     }
 }
@@ -109,7 +111,7 @@ async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
 async fn snapshots_pass_between_versions_in_both_directions() {
     let rolling_upgrade = async {
-        let (earlier, current) = (&earlier_kvserver(), Path::new(env!("CARGO_BIN_EXE_kvserver")));
+        let (earlier, current) = (&earlier_kvserver(), Path::new(KVSERVER));
         // A setting that is named here gets no default.
         let settings = "snapshot_bytes_max = 262144\n# Earlier versions refuse segment_bytes_min.\n";
         let mut cluster = Cluster::with_small_files(3, settings, &[]);
@@ -141,8 +143,8 @@ async fn transfer(cluster: &mut Cluster, load: &Load, receiver: (u32, &Path), se
     let values: Vec<String> = (0..500).map(|key| noise(1000 * receiver as usize + key, 4096)).collect();
     for (key, value) in values.iter().enumerate() {
         let key = format!("large/{key:03}");
-        let is_put = async || sample::put(cluster.node(senders[0]), &key, value, 0).await.is_ok();
-        wait_until("the key is put", is_put).await;
+        let write = async || sample::put(cluster.node(senders[0]), &key, value, 0).await;
+        wait_until("the key is put", write).await;
     }
     load.wait_for_writes(100).await;
     for id in senders {
@@ -187,7 +189,8 @@ async fn upgrade_under_load() {
     cluster.wipe(2);
     cluster.start_program(2, earlier, &["--recover"]);
     cluster.wait_until_ready(2).await;
-    wait_until("node 2 recovers", async || cluster.recovering_replicas(2).await == 0).await;
+    wait_until("node 2 recovers", async || observe(cluster.recovering_replicas(2).await, |it| *it == 0))
+        .await;
 
     upgrade(&mut cluster, 1, &load).await;
     let refused = sample::put(cluster.node(1), "a", "early", 0).await.expect_err("one node is no majority");
@@ -199,7 +202,7 @@ async fn upgrade_under_load() {
     assert_eq!(cluster.back_up(1).await, 2);
     let refused = cluster.back_up_with(&kvctl, 1).await;
     assert!(refused.code != Some(0) && refused.output.contains("format 2"), "{refused:?}");
-    let current = PathBuf::from(env!("CARGO_BIN_EXE_kvctl"));
+    let current = PathBuf::from(KVCTL);
     let refused = cluster.back_up_with(&current, 3).await;
     assert!(refused.code == Some(3) && refused.output.contains("is not upgraded"), "{refused:?}");
     upgrade(&mut cluster, 3, &load).await;
@@ -212,7 +215,7 @@ async fn upgrade_under_load() {
     // In that version, the report of the second core may overtake the cause from the first one.
     let names_cause = async || {
         cluster.start_program(3, earlier, &[]);
-        let exit = exit_of(&mut cluster, 3).await;
+        let exit = cluster.exit_of(3).await;
         let is_named = !exit.output.contains("ended while it started");
         if is_named {
             exit.assert_error(16, &["identity"]);
@@ -222,7 +225,7 @@ async fn upgrade_under_load() {
     wait_until("the earlier version names the cause", names_cause).await;
     cluster.wipe(3);
     cluster.start_program(3, earlier, &["--recover"]);
-    exit_of(&mut cluster, 3).await.assert_error(16, &["link format"]);
+    cluster.exit_of(3).await.assert_error(16, &["link format"]);
 }
 
 pub async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
@@ -234,8 +237,4 @@ pub async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
     };
     wait_until("the upgraded node is healthy", is_serving).await;
     load.wait_for_writes(100).await;
-}
-
-pub async fn exit_of(cluster: &mut Cluster, id: u32) -> Exit {
-    cluster.nodes[id as usize - 1].process.as_mut().expect("the node was started").wait_for_exit().await
 }

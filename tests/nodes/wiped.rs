@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use distribkv::wire::v1;
 
+use crate::processes::kvctl::Kvctl;
 use crate::processes::load::Load;
 use crate::processes::web::wait_for;
 use crate::processes::{self, Cluster, Process, SHARDS, WAIT_MAX, get, put, within};
@@ -16,15 +17,14 @@ const BEFORE_COMMAND: &str = "If the directory is lost for good, recover this no
 
 /// The table printed by `kvctl status` with this node as its endpoint.
 fn kvctl_status(cluster: &Cluster, id: u32) -> String {
-    let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    let printed = kvctl.args(["--endpoints", &cluster.node(id).address, "status"]).output();
+    let printed = Kvctl(cluster.address(id).into()).command("status").output();
     String::from_utf8(printed.expect("the program was built with the test").stdout).expect("a table is text")
 }
 
 /// Starts a wiped node with its usual command, asserts that it is refused, and returns the recovery command
 /// that the refusal names.
 async fn refused(cluster: &Cluster, id: u32) -> String {
-    let exit = Process::start(cluster.command(id)).wait_for_exit().await;
+    let exit = Process::run(cluster.command(id)).await;
     exit.assert_error(20, &["refused by node", "replaced or wiped", "neither votes nor acknowledges"]);
     let (_, command) = exit.output.split_once(BEFORE_COMMAND).expect("the refusal names the command");
     let command = command.lines().next().expect("the command is on one line").to_owned();
@@ -36,7 +36,7 @@ async fn refused(cluster: &Cluster, id: u32) -> String {
 fn start_by(cluster: &mut Cluster, id: u32, command: &str) {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("exec {command}")]);
-    cluster.nodes[id as usize - 1].process = Some(Process::start(shell));
+    cluster.launch(id, shell);
 }
 
 #[tokio::test]
@@ -90,8 +90,7 @@ async fn wipe_and_recover() {
     cluster.start_all().await;
     // The next start needs no `--recover`.
     cluster.kill(3);
-    cluster.start(3);
-    cluster.wait_until_ready(3).await;
+    cluster.start_ready(&[3]).await;
     cluster.wait_until_recovered(3).await;
     let tally = load.stop_and_check().await;
     println!("{tally:?}");
@@ -105,13 +104,12 @@ async fn recover_is_refused_if_the_directory_is_intact() {
     assert_eq!(cluster.terminate(3).await.code, Some(0));
     let mut recovers = cluster.command(3);
     recovers.arg("--recover");
-    let exit = Process::start(recovers).wait_for_exit().await;
+    let exit = Process::run(recovers).await;
     exit.assert_error(
         15,
         &["is not the directory that was meant", "nothing was changed", "without --recover"],
     );
-    cluster.start(3);
-    cluster.wait_until_ready(3).await;
+    cluster.start_ready(&[3]).await;
     assert_eq!(cluster.recovering_replicas(3).await, 0);
     cluster.wait_until_converged().await;
 }
@@ -121,6 +119,6 @@ async fn recover_is_refused_in_a_cluster_of_one_node() {
     let cluster = Cluster::new(1, &[]);
     let mut recovers = cluster.command(1);
     recovers.arg("--recover");
-    Process::start(recovers).wait_for_exit().await.assert_error(2, &["--recover", "a single-node cluster"]);
+    Process::run(recovers).await.assert_error(2, &["--recover", "a single-node cluster"]);
     assert!(!cluster.node(1).data_dir.exists(), "the data directory must not be created");
 }

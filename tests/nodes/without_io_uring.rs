@@ -21,18 +21,13 @@ fn filtered(cluster: &Cluster, io: &str) -> Command {
 #[tokio::test]
 async fn a_mixed_cluster_keeps_acknowledged_writes_and_names_its_backends() {
     let mut cluster = Cluster::new_quick(3);
-    Process::start(filtered(&cluster, "io_uring"))
-        .wait_for_exit()
-        .await
-        .assert_error(12, &["io_uring is denied"]);
-    cluster.nodes[2].process = Some(Process::start(filtered(&cluster, "auto")));
+    Process::run(filtered(&cluster, "io_uring")).await.assert_error(12, &["io_uring is denied"]);
+    cluster.launch(3, filtered(&cluster, "auto"));
     cluster.start_all().await;
     assert!(cluster.node(3).process().wait_for_line("using epoll").await.contains("io_uring is denied"));
     web::wait_for(cluster.node(3), "/metrics", 200, |page| page.contains(r#"executors{io="epoll"} 1"#)).await;
     if or_skip("io_uring", distribkv::env::os::uring::probe().map_err(|error| error.to_string())).is_some() {
-        let mut status = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        status.args(["--endpoints", &cluster.node(1).address, "status"]);
-        Process::start(status).wait_for_exit().await.assert_prints(&["epoll instead of io_uring: 3"]);
+        cluster.kvctl_at(1, "status").await.assert_prints(&["epoll instead of io_uring: 3"]);
     }
     let under_load = async {
         let load = Load::start(cluster.addresses(), 6);

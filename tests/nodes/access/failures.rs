@@ -10,10 +10,10 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::methods::request_of;
-use super::support::{GET, Stream, add_users, as_root, code_of, kvctl, token_of};
-use crate::processes::etcd::wait_until;
+use super::support::{GET, Stream, add_users, as_root, code_of, token_of};
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::web::wait_for;
-use crate::processes::{Cluster, Node, Process, get, put, within};
+use crate::processes::{Cluster, KVSERVER, Node, Process, get, put, within};
 
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -81,7 +81,10 @@ async fn change_users_without_node_3(cluster: &Cluster, root: &str) {
     let node = cluster.node(1);
     let auth = |method| format!("/etcdserverpb.Auth/{method}");
     cluster.node(3).process().signal("STOP");
-    wait_until("a leader", async || code_of(node, root, &auth("AuthStatus"), &()).await == Code::Ok).await;
+    wait_until("a leader", async || {
+        observe(code_of(node, root, &auth("AuthStatus"), &()).await, |it| *it == Code::Ok)
+    })
+    .await;
     let delete = etcd::AuthUserDeleteRequest { name: "old".into() };
     let grant = etcd::AuthUserGrantRoleRequest { user: "new".into(), role: "root".into() };
     let (deleting, granting) = (auth("UserDelete"), auth("UserGrantRole"));
@@ -163,10 +166,9 @@ fn requiring_leader<T>(message: T) -> tonic::Request<T> {
 async fn a_renewal_does_not_wait_for_an_election_of_the_system_group() {
     let mut cluster = Cluster::new(3, &["--election-timeout-ms", "3000"]);
     cluster.start_all().await;
-    let mut leaders = Vec::new();
-    wait_until("different leaders", async || {
-        leaders = cluster.groups(1).await.iter().map(|group| group.leader).collect();
-        !leaders.contains(&0) && leaders[0] != leaders[1]
+    let leaders = wait_until("different leaders", async || {
+        let leaders: Vec<_> = cluster.groups(1).await.iter().map(|group| group.leader).collect();
+        observe(leaders, |leaders| !leaders.contains(&0) && leaders[0] != leaders[1])
     })
     .await;
     as_root(&cluster, &["user add root:root-secret", "auth enable"]).await;
@@ -185,7 +187,7 @@ async fn every_node_enforces_the_policy_through_failures() {
     let mut cluster = Cluster::quick(3).await;
     add_users(&cluster).await;
     cluster.terminate(3).await;
-    let refused = kvctl(&cluster, "auth enable").await;
+    let refused = cluster.kvctl("auth enable").await;
     assert!(refused.output.contains("stays off: no confirmation from node 3"), "{refused:?}");
     cluster.start_all().await;
     assert_all_nodes(&cluster, "", Code::Ok).await;
@@ -225,21 +227,19 @@ async fn a_restore_keeps_the_policy_and_the_operator_can_reset_root() {
         ["backup", "password"].map(|name| cluster.dir().join(name).display().to_string());
     as_root(&cluster, &["auth enable", "put app/k v", &format!("backup {backup}")]).await;
     cluster.kill(1);
-    let mut dump = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut dump = Command::new(KVSERVER);
     dump.args(["dump", "--values", "--data-dir"]).arg(&cluster.node(1).data_dir);
-    let dump = Process::start(dump).wait_for_exit().await.output;
+    let dump = Process::run(dump).await.output;
     let records: Vec<_> = dump.lines().filter(|line| line.contains("auth/policy")).collect();
     assert!(!records.is_empty() && records.iter().all(|line| !line.contains("\\x00")), "{records:?}");
 
     fs::remove_dir_all(&cluster.node(1).data_dir).expect("the node is stopped");
-    let mut restore = Command::new(env!("CARGO_BIN_EXE_kvserver"));
-    restore.args(["restore", "--from", &backup]).args(cluster.command(1).get_args());
-    assert_eq!(Process::start(restore).wait_for_exit().await.code, Some(0));
+    Process::run(cluster.restore_command(1, "--from backup")).await.assert_prints(&[]);
     fs::write(&password, "replaced\n").expect("a writable directory");
     start_with(&mut cluster, 1, &["--reset-root-password", &password]).await;
     assert_eq!(stale_read(&cluster, 1, "").await, Code::Unauthenticated);
     cluster.node(1).process().wait_for_line("the password of root was reset").await;
     for (user, code) in [("app:app-secret", 0), ("root:replaced", 0), ("root:root-secret", 2)] {
-        assert_eq!(kvctl(&cluster, &format!("--user {user} get app/k")).await.code, Some(code), "{user}");
+        assert_eq!(cluster.kvctl(&format!("--user {user} get app/k")).await.code, Some(code), "{user}");
     }
 }

@@ -13,7 +13,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::methods::request_of;
-use super::support::{GET, RANGE, Stream, add_users, as_root, code_of, kvctl, token_of};
+use super::support::{GET, RANGE, Stream, add_users, as_root, code_of, token_of};
 use crate::processes::{Cluster, Node, get, new_dir};
 
 const TTL: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 const FLAGS: [&str; 6] = ["--auth-token-ttl", "5", "--election-timeout-ms", "300", "--heartbeat-ms", "30"];
 
 async fn assert_refused(cluster: &Cluster, line: &str, cause: &str) {
-    let exit = kvctl(cluster, line).await;
+    let exit = cluster.kvctl(line).await;
     assert!(exit.code == Some(2) && exit.output.contains(cause), "{line}: {exit:?}");
 }
 
@@ -79,7 +79,7 @@ async fn refusals_name_their_cause() {
     assert_refused(&cluster, "--user app:app-secret put k v", "user \"app\" may not write key \"k\"").await;
     assert_refused(&cluster, "--user app:app-secret backup -", "does not have the role root").await;
     assert_refused(&cluster, "--user root:root-secret user delete root", "invalid auth management").await;
-    let own_role = kvctl(&cluster, "--user app:app-secret role get app").await;
+    let own_role = cluster.kvctl("--user app:app-secret role get app").await;
     assert_eq!(own_role.output.trim(), "readwrite\tapp/\t--prefix");
     for path in ["/", "/status.json"] {
         assert_eq!([page(node, path, "").await, page(node, path, "app:x").await], ["401"; 2]);
@@ -150,7 +150,7 @@ async fn the_common_name_of_a_certificate_is_a_user() {
     cluster.start_all().await;
     let with =
         |name, line| format!("--cacert {dir}/ca.crt --cert {dir}/{name}.crt --key {dir}/{name}.key {line}");
-    let run = async |name, line| assert_eq!(kvctl(&cluster, &with(name, line)).await.code, Some(0), "{line}");
+    let run = async |name, line| assert_eq!(cluster.kvctl(&with(name, line)).await.code, Some(0), "{line}");
     run("app", "user add root --no-password").await;
     assert_refused(&cluster, &with("app", "auth enable"), "root could not log in").await;
     run("root", "auth enable").await;

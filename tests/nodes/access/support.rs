@@ -1,6 +1,5 @@
 //! Users for a cluster, and calls of any method with any token.
 
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -11,22 +10,15 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::processes::{Cluster, Exit, Node, Process, WAIT_MAX};
+use crate::processes::{Cluster, Node, WAIT_MAX};
 
 pub const GET: &str = "/distribkv.v1.KV/Get";
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
 
-/// Runs kvctl with the words of a line.
-pub async fn kvctl(cluster: &Cluster, line: &str) -> Exit {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &cluster.addresses().join(","), "--timeout", "30s"]).args(line.split(' '));
-    Process::start(command).wait_for_exit().await
-}
-
 /// Runs commands as root. They must succeed.
 pub async fn as_root(cluster: &Cluster, lines: &[&str]) {
     for line in lines {
-        let exit = kvctl(cluster, &format!("--user root:root-secret {line}")).await;
+        let exit = cluster.kvctl(&format!("--user root:root-secret {line}")).await;
         assert_eq!(exit.code, Some(0), "{line}: {}", exit.output);
     }
 }

@@ -4,8 +4,8 @@ use std::process::Command;
 
 use super::site::Site;
 use super::source::assert_exit;
-use crate::processes::Cluster;
 use crate::processes::skip::works_or_skip;
+use crate::processes::{Cluster, KVCTL};
 
 #[test]
 fn full_tenants_and_their_certificates_survive_each_restore() {
@@ -65,7 +65,7 @@ fn neither_a_restore_nor_auth_disable_opens_the_cluster_silently() {
         return;
     }
     site.run("auth enable");
-    let kvctl = format!("{} --endpoints {}", env!("CARGO_BIN_EXE_kvctl"), site.cluster.node(1).address);
+    let kvctl = format!("{KVCTL} --endpoints {}", site.cluster.node(1).address);
     for (answer, code, status) in [("no", 2, "is on"), ("yes", 0, "is off")] {
         let line = format!("{kvctl} --timeout 25s --user root:pw auth disable");
         let mut terminal = Command::new("sh");

@@ -8,6 +8,7 @@ use distribkv_archive::time::Time;
 
 use super::source::{CONTINUES, QUICK, SNAPSHOT, Source, word_after};
 use crate::processes::Process;
+use crate::processes::wait::WAIT;
 
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
@@ -30,10 +31,10 @@ impl ShiftedClock {
 
     fn writer(&self, source: &mut Source, flags: &str, text: &str) -> Process {
         let files = [("LD_PRELOAD", "clock.so"), ("SHIFT_FILE", "shift")];
-        source.variables =
+        source.cluster.variables =
             files.map(|(name, file)| (name.into(), source.path(file).display().to_string())).into();
         let writer = source.writer(&format!("{QUICK} {flags}"), text);
-        source.variables.clear();
+        source.cluster.variables.clear();
         writer
     }
 }
@@ -43,10 +44,10 @@ fn archive_point(source: &mut Source) -> (u64, Time) {
     let revision = source.write(3);
     let (_, mark) = source.archived();
     // A clock that is read over the network may be ahead by the duration of that call.
-    source.wait_until("the time of the last mark has come", || Time::now() > mark.time);
+    WAIT.every_ms(20).block_until("the time of the last mark has come", || Time::now() > mark.time);
     let time = Time::now();
     // A shifted archiver rounds two clocks to milliseconds, so it could date a prompt write before this time.
-    source.wait_until("the next write has a later time", || Time::now().0 > time.0 + 10);
+    WAIT.every_ms(20).block_until("the next write has a later time", || Time::now().0 > time.0 + 10);
     (revision, time)
 }
 

@@ -12,7 +12,7 @@ use distribkv_archive::store::Store;
 use super::s3_mock::{Action, S3Mock, URL};
 use super::source::{Source, assert_exit};
 use super::stores::{assert_error, content, download, run, upload};
-use crate::kvctl_keyspace::Kvctl;
+use crate::processes::kvctl::Kvctl;
 use crate::processes::{Process, new_dir};
 
 /// The content of a key file, and its key.

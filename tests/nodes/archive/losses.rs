@@ -10,6 +10,7 @@ use distribkv_archive::time::Time;
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
 use crate::processes::free_port;
+use crate::processes::wait::{WAIT, observe};
 
 fn timeline_of(source: &Source) -> TimelineId {
     let answer = source.runtime.block_on(source.keys.get("key")).expect("a read");
@@ -103,7 +104,7 @@ fn roll_back_unseen(source: &mut Source, before_rollback: fn(&mut Source)) {
     source.wait_for(&writer, SNAPSHOT);
     let records = format!("archive/_cluster/etcd/{}", timeline_of(source));
     let record = source.files(&records).pop().expect("the snapshot has a record");
-    source.wait_until("a point after the gap has expired", || !record.exists());
+    WAIT.block_until("a point after the gap has expired", || !record.exists());
     source.stop(writer);
 
     let (_node, keys, output) = source.restored_node(&format!("--to-revision {last}"));
@@ -238,7 +239,9 @@ fn a_writer_replaces_its_lost_settings_and_native_keys() {
         let folder = format!("archive/_cluster/etcd/{}", timeline_of(&source));
         fs::rename(source.path(&folder), source.path("away")).expect("it exists");
         if flags == QUICK {
-            source.wait_until("both objects are stored again", || source.files(&folder).len() >= 2);
+            WAIT.block_until("both objects are stored again", || {
+                observe(source.files(&folder), |it| it.len() >= 2)
+            });
         }
         assert!(source.stop(writer).contains("gap: the users and settings were removed"));
         assert_exit(source.restore_node(&node), 0, "native keys: 1 ");
@@ -256,7 +259,7 @@ fn the_loss_of_the_first_record_or_of_two_in_a_row_is_noticed() {
     };
     for count in 2..=4 {
         source.kvctl(&format!("role add role-{count}"), 0, "");
-        source.wait_until("the role is archived", || records().len() == count);
+        WAIT.block_until("the role is archived", || observe(records(), |it| it.len() == count));
     }
     source.stop(writer);
     let [(_, first), (name, second), (_, third), _] = <[_; 4]>::try_from(records()).expect("four records");

@@ -7,10 +7,11 @@ use distribkv_archive::time::Time;
 use super::s3_mock::{Action, S3Mock, URL};
 use super::source::{QUICK, SNAPSHOT, Source};
 use crate::processes::Process;
+use crate::processes::wait::WAIT;
 
 fn with_bucket(keyspaces: &[&str]) -> (Source, S3Mock) {
     let (mut source, mock) = (Source::start(1, "etcd"), S3Mock::start());
-    source.variables.extend(mock.variables().into_iter().map(|(name, value)| (name.into(), value)));
+    source.cluster.variables.extend(mock.variables().into_iter().map(|(name, value)| (name.into(), value)));
     for name in keyspaces {
         source.kvctl(&format!("keyspace create {name}"), 0, "");
     }
@@ -18,7 +19,7 @@ fn with_bucket(keyspaces: &[&str]) -> (Source, S3Mock) {
 }
 
 fn writer(source: &Source, text: &str) -> Process {
-    let writer = source.spawn_kvctl(&format!("archive run {URL} --all-keyspaces {QUICK}"));
+    let writer = source.cluster.start_kvctl(&format!("archive run {URL} --all-keyspaces {QUICK}"));
     source.wait_for(&writer, text);
     writer
 }
@@ -45,7 +46,7 @@ fn a_restart_continues_while_all_whole_listings_hang() {
             && key.rsplit_once('-').is_some_and(|it| format!("{}-", it.0).ends_with(&name))
     };
     let writer = writer(&source, "continues after");
-    source.wait_until("the new revision is stored", || mock.state().objects.keys().any(is_stored));
+    WAIT.block_until("the new revision is stored", || mock.state().objects.keys().any(is_stored));
     drop(closed);
     source.stop(writer);
     source.kvctl(&format!("archive verify {URL}"), 0, "1 snapshots");
@@ -58,12 +59,12 @@ fn idle_keyspaces_share_one_marker_which_extends_their_spans() {
     for name in ["etcd", "blue", "green", "red"] {
         source.wait_for(&writer, &format!("keyspace {name}: {SNAPSHOT}"));
     }
-    source.wait_until("only markers are written", || {
+    WAIT.block_until("only markers are written", || {
         mock.requests("PUT").iter().rev().take_while(|it| it.key.contains("/markers/")).count() >= 20
     });
     let line = format!("keyspace restore red {URL} --replace --dry-run --to-time {}", Time::now());
-    source.wait_until("the span reaches this time", || {
-        source.exit_of(source.spawn_kvctl(&line)).code == Some(0)
+    WAIT.block_until("the span reaches this time", || {
+        source.exit_of(source.cluster.start_kvctl(&line)).observe(0, "")
     });
     writer.kill();
     source.kvctl(&line, 0, "");

@@ -10,8 +10,8 @@ use distribkv_archive::timeline::Span;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit, word_after};
-use crate::processes::etcd::wait_until;
 use crate::processes::free_port;
+use crate::processes::wait::{observe, wait_until};
 
 const EXPIRING: &str = "expiring";
 
@@ -37,11 +37,8 @@ fn suffer_outages(source: &mut Source, phases: &mut Vec<Span>) {
     end_phase(source, phases);
 
     source.write(10);
-    let mut leader = 0;
-    source.runtime.block_on(wait_until("the keyspace has a leader", async || {
-        leader = source.keys.status().await.map_or(0, |it| it.leader as u32);
-        leader > 0
-    }));
+    let status = async || observe(source.keys.status().await.map_or(0, |it| it.leader as u32), |it| *it > 0);
+    let leader = source.runtime.block_on(wait_until("the keyspace has a leader", status));
     source.cluster.kill(leader);
     end_phase(source, phases);
     source.start_nodes();

@@ -6,15 +6,13 @@ use std::fs;
 use std::process::Command;
 
 use distribkv::client::keyspace::Keyspace;
-use distribkv::client::{Clerk, Options, Security};
 use distribkv_archive::time::Time;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
 use super::source::{assert_exit, word_after};
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX};
+use crate::processes::wait::{WAIT, observe};
+use crate::processes::{Cluster, Exit, Process, etcd};
 
 pub struct Site {
     pub cluster: Cluster,
@@ -34,14 +32,22 @@ pub fn assert_has(output: &str, parts: &[&str]) {
     }
 }
 
+pub fn new_runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().expect("a runtime")
+}
+
 pub fn cluster_id(output: &str) -> &str {
     word_after(output, "restored: cluster ")
 }
 
 impl Site {
+    /// A site whose nodes may run already.
+    pub fn of(cluster: Cluster, runtime: Runtime) -> Self {
+        Self { cluster, runtime, shards: 2, user: None, key: "" }
+    }
+
     pub fn start(cluster: Cluster) -> Self {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let mut site = Self { cluster, runtime, shards: 2, user: None, key: "" };
+        let mut site = Self::of(cluster, new_runtime());
         site.start_nodes();
         site
     }
@@ -52,32 +58,22 @@ impl Site {
 
     /// All nodes have the same ports for keyspaces, so one of them listens.
     fn start_nodes(&mut self) {
-        for id in self.ids() {
-            self.cluster.start_program(
-                id,
-                env!("CARGO_BIN_EXE_kvserver"),
-                &[&format!("--shards={}", self.shards)],
-            );
-        }
-        for id in self.ids() {
-            self.runtime.block_on(self.cluster.wait_until_ready(id));
-        }
+        let shards = format!("--shards={}", self.shards);
+        self.runtime.block_on(self.cluster.start_all_with(|_, command| _ = command.arg(&shards)));
     }
 
-    fn located(&self, mut command: Command) -> Command {
-        command.current_dir(self.cluster.dir()).env("TMPDIR", self.cluster.dir());
+    fn with_key(&self, mut command: Command) -> Command {
         command.env("DISTRIBKV_ENCRYPTION_KEY_FILE", self.key);
         command
     }
 
     pub fn command(&self, line: &str) -> Command {
         let user = self.user.filter(|_| !line.contains("--user")).map(|it| format!("--user {it} "));
-        let line = format!("--timeout {WAIT_MAX:?} {}{}", user.unwrap_or_default(), line.trim());
-        self.located(Kvctl(self.cluster.addresses().join(",")).command(&line))
+        self.with_key(self.cluster.kvctl_command(&format!("{}{line}", user.unwrap_or_default())))
     }
 
     pub fn exit_of(&self, command: Command) -> Exit {
-        self.runtime.block_on(Process::start(command).wait_for_exit())
+        self.runtime.block_on(Process::run(command))
     }
 
     #[track_caller]
@@ -105,17 +101,11 @@ impl Site {
 
     pub fn keyspace(&self, name: &str) -> Keyspace {
         let _context = self.runtime.enter();
-        let options = Options { timeout: WAIT_MAX, ..Options::default() };
-        let security = Security::default().with_keyspace(name);
-        Clerk::connect_secure(self.cluster.addresses(), options, security).expect("endpoints").keyspace()
+        etcd::keyspace(self.cluster.addresses(), name)
     }
 
     pub fn restore_command(&self, id: u32, flags: &str) -> Command {
-        let node = self.cluster.command(id);
-        let mut command = Command::new(node.get_program());
-        command.arg("restore").args(node.get_args()).arg(format!("--shards={}", self.shards));
-        command.args(flags.split_whitespace());
-        self.located(command)
+        self.with_key(self.cluster.restore_command(id, &format!("--shards={} {flags}", self.shards)))
     }
 
     /// Runs `kvserver restore` for node 1, which must not create its directory.
@@ -134,16 +124,10 @@ impl Site {
 
     /// Waits until a dry run prints these texts.
     pub fn wait_until_archived(&self, parts: &[&str]) {
-        let mut last = String::new();
-        self.runtime.block_on(wait_until(&format!("the archive has {parts:?}"), async || {
-            let exit =
-                Process::start(self.restore_command(1, "--from archive --dry-run")).wait_for_exit().await;
-            if exit.output.len() != last.len() {
-                println!("{}", exit.output);
-            }
-            last = exit.output;
-            exit.code == Some(0) && parts.iter().all(|it| last.contains(it))
-        }));
+        WAIT.block_until(&format!("the archive has {parts:?}"), || {
+            let exit = self.exit_of(self.restore_command(1, "--from archive --dry-run"));
+            observe(exit, |exit| exit.code == Some(0) && parts.iter().all(|it| exit.output.contains(it)))
+        });
     }
 
     /// Runs an archiver until a dry run prints these texts. Returns a time before any later change.

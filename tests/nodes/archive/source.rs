@@ -5,23 +5,22 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::process::Command;
-use std::time::{Duration, Instant};
 
+use distribkv::client::Error;
 use distribkv::client::keyspace::Keyspace;
-use distribkv::client::{Clerk, Error, Options, Security};
 use distribkv::wire::etcdserverpb::{self as pb, request_op::Request};
 use distribkv::wire::mvccpb::KeyValue;
 use distribkv_archive::name::Mark;
 use distribkv_archive::store::Store;
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::Timeline;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::{delete_prefix, put, put_op, txn_of, wait_until};
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX, die_with_parent_flag, free_port};
+use super::site::new_runtime;
+use crate::processes::etcd::{self, delete_prefix, put, put_op, txn_of};
+use crate::processes::wait::wait_until;
+use crate::processes::{Cluster, Exit, KVSERVER, Process, die_with_parent_flag, free_port};
 
 pub const QUICK: &str = "--interval 20ms";
 /// After its start, a writer with these flags uploads only when it stops.
@@ -38,17 +37,13 @@ pub struct Source {
     /// Times, each with a revision that was read after it.
     pub readings: Vec<Mark>,
     pub runtime: Runtime,
-    /// Further variables of the commands.
-    pub variables: Vec<(String, String)>,
     leases: Vec<i64>,
     random: u64,
 }
 
 fn connect(runtime: &Runtime, addresses: Vec<String>, name: &str) -> Keyspace {
     let _context = runtime.enter();
-    let options = Options { timeout: WAIT_MAX, ..Options::default() };
-    let clerk = Clerk::connect_secure(addresses, options, Security::default().with_keyspace(name));
-    clerk.expect("valid endpoints").keyspace()
+    etcd::keyspace(addresses, name)
 }
 
 #[track_caller]
@@ -63,13 +58,14 @@ pub fn word_after<'a>(output: &'a str, text: &str) -> &'a str {
 
 impl Source {
     pub fn start(nodes: u32, name: &'static str) -> Self {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let cluster = Cluster::new(nodes, &["--shards=1", "--election-timeout-ms=300", "--heartbeat-ms=30"]);
+        let (runtime, mut cluster) = (new_runtime(), Cluster::new_quick(nodes));
+        cluster.flags.push("--shards=1".into());
+        cluster.kvctl_flags.clear();
         let keys = connect(&runtime, cluster.addresses(), name);
         let random = std::env::var("SEED").map_or(Time::now().0, |it| it.parse().expect("a number"));
         println!("SEED={random}");
-        let (states, readings, variables, leases) = Default::default();
-        let mut source = Self { cluster, name, keys, states, readings, runtime, variables, leases, random };
+        let (states, readings, leases) = Default::default();
+        let mut source = Self { cluster, name, keys, states, readings, runtime, leases, random };
         source.start_nodes();
         if name != "etcd" {
             source.kvctl(&format!("keyspace create {name}"), 0, "");
@@ -181,31 +177,12 @@ impl Source {
         }
     }
 
-    fn spawn(&self, mut command: Command) -> Process {
-        command.current_dir(self.cluster.dir()).env("TMPDIR", self.cluster.dir());
-        command.envs(self.variables.iter().cloned());
-        Process::start(command)
-    }
-
-    pub fn spawn_kvctl(&self, line: &str) -> Process {
-        self.spawn(Kvctl(self.cluster.addresses().join(",")).command(line.trim_end()))
-    }
-
     pub fn exit_of(&self, mut process: Process) -> Exit {
         self.runtime.block_on(process.wait_for_exit())
     }
 
     pub fn wait_for(&self, process: &Process, text: &str) -> String {
         self.runtime.block_on(process.wait_for_line(text))
-    }
-
-    #[track_caller]
-    pub fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        let started = Instant::now();
-        while !condition() {
-            assert!(started.elapsed() < WAIT_MAX, "timed out waiting until {what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
     }
 
     /// The entries of a folder, in order.
@@ -220,12 +197,13 @@ impl Source {
     /// Returns the output of a command, which must exit with this code and print this text.
     #[track_caller]
     pub fn kvctl(&self, line: &str, code: i32, text: &str) -> String {
-        assert_exit(self.exit_of(self.spawn_kvctl(line)), code, text)
+        assert_exit(self.exit_of(self.cluster.start_kvctl(line)), code, text)
     }
 
     /// Starts a writer, and waits until it logs a text.
     pub fn writer(&self, flags: &str, text: &str) -> Process {
-        let writer = self.spawn_kvctl(&format!("archive run archive --keyspace {} {flags}", self.name));
+        let writer =
+            self.cluster.start_kvctl(&format!("archive run archive --keyspace {} {flags}", self.name));
         self.wait_for(&writer, text);
         writer
     }
@@ -248,13 +226,10 @@ impl Source {
             let mark = Mark { time: mark.time.max(span.start.time), ..mark };
             (mark.revision == span.end.revision).then_some((timeline, mark))
         };
-        let mut found = None;
-        self.runtime.block_on(wait_until("the last revision is archived", async || {
-            found = find().await;
-            found.is_some()
-        }));
+        let found = async || find().await.ok_or_else(|| self.files("archive"));
+        let found = self.runtime.block_on(wait_until(&format!("revision {revision} is archived"), found));
         self.record();
-        found.expect("the wait has ended")
+        found
     }
 
     /// Restores into the keyspace `copy`.
@@ -272,10 +247,10 @@ impl Source {
     }
 
     fn spawn_kvserver(&self, line: &str) -> Process {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut command = self.cluster.tool(KVSERVER);
         command.args(line.split_whitespace()).args(["--profile=dev", "--shards=1", "--data-dir=restored"]);
         command.arg(die_with_parent_flag());
-        self.spawn(command)
+        Process::start(command)
     }
 
     /// Replaces the directory `restored`.

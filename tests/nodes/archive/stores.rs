@@ -19,7 +19,7 @@ use crate::processes::{WAIT_MAX, new_dir};
 pub type Outcome<T = ()> = Result<T, ArchiveError>;
 
 pub fn run(test: impl Future<Output = Outcome>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = super::site::new_runtime();
     let limited = async { tokio::time::timeout(4 * WAIT_MAX, Box::pin(test)).await };
     runtime.block_on(limited).expect("the test ends").expect("the store works");
 }

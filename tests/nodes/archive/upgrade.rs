@@ -1,41 +1,34 @@
 //! Archives and directories of version 0.2.0 restore and continue. `.ci/long upgrade` runs these tests.
 
 use std::path::PathBuf;
-use std::process::Command;
 
-use distribkv::client::keyspace::Keyspace;
-use distribkv::client::{Clerk, Options, Security};
 use distribkv::wire::mvccpb::KeyValue;
 use serde_json::Value;
-use tokio::runtime::{Builder, Runtime};
 
-use crate::processes::etcd::{prefix, put, wait_until};
-use crate::processes::{Cluster, Process, WAIT_MAX};
+use super::site::{Site, new_runtime};
+use super::source::assert_exit;
+use crate::processes::etcd::{prefix, put};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{KVCTL, Process};
 use crate::upgrade::{earlier_cluster, earlier_kvserver};
 
 const KEYSPACES: [&str; 2] = ["etcd", "blue"];
 
-fn current_kvctl() -> PathBuf {
-    env!("CARGO_BIN_EXE_kvctl").into()
-}
-
 /// A revision and its keys.
 type State = (i64, Vec<KeyValue>);
 
-/// Commands run in the directory of the cluster, where the URL is `archive`.
 struct Upgrade {
     archiver: Option<Process>,
-    cluster: Cluster,
-    runtime: Runtime,
+    site: Site,
     /// The state of each keyspace after each step.
     points: Vec<[State; 2]>,
 }
 
 impl Upgrade {
     fn start() -> Self {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let cluster = runtime.block_on(earlier_cluster());
-        let mut upgrade = Self { archiver: None, cluster, runtime, points: Vec::new() };
+        let runtime = new_runtime();
+        let site = Site::of(runtime.block_on(earlier_cluster()), runtime);
+        let mut upgrade = Self { archiver: None, site, points: Vec::new() };
         upgrade.kvctl("keyspace create blue --quota 64MiB");
         upgrade.kvctl("--keyspace blue user add tenant:secret");
         upgrade.kvctl("put native early");
@@ -46,58 +39,41 @@ impl Upgrade {
         upgrade
     }
 
-    fn spawn(&self, mut command: Command, line: &str) -> Process {
-        command.args(line.split_whitespace()).current_dir(self.cluster.dir());
-        command.env("TMPDIR", self.cluster.dir()).env("KVCTL_ENDPOINTS", self.cluster.addresses().join(","));
-        Process::start(command)
-    }
-
-    #[track_caller]
-    fn output_of(&self, mut process: Process) -> String {
-        let exit = self.runtime.block_on(process.wait_for_exit());
-        assert_eq!(exit.code, Some(0), "{}", exit.output);
-        exit.output
-    }
-
     #[track_caller]
     fn kvctl(&self, line: &str) -> String {
-        self.output_of(self.spawn(Command::new(current_kvctl()), &format!("--timeout 30s {line}")))
+        self.site.kvctl(line, 0, "")
     }
 
     fn start_archiver(&mut self, kvctl: PathBuf) {
-        let line = "archive run archive --all-keyspaces --interval 200ms";
-        self.archiver = Some(self.spawn(Command::new(kvctl), line));
+        let mut command = self.site.cluster.tool(kvctl);
+        command.args("archive run archive --all-keyspaces --interval 200ms".split(' '));
+        command.env("KVCTL_ENDPOINTS", self.site.cluster.addresses().join(","));
+        self.archiver = Some(Process::start(command));
     }
 
     fn stop_archiver(&mut self) {
-        let archiver = self.archiver.take().expect("the archiver runs");
+        let mut archiver = self.archiver.take().expect("the archiver runs");
         archiver.signal("TERM");
-        println!("{}", self.output_of(archiver));
-    }
-
-    fn keyspace(&self, name: &str) -> Keyspace {
-        let _context = self.runtime.enter();
-        let options = Options { timeout: WAIT_MAX, ..Options::default() };
-        let security = Security::default().with_keyspace(name);
-        Clerk::connect_secure(self.cluster.addresses(), options, security).expect("endpoints").keyspace()
+        println!("{}", assert_exit(self.site.runtime.block_on(archiver.wait_for_exit()), 0, ""));
     }
 
     fn state(&self, name: &str) -> State {
-        let answer = self.runtime.block_on(self.keyspace(name).range(prefix("key/"))).expect("a Range");
+        let answer =
+            self.site.runtime.block_on(self.site.keyspace(name).range(prefix("key/"))).expect("a Range");
         (answer.header.expect("a header").revision, answer.kvs)
     }
 
     fn write(&self) {
         for name in KEYSPACES {
-            let (keys, key) = (self.keyspace(name), format!("key/{}", self.points.len()));
-            self.runtime.block_on(wait_until("a put", async || keys.put_with(put(&key, name)).await.is_ok()));
+            let (keys, key) = (self.site.keyspace(name), format!("key/{}", self.points.len()));
+            self.site.runtime.block_on(wait_until("a put", async || keys.put_with(put(&key, name)).await));
         }
     }
 
     /// The rows of `archive list`, which fails before the first snapshot.
     async fn rows(&self) -> Vec<Value> {
-        let mut list = self.spawn(Command::new(current_kvctl()), "archive list archive --output json");
-        list.wait_for_exit().await.output.lines().flat_map(serde_json::from_str).collect()
+        let list = self.site.cluster.kvctl("archive list archive --output json").await;
+        list.output.lines().flat_map(serde_json::from_str).collect()
     }
 
     /// Writes, and waits until the only span of each keyspace has the write.
@@ -105,22 +81,24 @@ impl Upgrade {
         self.write();
         let states = KEYSPACES.map(|name| self.state(name));
         for (name, (revision, _)) in KEYSPACES.into_iter().zip(&states) {
-            self.runtime.block_on(wait_until(&format!("{name} is archived up to {revision}"), async || {
+            let rows = async || {
                 let mut rows = self.rows().await;
                 rows.retain(|row| row["keyspace"] == name);
                 assert!(rows.len() <= 1, "a gap or a second timeline: {rows:?}");
-                rows.iter()
-                    .any(|row| row["kind"] == "span" && row["last_revision"].as_i64() >= Some(*revision))
-            }));
+                let covers =
+                    |row: &Value| row["kind"] == "span" && row["last_revision"].as_i64() >= Some(*revision);
+                observe(rows, |rows| rows.iter().any(covers))
+            };
+            self.site.runtime.block_on(wait_until(&format!("{name} is archived up to {revision}"), rows));
         }
         self.points.push(states);
     }
 
     fn upgrade_nodes(&mut self) {
         for id in 1..=3 {
-            self.runtime.block_on(self.cluster.terminate(id)).assert_prints(&[]);
+            self.site.runtime.block_on(self.site.cluster.terminate(id)).assert_prints(&[]);
             self.write();
-            self.runtime.block_on(self.cluster.start_all());
+            self.site.runtime.block_on(self.site.cluster.start_all());
             self.add_point();
         }
     }
@@ -128,25 +106,19 @@ impl Upgrade {
     fn upgrade_archiver(&mut self) {
         self.stop_archiver();
         self.write();
-        self.start_archiver(current_kvctl());
+        self.start_archiver(KVCTL.into());
         self.add_point();
-    }
-
-    fn spawn_restore(&self, id: u32, flags: &str) -> Process {
-        let node = self.cluster.command(id);
-        let mut command = Command::new(node.get_program());
-        command.arg("restore").args(node.get_args());
-        self.spawn(command, &format!("--from archive {flags}"))
     }
 
     fn destroy_and_restore_nodes(&mut self) {
         self.stop_archiver();
         self.kvctl("archive verify archive");
-        (1..=3).for_each(|id| self.cluster.wipe(id));
+        (1..=3).for_each(|id| self.site.cluster.wipe(id));
         for id in 1..=3 {
-            println!("{}", self.output_of(self.spawn_restore(id, "")));
+            let restore = self.site.cluster.restore_command(id, "--from archive");
+            println!("{}", assert_exit(self.site.exit_of(restore), 0, ""));
         }
-        self.runtime.block_on(self.cluster.start_all());
+        self.site.runtime.block_on(self.site.cluster.start_all());
     }
 
     /// The cluster has the newest point, and the archive restores each earlier one.
@@ -164,8 +136,8 @@ impl Upgrade {
     }
 
     fn assert_restores_everything(&mut self) {
-        self.runtime.block_on(wait_until("the archive has the native keys", async || {
-            self.rows().await.iter().any(|row| row["native_keys"].is_string())
+        self.site.runtime.block_on(wait_until("the archive has the native keys", async || {
+            observe(self.rows().await, |rows| rows.iter().any(|row| row["native_keys"].is_string()))
         }));
         self.add_point();
         self.destroy_and_restore_nodes();

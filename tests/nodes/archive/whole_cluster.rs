@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::site::{Site, assert_has, cluster_id};
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, free_port};
 
 const ALL: &str = "--all-keyspaces";

@@ -3,13 +3,13 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use distribkv_archive::name::Mark;
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
+use crate::processes::wait::{WAIT, observe};
 use crate::processes::web::{sum, wait_for};
-use crate::processes::{Node, WAIT_MAX, free_port};
+use crate::processes::{Node, free_port};
 
 #[test]
 fn sigterm_stores_all_writes_and_a_compaction_up_to_them_is_no_gap() {
@@ -120,11 +120,9 @@ fn retention_keeps_the_last_snapshot_and_all_after_it() {
     source.stop(writer);
     let writer = source.writer(&format!("{QUICK} --retention 1s --snapshot-now"), SNAPSHOT);
     let newest = source.write(5);
-    let started = Instant::now();
-    while source.archived().0.events.keys().any(|it| it.last <= expired) {
-        assert!(started.elapsed() < WAIT_MAX, "nothing expires: {:?}", writer.output_lines());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    WAIT.block_until("old events expire", || {
+        observe(writer.output(), |_| source.archived().0.events.keys().all(|it| it.last > expired))
+    });
     source.stop(writer);
     source.kvctl("archive verify archive", 0, "1 snapshots");
     source.restore(&format!("--to-revision {expired}"), 2, "before the oldest point");
@@ -140,7 +138,7 @@ fn the_metrics_show_a_gap_and_the_age_during_an_outage() {
     source.compact();
     let address = format!("127.0.0.1:{}", free_port());
     let process = Some(source.writer(&format!("{QUICK} --listen-metrics {address}"), SNAPSHOT));
-    let writer = Node { id: 0, address, data_dir: source.path("archive"), process };
+    let writer = Node { address, process, ..Node::default() };
     let expect = |source: &Source, name: &str, holds: fn(f64) -> bool| {
         let is_expected = |scrape: &str| holds(sum(scrape, &format!("distribkv_archive_{name}")));
         source.runtime.block_on(wait_for(&writer, "/metrics", 200, is_expected));

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tonic::metadata::MetadataMap;
@@ -17,6 +17,7 @@ use super::generator::{Generator, Operation};
 use super::normalize;
 use super::servers::Servers;
 use crate::processes::WAIT_MAX;
+use crate::processes::wait::{OFTEN, observe};
 
 /// A memtable that fills every few hundred operations, so that reads combine it with tables.
 const SMALL_MEMTABLE: &str = "snapshot_bytes_max = 262144\nblock_cache_bytes = 1048576\n";
@@ -187,14 +188,8 @@ impl Run {
 
 /// Repeats a request that distribKV refuses without effect, because the merge of the small memtable lags.
 async fn ask_until_admitted(channel: &Channel, method: &str, request: &Value) -> Value {
-    let started = Instant::now();
-    loop {
-        let answer = ask(channel, method, request.clone()).await;
-        if answer["text"] != "etcdserver: too many requests" || started.elapsed() > WAIT_MAX {
-            return answer;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_admitted = |answer: &Value| answer["text"] != "etcdserver: too many requests";
+    OFTEN.until(method, async || observe(ask(channel, method, request.clone()).await, is_admitted)).await
 }
 
 fn number_from_environment(name: &str) -> Option<u64> {

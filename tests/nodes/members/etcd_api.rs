@@ -5,9 +5,9 @@ use pb::cluster_client::ClusterClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::fleet::Fleet;
-use crate::processes::etcd::{self, assert_fails, wait_until};
-use crate::processes::free_port;
+use crate::processes::etcd::{self, assert_fails};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, free_port};
 
 async fn list(client: &mut ClusterClient<Channel>) -> Vec<pb::Member> {
     client
@@ -24,12 +24,12 @@ fn add(url: &str, is_learner: bool) -> pb::MemberAddRequest {
 
 #[tokio::test]
 async fn kubeadm_joins_a_node_and_resets_the_first_one() {
-    let mut fleet = Fleet::plain(1).await;
-    let mut first = ClusterClient::new(fleet.cluster.node(1).channel());
-    etcd::kv(fleet.cluster.node(1)).put(etcd::put("key", "value")).await.expect("written");
-    let id = fleet.prepare();
+    let mut cluster = Cluster::elastic(1).await;
+    let mut first = ClusterClient::new(cluster.node(1).channel());
+    etcd::kv(cluster.node(1)).put(etcd::put("key", "value")).await.expect("written");
+    let id = cluster.prepare();
     let (client_url, peer_url) =
-        (format!("http://{}", fleet.address(id)), format!("http://127.0.0.2:{}", free_port()));
+        (format!("http://{}", cluster.address(id)), format!("http://127.0.0.2:{}", free_port()));
     let added = first.member_add(add(&peer_url, true)).await.expect("added").into_inner();
     let unstarted =
         pb::Member { id: 2, peer_ur_ls: vec![peer_url.clone()], is_learner: true, ..Default::default() };
@@ -53,16 +53,20 @@ async fn kubeadm_joins_a_node_and_resets_the_first_one() {
          --listen-peer-urls {peer_url} --initial-advertise-peer-urls {peer_url} --initial-cluster \
          second={peer_url}"
     );
-    fleet
-        .flags
-        .insert(id, format!("{urls},node-1=http://{} --initial-cluster-state existing", fleet.address(1)));
-    fleet.start(id, "");
-    wait_until("the member has a name", async || list(&mut first).await[1].name == "second").await;
-    fleet.ready(id).await;
-    fleet.members("--wait").await;
-    assert!(etcd::status(fleet.cluster.node(id)).await.is_learner);
-    wait_until("the promotion", async || first.member_promote(promote(2)).await.is_ok()).await;
-    let mut second = ClusterClient::new(fleet.cluster.node(id).channel());
+    cluster.set_membership(
+        id,
+        format!("{urls},node-1=http://{} --initial-cluster-state existing", cluster.address(1)),
+    );
+    cluster.start(id);
+    wait_until("the member has a name", async || {
+        observe(list(&mut first).await, |it| it[1].name == "second")
+    })
+    .await;
+    cluster.wait_until_ready(id).await;
+    cluster.members("--wait").await;
+    assert!(etcd::status(cluster.node(id)).await.is_learner);
+    wait_until("the promotion", async || first.member_promote(promote(2)).await).await;
+    let mut second = ClusterClient::new(cluster.node(id).channel());
     let voter =
         pb::Member { name: "second".into(), client_ur_ls: vec![client_url], is_learner: false, ..unstarted };
     assert_eq!(list(&mut second).await[1], voter);
@@ -72,18 +76,14 @@ async fn kubeadm_joins_a_node_and_resets_the_first_one() {
         first.member_remove(remove(1)).await.expect("removed").get_ref().members,
         std::slice::from_ref(&voter)
     );
-    fleet.cluster.wipe(1);
+    cluster.wipe(1);
     // After an upgrade, the manifest lists only the node itself.
-    fleet.cluster.kill(id);
-    fleet.flags.insert(id, urls);
-    fleet.start(id, "");
-    fleet.ready(id).await;
-    let mut second = ClusterClient::new(fleet.cluster.node(id).channel());
+    cluster.kill(id);
+    cluster.set_membership(id, urls);
+    cluster.start_ready(&[id]).await;
+    let mut second = ClusterClient::new(cluster.node(id).channel());
     assert_eq!(list(&mut second).await, [voter]);
-    assert_eq!(
-        etcd::kv(fleet.cluster.node(id)).range(etcd::get("key")).await.expect("read").get_ref().count,
-        1
-    );
+    assert_eq!(etcd::kv(cluster.node(id)).range(etcd::get("key")).await.expect("read").get_ref().count, 1);
     assert_fails(second.member_remove(remove(1)).await, Code::NotFound, "member not found");
     let update = pb::MemberUpdateRequest { id: 2, peer_ur_ls: vec!["http://127.0.0.9:1".into()] };
     let updated = second.member_update(update.clone()).await.expect("updated").into_inner();

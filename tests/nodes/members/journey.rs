@@ -6,8 +6,8 @@ use std::time::Duration;
 use distribkv::client::{Credentials, Error};
 use tokio::task::LocalSet;
 
-use super::fleet::Fleet;
 use super::keyspace_load::KeyspaceLoad;
+use crate::processes::Cluster;
 use crate::processes::load::Load;
 
 /// The nodes that come (positive) and go (negative), each with the node to kill meanwhile.
@@ -24,58 +24,57 @@ async fn a_kill_at_each_step_loses_nothing() {
 }
 
 async fn journey(kills: bool) {
-    let mut fleet = Fleet::secure().await;
+    let mut cluster = Cluster::elastic_with_tls(1, &[]).await;
     let root = || Some(Credentials::new("root", "secret"));
-    let native = Load::with_clerk(fleet.clerk(1, root()), 2);
-    let keyspace = KeyspaceLoad::start(fleet.clerk(1, root()).keyspace()).await;
+    let native = Load::with_clerk(cluster.clerk(1, root()), 2);
+    let keyspace = KeyspaceLoad::start(cluster.clerk(1, root()).keyspace()).await;
     for (step, victim) in STEPS {
         native.wait_for_writes(40).await;
         let (id, victim) = (step.unsigned_abs(), kills.then_some(victim));
         if step > 0 {
-            grow(&mut fleet, victim).await;
-            let anonymous = fleet.clerk(id, None).put("key", "value").await;
+            grow(&mut cluster, victim).await;
+            let anonymous = cluster.clerk(id, None).put("key", "value").await;
             assert!(matches!(anonymous, Err(Error::ChangeRequest { .. })), "node {id}: {anonymous:?}");
         } else {
-            shrink(&mut fleet, id, victim).await;
+            shrink(&mut cluster, id, victim).await;
         }
     }
-    assert_eq!(fleet.members("").await, ["5 voter"]);
+    assert_eq!(cluster.members("").await, ["5 voter"]);
     native.wait_for_writes(40).await;
     let pauses = (native.longest_pause(), keyspace.stop_and_check().await);
     let tally = native.stop_and_check().await;
     println!("kills: {kills}; the longest pauses of native writes and of etcd's: {pauses:?}; {tally:?}");
-    fleet.cluster.kill(5);
-    fleet.cluster.verify(5).assert_prints(&["clean"]);
-    fleet.start(5, "");
-    fleet.ready(5).await;
-    fleet.kvctl("get create/0/0").await.assert_prints(&["create/0/0"]);
+    cluster.kill(5);
+    cluster.verify(5).assert_prints(&["clean"]);
+    cluster.start_ready(&[5]).await;
+    cluster.kvctl("get create/0/0").await.assert_prints(&["create/0/0"]);
 }
 
-async fn grow(fleet: &mut Fleet, victim: Option<u32>) {
-    let id = fleet.prepare();
-    fleet
-        .kvctl(&format!("member add n{id} --peer-urls https://{}", fleet.address(id)))
+async fn grow(cluster: &mut Cluster, victim: Option<u32>) {
+    let id = cluster.prepare();
+    cluster
+        .kvctl(&format!("member add n{id} --peer-urls https://{}", cluster.address(id)))
         .await
         .assert_prints(&[]);
-    fleet.start(id, "");
-    kill_after(fleet, id, "member changed", victim).await;
-    assert!(fleet.members("--wait").await.contains(&format!("{id} voter")));
+    cluster.start(id);
+    kill_after(cluster, id, "member changed", victim).await;
+    assert!(cluster.members("--wait").await.contains(&format!("{id} voter")));
 }
 
-async fn shrink(fleet: &mut Fleet, id: u32, victim: Option<u32>) {
-    let mut removal = fleet.start_kvctl(&format!("member remove {id}"));
+async fn shrink(cluster: &mut Cluster, id: u32, victim: Option<u32>) {
+    let mut removal = cluster.start_kvctl(&format!("member remove {id}"));
     kill_after(
-        fleet,
+        cluster,
         5,
-        &format!("node={id} name=\"{}\" address=\"{}\" state=\"leaving\"", name_of(id), fleet.address(id)),
+        &format!("node={id} name=\"{}\" address=\"{}\" state=\"leaving\"", name_of(id), cluster.address(id)),
         victim,
     )
     .await;
     let removed = removal.wait_for_exit().await;
     // A kill may have taken the answer.
     assert!(removed.code == Some(0) || (victim.is_some() && removed.code == Some(4)), "{removed:?}");
-    assert!(!fleet.members("--wait").await.iter().any(|member| member.starts_with(&format!("{id} "))));
-    fleet.exit(id).await.assert_prints(&["was removed from its cluster"]);
+    assert!(!cluster.members("--wait").await.iter().any(|member| member.starts_with(&format!("{id} "))));
+    cluster.exit_of(id).await.assert_prints(&["was removed from its cluster"]);
 }
 
 fn name_of(id: u32) -> String {
@@ -83,10 +82,10 @@ fn name_of(id: u32) -> String {
 }
 
 /// Kills and restarts the victim as soon as a node has printed a line.
-async fn kill_after(fleet: &mut Fleet, witness: u32, line: &str, victim: Option<u32>) {
+async fn kill_after(cluster: &mut Cluster, witness: u32, line: &str, victim: Option<u32>) {
     let Some(victim) = victim else { return };
-    fleet.cluster.node(witness).process().wait_for_line(line).await;
-    fleet.cluster.kill(victim);
+    cluster.node(witness).process().wait_for_line(line).await;
+    cluster.kill(victim);
     tokio::time::sleep(Duration::from_millis(200)).await;
-    fleet.start(victim, "");
+    cluster.start(victim);
 }

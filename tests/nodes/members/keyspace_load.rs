@@ -13,6 +13,7 @@ use distribkv::wire::etcdserverpb as pb;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::processes::etcd;
+use crate::processes::wait::wait_until;
 
 const LEASE_SECONDS: i64 = 8;
 
@@ -58,7 +59,7 @@ impl KeyspaceLoad {
             self.keyspace.put("load/last", "").await.expect("written").header.expect("a header").revision;
         let has_last =
             async || self.watcher.is_finished() || self.events.borrow().last().is_some_and(|it| it.1 == last);
-        etcd::wait_until("the last event", has_last).await;
+        wait_until("the last event", has_last).await;
         self.watcher.abort();
         let events = self.events.take();
         assert!(events.windows(2).all(|pair| pair[0].1 + 1 == pair[1].1), "an event is missing or repeated");

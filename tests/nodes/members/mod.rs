@@ -1,9 +1,9 @@
 //! Changes of members with real processes.
 
 mod commands;
+mod elastic;
 mod etcd_api;
 mod first_starts;
-pub mod fleet;
 mod health;
 mod journey;
 pub mod keyspace_load;

@@ -5,12 +5,13 @@
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use distribkv::tls::{Authority, Subject};
+use distribkv::tls::Subject;
 
 use crate::processes::skip::works_or_skip;
-use crate::processes::{Cluster, Process, WAIT_MAX, die_with_parent_flag, sample};
+use crate::processes::wait::{OFTEN, WAIT};
+use crate::processes::{Cluster, KVSERVER, Process, QUICK_FLAGS, die_with_parent_flag, sample};
 
 const FORMER: &str = "127.0.0.13";
 const SOURCE: &str = "127.0.0.1";
@@ -29,12 +30,10 @@ impl Named {
         let cluster = Cluster::new(3, &[]);
         let port = |address: String| address.rsplit_once(':').expect("it has a port").1.to_owned();
         let mut named = Self { ports: cluster.addresses().into_iter().map(port).collect(), cluster };
-        let (ca, dir) = (Authority::new("ca").expect("a CA"), named.cluster.dir().to_owned());
-        fs::write(dir.join("ca.crt"), ca.pem()).expect("writable");
-        fs::write(dir.join("nsswitch.conf"), "hosts: files\n").expect("writable");
+        fs::write(named.cluster.dir().join("nsswitch.conf"), "hosts: files\n").expect("writable");
         for id in 1..=3 {
-            let issued = ca.issue(Subject { name: "node", hosts: &[&format!("kv{id}.test")], days: 1 });
-            issued.and_then(|issued| issued.write(&dir, &format!("n{id}"))).expect("writable");
+            let host = format!("kv{id}.test");
+            named.cluster.issue(&format!("n{id}"), Subject { name: "node", hosts: &[&host], days: 1 });
             named.resolve(id, Some(FORMER));
             named.launch(id);
         }
@@ -58,17 +57,16 @@ impl Named {
         format!("{ip}:{}", self.ports[2])
     }
 
-    fn run(&self, hosts: u32, flags: &str) -> Process {
+    fn command(&self, hosts: u32, flags: &str) -> Command {
         let script = format!(
             "mount --bind hosts-{hosts} /etc/hosts && mount --bind nsswitch.conf /etc/nsswitch.conf && \
              exec \"$0\" {} --profile dev --cores 2 --shards 2 {} {flags}",
             die_with_parent_flag(),
-            super::fleet::QUICK,
+            QUICK_FLAGS.join(" "),
         );
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_kvserver")]);
-        command.current_dir(self.cluster.dir());
-        Process::start(command)
+        let mut command = self.cluster.tool("unshare");
+        command.args(["--mount", "sh", "-c", &script, KVSERVER]);
+        command
     }
 
     fn launch(&mut self, id: u32) {
@@ -76,23 +74,22 @@ impl Named {
         let tls =
             format!("--peer-cert-file n{id}.crt --peer-key-file n{id}.key --peer-trusted-ca-file ca.crt");
         let flags = format!("--id {id} --data-dir node-{id} --peers {} {tls}", peers.join(","));
-        self.cluster.nodes[id as usize - 1].process = Some(self.run(id, &flags));
+        self.cluster.launch(id, self.command(id, &flags));
     }
 
     /// Starts a node of another cluster, with the port of node 3.
     async fn stranger_at(&self, ip: &str) -> Process {
-        let stranger = self.run(1, &format!("--id 1 --data-dir stranger --peers {}", self.third_at(ip)));
+        let flags = format!("--id 1 --data-dir stranger --peers {}", self.third_at(ip));
+        let stranger = Process::start(self.command(1, &flags));
         stranger.wait_for_line("kvserver ready:").await;
         stranger
     }
 
     /// Waits until a node is ready and executes a write.
     async fn write_at(&self, id: u32) {
-        let (node, began) = (self.cluster.node(id), Instant::now());
+        let node = self.cluster.node(id);
         node.process().wait_for_line("kvserver ready:").await;
-        while let Err(status) = sample::put(node, "key", "value", 0).await {
-            assert!(began.elapsed() < WAIT_MAX, "node {id}: {status:?}");
-        }
+        OFTEN.until(&format!("node {id} writes"), async || sample::put(node, "key", "value", 0).await).await;
     }
 
     /// Starts node 3 at [`SOURCE`]. The quorum then needs it, while node 2 restarts.
@@ -114,11 +111,7 @@ fn black_hole(address: &str) -> (TcpListener, Vec<TcpStream>) {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("a TCP socket");
     // The listener of a killed process outlives it by some milliseconds.
-    let began = Instant::now();
-    while let Err(error) = socket.bind(address) {
-        assert!(began.elapsed() < WAIT_MAX, "{address}: {error}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    WAIT.block_until(&format!("{address} is free"), || socket.bind(address));
     let listener = socket.listen(1).and_then(|it| it.into_std()).expect("it is bound");
     let connect = |_| TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok();
     (listener, (0..10).map_while(connect).collect())
@@ -162,7 +155,7 @@ async fn a_stranger_at_the_source_is_neither_linked_nor_reported() {
     (1..=2).for_each(|id| named.resolve(id, Some(NEW)));
     named.write_at(3).await;
     for id in 1..=2 {
-        let log = named.cluster.node(id).process().output_lines().join("\n");
+        let log = named.cluster.node(id).process().output();
         assert!(!log.contains("ERROR") && !log.contains("is slow peer=3"), "{log}");
     }
 }

@@ -19,13 +19,12 @@ use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::new_dir;
 use super::skip::or_skip;
-use super::{WAIT_MAX, new_dir};
+use super::wait::OFTEN;
 
 /// Sizes of the disk and of the backing file system. Both files are sparse.
 const DISK_BYTES: u64 = 768 << 20;
@@ -170,15 +169,10 @@ impl Drop for Disk {
 
 /// Unmounts a file system. It retries, because the last writes of a killed process may still be in progress.
 pub(super) fn unmount(at: &Path) -> Result<(), String> {
-    let started = Instant::now();
-    let is_mounted = || run("mountpoint", &[Path::new("-q"), at]).is_ok();
-    while is_mounted() {
-        if let Err(why) = run("umount", &[at])
-            && started.elapsed() > WAIT_MAX
-        {
-            return Err(why);
+    OFTEN.try_block(|| {
+        while run("mountpoint", &[Path::new("-q"), at]).is_ok() {
+            run("umount", &[at])?;
         }
-        thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
+        Ok(())
+    })
 }

@@ -1,7 +1,7 @@
 //! Clients and requests of the etcd API.
 
-use std::time::Instant;
-
+use distribkv::client::keyspace::Keyspace;
+use distribkv::client::{Clerk, Options, Security};
 use distribkv::wire::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -9,7 +9,8 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Cluster, Node, POLL_INTERVAL, WAIT_MAX};
+use super::wait::OFTEN;
+use super::{Cluster, Node, WAIT_MAX};
 
 /// A client of `etcdserverpb.KV` that accepts answers of any size.
 pub fn kv(node: &Node) -> KvClient<Channel> {
@@ -26,6 +27,13 @@ pub fn maintenance(node: &Node) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(node.channel())
 }
 
+/// A client of a keyspace that retries for as long as a test waits.
+pub fn keyspace(endpoints: impl IntoIterator<Item = impl Into<String>>, name: &str) -> Keyspace {
+    let options = Options { timeout: WAIT_MAX, ..Options::default() };
+    let clerk = Clerk::connect_secure(endpoints, options, Security::default().with_keyspace(name));
+    clerk.expect("valid endpoints").keyspace()
+}
+
 /// The status of a node's replica.
 pub async fn status(node: &Node) -> pb::StatusResponse {
     maintenance(node).status(pb::StatusRequest {}).await.expect("the node answers").into_inner()
@@ -33,25 +41,17 @@ pub async fn status(node: &Node) -> pb::StatusResponse {
 
 /// Waits until a running node leads the keyspace, and returns its id.
 pub async fn leader(cluster: &Cluster) -> u32 {
-    let started = Instant::now();
-    loop {
+    let find = async || {
+        let mut leaders = Vec::new();
         for node in cluster.nodes.iter().filter(|node| node.process.is_some()) {
-            if status(node).await.leader == u64::from(node.id) {
-                return node.id;
+            match status(node).await.leader {
+                leader if leader == u64::from(node.id) => return Ok(node.id),
+                leader => leaders.push(leader),
             }
         }
-        assert!(started.elapsed() < WAIT_MAX, "the keyspace has no leader");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Waits until a condition holds.
-pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !holds().await {
-        assert!(started.elapsed() < WAIT_MAX, "timeout: {what}");
-        tokio::time::sleep(POLL_INTERVAL * 10).await;
-    }
+        Err(leaders)
+    };
+    OFTEN.until("the keyspace has a leader", find).await
 }
 
 /// A Put without a lease.

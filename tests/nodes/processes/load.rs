@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use distribkv::client::{Clerk, Error};
 
+use super::wait::{OFTEN, observe};
 use super::{SHARDS, key_of};
 
 /// The pause of a writer between two rounds. It bounds the number of keys that the check has to read.
@@ -96,15 +97,8 @@ impl Load {
 
     /// Waits until this many further writes are acknowledged.
     pub async fn wait_for_writes(&self, more: usize) {
-        let (before, started) = (self.tally().acknowledged, std::time::Instant::now());
-        while self.tally().acknowledged < before + more {
-            assert!(
-                started.elapsed() < super::WAIT_MAX,
-                "no further writes are acknowledged: {:?}",
-                self.tally()
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let wanted = self.tally().acknowledged + more;
+        OFTEN.until("further writes", async || observe(self.tally(), |it| it.acknowledged >= wanted)).await;
     }
 
     /// Stops the writers, and asserts that the data matches the reported outcomes.

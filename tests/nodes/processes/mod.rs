@@ -1,5 +1,6 @@
 //! A cluster of real `kvserver` processes on the loopback interface, for tests that call it as clients do and
-//! kill its nodes.
+//! kill its nodes. [`Cluster`] starts, awaits and stops the nodes of all tests. Topics extend it with further
+//! methods, and [`wait`] has the only polling loop.
 //!
 //! Invariants:
 //! - A process is killed when its value is dropped, and when the thread that started it ends.
@@ -17,11 +18,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use distribkv::ids::ShardId;
 use distribkv::route::place::GROUP_NAMES;
 use distribkv::route::slot::shard_of_key;
+use distribkv::tls::Authority;
 use distribkv::wire::health::health_client::HealthClient;
 use distribkv::wire::v1;
 use prost::Message as _;
@@ -34,27 +36,31 @@ use v1::maintenance_client::MaintenanceClient;
 use v1::session_client::SessionClient;
 
 use self::permit::ClusterPermit;
+pub use self::wait::WAIT_MAX;
+use self::wait::{OFTEN, observe, wait_until};
 
 pub mod cgroup;
 pub mod disk;
 pub mod etcd;
+pub mod kvctl;
 pub mod load;
 pub mod permit;
 pub mod sample;
 pub mod skip;
 pub mod small_disk;
 pub mod stored;
+pub mod wait;
 pub mod web;
 pub mod tools;
 
-/// The timeout for every expected event.
-pub const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The interval between two checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub const KVSERVER: &str = env!("CARGO_BIN_EXE_kvserver");
+pub const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
 /// The number of shards of every cluster.
 pub const SHARDS: u32 = 8;
 /// The election timeout of [`Cluster::quick`].
 pub const QUICK_ELECTION: Duration = Duration::from_millis(300);
+/// The flags for that timeout.
+pub const QUICK_FLAGS: [&str; 4] = ["--election-timeout-ms", "300", "--heartbeat-ms", "30"];
 
 /// Settings of a node whose files are small, so that a small disk holds many of them.
 pub const SMALL_FILES: &str = "[node]
@@ -154,6 +160,11 @@ impl Process {
         Self { child, lines, readers }
     }
 
+    /// Runs a command until it exits.
+    pub async fn run(command: Command) -> Exit {
+        Self::start(command).wait_for_exit().await
+    }
+
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -163,39 +174,25 @@ impl Process {
         self.lines.lock().expect("no holder panics").clone()
     }
 
+    /// The lines printed so far, as one text.
+    pub fn output(&self) -> String {
+        self.lines.lock().expect("no holder panics").join("\n")
+    }
+
     /// Waits until the process prints a line that contains `part`, and returns the line.
     pub async fn wait_for_line(&self, part: &str) -> String {
-        let started = Instant::now();
-        loop {
-            if let Some(line) = self.output_lines().into_iter().find(|line| line.contains(part)) {
-                return line;
-            }
-            let is_late = started.elapsed() > WAIT_MAX;
-            assert!(
-                !is_late,
-                "process {} does not print {part:?}:\n{}",
-                self.id(),
-                self.output_lines().join("\n")
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let find = async || {
+            self.output_lines().into_iter().find(|line| line.contains(part)).ok_or_else(|| self.output())
+        };
+        OFTEN.until(&format!("process {} prints {part:?}", self.id()), find).await
     }
 
     /// Sends a signal by name, such as `TERM`. After `STOP` it returns when all threads have stopped.
     pub fn signal(&self, name: &str) {
         send_signal(self.id(), name);
         if name == "STOP" {
-            self.wait_until_stopped();
-        }
-    }
-
-    /// Waits for `SIGSTOP` to take effect. A thread stops when it is next scheduled, not when the signal is
-    /// sent; on a busy machine it may answer a few messages before that.
-    fn wait_until_stopped(&self) {
-        let started = Instant::now();
-        while !self.is_stopped() {
-            assert!(started.elapsed() < WAIT_MAX, "process {} does not stop", self.id());
-            thread::sleep(Duration::from_millis(1));
+            // A thread stops when it is next scheduled. On a busy machine it may answer some messages first.
+            OFTEN.every_ms(1).block_until(&format!("process {} stops", self.id()), || self.is_stopped());
         }
     }
 
@@ -216,18 +213,14 @@ impl Process {
 
     /// Waits for the process to exit.
     pub async fn wait_for_exit(&mut self) -> Exit {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().expect("it is a child process") {
-                for reader in self.readers.drain(..) {
-                    reader.join().expect("the reader does not panic");
-                }
-                return Exit { code: status.code(), status, output: self.output_lines().join("\n") };
-            }
-            let is_late = started.elapsed() > WAIT_MAX;
-            assert!(!is_late, "process {} does not exit:\n{}", self.id(), self.output_lines().join("\n"));
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let what = format!("process {} exits", self.id());
+        let status =
+            async || self.child.try_wait().expect("it is a child process").ok_or_else(|| self.output());
+        let status = OFTEN.until(&what, status).await;
+        for reader in self.readers.drain(..) {
+            reader.join().expect("the reader does not panic");
         }
+        Exit { code: status.code(), status, output: self.output() }
     }
 
     /// Kills the process as `kill -9` does.
@@ -253,6 +246,7 @@ fn listen(output: Box<dyn Read + Send>, lines: Arc<Mutex<Vec<String>>>) -> threa
 }
 
 /// One node of a cluster, running or stopped.
+#[derive(Default)]
 pub struct Node {
     /// The node id, starting at 1.
     pub id: u32,
@@ -262,6 +256,10 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// The process, if the node runs.
     pub process: Option<Process>,
+    /// Replaces `--id` and `--peers` if the members change. Such a node is an endpoint only while it runs.
+    pub membership: Option<String>,
+    /// Further flags of this node.
+    pub flags: String,
 }
 
 impl Node {
@@ -302,11 +300,20 @@ impl Node {
     }
 }
 
-/// A cluster of processes in its own directory.
+/// A cluster of processes that run in its own directory.
 pub struct Cluster {
     /// The nodes in the order of their ids.
     pub nodes: Vec<Node>,
-    flags: Vec<String>,
+    /// The program for later starts.
+    pub kvserver: PathBuf,
+    /// The flags of all nodes.
+    pub flags: Vec<String>,
+    /// The flags of every kvctl command, apart from the endpoints.
+    pub kvctl_flags: String,
+    /// Further variables of kvctl and of restores.
+    pub variables: Vec<(String, String)>,
+    /// The issuer of its certificates, once it has one.
+    pub ca: Option<Authority>,
     dir: TempDir,
     _permit: ClusterPermit,
 }
@@ -314,17 +321,25 @@ pub struct Cluster {
 impl Cluster {
     /// A stopped cluster with the `dev` profile and these flags.
     pub fn new(nodes: u32, flags: &[&str]) -> Self {
-        let permit = ClusterPermit::wait(nodes);
-        let dir = new_dir();
-        let node = |id| Node {
-            id,
-            address: format!("127.0.0.1:{}", free_port()),
-            data_dir: dir.path().join(format!("node-{id}")),
-            process: None,
+        let mut cluster = Self {
+            _permit: ClusterPermit::wait(nodes),
+            nodes: Vec::new(),
+            kvserver: KVSERVER.into(),
+            flags: flags.iter().map(ToString::to_string).collect(),
+            kvctl_flags: format!("--timeout {WAIT_MAX:?}"),
+            variables: Vec::new(),
+            ca: None,
+            dir: new_dir(),
         };
-        let nodes = (1..=nodes).map(node).collect();
-        let flags = flags.iter().map(ToString::to_string).collect();
-        Self { nodes, flags, dir, _permit: permit }
+        (0..nodes).for_each(|_| cluster.push_node("127.0.0.1"));
+        cluster
+    }
+
+    /// Appends a stopped node with a free port.
+    pub fn push_node(&mut self, host: &str) {
+        let (id, address) = (self.nodes.len() as u32 + 1, format!("{host}:{}", free_port()));
+        let data_dir = self.dir().join(format!("node-{id}"));
+        self.nodes.push(Node { id, address, data_dir, ..Node::default() });
     }
 
     /// A stopped cluster with a short election timeout and the smallest possible segments. `settings` are
@@ -343,8 +358,7 @@ impl Cluster {
 
     /// A stopped cluster with a short election timeout.
     pub fn new_quick(nodes: u32) -> Self {
-        let election = QUICK_ELECTION.as_millis().to_string();
-        Self::new(nodes, &["--election-timeout-ms", &election, "--heartbeat-ms", "30"])
+        Self::new(nodes, &QUICK_FLAGS)
     }
 
     /// A running cluster with a short election timeout.
@@ -369,6 +383,14 @@ impl Cluster {
         &self.nodes[id as usize - 1]
     }
 
+    pub fn node_mut(&mut self, id: u32) -> &mut Node {
+        &mut self.nodes[id as usize - 1]
+    }
+
+    pub fn address(&self, id: u32) -> &str {
+        &self.node(id).address
+    }
+
     /// The addresses of all nodes.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.address.clone()).collect()
@@ -376,18 +398,14 @@ impl Cluster {
 
     /// The command that runs a node, without `--data-dir`.
     pub fn bare_command(&self, id: u32) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
-        command.args([
-            &die_with_parent_flag(),
-            "--id",
-            &id.to_string(),
-            "--peers",
-            &self.addresses().join(","),
-        ]);
+        let (mut command, node) = (Command::new(&self.kvserver), self.node(id));
+        let founder = format!("--id {id} --peers {}", self.addresses().join(","));
+        command.current_dir(self.dir()).arg(die_with_parent_flag());
+        command.args(node.membership.as_ref().unwrap_or(&founder).split_whitespace());
         if !self.flags.iter().any(|flag| flag == "--profile") {
             command.args(["--profile", "dev"]);
         }
-        command.args(&self.flags);
+        command.args(&self.flags).args(node.flags.split_whitespace());
         command
     }
 
@@ -398,27 +416,56 @@ impl Cluster {
         command
     }
 
+    /// Runs a command as a node.
+    pub fn launch(&mut self, id: u32, command: Command) {
+        self.node_mut(id).process = Some(Process::start(command));
+    }
+
     /// Starts a stopped node.
     pub fn start(&mut self, id: u32) {
-        let command = self.command(id);
-        let node = &mut self.nodes[id as usize - 1];
-        assert!(node.process.is_none(), "node {id} is already running");
-        node.process = Some(Process::start(command));
+        self.start_with(id, "");
+    }
+
+    /// Starts a stopped node with further flags.
+    pub fn start_with(&mut self, id: u32, flags: &str) {
+        assert!(self.node(id).process.is_none(), "node {id} is already running");
+        let mut command = self.command(id);
+        command.args(flags.split_whitespace());
+        self.launch(id, command);
     }
 
     /// Waits until a node is ready.
     pub async fn wait_until_ready(&self, id: u32) {
-        let line = self.node(id).process().wait_for_line("kvserver ready:").await;
-        let nodes = self.nodes.len();
-        let address = &self.node(id).address;
-        assert_eq!(line, format!("kvserver ready: node {id} of {nodes}, listening on {address}"));
+        let Node { address, membership, .. } = self.node(id);
+        let (line, nodes) =
+            (self.node(id).process().wait_for_line("kvserver ready:").await, self.nodes.len());
+        if membership.is_none() {
+            assert_eq!(line, format!("kvserver ready: node {id} of {nodes}, listening on {address}"));
+        }
+    }
+
+    /// Starts some stopped nodes, and waits until all of them are ready.
+    pub async fn start_ready(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|id| self.start(*id));
+        for id in ids {
+            self.wait_until_ready(*id).await;
+        }
     }
 
     /// Starts every stopped node, and waits until all of them are ready.
     pub async fn start_all(&mut self) {
+        self.start_all_with(|_, _| ()).await;
+    }
+
+    /// Like [`Self::start_all`], with a change to the command of each node.
+    pub async fn start_all_with(&mut self, change: impl Fn(u32, &mut Command)) {
         let stopped: Vec<u32> =
             self.nodes.iter().filter(|node| node.process.is_none()).map(|node| node.id).collect();
-        stopped.iter().for_each(|id| self.start(*id));
+        for id in &stopped {
+            let mut command = self.command(*id);
+            change(*id, &mut command);
+            self.launch(*id, command);
+        }
         for id in stopped {
             self.wait_until_ready(id).await;
         }
@@ -426,48 +473,42 @@ impl Cluster {
 
     /// Kills a node as `kill -9` does.
     pub fn kill(&mut self, id: u32) {
-        let mut process = self.nodes[id as usize - 1].process.take().expect("the node runs");
-        process.kill();
+        self.node_mut(id).process.take().expect("the node runs").kill();
+    }
+
+    /// Waits until a node exits.
+    pub async fn exit_of(&mut self, id: u32) -> Exit {
+        self.node_mut(id).process.take().expect("the node runs").wait_for_exit().await
     }
 
     /// Sends SIGTERM to a node, and waits for it to exit.
     pub async fn terminate(&mut self, id: u32) -> Exit {
-        let mut process = self.nodes[id as usize - 1].process.take().expect("the node runs");
-        process.signal("TERM");
-        process.wait_for_exit().await
+        self.node(id).process().signal("TERM");
+        self.exit_of(id).await
     }
 
     /// The leader of each shard as known to one node. Waits until that node knows all of them.
     pub async fn leaders(&self, as_known_to: u32) -> Vec<u32> {
         let mut client = self.node(as_known_to).cluster();
-        let started = Instant::now();
-        loop {
+        let leaders = async || {
             let shards =
                 client.shards(v1::ShardsRequest {}).await.expect("the node answers").into_inner().shards;
-            let leaders: Vec<u32> = shards.iter().map(|shard| shard.leader).collect();
-            if leaders.iter().all(|leader| *leader != 0) {
-                return leaders;
-            }
-            assert!(
-                started.elapsed() < WAIT_MAX,
-                "node {as_known_to} does not know every leader: {shards:?}"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            observe(Vec::from_iter(shards.iter().map(|shard| shard.leader)), |leaders| !leaders.contains(&0))
+        };
+        OFTEN.until(&format!("node {as_known_to} knows every leader"), leaders).await
     }
 
     /// A shard that this node leads. If it leads none, leadership of shard 0 is transferred to it.
     pub async fn shard_led_by(&self, id: u32) -> u32 {
-        let started = Instant::now();
-        loop {
+        let find = async || {
             let leaders = self.leaders(id).await;
-            if let Some(shard) = (0..SHARDS).find(|shard| leaders[*shard as usize] == id) {
-                return shard;
-            }
             let move_one = v1::TransferLeadershipRequest { shard: 0, to: id };
-            let moved = self.node(id).maintenance().transfer_leadership(move_one).await;
-            assert!(started.elapsed() < WAIT_MAX, "node {id} leads no shard: {moved:?}");
-        }
+            match (0..SHARDS).find(|shard| leaders[*shard as usize] == id) {
+                Some(shard) => Ok(shard),
+                None => Err(self.node(id).maintenance().transfer_leadership(move_one).await),
+            }
+        };
+        OFTEN.until(&format!("node {id} leads a shard"), find).await
     }
 
     /// The number of recovering replicas that a node reports.
@@ -485,18 +526,18 @@ impl Cluster {
 
     /// Waits until no replica of a node is recovering.
     pub async fn wait_until_recovered(&self, id: u32) {
-        let started = Instant::now();
         let is_recovering = |it: &v1::ReplicaStatus| it.role() == v1::replica_status::Role::Recovering;
-        while self.recovering_replicas(id).await > 0 || self.groups(id).await.iter().any(is_recovering) {
-            let lines = self.node(id).process().output_lines().join("\n");
-            assert!(started.elapsed() < WAIT_MAX, "node {id} does not recover:\n{lines}");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let log = async || {
+            let is_done =
+                self.recovering_replicas(id).await == 0 && !self.groups(id).await.iter().any(is_recovering);
+            observe(self.node(id).process().output(), |_| is_done)
+        };
+        OFTEN.until(&format!("node {id} recovers"), log).await;
     }
 
     /// Runs `kvserver verify` on a stopped node.
     pub fn verify(&self, id: u32) -> Exit {
-        let mut verify = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut verify = Command::new(KVSERVER);
         let done = verify.arg("verify").arg("--data-dir").arg(&self.node(id).data_dir).output();
         let done = done.expect("the program was built with the test");
         Exit {
@@ -509,8 +550,7 @@ impl Cluster {
     /// Waits until all replicas of each shard have applied the same index. Two replicas of a shard at the
     /// same index must always have the same digest.
     pub async fn wait_until_converged(&self) {
-        let started = Instant::now();
-        loop {
+        wait_until("the replicas converge", async || {
             let mut states = BTreeSet::new();
             // After a restart all replicas may be at one index, with acknowledged writes still to apply.
             let mut is_applied = true;
@@ -529,12 +569,9 @@ impl Cluster {
             }
             let applied: BTreeSet<_> = states.iter().map(|(shard, applied, _)| (*shard, *applied)).collect();
             assert_eq!(applied.len(), states.len(), "replicas differ at the same index: {states:?}");
-            if is_applied && states.len() == SHARDS as usize + GROUP_NAMES.len() {
-                return;
-            }
-            assert!(started.elapsed() < WAIT_MAX, "the replicas do not converge: {states:?}");
-            tokio::time::sleep(POLL_INTERVAL * 10).await;
-        }
+            observe(states, |states| is_applied && states.len() == SHARDS as usize + GROUP_NAMES.len())
+        })
+        .await;
     }
 }
 

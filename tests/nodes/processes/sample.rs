@@ -6,14 +6,13 @@
 //! | 5, 6 | `gone` is put and deleted |
 //! | 7 | `leased` is put with [`LEASE`] |
 
-use std::time::{Duration, Instant};
-
 use distribkv::wire::etcdserverpb as etcd;
 use etcd::kv_client::KvClient;
 use etcd::lease_client::LeaseClient;
 use tonic::{Code, Status};
 
-use super::{Node, WAIT_MAX};
+use super::Node;
+use super::wait::{observe, wait_until};
 
 /// The lease of the key `leased`.
 pub const LEASE: i64 = 0x77;
@@ -57,15 +56,11 @@ pub async fn revoke(node: &Node, id: i64) {
 pub async fn read(node: &Node, revision: i64) -> Result<String, Code> {
     let request =
         etcd::RangeRequest { key: "a".into(), range_end: "m".into(), revision, ..Default::default() };
-    let started = Instant::now();
-    let kvs = loop {
-        match KvClient::new(node.channel()).range(request.clone()).await {
-            Ok(answer) => break answer.into_inner().kvs,
-            Err(status) if status.code() == Code::Unavailable && started.elapsed() < WAIT_MAX => {}
-            Err(status) => return Err(status.code()),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    let range = async || {
+        let answer = KvClient::new(node.channel()).range(request.clone()).await;
+        observe(answer, |it| !it.as_ref().is_err_and(|status| status.code() == Code::Unavailable))
     };
+    let kvs = wait_until("the keyspace is available", range).await.map_err(|it| it.code())?.into_inner().kvs;
     let texts = kvs
         .iter()
         .map(|kv| format!("{}={}@{}", kv.key.escape_ascii(), kv.value.escape_ascii(), kv.mod_revision));

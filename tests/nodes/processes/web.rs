@@ -1,10 +1,10 @@
 //! The HTTP pages of a node, and the values in a scrape.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::wait::{observe, wait_until};
 use super::{Node, WAIT_MAX};
 
 /// The status code and the body of a GET on a new connection, which any core may accept.
@@ -33,15 +33,8 @@ pub async fn request(address: &str, text: &str) -> (u16, String) {
 
 /// Repeats a GET until it has this status code and an expected body.
 pub async fn wait_for(node: &Node, path: &str, code: u16, is_expected: impl Fn(&str) -> bool) -> String {
-    let began = Instant::now();
-    loop {
-        let (found, body) = fetch(node, path).await;
-        if found == code && is_expected(&body) {
-            return body;
-        }
-        assert!(began.elapsed() < WAIT_MAX, "{path}: {found} {body}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let page = async || observe(fetch(node, path).await, |(found, body)| *found == code && is_expected(body));
+    wait_until(path, page).await.1
 }
 
 /// The value of each series.

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use distribkv::wire::{etcdserverpb as pb, v1};
 use pb::auth_client::AuthClient;
@@ -11,11 +10,11 @@ use pb::lease_client::LeaseClient;
 use tonic::transport::Channel;
 use v1::change_keyspace_request::{BeginRestore, Change, Delete, FinishRestore, Plain};
 
-use crate::members::fleet::Fleet;
-use crate::processes::etcd::{prefix, put, wait_until};
+use crate::processes::etcd::{prefix, put};
 use crate::processes::stored::noise;
 use crate::processes::tools::{backup_format, fixture};
-use crate::processes::{Exit, Process, WAIT_MAX, free_port};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, Exit, Process, QUICK_FLAGS, WAIT_MAX, free_port};
 
 const AHEAD: i64 = 1 << 40;
 const QUOTA: u64 = 50 << 20;
@@ -24,7 +23,7 @@ const LEASE: i64 = 7;
 
 /// The keyspaces of a cluster, through one of its nodes.
 #[derive(Clone, Copy)]
-struct At<'a>(&'a Fleet, u32);
+struct At<'a>(&'a Cluster, u32);
 
 impl At<'_> {
     async fn change(self, name: &str, port: Option<u16>, change: Change) -> v1::KeyspaceInfo {
@@ -36,13 +35,13 @@ impl At<'_> {
         let request_id = if matches!(change, Change::Create(_)) { 1 } else { 2 };
         let request =
             v1::ChangeKeyspaceRequest { name: name.into(), settings, request_id, change: Some(change) };
-        let changed = self.0.cluster.node(self.1).maintenance().change_keyspace(request).await;
+        let changed = self.0.node(self.1).maintenance().change_keyspace(request).await;
         changed.expect(name).into_inner().keyspace.unwrap_or_default()
     }
 
     async fn list(self) -> v1::ListKeyspacesResponse {
         let request = v1::ListKeyspacesRequest { linearizable: true, ..Default::default() };
-        let listed = self.0.cluster.node(self.1).maintenance().list_keyspaces(request).await;
+        let listed = self.0.node(self.1).maintenance().list_keyspaces(request).await;
         listed.expect("the node serves").into_inner()
     }
 
@@ -55,7 +54,7 @@ impl At<'_> {
         let port = self.find(name).await.and_then(|it| it.settings?.port).expect(name);
         let endpoint = Channel::from_shared(format!("http://127.0.0.{}:{port}", self.1)).expect("a URL");
         let channel = endpoint.timeout(WAIT_MAX).connect_lazy();
-        wait_until(name, async || KvClient::new(channel.clone()).range(prefix("/")).await.is_ok()).await;
+        wait_until(name, async || KvClient::new(channel.clone()).range(prefix("/")).await).await;
         channel
     }
 
@@ -89,14 +88,17 @@ impl At<'_> {
             lease: 0,
         };
         let import = v1::ImportKeysRequest { name: name.into(), group, leases: Vec::new(), keys: vec![key] };
-        self.0.cluster.node(self.1).maintenance().import_keys(import).await.expect(name);
+        self.0.node(self.1).maintenance().import_keys(import).await.expect(name);
         group
     }
 
     async fn switch(self, name: &str, group: u32) {
         let finish = FinishRestore { group, keys: 1, ..Default::default() };
         self.change(name, None, Change::FinishRestore(finish)).await;
-        wait_until("the switch", async || self.find(name).await.expect(name).group == group).await;
+        wait_until("the switch", async || {
+            observe(self.find(name).await.expect(name).group, |it| *it == group)
+        })
+        .await;
     }
 
     /// Asserts the keys of a keyspace, whose values are its name. Returns its revision.
@@ -143,144 +145,142 @@ impl At<'_> {
 }
 
 /// Kills a cluster, and prepares another one in its directory, with other ports.
-fn refound(fleet: &mut Fleet, nodes: u32) {
-    fleet.cluster.nodes.clear();
-    let ids: Vec<_> = (0..nodes).map(|_| fleet.prepare()).collect();
-    for id in ids {
-        fleet.flags.insert(id, format!("--id {id} --peers {}", fleet.cluster.addresses().join(",")));
-        let node = &mut fleet.cluster.nodes[id as usize - 1];
+fn refound(cluster: &mut Cluster, nodes: u32) {
+    cluster.found(nodes);
+    for node in &mut cluster.nodes {
         node.data_dir.set_file_name(&node.address);
     }
 }
 
-async fn restore(fleet: &Fleet, id: u32, from: &Path, more: &str) -> Exit {
-    let mut command = Command::new(&fleet.kvserver);
-    let flags = format!("restore {} {} {more}", fleet.common, fleet.flags[&id]);
-    command.args(flags.split_whitespace()).arg("--data-dir").arg(&fleet.cluster.node(id).data_dir);
+async fn restore(cluster: &Cluster, id: u32, from: &Path, more: &str) -> Exit {
+    let mut command = cluster.restore_command(id, more);
     command.arg(if from.is_dir() { "--from-data-dir" } else { "--from" }).arg(from);
-    Process::start(command).wait_for_exit().await
+    Process::run(command).await
 }
 
-async fn back_up(fleet: &Fleet, printed: &[&str]) -> PathBuf {
-    fleet.kvctl("backup all.backup").await.assert_prints(printed);
-    let file = fleet.cluster.dir().join("all.backup");
+async fn back_up(cluster: &Cluster, printed: &[&str]) -> PathBuf {
+    cluster.kvctl("backup all.backup").await.assert_prints(printed);
+    let file = cluster.dir().join("all.backup");
     assert_eq!(backup_format(&file), 3);
     file
 }
 
 #[tokio::test]
 async fn a_backup_restores_all_keyspaces_and_nodes_are_recovered_and_replaced_afterwards() {
-    let mut fleet = Fleet::plain(2).await;
-    At(&fleet, 1).fill().await;
-    let mut listed = At(&fleet, 1).list().await;
+    let mut cluster = Cluster::elastic(2).await;
+    At(&cluster, 1).fill().await;
+    let mut listed = At(&cluster, 1).list().await;
     listed.keyspaces.retain(|keyspace| keyspace.name != "unfinished");
-    let file = back_up(&fleet, &["empty", "plain", "replaced", "keyspace unfinished is left out"]).await;
+    let file = back_up(&cluster, &["empty", "plain", "replaced", "keyspace unfinished is left out"]).await;
 
-    refound(&mut fleet, 3);
+    refound(&mut cluster, 3);
     for id in 1..=3 {
-        restore(&fleet, id, &file, "").await.assert_prints(&["3 further keyspaces: 3 keys", "unfinished"]);
+        restore(&cluster, id, &file, "").await.assert_prints(&["3 further keyspaces: 3 keys", "unfinished"]);
     }
-    fleet.cluster.verify(1).assert_prints(&["clean"]);
-    fleet.start_ready(&[1, 2, 3]).await;
-    assert_eq!(At(&fleet, 1).list().await, listed);
-    At(&fleet, 2).assert_filled(1).await;
-    At(&fleet, 1).create("gone", &["/again"]).await;
+    cluster.verify(1).assert_prints(&["clean"]);
+    cluster.start_ready(&[1, 2, 3]).await;
+    assert_eq!(At(&cluster, 1).list().await, listed);
+    At(&cluster, 2).assert_filled(1).await;
+    At(&cluster, 1).create("gone", &["/again"]).await;
 
-    fleet.cluster.wipe(3);
-    fleet.start(3, "");
-    let refusal = fleet.exit(3).await.output;
-    fleet.start(3, refusal.split_whitespace().find(|word| word.starts_with("--recover=")).expect(&refusal));
-    fleet.ready(3).await;
-    At(&fleet, 3).assert_filled(1).await;
+    cluster.wipe(3);
+    cluster.start(3);
+    let refusal = cluster.exit_of(3).await.output;
+    cluster.start_with(
+        3,
+        refusal.split_whitespace().find(|word| word.starts_with("--recover=")).expect(&refusal),
+    );
+    cluster.wait_until_ready(3).await;
+    At(&cluster, 3).assert_filled(1).await;
 
-    let id = fleet.prepare();
-    let replace = format!("member replace 1 n{id} --peer-urls {}", fleet.address(id));
-    fleet.kvctl(&replace).await.assert_prints(&[]);
-    fleet.start_ready(&[id]).await;
-    fleet.exit(1).await;
+    let id = cluster.prepare();
+    let replace = format!("member replace 1 n{id} --peer-urls {}", cluster.address(id));
+    cluster.kvctl(&replace).await.assert_prints(&[]);
+    cluster.start_ready(&[id]).await;
+    cluster.exit_of(1).await;
     // The recovered node and the new one are a quorum of every group.
-    fleet.cluster.terminate(2).await;
-    At(&fleet, id).assert_filled(1).await;
-    At(&fleet, id).assert_keys("gone", &["/again"]).await;
+    cluster.terminate(2).await;
+    At(&cluster, id).assert_filled(1).await;
+    At(&cluster, id).assert_keys("gone", &["/again"]).await;
 }
 
 #[tokio::test]
 async fn a_survivor_is_inspected_and_restored_with_all_keyspaces() {
-    let mut fleet = Fleet::plain(2).await;
-    At(&fleet, 2).fill().await;
-    fleet.cluster.kill(2);
-    fleet.cluster.verify(2).assert_prints(&["clean"]);
-    let dump = fleet.cluster.dump_group(2, "plain").await;
+    let mut cluster = Cluster::elastic(2).await;
+    At(&cluster, 2).fill().await;
+    cluster.kill(2);
+    cluster.verify(2).assert_prints(&["clean"]);
+    let dump = cluster.dump_group(2, "plain").await;
     dump.assert_prints(&["state=serving", "group=plain", "\"/flushed\"", "\"/leased\""]);
     assert!(!dump.output.contains("/old"), "{}", dump.output);
-    fleet.cluster.dump_group(2, 10).await.assert_prints(&["\"/gone\"", "group=(deleted)"]);
-    fleet.cluster.dump_group(2, "gone").await.assert_error(2, &["no such keyspace"]);
+    cluster.dump_group(2, 10).await.assert_prints(&["\"/gone\"", "group=(deleted)"]);
+    cluster.dump_group(2, "gone").await.assert_error(2, &["no such keyspace"]);
 
-    let survivor = fleet.cluster.node(2).data_dir.clone();
-    refound(&mut fleet, 1);
+    let survivor = cluster.node(2).data_dir.clone();
+    refound(&mut cluster, 1);
     // With another number of lanes.
-    fleet.common = fleet.common.replace("--cores 1", "--cores 2");
-    let restored = restore(&fleet, 1, &survivor, "").await;
+    cluster.flags.push("--cores=2".into());
+    let restored = restore(&cluster, 1, &survivor, "").await;
     restored.assert_prints(&["keyspace plain: ", "keyspace unfinished is left out", "8 shards, 3 keys"]);
-    fleet.start_ready(&[1]).await;
-    At(&fleet, 1).assert_filled(1).await;
-    fleet.cluster.kill(1);
-    fleet.start(1, "--force-new-cluster");
-    fleet.ready(1).await;
-    At(&fleet, 1).assert_filled(2).await;
+    cluster.start_ready(&[1]).await;
+    At(&cluster, 1).assert_filled(1).await;
+    cluster.kill(1);
+    cluster.start_with(1, "--force-new-cluster");
+    cluster.wait_until_ready(1).await;
+    At(&cluster, 1).assert_filled(2).await;
 
-    fleet.cluster.kill(1);
-    let damaged = fleet.cluster.node(1).data_dir.clone();
-    let dump = fleet.cluster.dump_group(1, "plain").await.output;
+    cluster.kill(1);
+    let damaged = cluster.node(1).data_dir.clone();
+    let dump = cluster.dump_group(1, "plain").await.output;
     let table = dump.split_once("table file=").and_then(|(_, rest)| rest.split(' ').next()).expect(&dump);
     fs::remove_file(damaged.join(table)).expect("the table exists");
-    let verified = fleet.cluster.verify(1);
+    let verified = cluster.verify(1);
     assert!(verified.code == Some(4) && verified.output.contains("is keyspace plain"), "{verified:?}");
-    refound(&mut fleet, 1);
-    restore(&fleet, 1, &damaged, "").await.assert_error(17, &["keyspace plain", "--skip-damaged"]);
+    refound(&mut cluster, 1);
+    restore(&cluster, 1, &damaged, "").await.assert_error(17, &["keyspace plain", "--skip-damaged"]);
 }
 
 #[tokio::test]
 async fn the_system_group_replaces_an_outdated_or_lost_catalog_of_a_survivor() {
-    let mut fleet = Fleet::plain(1).await;
-    let survivor = fleet.cluster.node(1).data_dir.clone();
+    let mut cluster = Cluster::elastic(1).await;
+    let survivor = cluster.node(1).data_dir.clone();
     let copies = ["members-a", "members-b"].map(|name| survivor.join(name));
-    At(&fleet, 1).create("gone", &["/gone"]).await;
-    At(&fleet, 1).create("replaced", &["/old"]).await;
-    let group = At(&fleet, 1).stage("replaced").await;
+    At(&cluster, 1).create("gone", &["/gone"]).await;
+    At(&cluster, 1).create("replaced", &["/old"]).await;
+    let group = At(&cluster, 1).stage("replaced").await;
     let outdated = fs::read(&copies[0]).expect("the catalog is stored");
-    At(&fleet, 1).switch("replaced", group).await;
-    At(&fleet, 1).delete("gone").await;
-    fleet.kvctl("snapshot").await.assert_prints(&[]);
+    At(&cluster, 1).switch("replaced", group).await;
+    At(&cluster, 1).delete("gone").await;
+    cluster.kvctl("snapshot").await.assert_prints(&[]);
 
     for is_lost in [false, true] {
-        refound(&mut fleet, 1);
+        refound(&mut cluster, 1);
         for copy in &copies {
             fs::write(copy, if is_lost { &[][..] } else { &outdated }).expect("writable");
         }
         if is_lost {
-            restore(&fleet, 1, &survivor, "").await.assert_error(17, &["members-a", "--skip-damaged"]);
+            restore(&cluster, 1, &survivor, "").await.assert_error(17, &["members-a", "--skip-damaged"]);
         }
-        restore(&fleet, 1, &survivor, if is_lost { "--skip-damaged" } else { "" }).await.assert_prints(&[]);
-        fleet.start_ready(&[1]).await;
-        assert_eq!(At(&fleet, 1).find("gone").await, None);
-        At(&fleet, 1).assert_keys("replaced", &["/new"]).await;
+        restore(&cluster, 1, &survivor, if is_lost { "--skip-damaged" } else { "" }).await.assert_prints(&[]);
+        cluster.start_ready(&[1]).await;
+        assert_eq!(At(&cluster, 1).find("gone").await, None);
+        At(&cluster, 1).assert_keys("replaced", &["/new"]).await;
     }
 }
 
 #[tokio::test]
 async fn a_deletion_during_a_backup_fails_it_with_the_name_of_the_keyspace() {
-    let fleet = Fleet::plain(1).await;
-    At(&fleet, 1).create("late", &["/key"]).await;
+    let cluster = Cluster::elastic(1).await;
+    At(&cluster, 1).create("late", &["/key"]).await;
     // Flow control stops the backup in the hashed shards while it is not read.
-    let node = fleet.cluster.node(1);
+    let node = cluster.node(1);
     for number in 0..8 {
         let value = noise(number, 1_000_000);
         node.kv().put(crate::processes::put(&number.to_string(), value)).await.expect("the node serves");
     }
     let mut stream = node.maintenance().backup(v1::BackupRequest {}).await.expect("it begins").into_inner();
     stream.message().await.expect("the header");
-    At(&fleet, 1).delete("late").await;
+    At(&cluster, 1).delete("late").await;
     let status = loop {
         match stream.message().await {
             Ok(chunk) => assert!(chunk.is_some(), "the backup is complete"),
@@ -288,14 +288,14 @@ async fn a_deletion_during_a_backup_fails_it_with_the_name_of_the_keyspace() {
         }
     };
     assert!(status.message().starts_with("keyspace late: it was deleted or replaced"), "{status}");
-    back_up(&fleet, &[]).await;
+    back_up(&cluster, &[]).await;
 }
 
 /// The fixture is of a cluster with one shard. Its keyspace `kept` has the key `/key`, and no port.
 #[tokio::test]
 async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_restore() {
-    let mut fleet = Fleet::unstarted(2);
-    let file = fleet.cluster.backup_file();
+    let mut cluster = Cluster::new_elastic(2, &QUICK_FLAGS);
+    let file = cluster.backup_file();
     fs::copy(fixture("backup-3"), &file).expect("the fixture exists");
     let urls = [1, 2].map(|id| format!("http://127.0.0.{id}:{}", free_port()));
     for (id, url) in (1..).zip(&urls) {
@@ -304,51 +304,51 @@ async fn members_with_the_settings_of_etcd_keep_their_names_and_urls_after_a_res
              --initial-advertise-peer-urls {url} --listen-client-urls http://{}",
             urls[0],
             urls[1],
-            fleet.address(id)
+            cluster.address(id)
         );
-        fleet.flags.insert(id, flags);
-        restore(&fleet, id, &file, "").await.assert_prints(&["1 further keyspaces: 1 keys"]);
+        cluster.set_membership(id, flags);
+        restore(&cluster, id, &file, "").await.assert_prints(&["1 further keyspaces: 1 keys"]);
     }
-    fleet.start_ready(&[1, 2]).await;
-    At(&fleet, 1).change("kept", Some(free_port()), Change::Update(Plain {})).await;
-    At(&fleet, 2).assert_keys("kept", &["/key"]).await;
-    fleet.cluster.kill(1);
+    cluster.start_ready(&[1, 2]).await;
+    At(&cluster, 1).change("kept", Some(free_port()), Change::Update(Plain {})).await;
+    At(&cluster, 2).assert_keys("kept", &["/key"]).await;
+    cluster.kill(1);
     let members = [1, 2].map(|id| format!("name=\"m{id}\" peer_urls=\"{}\"", urls[id - 1]));
-    fleet.cluster.dump_group(1, "kept").await.assert_prints(&[&members[0], &members[1], "format=6"]);
+    cluster.dump_group(1, "kept").await.assert_prints(&[&members[0], &members[1], "format=6"]);
 
-    fleet.start(1, "--force-new-cluster");
-    fleet.ready(1).await;
-    At(&fleet, 1).assert_keys("kept", &["/key"]).await;
+    cluster.start_with(1, "--force-new-cluster");
+    cluster.wait_until_ready(1).await;
+    At(&cluster, 1).assert_keys("kept", &["/key"]).await;
 }
 
 #[tokio::test]
 async fn a_restore_lists_its_ports_or_leaves_them_out() {
-    let mut fleet = Fleet::plain(1).await;
-    At(&fleet, 1).create("blue", &["/a"]).await;
+    let mut cluster = Cluster::elastic(1).await;
+    At(&cluster, 1).create("blue", &["/a"]).await;
     let limits =
         v1::RateLimits { calls_per_second: Some(CALL_RATE), bytes_per_second: None, weight: Some(250) };
     let request = v1::SetRateLimitsRequest { keyspace: "blue".into(), limits: Some(limits) };
-    fleet.cluster.node(1).maintenance().set_rate_limits(request).await.expect("blue exists");
-    let settings_in = async |fleet: &Fleet| {
-        At(fleet, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
+    cluster.node(1).maintenance().set_rate_limits(request).await.expect("blue exists");
+    let settings_in = async |cluster: &Cluster| {
+        At(cluster, 1).find("blue").await.and_then(|it| it.settings).expect("it has settings")
     };
-    let listed = format!("{} (blue)", settings_in(&fleet).await.port());
-    let sources = [back_up(&fleet, &[]).await, fleet.cluster.node(1).data_dir.clone()];
+    let listed = format!("{} (blue)", settings_in(&cluster).await.port());
+    let sources = [back_up(&cluster, &[]).await, cluster.node(1).data_dir.clone()];
     for source in &sources {
-        refound(&mut fleet, 1);
-        let with_ports = restore(&fleet, 1, source, "--attempt 1").await;
+        refound(&mut cluster, 1);
+        let with_ports = restore(&cluster, 1, source, "--attempt 1").await;
         with_ports.assert_prints(&[&listed, "--without-ports"]);
-        fs::remove_dir_all(&fleet.cluster.node(1).data_dir).expect("it was restored");
-        let without = restore(&fleet, 1, source, "--attempt 1 --without-ports").await;
+        fs::remove_dir_all(&cluster.node(1).data_dir).expect("it was restored");
+        let without = restore(&cluster, 1, source, "--attempt 1 --without-ports").await;
         without.assert_prints(&[]);
         assert!(!without.output.contains(&listed), "{}", without.output);
         // Nodes with different catalogs must not form one cluster.
         let id_of = |exit: &Exit| Some(exit.output.split_once("restored: cluster ")?.1[..16].to_owned());
         assert_ne!(id_of(&with_ports), id_of(&without));
-        fleet.start_ready(&[1]).await;
-        let settings = settings_in(&fleet).await;
+        cluster.start_ready(&[1]).await;
+        let settings = settings_in(&cluster).await;
         assert_eq!((settings.port(), settings.quota_bytes), (0, Some(QUOTA)));
-        let kept = fleet.cluster.node(1).maintenance().list_rate_limits(v1::ListRateLimitsRequest {}).await;
+        let kept = cluster.node(1).maintenance().list_rate_limits(v1::ListRateLimitsRequest {}).await;
         assert_eq!(kept.expect("the node serves").into_inner().keyspaces["blue"], limits);
     }
 }

@@ -1,8 +1,5 @@
 //! Short requests that change or keep much: large deletes, the end of large leases, and many leases.
 
-use std::process::Command;
-use std::time::{Duration, Instant};
-
 use distribkv::wire::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -14,8 +11,9 @@ use tonic::{Code, Status};
 
 use crate::footprint::status_of;
 use crate::long_calls::in_time;
-use crate::processes::etcd::{self, assert_fails, delete_prefix, prefix, put, put_op, txn_of, wait_until};
-use crate::processes::{Cluster, Process, WAIT_MAX, free_port, new_dir};
+use crate::processes::etcd::{self, assert_fails, delete_prefix, prefix, put, put_op, txn_of};
+use crate::processes::wait::{WAIT, observe, wait_until};
+use crate::processes::{Cluster, WAIT_MAX, free_port, new_dir};
 
 const SETTINGS: &str = "[node]
 cores = '1'
@@ -41,9 +39,7 @@ async fn node_with(memory_bytes: u64) -> (Cluster, TempDir) {
 }
 
 async fn kvctl(cluster: &Cluster, args: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.args(["--endpoints", &cluster.addresses()[0], "--timeout", "25s"]).args(args.split(' '));
-    let exit = Process::start(command).wait_for_exit().await;
+    let exit = cluster.kvctl(args).await;
     exit.assert_prints(&[]);
     exit.output
 }
@@ -76,25 +72,18 @@ async fn fill(channel: &Channel, lease: i64) {
 
 /// Waits until all keys are deleted. Returns the hash of each history.
 async fn hashes_when_empty(tenants: &[Channel]) -> Vec<u32> {
-    let started = Instant::now();
     let mut hashes = Vec::new();
     for tenant in tenants {
-        loop {
-            match count(tenant, 0).await {
-                Some(0) => break,
-                None | Some(KEYS) => assert!(started.elapsed() < 5 * WAIT_MAX, "the keys remain"),
-                Some(keys) => panic!("a read sees {keys} keys"),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let keys = async || match count(tenant, 0).await {
+            Some(0) => Ok(()),
+            keys @ (None | Some(KEYS)) => Err(keys),
+            Some(keys) => panic!("a read sees {keys} keys"),
+        };
+        WAIT.within(5 * WAIT_MAX).until("the keys are deleted", keys).await;
         // The call may time out while the core works on the deletes of the other tenants.
-        let mut hash = None;
-        wait_until("the hash", async || {
-            hash = MaintenanceClient::new(tenant.clone()).hash_kv(pb::HashKvRequest::default()).await.ok();
-            hash.is_some()
-        })
-        .await;
-        hashes.push(hash.expect("the node answers").into_inner().hash);
+        let hash =
+            async || MaintenanceClient::new(tenant.clone()).hash_kv(pb::HashKvRequest::default()).await;
+        hashes.push(wait_until("the hash", hash).await.into_inner().hash);
     }
     hashes
 }
@@ -138,7 +127,7 @@ async fn simultaneous_large_deletes_and_their_replay_fit_into_the_memory() {
     assert_eq!(hashes_when_empty(&tenants).await, hashes);
     for tenant in &tenants {
         wait_until("the history has all keys", async || {
-            count(tenant, 1 + KEYS / TXN_KEYS).await == Some(KEYS)
+            observe(count(tenant, 1 + KEYS / TXN_KEYS).await, |it| *it == Some(KEYS))
         })
         .await;
     }
@@ -169,7 +158,7 @@ async fn leases_count_towards_the_quota_and_the_memory() {
     assert!(status.into_inner().db_size_in_use > 1_000_000);
     wait_until("the list has the size", async || {
         let list = kvctl(&cluster, "keyspace list").await;
-        list.lines().any(|line| line.contains("small") && line.matches("iB").count() == 2)
+        observe(list, |it| it.lines().any(|line| line.contains("small") && line.matches("iB").count() == 2))
     })
     .await;
 

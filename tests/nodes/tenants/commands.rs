@@ -6,22 +6,14 @@ mod maintenance;
 mod snapshots;
 
 use distribkv::client::keyspace::Keyspace;
-use distribkv::client::{Clerk, Options, Security};
 use serde_json::Value;
 
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::{Cluster, WAIT_MAX, free_port};
+use crate::processes::kvctl::Kvctl;
+use crate::processes::{Cluster, etcd, free_port};
 
 /// Starts all nodes, with the port offsets 0, 1 and so on. The only endpoint of the result is node 1.
 async fn start(cluster: &mut Cluster) -> Kvctl {
-    let ids = 1..=cluster.nodes.len() as u32;
-    for id in ids.clone() {
-        let offset = format!("--keyspace-port-offset={}", id - 1);
-        cluster.start_program(id, env!("CARGO_BIN_EXE_kvserver"), &[&offset]);
-    }
-    for id in ids {
-        cluster.wait_until_ready(id).await;
-    }
+    cluster.start_all_with(|id, command| _ = command.arg(format!("--keyspace-port-offset={}", id - 1))).await;
     Kvctl(cluster.node(1).address.clone())
 }
 
@@ -32,9 +24,7 @@ fn free_ports() -> u16 {
 }
 
 fn by_name(kvctl: &Kvctl, name: &str) -> Keyspace {
-    let options = Options { timeout: WAIT_MAX, ..Options::default() };
-    let clerk = Clerk::connect_secure([&kvctl.0], options, Security::default().with_keyspace(name));
-    clerk.expect("a valid endpoint").keyspace()
+    etcd::keyspace([&kvctl.0], name)
 }
 
 /// The line of a keyspace in the list, or null.

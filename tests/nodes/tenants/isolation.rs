@@ -9,10 +9,11 @@ use distribkv_edge::web::gateway::Route;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::secure_cluster::{Client, SecureCluster, with_base64};
+use super::secure_cluster::{Client, with_base64};
 use crate::access::methods::paths;
 use crate::access::support::Stream;
 use crate::conformance::schema::Method;
+use crate::processes::Cluster;
 
 /// A part of every name and value that a tenant must not see.
 const MARK: &str = "concealed";
@@ -123,8 +124,8 @@ pub(super) async fn add_root(client: &Client, name: &str, password: &str) {
     client.ask("UserGrantRole", &json!({"user": name, "role": "root"}).to_string()).await;
 }
 
-pub(super) async fn cluster_with_access_control() -> SecureCluster {
-    let cluster = SecureCluster::start(1).await;
+pub(super) async fn cluster_with_access_control() -> Cluster {
+    let cluster = Cluster::secure(1).await;
     add_root(&cluster.root(1), "root", "").await;
     add_root(&cluster.root(1), "operator", "secret").await;
     cluster.root(1).ask("AuthEnable", "{}").await;
@@ -138,7 +139,7 @@ async fn watch_all(client: &Client) -> Stream {
     watch
 }
 
-async fn state_of(cluster: &SecureCluster, neighbours: &[Client; 2]) -> Vec<Value> {
+async fn state_of(cluster: &Cluster, neighbours: &[Client; 2]) -> Vec<Value> {
     let mut state =
         vec![cluster.kvctl("scan").await.output.into(), neighbours[1].ask("AuthStatus", "{}").await];
     state.push(neighbours[0].ask("/distribkv.v1.Maintenance/ListKeyspaces", "").await);
@@ -200,7 +201,7 @@ async fn faults_abroad(stranger: &Client, transport: Transport) -> Vec<String> {
 
 /// Lets the root of a new keyspace try everything, and deletes the keyspace.
 async fn faults_of_tenant(
-    cluster: &SecureCluster,
+    cluster: &Cluster,
     neighbours: &[Client],
     transport: Transport,
     login: Login,

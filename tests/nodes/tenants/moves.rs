@@ -11,15 +11,16 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::isolation::cluster_with_access_control;
-use super::secure_cluster::{Client, SecureCluster};
+use super::secure_cluster::Client;
 use crate::access::support::code_of_late_message;
-use crate::processes::etcd::{get, prefix, put, put_op, wait_until};
+use crate::processes::etcd::{get, prefix, put, put_op};
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, web};
 
 const MOVED: &str = "distribkv_network_client_connections_moved";
 const RETURNED: &str = "distribkv_network_client_connections_returned_total";
 
-fn metric(cluster: &SecureCluster, name: &str) -> f64 {
+fn metric(cluster: &Cluster, name: &str) -> f64 {
     web::sum(&cluster.root(1).get("/metrics").1, name)
 }
 
@@ -30,8 +31,8 @@ async fn write_and_read(kv: &mut KvClient<Channel>, value: &str) {
 }
 
 /// Opens connections until one has moved. A core that waits for its CPU takes none.
-async fn guest(cluster: &SecureCluster, client: &Client) -> Channel {
-    wait_until("earlier guests are gone", async || metric(cluster, MOVED) == 0.0).await;
+async fn guest(cluster: &Cluster, client: &Client) -> Channel {
+    wait_until("earlier guests are gone", async || observe(metric(cluster, MOVED), |it| *it == 0.0)).await;
     let mut channel = client.channel();
     wait_until("a connection moves", async || {
         channel = client.channel();
@@ -81,7 +82,8 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
         }
     };
     let returned = async {
-        wait_until("the connection returns", async || metric(&cluster, RETURNED) > before).await;
+        wait_until("the connection returns", async || observe(metric(&cluster, RETURNED), |it| *it > before))
+            .await;
         has_returned.set(true);
         std::future::pending().await
     };
@@ -93,7 +95,7 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
     let channel = guest(&cluster, &main).await;
     let stop = async {
         write_and_read(&mut KvClient::new(channel.clone()), "after the headers").await;
-        cluster.0.node(1).process().signal("TERM");
+        cluster.node(1).process().signal("TERM");
         tokio::time::sleep(Duration::from_millis(300)).await;
     };
     let late = code_of_late_message(
@@ -103,8 +105,7 @@ async fn a_moved_connection_keeps_its_keyspace_and_user_and_leaves_a_busy_core()
         stop,
     );
     assert_eq!(late.await, Code::Ok);
-    let process = cluster.0.nodes[0].process.as_mut().expect("it ran");
-    assert_eq!(process.wait_for_exit().await.code, Some(0));
+    assert_eq!(cluster.exit_of(1).await.code, Some(0));
 }
 
 #[tokio::test]

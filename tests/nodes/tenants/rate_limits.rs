@@ -7,16 +7,17 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Request;
 
-use super::secure_cluster::{Client, SecureCluster};
-use crate::processes::etcd::{get, put, wait_until};
-use crate::processes::{WAIT_MAX, web};
+use super::secure_cluster::Client;
+use crate::processes::etcd::{get, put};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, WAIT_MAX, web};
 
 /// The value of a series for the keyspace `red`.
-fn metric(cluster: &SecureCluster, series: &str) -> f64 {
+fn metric(cluster: &Cluster, series: &str) -> f64 {
     web::sum(&cluster.root(1).get("/metrics/keyspaces").1, &format!("distribkv_keyspace_{series} red"))
 }
 
-async fn listed_limits(cluster: &SecureCluster) -> Value {
+async fn listed_limits(cluster: &Cluster) -> Value {
     let output = cluster.kvctl("--output json keyspace list").await.output;
     let row = output.lines().find(|line| line.contains(r#""name":"red""#)).expect("it is listed");
     let row: Value = serde_json::from_str(row).expect("an object");
@@ -64,7 +65,7 @@ async fn burst(client: &Client, is_json: bool) -> u32 {
 
 #[tokio::test]
 async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     cluster.kvctl("keyspace create red --calls-per-second 4 --weight 300").await.assert_prints(&[]);
     assert_eq!(listed_limits(&cluster).await, json!([4, null]));
     cluster
@@ -100,7 +101,7 @@ async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
 
 #[tokio::test]
 async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     let red = cluster.create("red").await;
     KvClient::new(red.channel()).put(put("big", vec![7; 1_000_000])).await.expect("a put");
     red.ask("LeaseGrant", r#"{"ID": 7, "TTL": 600}"#).await;
@@ -108,7 +109,10 @@ async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
     assert_eq!(listed_limits(&cluster).await, json!([null, 100]));
     // The first answer is sent, and is paid off after a minute.
     wait_for_read(&red, "big", Some(REFUSED)).await;
-    wait_until("the refusal is counted", async || metric(&cluster, "refused_calls_total") > 0.0).await;
+    wait_until("the refusal is counted", async || {
+        observe(metric(&cluster, "refused_calls_total"), |it| *it > 0.0)
+    })
+    .await;
     assert!(metric(&cluster, "delay_seconds_total") > 0.0 && metric(&cluster, "sent_bytes_total") > 1e6);
 
     assert_eq!(red.ask("LeaseKeepAlive", r#"{"ID": 7}"#).await["TTL"], 600);

@@ -16,9 +16,10 @@ use v1::change_keyspace_request::{Change, Delete, Plain};
 use v1::maintenance_client::MaintenanceClient;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::secure_cluster::{Client, DOMAIN, SecureCluster, keyspace_port, with_base64};
-use crate::processes::etcd::{put, wait_until};
-use crate::processes::{WAIT_MAX, within};
+use super::secure_cluster::{Client, DOMAIN, keyspace_port, with_base64};
+use crate::processes::etcd::put;
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, WAIT_MAX, within};
 
 const NAMES: [&str; 2] = ["red", "pink"];
 const ROUNDS: u32 = 3;
@@ -59,13 +60,8 @@ impl Connection {
 
 /// Repeats a call during elections.
 async fn ask(client: &Client, method: &str, request: &str) -> Value {
-    let mut answer = Value::Null;
-    wait_until(&format!("{method} {request} of {client:?}"), async || {
-        answer = client.call(method, request).await.remove(0);
-        answer["code"].is_null()
-    })
-    .await;
-    answer
+    let call = async || observe(client.call(method, request).await.remove(0), |it| it["code"].is_null());
+    wait_until(&format!("{method} {request} of {client:?}"), call).await
 }
 
 async fn keys_of(client: &Client) -> Vec<String> {
@@ -76,13 +72,11 @@ async fn keys_of(client: &Client) -> Vec<String> {
 
 /// A connection that has had a successful call.
 async fn used(client: &Client, path: &str, request: &str) -> Connection {
-    let mut connection = None;
     wait_until(&format!("{path} of {client:?}"), async || {
-        connection = Connection::open(client);
-        connection.as_mut().is_some_and(|it| it.post(path, request).status() == Some(200))
+        let Some(mut connection) = Connection::open(client) else { return Err(None) };
+        observe(connection.post(path, request).status(), |it| *it == Some(200)).map(|_| connection)
     })
-    .await;
-    connection.expect("it has answered")
+    .await
 }
 
 /// Changes the catalog through one node. Unlike kvctl, it does not wait for the others.
@@ -94,13 +88,8 @@ impl Operator {
         let settings = Some(v1::KeyspaceSettings { port: port.map(u32::from), ..Default::default() });
         let request =
             v1::ChangeKeyspaceRequest { name: name.into(), settings, request_id: 1, change: Some(change) };
-        let mut answer = None;
-        wait_until(&format!("{request:?}"), async || {
-            answer = MaintenanceClient::new(self.0.channel()).change_keyspace(request.clone()).await.ok();
-            answer.is_some()
-        })
-        .await;
-        Some(answer?.into_inner().keyspace?.id)
+        let call = async || MaintenanceClient::new(self.0.channel()).change_keyspace(request.clone()).await;
+        Some(wait_until(&format!("{request:?}"), call).await.into_inner().keyspace?.id)
     }
 
     async fn create(&self, name: &str, port: u16) -> u64 {
@@ -122,15 +111,15 @@ impl Operator {
     }
 }
 
-fn signal_peers(cluster: &SecureCluster, of: u32, signal: &str) {
+fn signal_peers(cluster: &Cluster, of: u32, signal: &str) {
     for id in (1..=3).filter(|id| *id != of) {
-        cluster.0.node(id).process().signal(signal);
+        cluster.node(id).process().signal(signal);
     }
 }
 
 #[tokio::test]
 async fn open_connections_and_streams_end_when_their_port_or_name_moves() {
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     let (main, operator) = (cluster.root(1), Operator(cluster.root(1)));
     operator.set_domain(false).await;
     let (moved, _) = (cluster.create("red").await, cluster.create("pink").await);
@@ -146,7 +135,7 @@ async fn open_connections_and_streams_end_when_their_port_or_name_moves() {
     operator.set_port("red", keyspace_port()).await;
     operator.set_port("pink", moved.port).await;
     assert_ne!(gateway.post("kv/put", r#"{"key": 'refused'}"#).status(), Some(200));
-    wait_until("the channel connects again", async || kv.put(put("after", "")).await.is_ok()).await;
+    wait_until("the channel connects again", async || kv.put(put("after", "")).await).await;
     assert_eq!(keys_of(&main.naming("red")).await, ["before"]);
     assert_eq!(keys_of(&main.naming("pink")).await, ["after"]);
     watch.next::<()>().await.expect_err("the stream has ended");
@@ -161,19 +150,19 @@ async fn open_connections_and_streams_end_when_their_port_or_name_moves() {
 
 #[tokio::test]
 async fn a_node_that_has_missed_a_change_serves_only_certain_selections() {
-    let mut cluster = SecureCluster::start(3).await;
+    let mut cluster = Cluster::secure(3).await;
     let (main, operator) = (cluster.root(1), Operator(cluster.root(2)));
     operator.set_domain(false).await;
     let (moved, _) = (cluster.create("red").await, cluster.create("pink").await);
     for name in ["etcd", "red"] {
         ask(&main.naming(name), "Put", r#"{"key": 'a'}"#).await;
     }
-    cluster.0.kill(1);
+    cluster.kill(1);
     operator.set_domain(true).await;
     operator.set_port("red", keyspace_port()).await;
     operator.set_port("pink", moved.port).await;
     signal_peers(&cluster, 1, "STOP");
-    cluster.start_node(1);
+    cluster.start(1);
     moved.wait_for("/version", 200, "").await;
 
     for certain in [main.clone(), main.naming("red")] {
@@ -216,7 +205,7 @@ enum Route {
 
 /// A cluster, and a model of its catalog.
 struct World {
-    cluster: SecureCluster,
+    cluster: Cluster,
     random: u64,
     /// The port of each name, and a spare one.
     ports: [u16; 3],
@@ -226,7 +215,7 @@ struct World {
 
 impl World {
     async fn new(seed: u64) -> Self {
-        let cluster = SecureCluster::start(3).await;
+        let cluster = Cluster::secure(3).await;
         let (ports, operator) = ([(); 3].map(|()| keyspace_port()), Operator(cluster.root(1)));
         let ids = [operator.create(NAMES[0], ports[0]).await, operator.create(NAMES[1], ports[1]).await];
         // Seeds differ in whether the catalog is read alone, or together with the policy.
@@ -299,7 +288,7 @@ impl World {
             if !matches!(route, Route::ServerName(_)) {
                 let (key, mut kv) =
                     (format!("{round}-grpc-{}", writes.len()), KvClient::new(client.channel()));
-                wait_until(&key, async || kv.put(put(&key, "")).await.is_ok()).await;
+                wait_until(&key, async || kv.put(put(&key, "")).await).await;
                 writers.push((route, Writer::Grpc(kv.into())));
                 writes.push(Write { route, key, is_acknowledged: true });
             }
@@ -320,9 +309,9 @@ impl World {
         }
         let mut writers = self.connect(node, round).await;
         if is_killed {
-            self.cluster.0.kill(node);
+            self.cluster.kill(node);
         } else {
-            self.cluster.0.node(node).process().signal("STOP");
+            self.cluster.node(node).process().signal("STOP");
         }
         let operator = Operator(self.cluster.root(node % 3 + 1));
         for _ in 0..=self.below(3) {
@@ -330,7 +319,7 @@ impl World {
         }
         signal_peers(&self.cluster, node, "STOP");
         if is_killed {
-            self.cluster.start_node(node);
+            self.cluster.start(node);
             self.cluster.root(node).wait_for("/version", 200, "").await;
             let by_gateway = self.clients(node).into_iter().filter(|it| !matches!(it.0, Route::Preamble(_)));
             for (route, client) in by_gateway {
@@ -344,7 +333,7 @@ impl World {
         }
         // The gRPC clients send meanwhile. The checks hold for any order.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        self.cluster.0.node(node).process().signal("CONT");
+        self.cluster.node(node).process().signal("CONT");
         signal_peers(&self.cluster, node, "CONT");
         let mut writes = Vec::new();
         for (route, answer, key) in pending {

@@ -4,12 +4,11 @@ use std::error::Error;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv::client::Security;
-use distribkv::tls::{Authority, ClientTls, Files, Subject};
+use distribkv::tls::{ClientTls, Files, Subject};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
@@ -19,8 +18,8 @@ use tonic::transport::Channel;
 
 use crate::access::support::Stream;
 use crate::conformance::schema::Method;
-use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, Exit, Process, WAIT_MAX, free_port};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, WAIT_MAX, free_port};
 
 /// No test resolves a name below it: clients connect to the loopback address.
 pub const DOMAIN: &str = "keyspaces.test";
@@ -31,50 +30,29 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Failure = Box<dyn Error>;
 
-/// Node n adds n - 1 to the ports of keyspaces. `root`, `holder` and `nobody` have certificates.
-pub struct SecureCluster(pub Cluster);
-
-impl SecureCluster {
-    pub async fn start(nodes: u32) -> Self {
-        let mut this = Self(Cluster::new(nodes, &["--shards", "2", "--cores", "2", "--no-pin"]));
-        let ca = Authority::new("ca").expect("a CA");
-        std::fs::write(this.0.dir().join("ca.crt"), ca.pem()).expect("writable");
+impl Cluster {
+    /// A running cluster with TLS, in which node n adds n - 1 to the ports of keyspaces. `root`, `holder` and
+    /// `nobody` have certificates, and kvctl runs as `root`.
+    pub async fn secure(nodes: u32) -> Self {
+        let mut cluster = Self::new(nodes, &["--shards", "2", "--cores", "2", "--no-pin"]);
         for name in ["node", "root", "holder", "nobody"] {
-            let issued = ca.issue(Subject { name, hosts: &HOSTS, days: 90 }).expect("valid names");
-            issued.write(this.0.dir(), name).expect("writable");
+            cluster.issue(name, Subject { name, hosts: &HOSTS, days: 90 });
         }
-        for id in 1..=nodes {
-            this.start_node(id);
-        }
-        for id in 1..=nodes {
-            this.0.wait_until_ready(id).await;
-        }
-        this.kvctl(&format!("cluster set keyspace-domain={DOMAIN}")).await.assert_prints(&[]);
-        this
-    }
-
-    pub fn start_node(&mut self, id: u32) {
-        let mut command = self.0.command(id);
         let tls = "--cert-file node.crt --key-file node.key --trusted-ca-file ca.crt --client-cert-auth";
-        command.args(tls.split(' ')).arg(format!("--keyspace-port-offset={}", id - 1));
-        command.current_dir(self.0.dir());
-        self.0.nodes[id as usize - 1].process = Some(Process::start(command));
-    }
-
-    /// Runs kvctl as `root`.
-    pub async fn kvctl(&self, line: &str) -> Exit {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.args(["--endpoints", &self.0.addresses().join(",")]).current_dir(self.0.dir());
-        command
-            .args(format!("--timeout 25s --cacert ca.crt --cert root.crt --key root.key {line}").split(' '));
-        Process::start(command).wait_for_exit().await
+        for node in &mut cluster.nodes {
+            node.flags = format!("{tls} --keyspace-port-offset={}", node.id - 1);
+        }
+        cluster.kvctl_flags = "--timeout 25s --cacert ca.crt --cert root.crt --key root.key".into();
+        cluster.start_all().await;
+        cluster.kvctl(&format!("cluster set keyspace-domain={DOMAIN}")).await.assert_prints(&[]);
+        cluster
     }
 
     /// `root` on the main port of a node.
     pub fn root(&self, id: u32) -> Client {
-        let address: std::net::SocketAddr = self.0.node(id).address.parse().expect("an address");
+        let address: std::net::SocketAddr = self.node(id).address.parse().expect("an address");
         Client {
-            dir: self.0.dir().into(),
+            dir: self.dir().into(),
             port: address.port(),
             server_name: "127.0.0.1".into(),
             preamble: None,
@@ -87,7 +65,7 @@ impl SecureCluster {
     pub async fn create(&self, name: &str) -> Client {
         let client = self.root(1).on_port(keyspace_port());
         self.kvctl(&format!("keyspace create {name} --port {}", client.port)).await.assert_prints(&[]);
-        for offset in 0..self.0.nodes.len() as u16 {
+        for offset in 0..self.nodes.len() as u16 {
             client.on_port(client.port + offset).wait_for("/readyz", 200, "ok").await;
         }
         client
@@ -213,8 +191,8 @@ impl Client {
 
     pub async fn wait_for(&self, path: &str, code: u16, part: &str) {
         let is_expected = |(found, body): &(u16, String)| *found == code && body.contains(part);
-        let what = format!("{path} answers {code} {part:?}, and no longer {:?}", self.get(path));
-        wait_until(&what, async || is_expected(&self.get(path))).await;
+        wait_until(&format!("{path} answers {code} {part:?}"), async || observe(self.get(path), is_expected))
+            .await;
     }
 
     pub fn http(&self, verb: &str, path: &str, body: &str) -> Result<(u16, String), Failure> {

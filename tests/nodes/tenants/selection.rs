@@ -10,15 +10,15 @@ use distribkv_base::keyspace::{PREAMBLE_MAGIC, preamble};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::secure_cluster::{Client, DOMAIN, SecureCluster, keyspace_port};
-use crate::processes::etcd::wait_until;
+use super::secure_cluster::{Client, DOMAIN, keyspace_port};
 use crate::processes::skip::works_or_skip;
-use crate::processes::{Process, web};
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, Process, web};
 
 const NAME: &str = r#"{"key": 'name'}"#;
 
 /// Creates `red` and `blue`. Like `etcd`, each stores its own name.
-async fn red_and_blue(cluster: &SecureCluster) -> (Client, Client) {
+async fn red_and_blue(cluster: &Cluster) -> (Client, Client) {
     let (red, blue) = (cluster.create("red").await, cluster.create("blue").await);
     for (client, name) in [(&cluster.root(1), "etcd"), (&red, "red"), (&blue, "blue")] {
         client.ask("Put", &json!({"key": "name", "value": name}).to_string()).await;
@@ -59,7 +59,7 @@ fn client_urls(client: &Client) -> Vec<(String, u16)> {
 
 #[tokio::test]
 async fn the_port_selects_first_then_the_server_name_and_nothing_falls_back() {
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     let (main, (red, _)) = (cluster.root(1), red_and_blue(&cluster).await);
     for (client, name) in [(&main, "etcd"), (&red, "red")] {
         for same in [client.clone(), client.naming(name), main.naming(name)] {
@@ -101,7 +101,7 @@ async fn json_for_another_host_does_not_run_on_a_shared_connection() {
     if !works_or_skip("curl --http2 --version") {
         return;
     }
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     let (main, red) = (cluster.root(1).port, cluster.create("red").await.port);
     for (server_name, port, host, code) in [
         ("red.keyspaces.test", main, "red.node-1.keyspaces.test", 200),
@@ -117,8 +117,8 @@ async fn json_for_another_host_does_not_run_on_a_shared_connection() {
         curl.args("-sSi --http2 --noproxy * --cacert ca.crt --cert root.crt --key root.key".split(' '));
         curl.args(["--connect-to", "::127.0.0.1:", "-H", &format!("Host: {host}:{port}")]);
         curl.args(["-d", r#"{"key":"YQ=="}"#, &format!("https://{server_name}:{port}/v3/kv/put")]);
-        curl.current_dir(cluster.0.dir());
-        let output = Process::start(curl).wait_for_exit().await.output;
+        curl.current_dir(cluster.dir());
+        let output = Process::run(curl).await.output;
         assert!(output.contains(&format!("HTTP/2 {code}")), "{host} on {server_name}:{port}: {output}");
     }
 }
@@ -137,10 +137,13 @@ fn damaged_preamble(seed: u64) -> Vec<u8> {
 
 #[tokio::test]
 async fn ports_are_listed_moved_and_bound_again() {
-    let mut cluster = SecureCluster::start(3).await;
+    let mut cluster = Cluster::secure(3).await;
     let (red, blue) = red_and_blue(&cluster).await;
     let urls_from = |port: u16| [0, 1, 2].map(|offset| ("127.0.0.1".to_owned(), port + offset));
-    wait_until("all offsets are published", async || client_urls(&red) == urls_from(red.port)).await;
+    wait_until("all offsets are published", async || {
+        observe(client_urls(&red), |it| *it == urls_from(red.port))
+    })
+    .await;
     let by_name = client_urls(&cluster.root(2).naming("blue"));
     assert_eq!(by_name, [1, 2, 3].map(|id| (format!("blue.node-{id}.{DOMAIN}"), cluster.root(id).port)));
     assert_eq!(reached(&cluster.root(1).with_server_name(&by_name[0].0)), "blue");
@@ -152,12 +155,12 @@ async fn ports_are_listed_moved_and_bound_again() {
     cluster.kvctl(&format!("keyspace update blue --port {}", freed.port)).await.assert_prints(&[]);
     assert_moved(&blue, &freed, "blue").await;
 
-    cluster.0.kill(3);
+    cluster.kill(3);
     let (third, red_of_third) = (cluster.root(3), red.on_port(red.port + 2));
     red_of_third.wait_for("/version", 0, "refused").await;
     let occupant = TcpListener::bind(("127.0.0.1", red_of_third.port)).expect("the port is free");
-    cluster.start_node(3);
-    let line = cluster.0.node(3).process().wait_for_line("keyspace has no port").await;
+    cluster.start(3);
+    let line = cluster.node(3).process().wait_for_line("keyspace has no port").await;
     assert!(line.contains(&format!("{} is in use", red_of_third.port)), "{line}");
     third.wait_for("/metrics/keyspaces", 200, "port_failed{keyspace=\"red\"} 1").await;
     third.wait_for("/readyz?exclude=keyspace_ports", 200, "ok").await;
@@ -171,34 +174,31 @@ async fn ports_are_listed_moved_and_bound_again() {
     third.wait_for("/readyz", 200, "ok").await;
     assert_eq!(reached(&red_of_third), "red");
 
-    cluster.0.kill(2);
-    cluster.0.kill(3);
+    cluster.kill(2);
+    cluster.kill(3);
     cluster.root(1).wait_for("/metrics/keyspaces", 200, "has_leader{keyspace=\"red\"} 0").await;
     assert_eq!(["/livez", "/readyz", "/health"].map(|path| red.get(path).0), [200, 503, 503]);
 }
 
 #[tokio::test]
 async fn a_port_that_no_node_can_bind_fails_the_status_but_leaves_the_nodes_in_service() {
-    let mut cluster = SecureCluster::start(2).await;
+    let mut cluster = Cluster::secure(2).await;
     let (red, mut occupants) = (cluster.create("red").await, Vec::new());
     for (id, port) in [(1, red.port), (2, red.port + 1)] {
-        cluster.0.kill(id);
+        cluster.kill(id);
         red.on_port(port).wait_for("/version", 0, "refused").await;
         occupants.push(TcpListener::bind(("127.0.0.1", port)).expect("the port is free"));
-        cluster.start_node(id);
+        cluster.start(id);
     }
     for node in [cluster.root(1), cluster.root(2)] {
         node.wait_for("/readyz/keyspace_ports", 503, "not bound: 1").await;
         node.wait_for("/readyz?verbose", 200, "[!]keyspace_ports ignored").await;
         node.naming("red").wait_for("/readyz", 200, "ok").await;
     }
-    wait_until("the status fails for the port", async || {
-        let status = cluster.kvctl("status").await;
-        status.code == Some(1) && status.output.contains("port")
-    })
-    .await;
+    wait_until("the status fails for the port", async || cluster.kvctl("status").await.observe(1, "port"))
+        .await;
     drop(occupants);
-    wait_until("the status is good", async || cluster.kvctl("status").await.code == Some(0)).await;
+    wait_until("the status is good", async || cluster.kvctl("status").await.observe(0, "")).await;
 }
 
 async fn assert_moved(from: &Client, to: &Client, name: &str) {
@@ -212,7 +212,7 @@ async fn assert_moved(from: &Client, to: &Client, name: &str) {
 
 #[tokio::test]
 async fn each_keyspace_has_its_own_probes_and_series() {
-    let cluster = SecureCluster::start(1).await;
+    let cluster = Cluster::secure(1).await;
     let main = cluster.root(1);
     let of_etcd = || {
         // All keyspaces share `etcd_debugging_auth_revision`.

@@ -5,19 +5,19 @@ use distribkv::client::{Clerk, Options, Security};
 use distribkv::wire::etcdserverpb::kv_client::KvClient;
 use tokio::task::LocalSet;
 
-use crate::access::support::kvctl;
 use crate::members::keyspace_load::KeyspaceLoad;
-use crate::processes::etcd::{self, wait_until};
+use crate::processes::etcd::{self};
 use crate::processes::load::Load;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, WAIT_MAX, web};
-use crate::upgrade::{earlier_cluster, earlier_kvserver, exit_of, upgrade};
+use crate::upgrade::{earlier_cluster, earlier_kvserver, upgrade};
 
 fn keyspace(cluster: &Cluster, security: Security) -> Keyspace {
     Clerk::connect_secure(cluster.addresses(), Options::default(), security).expect("endpoints").keyspace()
 }
 
 async fn create_with_load(cluster: &Cluster, name: &str) -> KeyspaceLoad {
-    kvctl(cluster, &format!("keyspace create {name}")).await.assert_prints(&[]);
+    cluster.kvctl(&format!("keyspace create {name}")).await.assert_prints(&[]);
     KeyspaceLoad::start(keyspace(cluster, Security::default().with_keyspace(name))).await
 }
 
@@ -41,7 +41,7 @@ async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
         let default = KeyspaceLoad::start(keyspace(&cluster, Security::default())).await;
         upgrade(&mut cluster, 1, &native).await;
         upgrade(&mut cluster, 2, &native).await;
-        let refused = kvctl(&cluster, "keyspace create early").await;
+        let refused = cluster.kvctl("keyspace create early").await;
         assert!(
             refused.code != Some(0) && refused.output.contains("version without keyspaces"),
             "{refused:?}"
@@ -56,14 +56,13 @@ async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
         upgrade(&mut cluster, 1, &native).await;
 
         let (red, blue) = (create_with_load(&cluster, "red").await, create_with_load(&cluster, "blue").await);
-        let list = kvctl(&cluster, "keyspace list").await.output;
+        let list = cluster.kvctl("keyspace list").await.output;
         assert!(list.contains("blue") && !list.contains("early"), "{list}");
         wait_for_writes(&cluster, 3, "blue").await;
         assert!(cluster.node(3).data_dir.join("members-a").exists());
         cluster.kill(3);
         cluster.start_program(3, earlier_kvserver(), &[]);
-        exit_of(&mut cluster, 3).await.assert_error(16, &["identity"]);
-        cluster.kill(3);
+        cluster.exit_of(3).await.assert_error(16, &["identity"]);
         cluster.start_all().await;
         for name in ["red", "blue"] {
             wait_for_writes(&cluster, 3, name).await;

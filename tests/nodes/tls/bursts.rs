@@ -38,8 +38,7 @@ async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed()
 async fn a_node_that_may_start_no_thread_accepts_clients_and_peers() {
     let Some(cgroup) = Cgroup::or_skip(Limit::Threads, 1000) else { return };
     let (pki, mut cluster) = (Pki::new(), Cluster::new(1, &["--shards", "1"]));
-    let process = pki.spawn(cgroup.enclose(&cluster.command(1)), &[FOR_CLIENTS, FOR_PEERS].concat());
-    cluster.nodes[0].process = Some(process);
+    cluster.launch(1, pki.command(cgroup.enclose(&cluster.command(1)), &[FOR_CLIENTS, FOR_PEERS].concat()));
     cluster.wait_until_ready(1).await;
     cgroup.set(1);
     let node = cluster.node(1);

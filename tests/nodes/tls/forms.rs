@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::{KVCTL, KVSERVER, Pki, assert_exit};
+use super::{Pki, assert_exit};
 use crate::processes::skip::skip;
-use crate::processes::{Cluster, Exit, die_with_parent_flag, free_port};
+use crate::processes::{Cluster, Exit, KVCTL, KVSERVER, die_with_parent_flag, free_port};
 
 /// A directory with the fixtures, and `trusted.pem` with their CAs.
 fn fixtures() -> Pki {

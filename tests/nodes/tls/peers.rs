@@ -9,8 +9,8 @@ use distribkv::host::frame::MAGIC;
 use distribkv::tls::{PLAIN_TEXT_ALERT, Subject};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use super::{FOR_CLIENTS, FOR_PEERS, KVCTL, NODE, Pki, assert_exit, exchange, wait_for_reloads};
-use crate::processes::{Cluster, WAIT_MAX};
+use super::{FOR_CLIENTS, FOR_PEERS, NODE, Pki, assert_exit, exchange, wait_for_reloads};
+use crate::processes::{Cluster, KVCTL, WAIT_MAX};
 
 fn hello() -> Vec<u8> {
     [&MAGIC[..], &[0; HELLO_BYTES]].concat()

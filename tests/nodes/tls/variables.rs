@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::{AS_CLIENT, KVCTL, KVSERVER, Pki, assert_exit};
-use crate::processes::{Cluster, die_with_parent_flag, free_port};
+use super::{AS_CLIENT, Pki, assert_exit};
+use crate::processes::{Cluster, KVCTL, KVSERVER, die_with_parent_flag, free_port};
 
 /// Adds variables in the form `NAME=VALUE NAME=VALUE`.
 fn with_variables(mut command: Command, variables: &str) -> Command {
@@ -18,8 +18,7 @@ async fn the_variables_of_etcd_turn_on_tls() {
                      ETCD_PEER_TRUSTED_CA_FILE=ca.crt ETCD_PEER_CERT_ALLOWED_CN=kv1,kv2 ETCD_AUTO_TLS=false \
                      ETCD_CLIENT_CRL_FILE= ETCD_LISTEN_CLIENT_URLS=https://127.0.0.1:1";
     let (pki, mut cluster) = (Pki::new(), Cluster::new(1, &["--shards", "1"]));
-    let process = pki.spawn(with_variables(cluster.command(1), variables), "--key-file node.key");
-    cluster.nodes[0].process = Some(process);
+    cluster.launch(1, pki.command(with_variables(cluster.command(1), variables), "--key-file node.key"));
     cluster.wait_until_ready(1).await;
     let node = cluster.node(1);
     for (flags, code, part) in

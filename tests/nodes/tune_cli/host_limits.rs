@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::small_disk::{SmallDisk, Unsuitable};
-use crate::processes::{Cluster, Process, new_dir};
+use crate::processes::{Cluster, KVSERVER, Process, new_dir};
 
 fn check(dir: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(["tune", "--check", "--json", "--profile", "dev", "--data-dir"]).arg(dir);
     command
 }
@@ -41,7 +41,7 @@ async fn executors_are_not_pinned_under_a_quota_below_the_allowed_cpus() {
     let profile = cluster.dir().join("pinned.toml");
     fs::write(&profile, crate::processes::SMALL_FILES.replace("pin = false", "pin = true"))
         .expect("writable");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+    let mut command = Command::new(KVSERVER);
     command.args(["--id", "1", "--peers", &cluster.node(1).address, "--profile"]).arg(profile);
     command.arg("--data-dir").arg(&cluster.node(1).data_dir);
     let node = Process::start(cgroup.enclose(&command));
@@ -99,7 +99,7 @@ async fn the_check_and_the_start_name_a_file_system_that_cannot_hold_a_log() {
         assert!(code == Some(21) && found.contains(cause), "{kind:?}: {code:?}, {found}");
         let mut command = Cluster::new_quick(1).bare_command(1);
         command.arg("--data-dir").arg(disk.path().join("data"));
-        let exit = Process::start(command).wait_for_exit().await;
+        let exit = Process::run(command).await;
         assert!(exit.code > Some(0), "{}", exit.output);
         exit.assert_error(exit.code.expect("it is positive"), &[cause, "ext4 or xfs"]);
     }

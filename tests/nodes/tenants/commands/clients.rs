@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use super::{by_name, free_ports, listed, start};
 use crate::audit::LOADGEN;
 use crate::keyspace_clerk::connect;
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port};
 
 #[tokio::test]
@@ -17,7 +17,7 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     let mut cluster = Cluster::new(3, &[]);
     let (kvctl, port) = (start(&mut cluster).await, free_ports());
     kvctl.text(&format!("--timeout 25s keyspace create a --port {port}"));
-    wait_until("a put", async || by_name(&kvctl, "a").put("k", "own").await.is_ok()).await;
+    wait_until("a put", async || by_name(&kvctl, "a").put("k", "own").await).await;
     let at_port = Kvctl(format!("127.0.0.1:{port}"));
     at_port.assert_fails("--keyspace b get k", 2, "belongs to another keyspace");
     at_port.assert_fails("keyspace backup etcd missing/file", 2, "belongs to another keyspace");
@@ -34,8 +34,7 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
         wait_until(line, async || {
             let mut command = kvctl.command(line);
             command.env("KVCTL_KEYSPACE", "a");
-            let exit = Process::start(command).wait_for_exit().await;
-            exit.code == Some(0) && exit.output.contains(part)
+            Process::run(command).await.observe(0, part)
         })
         .await;
     }
@@ -47,7 +46,7 @@ async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {
     cluster.kill(1);
     for (mut watcher, keyspace) in clients {
         assert_eq!(keyspace.get("k").await.expect("another node answers").kvs[0].value, "own");
-        wait_until("a put", async || keyspace.put("later", "v").await.is_ok()).await;
+        wait_until("a put", async || keyspace.put("later", "v").await).await;
         let events = timeout(WAIT_MAX, watcher.next()).await.expect("an answer").expect("events");
         let first = events[0].kv.as_ref().expect("a key");
         assert_eq!((&first.key[..], first.version), (&b"later"[..], 1));
@@ -65,7 +64,7 @@ async fn loadgen_selects_by_name_and_by_port() {
     let run = async |endpoint: &str, line: &str| {
         let mut command = Command::new(program);
         command.args(["--endpoints", endpoint]).args(line.split(' '));
-        Process::start(command).wait_for_exit().await
+        Process::run(command).await
     };
     for line in [
         "--keyspace a user add alice:pw",

@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::{by_name, free_ports, listed, start};
 use crate::keyspace_clerk::all_keys;
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Node, SHARDS, free_port};
 
 #[test]
@@ -58,7 +58,7 @@ async fn a_keyspace_survives_a_restart_and_reports_its_ports() {
     for id in 1..=3 {
         cluster.kill(id);
     }
-    wait_until("the port is free", async || TcpListener::bind(("127.0.0.1", port + 2)).is_ok()).await;
+    wait_until("the port is free", async || TcpListener::bind(("127.0.0.1", port + 2))).await;
     let taken = TcpListener::bind(("127.0.0.1", port + 2)).expect("a free port");
     start(&mut cluster).await;
     assert_eq!(Kvctl(urls[1].clone()).text("--keyspace a get k"), "v");
@@ -69,7 +69,8 @@ async fn a_keyspace_survives_a_restart_and_reports_its_ports() {
     assert!(String::from_utf8_lossy(&status.stdout).contains("1 keyspaces without a leader or a port"));
     assert_eq!(status.status.code(), Some(1));
     drop(taken);
-    wait_until("all nodes listen", async || listed(&kvctl, "a")["urls"] == json!(urls)).await;
+    wait_until("all nodes listen", async || observe(listed(&kvctl, "a"), |it| it["urls"] == json!(urls)))
+        .await;
 
     cluster.kill(3);
     kvctl.assert_fails("keyspace update a --port none", 0, "node 3 was not checked");
@@ -105,7 +106,8 @@ async fn each_keyspace_has_its_own_quota_and_retention() {
     })
     .await;
     large.put("k", value()).await.expect("it has no quota");
-    wait_until("the alarm is listed", async || listed(&kvctl, "small")["alarm"] == true).await;
+    wait_until("the alarm is listed", async || observe(listed(&kvctl, "small"), |it| it["alarm"] == true))
+        .await;
     assert!(listed(&kvctl, "large")["alarm"] == false && listed(&kvctl, "etcd")["alarm"] == false);
     kvctl.assert_fails("keyspace update small --quota default", 0, "alarm disarm");
     kvctl.assert_fails("keyspace update small --auto-compaction-retention 500", 2, "needs a unit");

@@ -5,14 +5,14 @@ use std::process::Command;
 use serde_json::json;
 
 use super::{by_name, start};
-use crate::kvctl_keyspace::Kvctl;
-use crate::processes::etcd::wait_until;
-use crate::processes::{Cluster, Process, web};
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::{observe, wait_until};
+use crate::processes::{Cluster, KVSERVER, Process, web};
 
 async fn wait_for_status(kvctl: &Kvctl, holds: impl Fn(&str) -> bool) {
     wait_until("the status is as expected", async || {
-        let status = Process::start(kvctl.command("status")).wait_for_exit().await;
-        status.code == Some(0) && holds(&status.output)
+        let status = Process::run(kvctl.command("status")).await;
+        observe(status, |status| status.code == Some(0) && holds(&status.output))
     })
     .await;
 }
@@ -72,15 +72,15 @@ async fn each_of_two_nodes_with_a_keyspace_recovers_from_the_other() {
     let kvctl = start(&mut cluster).await;
     kvctl.text("--timeout 25s keyspace create a");
     let keyspace = by_name(&kvctl, "a");
-    wait_until("the key is written", async || keyspace.put("k", "v").await.is_ok()).await;
+    wait_until("the key is written", async || keyspace.put("k", "v").await).await;
     for id in [2, 1] {
         cluster.wipe(id);
         let survivor = Kvctl(cluster.node(3 - id).address.clone());
         wait_until("the status fails", async || {
-            Process::start(survivor.command("status --timeout 1s")).wait_for_exit().await.code == Some(1)
+            Process::run(survivor.command("status --timeout 1s")).await.observe(1, "")
         })
         .await;
-        cluster.start_program(id, env!("CARGO_BIN_EXE_kvserver"), &["--recover"]);
+        cluster.start_with(id, "--recover");
         cluster.wait_until_ready(id).await;
         wait_for_status(&kvctl, |table| table.matches("  ok").count() == 2).await;
         assert_eq!(kvctl.text("--timeout 25s --keyspace a get k"), "v");
@@ -90,8 +90,8 @@ async fn each_of_two_nodes_with_a_keyspace_recovers_from_the_other() {
 #[tokio::test]
 async fn the_proxies_of_etcd_name_their_replacement() {
     for name in ["gateway", "grpc-proxy"] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvserver"));
+        let mut command = Command::new(KVSERVER);
         command.args([name, "start"]);
-        Process::start(command).wait_for_exit().await.assert_error(2, &[name, "from a release of etcd"]);
+        Process::run(command).await.assert_error(2, &[name, "from a release of etcd"]);
     }
 }

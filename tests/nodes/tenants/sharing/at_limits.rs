@@ -3,7 +3,6 @@
 //! `LOAD_PERCENT` scales the keys and the calls, and `LOAD_NODES` sets fewer nodes.
 
 use std::cell::Cell;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use distribkv::wire::etcdserverpb as pb;
@@ -20,6 +19,8 @@ use super::tenant::{DEFRAGMENT, RANGE, SNAPSHOT, TXN, Tenant, WATCH, sorted, wat
 use crate::long_calls::{all, create};
 use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::etcd::{delete_prefix, get, prefix, put, put_op};
+use crate::processes::kvctl::Kvctl;
+use crate::processes::wait::{WAIT, Wait};
 use crate::processes::{Cluster, Process};
 
 const MEMORY_BYTES: u64 = 512 << 20;
@@ -29,7 +30,7 @@ const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 /// The least duration of each kind of load.
 const LOAD_TIME: Duration = Duration::from_secs(3);
 /// Keyspaces have no limits on CPU time, so the neighbour may be slow. The nodes enforce their own timeouts.
-const WAIT_MAX: Duration = Duration::from_secs(180);
+const LONG: Wait = WAIT.within(Duration::from_secs(180)).every_ms(200);
 const PAUSE: Duration = Duration::from_millis(200);
 
 fn variable(name: &str, default: u16) -> u16 {
@@ -42,14 +43,6 @@ fn nodes() -> u16 {
 
 fn scaled(full: usize) -> usize {
     (full * usize::from(variable("LOAD_PERCENT", 100))).div_ceil(100)
-}
-
-async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !holds().await {
-        assert!(started.elapsed() < WAIT_MAX, "timeout: {what}");
-        tokio::time::sleep(PAUSE).await;
-    }
 }
 
 /// Makes each kind of call once, on new connections.
@@ -97,7 +90,7 @@ impl Trial {
         let _open: Vec<_> = (0..nodes()).map(|offset| load(self.greedy.at(offset))).collect();
         let before = self.rounds.get();
         tokio::time::sleep(LOAD_TIME).await;
-        wait_until(name, async || self.rounds.get() > before + 1).await;
+        LONG.until(name, async || self.rounds.get() > before + 1).await;
         let peaks: Vec<_> = self.cluster.nodes.iter().map(|node| peak_bytes(node.process()) >> 20).collect();
         println!("{:>4} s  {peaks:?} MiB  {name}", self.started.elapsed().as_secs());
     }
@@ -106,7 +99,7 @@ impl Trial {
     async fn settle(&self) {
         for offset in 0..nodes() {
             let mut kv = self.greedy.at(offset).kv();
-            wait_until("the tenant is served", async || kv.put(put("k", "v")).await.is_ok()).await;
+            LONG.until("the tenant is served", async || kv.put(put("k", "v")).await).await;
         }
     }
 
@@ -143,7 +136,7 @@ impl Trial {
         for offset in 0..nodes() {
             let mut kv = self.greedy.at(offset).kv();
             let count = pb::RangeRequest { count_only: true, ..prefix("t/") };
-            wait_until(name, async || kv.range(count.clone()).await.is_ok_and(|it| it.get_ref().count == 0))
+            LONG.until(name, async || kv.range(count.clone()).await.is_ok_and(|it| it.get_ref().count == 0))
                 .await;
         }
         self.hold(name, drop).await;
@@ -171,12 +164,10 @@ impl Trial {
         self.hold("hashes", |it| it.unread(2, calls, "/etcdserverpb.Maintenance/HashKV", ())).await;
         let unread = [SNAPSHOT, DEFRAGMENT].map(|path| self.greedy.unread(2, calls, path, ()));
         self.hold("snapshots and merges", |it| it.unread(2, calls, SNAPSHOT, ())).await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command
-            .args(["--endpoints", &self.cluster.node(1).address, "backup"])
-            .arg(self.cluster.backup_file());
-        let mut backup = Process::start(command);
-        wait_until("the backup", async || backup.has_exited()).await;
+        let mut backup = Kvctl(self.cluster.address(1).into()).command("backup");
+        backup.arg(self.cluster.backup_file());
+        let mut backup = Process::start(backup);
+        LONG.until("the backup", async || backup.has_exited()).await;
         backup.wait_for_exit().await.assert_prints(&["ok bytes="]);
         drop(unread);
         self.remove_tiny_keys("a delete", self.greedy.kv().delete_range(delete_prefix("t/"))).await;
@@ -269,14 +260,12 @@ async fn a_tenant_at_its_limits_fails_no_neighbour_and_ends_no_node() {
     let Some(cgroups) = cgroups else { return };
     // The nodes and their clients share the CPUs of one host, which must not cause elections.
     let mut cluster = Cluster::new(nodes().into(), &["--election-timeout-ms", "3000"]);
-    for (offset, cgroup) in cgroups.iter().enumerate() {
-        let mut command = cluster.command(cluster.nodes[offset].id);
-        command.arg(format!("--keyspace-port-offset={offset}"));
-        cluster.nodes[offset].process = Some(Process::start(cgroup.enclose(&command)));
-    }
-    for node in &cluster.nodes {
-        cluster.wait_until_ready(node.id).await;
-    }
+    cluster
+        .start_all_with(|id, command| {
+            *command =
+                cgroups[id as usize - 1].enclose(command.arg(format!("--keyspace-port-offset={}", id - 1)));
+        })
+        .await;
     let greedy = Tenant::create(&cluster, "greedy", &format!("{}MiB", 4 + scaled(60))).await;
     let neighbour = Tenant::create(&cluster, "neighbour", "1GiB").await;
     neighbour.fill(1).await;

@@ -1,7 +1,5 @@
 //! The clients of one keyspace: those that behave, and those that read nothing.
 
-use std::process::Command;
-
 use distribkv::wire::etcdserverpb as pb;
 use futures_lite::{Stream, StreamExt as _, stream};
 use pb::kv_client::KvClient;
@@ -11,8 +9,9 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
-use crate::processes::etcd::{get, prefix, put, put_op, wait_until};
-use crate::processes::{Cluster, Process};
+use crate::processes::Cluster;
+use crate::processes::etcd::{get, prefix, put, put_op};
+use crate::processes::wait::wait_until;
 use crate::tenants::secure_cluster::keyspace_port;
 
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -33,12 +32,10 @@ pub struct Tenant {
 impl Tenant {
     pub async fn create(cluster: &Cluster, name: &str, quota: &str) -> Self {
         let tenant = Self { port: keyspace_port(), token: None };
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.args(["--endpoints", &cluster.addresses().join(","), "--timeout", "25s"]);
-        command.args(["keyspace", "create", name, "--quota", quota, "--port", &tenant.port.to_string()]);
-        Process::start(command).wait_for_exit().await.assert_prints(&[]);
+        let create = format!("keyspace create {name} --quota {quota} --port {}", tenant.port);
+        cluster.kvctl(&create).await.assert_prints(&[]);
         for offset in 0..cluster.nodes.len() as u16 {
-            wait_until(name, async || tenant.at(offset).kv().range(get("k")).await.is_ok()).await;
+            wait_until(name, async || tenant.at(offset).kv().range(get("k")).await).await;
         }
         tenant
     }
