@@ -16,9 +16,9 @@ use tonic::{Code, Status};
 use v1::operation::Operation as Op;
 use v1::pipeline_response::Outcome;
 
-use crate::processes::wait::{OFTEN, observe, wait_until};
+use crate::processes::wait::{OFTEN, WAIT, observe, wait_until};
 use crate::processes::{
-    Cluster, SHARDS, WAIT_MAX, assert_refused, error_of, get, key_of, new_dir, put, within,
+    Cluster, Process, SHARDS, WAIT_MAX, assert_refused, error_of, get, key_of, new_dir, put, within,
 };
 
 fn operation(key: &str) -> v1::Operation {
@@ -182,37 +182,48 @@ fn is_allowed_without_quorum(error: &v1::Error) -> bool {
     is_unknown || (error.code == Code::Unavailable as i32 && not_sent)
 }
 
-#[tokio::test]
-async fn a_write_in_flight_to_a_killed_leader_has_an_unknown_outcome() {
-    let mut cluster = Cluster::quick(3).await;
-    let shard = cluster.shard_led_by(1).await;
-    let key = key_of(shard, "in-flight/");
-    let replica = async || {
-        let status = cluster.node(1).cluster().status(v1::StatusRequest {}).await.expect("the node answers");
-        status.into_inner().replicas.into_iter().find(|it| it.shard == shard).expect("it has every shard")
-    };
-    let before = replica().await.last_index;
+/// Whether a file of node 1 has this key. Another process searches, so that the calls of the test continue.
+async fn is_logged(cluster: &Cluster, key: &str) -> bool {
+    let mut grep = cluster.tool("grep");
+    grep.args(["-rqF", key, "node-1"]);
+    Process::run(grep).await.code == Some(0)
+}
+
+/// Kills node 1 when its log has a write that cannot commit, and returns the error of the call. On a slow
+/// host, the node may give up the leadership and answer first. That answer is then the `Err`.
+async fn kill_with_write_in_flight(cluster: &mut Cluster, key: &str) -> Result<Status, v1::Error> {
     // The followers are stopped, so that the proposal cannot commit before the leader is killed.
-    cluster.node(3).process().signal("STOP");
-    cluster.node(2).process().signal("STOP");
-    let direct = tokio::spawn({
-        let (mut kv, write) = (cluster.node(1).kv(), put(&key, "direct"));
-        async move { kv.put(write).await }
-    });
-    wait_until("the leader proposes the write, or steps down", async || {
-        let replica = replica().await;
-        replica.last_index > before || replica.leader != 1
+    [2, 3].into_iter().for_each(|id| cluster.node(id).process().signal("STOP"));
+    let (mut kv, write) = (cluster.node(1).kv(), put(key, "direct"));
+    let call = tokio::spawn(async move { kv.put(write).await });
+    wait_until("the leader logs the write, or answers", async || {
+        is_logged(cluster, key).await || call.is_finished()
     })
     .await;
     cluster.kill(1);
-    let status: Status = direct.await.expect("the task does not panic").expect_err("the node was killed");
-    assert_ne!(status.code(), Code::FailedPrecondition, "{status}");
-    assert!(
-        status.metadata().get_bin("distribkv-error-bin").is_none(),
-        "the error must come from tonic, not from a node: {status}"
-    );
-    cluster.node(2).process().signal("CONT");
-    cluster.node(3).process().signal("CONT");
+    let status = call.await.expect("the task does not panic").expect_err("there is no quorum");
+    [2, 3].into_iter().for_each(|id| cluster.node(id).process().signal("CONT"));
+    if status.metadata().get_bin("distribkv-error-bin").is_some() {
+        let answer = error_of(&status);
+        assert!(is_allowed_without_quorum(&answer), "{answer:?}");
+        return Err(answer);
+    }
+    assert!(is_logged(cluster, key).await, "the write has not reached the leader: {status}");
+    Ok(status)
+}
+
+#[tokio::test]
+async fn a_write_in_flight_to_a_killed_leader_has_an_unknown_outcome() {
+    let (mut cluster, mut round) = (Cluster::new(3, &[]), 0);
+    let attempt = async || {
+        round += 1;
+        cluster.start_all().await;
+        let key = key_of(cluster.shard_led_by(1).await, &format!("in-flight/{round}/"));
+        kill_with_write_in_flight(&mut cluster, &key).await.map(|status| (key, status))
+    };
+    let (key, status) = WAIT.within(4 * WAIT_MAX).until("a kill before the answer", attempt).await;
+    // These codes would tell the caller that the write was not executed.
+    assert!(![Code::FailedPrecondition, Code::Unavailable].contains(&status.code()), "{status:?}");
     // Through another node, the call waits for the next leader.
     cluster
         .node(2)
