@@ -16,6 +16,7 @@ mod cluster;
 mod cluster_calls;
 mod cluster_settings;
 mod conformance;
+mod copies;
 mod damaged_logs;
 mod disk_faults;
 mod disk_full;
