@@ -105,6 +105,7 @@ install_test_tools() {
     need "$program" util-linux
   done
   need losetup mount
+  need ip iproute2
   need mkfs.ext4 e2fsprogs
   need perl perl-base
   need curl curl
