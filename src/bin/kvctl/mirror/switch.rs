@@ -23,6 +23,8 @@ use crate::signals::Signals;
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 /// It is also refused if `run` has not reported for this time.
 const LAG_MAX_MS: u64 = 5000;
+/// It waits this long for `run` to copy users that have just changed.
+const USERS_TIME_MAX: Duration = Duration::from_secs(3);
 /// An unfence may take this multiple of the timeout, because both sides may have an election.
 const UNFENCE_TIMEOUTS: u32 = 3;
 
@@ -42,10 +44,10 @@ pub async fn fence(
     if !is_confirmed {
         confirm_yes(format!("the source {:x} will refuse all writes", pair.source.id))?;
     }
+    fence.prefetch_ttls().await?;
     if pair.source.protection().await?.is_none() && before.mirror.stage == Stage::Following {
         pair.copy_users(before.mirror.epoch, None, None).await?;
     }
-    fence.prefetch_ttls().await?;
     let status = check(pair, &fence).await?;
     note(format_args!("to undo the fence, run `{unfence}`"));
     if pair.source.remote.is_none() {
@@ -116,6 +118,7 @@ async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus,
         pair.target.pause().await;
         status = pair.following().await?;
     }
+    let until = Instant::now() + USERS_TIME_MAX;
     while fence.users_revision().await?.is_some_and(|revision| revision != status.mirror.users_revision) {
         if Instant::now() > until {
             return Err(Conflict::UsersChanged.into());
