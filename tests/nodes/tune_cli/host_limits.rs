@@ -97,7 +97,8 @@ async fn the_check_and_the_start_name_a_file_system_that_cannot_hold_a_log() {
         let Some(disk) = SmallDisk::unsuitable_or_skip(kind) else { continue };
         let (code, found) = finding(check(&disk.path()), "O_DIRECT");
         assert!(code == Some(21) && found.contains(cause), "{kind:?}: {code:?}, {found}");
-        let mut command = Cluster::new_quick(1).bare_command(1);
+        let cluster = Cluster::new_quick(1);
+        let mut command = cluster.bare_command(1);
         command.arg("--data-dir").arg(disk.path().join("data"));
         let exit = Process::run(command).await;
         assert!(exit.code > Some(0), "{}", exit.output);
