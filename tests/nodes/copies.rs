@@ -24,9 +24,11 @@ const DAMAGED_FILES: i32 = 17;
 /// A directory, and the number of writes that were acknowledged before it was copied.
 type Copied = (PathBuf, usize);
 
-/// The files in the lane of a node with the settings of etcd.
+/// The files in the lane of a node with the settings of etcd, without the temporary ones.
 fn files(data_dir: &Path, prefix: &str) -> Vec<PathBuf> {
-    lane_files(&data_dir.join("member"), prefix)
+    let mut files = lane_files(&data_dir.join("member"), prefix);
+    files.retain(|file| file.extension().is_none_or(|it| it != "new"));
+    files
 }
 
 /// Flushes after each write, so that new tables replace older ones.
@@ -42,17 +44,23 @@ async fn write_and_flush(node: &Node, written: &Cell<usize>) -> ! {
 
 /// Acts as one long copy, so that no pause of the host exceeds the 10 s for which an opened file counts.
 async fn open_files(node: &Node) -> ! {
-    let manifest = &files(&node.data_dir, "manifest-")[0];
     loop {
-        File::open(manifest).expect("the manifest exists");
+        // A file may go until the node has noticed the copy.
+        files(&node.data_dir, "").into_iter().for_each(|file| drop(File::open(file)));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 async fn copy(cluster: &Cluster, from: &str, name: &str, written: usize) -> Copied {
     let mut command = cluster.tool("cp");
-    command.args(["-r", from, name]);
-    Process::run(command).await.assert_prints(&[]);
+    command.args(["-r", from, name]).env("LC_ALL", "C");
+    let exit = Process::run(command).await;
+    // A node renames its next manifest even during a copy, which does not need that file.
+    let is_renamed = |line: &str| line.contains(".new'") && line.ends_with("No such file or directory");
+    assert!(
+        exit.output.lines().all(is_renamed) && exit.status.success() == exit.output.is_empty(),
+        "{exit:?}"
+    );
     (cluster.dir().join(name), written)
 }
 
@@ -64,6 +72,8 @@ async fn copy_under_load(cluster: &Cluster, written: &Cell<usize>) -> (Vec<PathB
         let wanted = written.get() + 3;
         OFTEN.until("further writes", async || observe(written.get(), |it| *it >= wanted)).await
     };
+    // For one second after the node has opened a file, it takes each opening of that file for its own.
+    tokio::time::sleep(Duration::from_millis(1200)).await;
     wait_for_writes().await;
     let (listed, mut copies) = (files(&node.data_dir, ""), Vec::new());
     for number in 0..RACING_COPIES {
@@ -104,7 +114,7 @@ async fn serves(cluster: &mut Cluster, (dir, written): &Copied) -> bool {
 }
 
 #[tokio::test]
-async fn every_copy_of_a_loaded_node_succeeds_and_starts_unless_verify_rejects_it() {
+async fn a_copy_of_a_loaded_node_misses_no_file_and_starts_unless_verify_rejects_it() {
     let mut cluster = Cluster::with_small_files(1, "spin_us = 0\n", &["--shards=1"]);
     if free_bytes(cluster.dir()).expect("the directory exists") < FREE_BYTES_MIN {
         return skip("less than 5 GiB are free");
