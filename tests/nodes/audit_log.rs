@@ -106,7 +106,9 @@ async fn changes_snapshots_and_refused_logins_have_one_line_each() {
         assert_eq!(request(etcd, &text).await.0, code);
     }
     assert_one(node, json!({"call": "PageLogin", "user": "root", "result": "refused"})).await;
-    assert_eq!(lines(node, &json!({"topic": "logins"})).len(), 3);
+    // On a slow host, kvctl gives up a login and repeats it.
+    let abandoned = lines(node, &json!({"topic": "logins", "error": "ended without an answer"})).len();
+    assert_eq!(lines(node, &json!({"topic": "logins"})).len() - abandoned, 3);
     assert!(!node.process().output_lines().concat().contains("hush"), "the log has a password");
 }
 

@@ -274,7 +274,10 @@ async fn a_damaged_table_is_skipped_on_request_and_the_lost_keys_are_named() {
         &replace(&mut cluster, 1, &from, &["--skip-damaged"]).await,
         "30 keys of the table are missing",
     );
-    fs::remove_file(Stored::find(&from, "table-", "key-015").file).expect("the run exists");
+    // The node may have stopped before it deleted a replaced run.
+    while let Some(run) = Stored::try_find(&from, "table-", "key-015") {
+        fs::remove_file(run.file).expect("the run exists");
+    }
     assert_has(&replace(&mut cluster, 1, &from, &["--skip-damaged"]).await, "all writes up to entry 31");
     cluster.start_all().await;
     assert_eq!(kvctl_scan(&cluster, &[]).await.output, "key-030\nkey-031\nkey-032\nkey-033\nkey-034");
