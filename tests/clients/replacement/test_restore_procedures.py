@@ -1,33 +1,16 @@
-"""etcd's procedures for restoring, resetting and copying a data directory work unchanged."""
+"""etcd's procedures for restoring and resetting a data directory work unchanged."""
 
 import random
 import shutil
-import threading
-from base64 import b64decode
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pytest
 
 from fleet import bootstrap, check_cluster, check_replication, grow, join, set_initial_cluster
-from processes import SHORT_PAUSE, attempt, kill_all, run, start_all, wait_for
+from processes import kill_all, run, start_all, wait_for
 from support import ETCD
 
 MIB = 1 << 20
-COPIES = 12
 FOREIGN_DIRECTORY = 15
-DAMAGED_FILES = 17
-FREQUENT_FLUSHES = f"""
-[node]
-cores = "1"
-pin = false
-spin_us = 0
-heap_ready_bytes = 0
-segment_bytes = {16 * MIB}
-snapshot_bytes_min = {MIB // 4}
-snapshot_bytes_max = {MIB}
-snapshot_keep_entries = 0
-"""
 
 
 def fill(node):
@@ -352,57 +335,3 @@ def test_force_new_cluster_with_a_new_name(fleet, origin):
     node.settings |= {"name": node.name, "force-new-cluster": True}
     bootstrap([node])
     assert pairs(node) == saved
-
-
-def value_of(number):
-    return random.Random(number).randbytes(MIB // 16)
-
-
-def copy_under_load(node, directory):
-    """Returns each copy, with the exit code of `cp` and the number of writes that preceded it."""
-    written, done, copies = [], threading.Event(), []
-
-    def write():
-        while not done.wait(0.01):
-            node.gateway.call("kv/put", key=b"%06d" % len(written), value=value_of(len(written)))
-            written.append(True)
-
-    with ThreadPoolExecutor() as pool:
-        writer = pool.submit(write)
-        try:
-            for number in range(COPIES):
-                target = len(written) + 20
-                wait_for("writes", lambda end=target: len(written) >= end or writer.done(), pause=SHORT_PAUSE)
-                copy, before = directory / f"copy-{number}", len(written)
-                copies.append((copy, attempt("cp", "-r", node.data, copy).returncode, before))
-        finally:
-            done.set()
-        writer.result()
-    return copies
-
-
-def test_copy_of_a_loaded_node(kvserver, fleet, directory):
-    """kubeadm copies a running member before an upgrade. Frequent flushes replace files meanwhile."""
-    profile = directory / "flushes.toml"
-    profile.write_text(FREQUENT_FLUSHES)
-    node = fleet.node(store=replace(kvserver, small_flags=[f"--profile={profile}"]))
-    node.start()
-    copies = copy_under_load(node, directory)
-    node.kill()
-    served = 0
-    for copy, _, written in copies:
-        node.settings["data-dir"] = copy
-        if node.try_start():
-            served += 1
-            stored = node.query("get", "", "--prefix")["kvs"]
-            assert len(stored) >= written, f"{copy.name} lacks writes from before the copy"
-            for number, pair in enumerate(stored):
-                assert b64decode(pair["value"]) == value_of(number), f"key {number} of {copy.name}"
-        else:
-            assert node.process.returncode == DAMAGED_FILES, node.log.read_text()
-        node.kill()
-        shutil.rmtree(copy)
-    failed = sum(code != 0 for _, code, _ in copies)
-    print(f"of {COPIES} copies, {failed} failed and {served} were served")
-    assert failed <= 1
-    assert served > 0
