@@ -40,12 +40,13 @@ mod testing;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    distribkv_help::generate_if_requested("loadgen", args::Args::command);
     let settings = match args::Settings::check(args::Args::parse()) {
         Ok(settings) => settings,
         Err(error) => error.exit(),

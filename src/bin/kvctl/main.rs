@@ -47,6 +47,7 @@ use crate::args::Args;
 use crate::output::note_with;
 
 fn main() -> ExitCode {
+    distribkv_help::generate_if_requested("kvctl", args::parser);
     let args = Args::from_arg_matches(&args::parser().get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

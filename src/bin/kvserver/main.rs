@@ -50,6 +50,7 @@ static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
 fn main() {
     defer_huge_pages();
     abort_on_panic();
+    distribkv_help::generate_if_requested("kvserver", Cli::command);
     let (cli, node) = parse_command_line();
     // A node resumes them when its heap has grown.
     if cli.command.is_some() {
