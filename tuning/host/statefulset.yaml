@@ -1,6 +1,6 @@
 # Three members with etcd's flags. Clients connect to distribkv-N.distribkv.NAMESPACE.svc:2379.
 #
-#   1. Build the image with Containerfile, push it to your registry, and enter its name below.
+#   1. Build the image with package.sh, push it to your registry, and enter its name below.
 #   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. It allows io_uring.
 #      Or set seccompProfile below to {type: RuntimeDefault}: the nodes then use epoll.
 #   3. kubectl apply -f rollout-guard.yaml

@@ -1,0 +1,18 @@
+#!/bin/sh
+# Starts and restarts nothing: a node needs its settings first, and an upgrade takes one node at a time.
+set -eu
+[ "$1" = configure ] || exit 0
+
+getent passwd distribkv >/dev/null ||
+  useradd --system --user-group --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
+
+for file in /usr/local/bin/kvserver /usr/local/bin/kvctl /etc/systemd/system/distribkv*.service; do
+  [ ! -f "$file" ] || echo "distribkv: $file takes precedence over the file of this package; remove it" >&2
+done
+
+[ -d /run/systemd/system ] || exit 0
+systemctl daemon-reload || true
+if [ -n "${2-}" ] && systemctl is-active --quiet 'distribkv*.service'; then
+  echo "distribkv: the services still run the earlier version. Restart them, one node at a time:"
+  echo "distribkv: see /usr/share/doc/distribkv/tuning/upgrade.md"
+fi

@@ -1,0 +1,38 @@
+#!/bin/sh
+# Installs the programs of a directory, with their units, completions, man pages and the manual, and creates the user
+# distribkv. It starts nothing. With ROOT, it only copies the files of a package there.
+#
+# RUNNER is the emulator for programs of another architecture.
+set -eu
+umask 022
+
+case $#:${1-} in
+  1:[!-]*) root='' prefix=/usr/local units=/etc/systemd/system zsh=site-functions ;;
+  2:[!-]*) root=${2:?} prefix=/usr units=/lib/systemd/system zsh=vendor-completions ;;
+  *) echo "usage: $0 PROGRAM_DIRECTORY [ROOT]" >&2; exit 2 ;;
+esac
+host=$(dirname "$0")
+bin=$root$prefix/bin share=$root$prefix/share
+programs="kvserver kvctl"
+for name in $programs; do
+  [ -x "$1/$name" ] || { echo "$0: $1 has no program $name" >&2; exit 2; }
+done
+[ ! -x "$1/loadgen" ] || programs="$programs loadgen"
+
+mkdir -p "$bin" "$root$units" "$share/bash-completion/completions" "$share/fish/vendor_completions.d" "$share/zsh/$zsh"
+for name in $programs; do
+  install "$1/$name" "$bin/"
+  ${RUNNER-} "$bin/$name" --man-pages "$share/man/man1"
+  ${RUNNER-} "$bin/$name" --completions bash >"$share/bash-completion/completions/$name"
+  ${RUNNER-} "$bin/$name" --completions fish >"$share/fish/vendor_completions.d/$name.fish"
+  ${RUNNER-} "$bin/$name" --completions zsh >"$share/zsh/$zsh/_$name"
+done
+for unit in "$host"/*.service; do
+  sed "s|/usr/local/bin/|$prefix/bin/|; s|/etc/systemd/system/|$units/|" "$unit" >"$root$units/${unit##*/}"
+done
+"$host/install-manual.sh" "$root/usr/share/doc/distribkv"
+
+[ -z "$root" ] || exit 0
+getent passwd distribkv >/dev/null ||
+  useradd --system --user-group --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
