@@ -49,6 +49,15 @@ within() (
   wait "$job"
 )
 
+# wait_until COMMAND: repeats a program or a function until it succeeds, or exits after five minutes.
+wait_until() {
+  local deadline=$((SECONDS + 300))
+  until "$@"; do
+    ((SECONDS < deadline)) || fail "no success after five minutes: $*"
+    sleep 1
+  done
+}
+
 has() {
   command -v "$1" >/dev/null
 }
@@ -109,6 +118,7 @@ install_test_tools() {
   need mkfs.ext4 e2fsprogs
   need perl perl-base
   need curl curl
+  need ip iproute2
   need openssl openssl
   need strace strace
   need npm npm

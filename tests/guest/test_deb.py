@@ -1,0 +1,114 @@
+"""The life of the Debian package in a guest. The tests build on each other. `.ci/long deb` runs them."""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from guest import Guest, make_system
+
+TOP = Path(__file__).parents[2]
+DOC = "/usr/share/doc/distribkv"
+UNIT = "distribkv@1"
+KVCTL = "kvctl --endpoints localhost:10001 --timeout 120s"
+# The emulated CPUs stall for seconds.
+CLUSTER = """\
+[cluster]
+peers = ["localhost:10001"]
+shards = 2
+election_timeout_ms = 10000
+heartbeat_ms = 1000
+[node]
+data_dir = "/var/lib/distribkv"
+"""
+
+
+def make_earlier_package(package: Path, server: Path, directory: Path, output: Path) -> None:
+    """No earlier release has a package, so this one gets that release's programs and a lower version."""
+    subprocess.run(["dpkg-deb", "--raw-extract", package, directory], check=True)
+    for name in ["kvserver", "kvctl"]:
+        subprocess.run(["strip", "-o", directory / "usr/bin" / name, server.with_name(name)], check=True)
+    control = directory / "DEBIAN/control"
+    control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>~earlier", control.read_text()))
+    subprocess.run(["dpkg-deb", "-Znone", "--build", directory, output], check=True)
+
+
+@pytest.fixture(scope="module")
+def guest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guest]:
+    directory = tmp_path_factory.mktemp("deb")
+    files = shutil.copytree(Path(os.environ["PACKAGES"]), directory / "files")
+    (package,) = files.glob("*.deb")
+    server = Path(os.environ["EARLIER_KVSERVER"])
+    make_earlier_package(package, server, directory / "earlier", files / "earlier.deb")
+    (files / "cluster.toml").write_text(CLUSTER)
+    shutil.copy(TOP / "tests/nodes/run_page.sh", files)
+    with closing(Guest(make_system(Path(os.environ["GUEST_CACHE"])), files, directory)) as guest:
+        guest.wait_for_boot()
+        guest.run("mount -o ro /dev/vdb /mnt; systemctl is-system-running --wait")
+        yield guest
+    shutil.rmtree(directory)
+
+
+def main_process(guest: Guest) -> str:
+    return guest.run(f"systemctl show --value -p MainPID {UNIT}")
+
+
+def running_version(guest: Guest) -> str:
+    return guest.run(f"/proc/{main_process(guest)}/exe --version")
+
+
+def test_an_installation_starts_nothing_and_its_unit_works(guest: Guest) -> None:
+    guest.run("dpkg --install /mnt/earlier.deb")
+    assert guest.run("systemctl list-units --no-legend 'distribkv*'") == ""
+    guest.run("install -m 644 -D /mnt/cluster.toml /etc/distribkv/cluster.toml")
+    guest.run(f"install -m 644 {DOC}/tuning/dev.toml /etc/distribkv/profile.toml")
+    guest.run(f"systemctl enable --now {UNIT}; {KVCTL} put greeting hello")
+    assert guest.run("stat -c %U:%a /var/lib/distribkv") == "distribkv:700"
+
+
+def test_an_upgrade_leaves_the_restart_to_the_operator(guest: Guest) -> None:
+    process, earlier = main_process(guest), running_version(guest)
+    assert "Restart them" in guest.run("dpkg --install /mnt/distribkv_*.deb")
+    assert main_process(guest) == process
+    guest.run(f"systemctl restart {UNIT}")
+    assert running_version(guest) == guest.run("kvserver --version") != earlier
+    assert guest.run(f"{KVCTL} get greeting") == "hello"
+
+
+def test_the_package_has_units_completions_and_man_pages(guest: Guest) -> None:
+    assert guest.run("dpkg --verify distribkv") == ""
+    units = "distribkv-archive.service distribkv-mirror@etcd.service"
+    assert guest.run(f"systemd-analyze verify --man=no {units}") == ""
+    complete = "COMP_WORDS=(kvctl keyspace cre) COMP_CWORD=2; _kvctl kvctl cre keyspace; echo $COMPREPLY"
+    assert guest.run(f"source /usr/share/bash-completion/completions/kvctl; {complete}") == "create"
+    for page, flag in [("kvserver", "peers"), ("kvserver-local", "nodes"), ("kvctl-keyspace-create", "port")]:
+        assert rf"\-\-{flag}" in guest.run(f"zcat /usr/share/man/man1/{page}.1.gz")
+
+
+def test_a_removal_stops_the_node_and_keeps_its_data(guest: Guest) -> None:
+    process = main_process(guest)
+    guest.run("dpkg --remove distribkv")
+    guest.run(f"test ! -e /proc/{process} -a ! -e /usr/bin/kvserver -a ! -e {DOC}")
+    assert "keeping /var/lib/distribkv" in guest.run("dpkg --purge distribkv")
+    assert guest.run("find /etc/systemd /lib/systemd -name 'distribkv*'") == ""
+
+    guest.run(f"dpkg --install /mnt/distribkv_*.deb; systemctl start {UNIT}")
+    assert guest.run(f"{KVCTL} get greeting") == "hello"
+
+
+def test_the_tutorial_needs_only_the_package(guest: Guest) -> None:
+    guest.run(f"systemctl stop {UNIT}; useradd --create-home reader")
+    guest.run(f"su - reader -c '/mnt/run_page.sh {DOC}/tuning/tutorial.md /usr/bin'", seconds=1200)
+
+
+def test_the_tarball_serves_the_same_data(guest: Guest) -> None:
+    guest.run("dpkg --purge distribkv")
+    guest.run("cd /tmp; tar -xf /mnt/distribkv-*64.tar.gz; cd distribkv-*; tuning/host/install.sh bin")
+    guest.run(f"systemctl start {UNIT}")
+    assert guest.run(f"readlink /proc/{main_process(guest)}/exe") == "/usr/local/bin/kvserver"
+    assert guest.run(f"{KVCTL} get greeting") == "hello"
