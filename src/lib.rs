@@ -157,7 +157,8 @@
 //! state      pure: engine (memtables, runs, value files) · kv · mvcc · auth · machine
 //! raft       pure: the consensus of one replica
 //! client     the Clerk · wire: the gRPC messages · tls                loadgen needs only
-//! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these three
+//! base       ids · slots · byte reader and writer · HTTP/2 frames · parsers      these four
+//! help       completions and man pages
 //! version    the commit in `--version`
 //! ```
 //!

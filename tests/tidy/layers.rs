@@ -10,6 +10,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("base", ""),
     ("base::input", ""),
     ("version", ""),
+    ("help", ""),
     ("raft", ""),
     ("env", ""),
     ("env::metrics", "env"),
