@@ -1,5 +1,5 @@
 image:
-  # Required. Build the image with tuning/host/Containerfile.
+  # Required. Build the image with tuning/host/package.sh.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
