@@ -28,7 +28,13 @@ for name in $programs; do
   ${RUNNER-} "$bin/$name" --completions zsh >"$share/zsh/$zsh/_$name"
 done
 for unit in "$host"/*.service; do
-  sed "s|/usr/local/bin/|$prefix/bin/|; s|/etc/systemd/system/|$units/|" "$unit" >"$root$units/${unit##*/}"
+  file=$root$units/${unit##*/}
+  sed "s|/usr/local/bin/|$prefix/bin/|; s|/etc/systemd/system/|$units/|" "$unit" >"$file.new"
+  if [ -f "$file" ] && ! cmp -s "$file" "$file.new"; then
+    cp --backup=numbered "$file" "$file.old"
+    echo "$0: replaced $file; the earlier one is $file.old" >&2
+  fi
+  mv "$file.new" "$file"
 done
 "$host/install-manual.sh" "$root/usr/share/doc/distribkv"
 

@@ -98,7 +98,11 @@ make_deb() {
   glibc=$(readelf --version-info "$root"/usr/bin/* | grep -oP 'GLIBC_\K[\d.]+' | sort -V | tail -1)
   cp LICENSE "$doc/copyright"
   kib=$(du -sk --apparent-size "$root" | cut -f 1)
-  mkdir "$root/DEBIAN"
+  mkdir -p "$root/DEBIAN" "$root/etc/needrestart/conf.d"
+  # After an upgrade, Ubuntu would restart the nodes of all hosts without waiting for a quorum.
+  # shellcheck disable=SC2016 # This is Perl.
+  echo '$nrconf{override_rc}{qr(^distribkv)} = 0;' >"$root/etc/needrestart/conf.d/distribkv.conf"
+  echo /etc/needrestart/conf.d/distribkv.conf >"$root/DEBIAN/conffiles"
   sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@GLIBC@/$glibc/; s/@KIB@/$kib/" \
     tuning/host/debian/control >"$root/DEBIAN/control"
   for script in postinst prerm postrm; do
