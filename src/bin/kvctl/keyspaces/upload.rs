@@ -7,6 +7,7 @@ use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspaces;
 use distribkv_client::wire::v1::ImportKeysRequest;
 use distribkv_client::wire::v1::import_keys_request::{Key, Lease};
+use distribkv_edge::imported_key::message_of;
 use distribkv_state::mvcc::Import;
 use tokio::task::JoinSet;
 
@@ -51,14 +52,7 @@ impl Upload {
                 progress.show(|| format!("sent {sent} of {} keys", contents.key_count()));
             }
             bytes += size;
-            batch.push(Key {
-                key: kv.key,
-                value: kv.value,
-                create_revision: kv.create_revision.0,
-                mod_revision: kv.mod_revision.0,
-                version: kv.version,
-                lease: kv.lease.0,
-            });
+            batch.push(message_of(kv));
         }
         self.send(Vec::new(), batch).await?;
         self.drain_to(0).await

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use distribkv_archive::mirroring::{Peer, Session};
-use distribkv_base::ids::Revision;
 use distribkv_client::keyspace::MirrorCalls;
 use distribkv_client::wire::v1::mirror_request::{Call, Leases, Users};
 use distribkv_client::wire::v1::{MirrorRequest, MirrorResponse};
 use distribkv_client::{Clerk, Error};
+use distribkv_edge::imported_key::version_of;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{
     Command, KeyValue, LeaseId, Mirror, MirrorCommand, MirrorStatus, Refusal, Step, decode_outcome,
@@ -129,15 +129,7 @@ impl Peer for Remote {
     }
 
     async fn keys(&self, start: Bytes) -> Result<Vec<KeyValue>, MirrorFault> {
-        let keys = self.call(Call::KeysFrom(start)).await?.keys.into_iter().map(|kv| KeyValue {
-            key: kv.key,
-            value: kv.value,
-            create_revision: Revision(kv.create_revision),
-            mod_revision: Revision(kv.mod_revision),
-            version: kv.version,
-            lease: LeaseId(kv.lease),
-        });
-        Ok(keys.collect())
+        Ok(self.call(Call::KeysFrom(start)).await?.keys.into_iter().map(version_of).collect())
     }
 
     async fn send(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, MirrorFault> {

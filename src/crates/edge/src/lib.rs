@@ -20,6 +20,7 @@
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
+//! | [`imported_key`] | a key in the messages of imports and mirrors |
 //! | `snapshot_turns` | the order in which etcd snapshots run |
 //! | `rate_limit`, `meter` | a created keyspace's limits on calls and bytes; the counters of its work |
 //!
@@ -51,6 +52,7 @@ pub mod store;
 pub mod keyspace;
 pub mod members;
 pub mod etcd_snapshot;
+pub mod imported_key;
 pub mod watch;
 pub mod access;
 pub mod budget;

@@ -4,7 +4,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use distribkv_base::ids::{Revision, ShardId};
+use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, FinishRestore};
 use distribkv_client::wire::v1::keyspace_retention::Kept;
@@ -17,7 +17,7 @@ use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
 };
 use distribkv_state::auth::{Policy, Sharing, Terms};
-use distribkv_state::mvcc::{Import, KeyValue, LeaseId, Stage};
+use distribkv_state::mvcc::{Import, LeaseId, Stage};
 
 use super::{Edge, encode};
 use crate::access::{Caller, Freshness, PolicyStore, wait_for_policy};
@@ -25,6 +25,7 @@ use crate::etcd::auth_error::of_access;
 use crate::etcd::lease::TTL_MAX;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::imported_key;
 use crate::members::{AdminError, CatalogStore, KeyspaceAdmin, MemberError};
 use crate::store::Store;
 
@@ -143,17 +144,9 @@ pub(super) async fn import<E: Env, S: Store>(
 ) -> Result<Bytes, Status> {
     let (v1::ImportKeysRequest { name, group, leases, keys }, _reserved) = message.decode()?;
     require_operator(edge, caller, deadline).await?;
-    let version_of = |kv: v1::import_keys_request::Key| KeyValue {
-        key: kv.key,
-        value: kv.value,
-        create_revision: Revision(kv.create_revision),
-        mod_revision: Revision(kv.mod_revision),
-        version: kv.version,
-        lease: LeaseId(kv.lease),
-    };
     let import = Import {
         leases: leases.iter().map(|it| (LeaseId(it.id), it.ttl.clamp(1, TTL_MAX.cast_unsigned()))).collect(),
-        keys: keys.into_iter().map(version_of).collect(),
+        keys: keys.into_iter().map(imported_key::version_of).collect(),
         ..Import::default()
     };
     KeyspaceAdmin::new(edge.env(), edge.store(), deadline).import(&name, ShardId(group), import).await?;

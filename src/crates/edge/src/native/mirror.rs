@@ -22,6 +22,7 @@ use crate::etcd::error::{mismatch, of_refusal, selection_outdated};
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::imported_key::message_of;
 use crate::keyspace::KeyspaceError;
 use crate::members::{client_id, wait_for_client_ids};
 use crate::store::Store;
@@ -195,17 +196,6 @@ fn encoded(outcome: Result<(), Refusal>) -> Bytes {
     let mut bytes = Vec::new();
     encode_outcome(&outcome.map(|()| Answer::Done), &mut bytes);
     bytes.into()
-}
-
-fn message_of(kv: KeyValue) -> v1::import_keys_request::Key {
-    v1::import_keys_request::Key {
-        key: kv.key,
-        value: kv.value,
-        create_revision: kv.create_revision.0,
-        mod_revision: kv.mod_revision.0,
-        version: kv.version,
-        lease: kv.lease.0,
-    }
 }
 
 fn refused(text: &str) -> Status {
