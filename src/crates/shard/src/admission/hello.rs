@@ -409,13 +409,12 @@ impl Rejection {
                  check --id and --peers"
             ),
             Self::Directory { noted, theirs } => format!(
-                "{refuser} knows {refused} with data directory {:016x}, it came with {:016x}: the directory \
-                 was replaced or wiped, and with it what {refused} has voted and acknowledged. Put the \
-                 directory back that {refuser} knows. Where it is lost for good, start {refused} with \
-                 --recover: it comes back under its id and holds nothing, neither votes nor acknowledges \
-                 until the others have told it what it may have forgotten, and gets all data from them; the \
-                 lost directory must never be used again. Only on a cluster that never held data: stop all \
-                 nodes and delete all data directories",
+                "{refuser} knows {refused} with data directory {:016x}, but it came with {:016x}. The \
+                 directory was replaced or wiped, so {refused} has forgotten its votes and acknowledged \
+                 writes. If the old directory still exists, put it back. Otherwise start {refused} with \
+                 --recover: it then copies all data from the other nodes, and neither votes nor acknowledges \
+                 writes until that is safe. After that, the old directory must never be used again. Only if \
+                 the cluster never held data, you can instead stop all nodes and delete all data directories",
                 noted.0, theirs.0
             ),
             Self::Incarnation { newest, theirs } => format!(
