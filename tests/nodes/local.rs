@@ -41,6 +41,10 @@ async fn a_local_cluster_serves_and_stops_on_an_interrupt() {
     for node in 1..=3 {
         local.wait_for_line(&format!("[node {node}] kvserver ready: node {node} of 3")).await;
     }
+    let ids = local.wait_for_line("Process ids of the nodes: ").await;
+    let third = ids.split(' ').next_back().expect("the line has words");
+    let arguments = std::fs::read_to_string(format!("/proc/{third}/cmdline")).expect("the process runs");
+    assert!(arguments.contains("\0--id\x003\0"), "{ids}: {arguments:?}");
     let channel =
         |port: u16| Endpoint::from_shared(format!("http://127.0.0.1:{port}")).map(|to| to.connect_lazy());
     let mut first = KvClient::new(channel(port).expect("a valid address"));

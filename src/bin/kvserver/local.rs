@@ -205,7 +205,7 @@ fn watch(
             Event::Ready(node) => {
                 ready.insert(node);
                 if ready.len() == usize::from(args.nodes) {
-                    print_next_steps(args, peers);
+                    print_next_steps(args, peers, children);
                 }
             }
             Event::Exited(node) => {
@@ -235,7 +235,7 @@ fn print_line(line: &str) {
     output::stdout().line(event::Event::info("local", line));
 }
 
-fn print_next_steps(args: &LocalArgs, peers: &[String]) {
+fn print_next_steps(args: &LocalArgs, peers: &[String], nodes: &[Child]) {
     let endpoints = peers.join(",");
     let serving = format!("{} nodes serve on {endpoints}", peers.len());
     if event::is_json() {
@@ -258,6 +258,8 @@ fn print_next_steps(args: &LocalArgs, peers: &[String]) {
     } else {
         print_line(&format!("Status page: http://{}/", peers[0]));
     }
+    let ids = Vec::from_iter(nodes.iter().map(|node| node.id().to_string()));
+    print_line(&format!("Process ids of the nodes: {}", ids.join(" ")));
     print_line("Ctrl-C stops them.");
     print_line("");
 }
