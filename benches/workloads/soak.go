@@ -106,7 +106,7 @@ func runSoak(ctx context.Context, opts *options) error {
 		if ctx.Err() == nil {
 			s.checkEnd()
 		}
-		s.meter.judge(&s.verdicts)
+		s.meter.judge(&s.verdicts, float64(opts.soakRate))
 		err = errors.Join(s.verdicts.report(), context.Cause(ctx))
 	}
 	if err != nil {
@@ -283,12 +283,12 @@ func (s *soak) checkEnd() {
 	s.verdicts.record("leases expire", s.eachTenant((*tenant).awaitExpiry))
 	s.verdicts.record(checkWrites, s.eachTenant((*tenant).checkReplicas))
 	s.verdicts.record(checkWatchers, s.eachTenant((*tenant).checkWatchers))
-	s.verdicts.record("mirror verify", s.runAndLog(s.mirrorCommand("verify")))
+	s.verdicts.record("mirror verify", s.checkMirror())
 	s.follower.kill()
 	s.archiver.signal(syscall.SIGTERM)
 	_, err := s.wait(s.archiver.process)
 	s.verdicts.record("the archiver stores the last changes", err)
-	s.verdicts.record("archive verify", s.runAndLog(kvctl(s.trial, "archive verify "+s.archive.url)))
+	s.verdicts.record("archive verify", s.checkArchive())
 	s.verdicts.record("a restore has every acknowledged write", s.checkRestore())
 }
 
@@ -301,14 +301,39 @@ func (s *soak) eachTenant(check func(*tenant) error) (err error) {
 	return err
 }
 
-func (s *soak) runAndLog(command func() *exec.Cmd) error {
+// runAndLog returns all output of a command.
+func (s *soak) runAndLog(command func() *exec.Cmd) (string, error) {
 	p, err := s.spawn(command())
 	if err != nil {
-		return err
+		return "", err
 	}
 	_, err = s.wait(p)
 	output, _ := os.ReadFile(p.logPath + ".out") // The exit status decides.
 	log.Printf("%s", output)
+	return string(output) + p.log(), err
+}
+
+// checkMirror also detects a mirror that has stopped following, because `verify` compares at the mirror's revision.
+func (s *soak) checkMirror() error {
+	_, revision, err := s.tenants[1].countEvents()
+	if err != nil {
+		return err
+	}
+	for start := time.Now(); time.Since(start) < patience; sleep(s.ctx, time.Second) {
+		output, err := s.runAndLog(s.mirrorCommand("verify"))
+		if err != nil || strings.Contains(output, fmt.Sprintf("equal at revision %d\n", revision)) {
+			return err
+		}
+	}
+	return fmt.Errorf("the mirror has not reached revision %d", revision)
+}
+
+// checkArchive also fails for a gap before the retention, of which `verify` only prints a note.
+func (s *soak) checkArchive() error {
+	output, err := s.runAndLog(kvctl(s.trial, "archive verify "+s.archive.url))
+	if err == nil && strings.Contains(output, "a gap follows it") {
+		return errors.New("the archive has had a gap")
+	}
 	return err
 }
 

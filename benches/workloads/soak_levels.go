@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -17,6 +18,8 @@ const (
 	samplesPerKill = 5
 	// A shorter run still fills its caches, its log and its archive.
 	judgedFrom = 55 * time.Minute
+	// A cluster that slows down would hide the growth of its files.
+	rateShareMin = 0.9
 )
 
 // A level is a figure that must not keep growing. Those of a node are the spared node's.
@@ -27,18 +30,32 @@ type level struct {
 }
 
 var levels = []level{
+	// A node shrinks its cache as its heap grows, which would hide a leak.
 	{"memory_mib", 1.1, 4, func(s *soak, _ sample) float64 {
-		return float64(s.cluster.nodes[0].process.memory("RssAnon")) / (1 << 20)
+		cache := s.cluster.metric(s.cluster.urls()[0], "distribkv_block_cache_size_bytes")
+		return (float64(s.cluster.nodes[0].process.memory("RssAnon")) - cache) / (1 << 20)
 	}},
-	{"descriptors", 1.1, 8, func(s *soak, _ sample) float64 {
-		open, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", s.cluster.nodes[0].process.pid()))
-		return float64(len(open))
-	}},
+	{"descriptors", 1, 4, func(s *soak, _ sample) float64 { return extraDescriptors(s.cluster.nodes[0].process) }},
 	{"disk_mib", 1.2, 16, func(s *soak, _ sample) float64 {
 		return allocatedMiB(s.cluster.nodes[0].dataDir)
 	}},
 	{"archive_mib", 1.2, 16, func(s *soak, _ sample) float64 { return allocatedMiB(s.archive.url) }},
-	{"p99_ms", 2, 10, func(_ *soak, writes sample) float64 { return writes.P99.Seconds() * 1e3 }},
+	{"p99_ms", 1.4, 10, func(_ *soak, writes sample) float64 { return writes.P99.Seconds() * 1e3 }},
+}
+
+// extraDescriptors omits one descriptor for each existing file. The number of files varies with the merges, and
+// the disk space limits it.
+func extraDescriptors(p *process) (count float64) {
+	links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", p.pid()))
+	seen := map[string]bool{}
+	for _, link := range links {
+		path, _ := os.Readlink(link)
+		if _, err := os.Stat(path); err != nil || seen[path] {
+			count++
+		}
+		seen[path] = true
+	}
+	return count
 }
 
 func allocatedMiB(dir string) float64 {
@@ -55,6 +72,7 @@ type meter struct {
 	retries   int
 	lastRetry error
 	elapsed   time.Duration        // at the last sample
+	rates     []float64            // writes a second
 	series    map[string][]float64 // by the name of the level
 }
 
@@ -71,6 +89,7 @@ func (m *meter) sample(s *soak, elapsed time.Duration) {
 	writes, retries, lastRetry := m.stopwatch.sample(), m.retries, m.lastRetry
 	m.latencies, m.retries = nil, 0
 	m.mutex.Unlock()
+	m.rates = append(m.rates, float64(writes.Calls)/(elapsed-m.elapsed).Seconds())
 	m.elapsed = elapsed
 	line := fmt.Sprintf("sample at=%s writes=%d", elapsed.Round(time.Second), writes.Calls)
 	for _, l := range levels {
@@ -89,12 +108,17 @@ func (m *meter) sample(s *soak, elapsed time.Duration) {
 	log.Print(line)
 }
 
-func (m *meter) judge(v *verdicts) {
+func (m *meter) judge(v *verdicts, rate float64) {
 	third := len(m.series[levels[0].name]) / 3
 	if m.elapsed < judgedFrom || third == 0 {
 		log.Printf("the levels are not judged: that needs %s and three samples", judgedFrom)
 		return
 	}
+	var tooSlow error
+	if lowest := min(median(m.rates[third:2*third]), median(m.rates[2*third:])); lowest < rate*rateShareMin {
+		tooSlow = fmt.Errorf("%.0f of %.0f writes a second", lowest, rate)
+	}
+	v.record("the load keeps its rate", tooSlow)
 	for _, l := range levels {
 		series := m.series[l.name]
 		middle, last := median(series[third:2*third]), median(series[2*third:])

@@ -44,6 +44,8 @@ type tenant struct {
 	// The last acknowledged state of each object. Only one loop writes an object.
 	objects []atomic.Pointer[objectState]
 
+	grants sync.Map // the time at which each lease was requested
+
 	mutex        sync.Mutex
 	acknowledged map[int64]uint64 // the fingerprint of the put at each revision
 }
@@ -214,6 +216,7 @@ func (k *tenant) eventWriter() func(int) error {
 				granted, err := k.writer.Grant(ctx, eventTTL)
 				if err == nil {
 					lease = granted.ID
+					k.grants.Store(lease, asked)
 				}
 				return err
 			})

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -66,10 +67,24 @@ func (k *tenant) follow(client *clientv3.Client, w *soakWatcher) error {
 		if err != nil {
 			return err
 		}
-		if err := w.receive(events); err != nil {
+		if err := cmp.Or(w.receive(events), k.checkExpiries(events)); err != nil {
 			k.verdicts.record(checkWatchers, fmt.Errorf("%s: %s: %w", k.name, w.url, err))
 		}
 	}
+}
+
+// checkExpiries fails for a key that is deleted before the TTL of its lease has passed.
+func (k *tenant) checkExpiries(events []*clientv3.Event) error {
+	for _, event := range events {
+		if event.Type != clientv3.EventTypeDelete || event.PrevKv == nil {
+			continue
+		}
+		asked, isGranted := k.grants.Load(clientv3.LeaseID(event.PrevKv.Lease))
+		if !isGranted || time.Since(asked.(time.Time)) < eventTTL*time.Second {
+			return fmt.Errorf("%s was deleted too early, at revision %d", event.Kv.Key, event.Kv.ModRevision)
+		}
+	}
+	return nil
 }
 
 // receive returns the last fault of the events, and applies all of them.
