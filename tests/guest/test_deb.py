@@ -15,6 +15,7 @@ from guest import Guest, make_system
 TOP = Path(__file__).parents[2]
 DOC = "/usr/share/doc/distribkv"
 UNIT = "distribkv@1"
+INSTALL = "cd /tmp/distribkv-*; tuning/host/install.sh"
 KVCTL = "kvctl --endpoints localhost:10001 --timeout 120s"
 # The emulated CPUs stall for seconds.
 CLUSTER = """\
@@ -108,7 +109,18 @@ def test_the_tutorial_needs_only_the_package(guest: Guest) -> None:
 
 def test_the_tarball_serves_the_same_data(guest: Guest) -> None:
     guest.run("dpkg --purge distribkv")
-    guest.run("cd /tmp; tar -xf /mnt/distribkv-*64.tar.gz; cd distribkv-*; tuning/host/install.sh bin")
+    guest.run(f"tar -xf /mnt/distribkv-*64.tar.gz -C /tmp; {INSTALL} bin")
     guest.run(f"systemctl start {UNIT}")
     assert guest.run(f"readlink /proc/{main_process(guest)}/exe") == "/usr/local/bin/kvserver"
     assert guest.run(f"{KVCTL} get greeting") == "hello"
+
+
+def test_another_installation_keeps_an_edited_unit_and_programs_that_work(guest: Guest) -> None:
+    unit = "/etc/systemd/system/distribkv@.service"
+    guest.run(f"echo '# edited' >>{unit}")
+    assert f"{unit}.old" in guest.run(f"{INSTALL} bin 2>&1")
+    guest.run(f"grep -q edited {unit}.old && ! grep -q edited {unit}")
+
+    guest.run("mkdir /tmp/broken; for name in kvserver kvctl; do install /bin/false /tmp/broken/$name; done")
+    assert guest.attempt(f"{INSTALL} /tmp/broken").code == 2
+    assert guest.run("kvserver -V").startswith("distribkv ")

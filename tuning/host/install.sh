@@ -18,6 +18,10 @@ for name in $programs; do
   [ -x "$1/$name" ] || { echo "$0: $1 has no program $name" >&2; exit 2; }
 done
 [ ! -x "$1/loadgen" ] || programs="$programs loadgen"
+# A program for another CPU or a newer glibc must not replace one that works.
+for name in $programs; do
+  ${RUNNER-} "$1/$name" -V >/dev/null || { echo "$0: $1/$name does not run here; nothing was changed" >&2; exit 2; }
+done
 
 mkdir -p "$bin" "$root$units" "$share/bash-completion/completions" "$share/fish/vendor_completions.d" "$share/zsh/$zsh"
 for name in $programs; do
@@ -32,10 +36,12 @@ for unit in "$host"/*.service; do
   sed "s|/usr/local/bin/|$prefix/bin/|; s|/etc/systemd/system/|$units/|" "$unit" >"$file.new"
   if [ -f "$file" ] && ! cmp -s "$file" "$file.new"; then
     cp --backup=numbered "$file" "$file.old"
-    echo "$0: replaced $file; the earlier one is $file.old" >&2
+    echo "$0: replaced $file; the earlier one is $file.old. Repeat any edits with systemctl edit" >&2
   fi
   mv "$file.new" "$file"
 done
+# Minimal systems omit /usr/share/doc, so the templates have a place of their own.
+install -D -m 644 -t "$root/usr/share/distribkv" "$host"/*.conf "$host"/*.env "$host/../three-nodes.toml"
 "$host/install-manual.sh" "$root/usr/share/doc/distribkv"
 
 [ -z "$root" ] || exit 0

@@ -7,7 +7,8 @@ getent passwd distribkv >/dev/null ||
   useradd --system --user-group --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
 
 for file in /usr/local/bin/kvserver /usr/local/bin/kvctl /etc/systemd/system/distribkv*.service; do
-  [ ! -f "$file" ] || echo "distribkv: $file takes precedence over the file of this package; remove it" >&2
+  [ ! -f "$file" ] ||
+    echo "distribkv: $file hides the file of this package. Remove it; first move a unit's edits into a drop-in" >&2
 done
 
 [ -d /run/systemd/system ] || exit 0
