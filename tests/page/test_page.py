@@ -51,7 +51,7 @@ def test_the_page_leads_with_the_etcd_keyspace(cluster: Cluster, page: Page) -> 
         expect(fact(page, name)).to_have_text(str(value))
     expect(page.locator("main > :first-child")).to_contain_text("of the 1 MiB quota in use (85.")
     expect(page.locator("#keyspaces .bar .warn")).to_be_visible()
-    expect(page.locator("#groups td:first-child")).to_have_text(["etcd"])
+    expect(page.locator("#groups td:first-child")).to_have_text(["etcd", "system"])
 
     with pytest.raises(OSError, match="429"):
         first.etcd("kv/put", key=b"large", value=bytes(200_000))
@@ -64,14 +64,15 @@ def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Pag
     visit(page, first)
     expect(fact(page, "Compacted")).to_have_text("never")
     expect(page.locator("#keyspaces")).to_contain_text("No quota: the disk allows")
-    expect(page.locator("summary")).to_have_text(["1 idle call", "6 empty groups"])
-    expect(page.locator("table:visible")).to_have_count(0)
+    expect(page.locator("summary")).to_have_text(["1 idle call", "5 empty groups"])
+    # The system group always has the key of the instance.
+    expect(page.locator("td:first-child:visible")).to_have_text(["system"])
 
-    page.get_by_text("6 empty groups").click()
+    page.get_by_text("5 empty groups").click()
     first.kvctl("put", "key", "value")
     expect(page.locator("#calls")).to_contain_text("Put")
     expect(page.locator("#keyspaces h2")).to_have_text(["Native API"])
-    expect(page.locator("#groups-folded tbody tr:visible")).to_have_count(5)
+    expect(page.locator("#groups-folded tbody tr:visible")).to_have_count(4)
     first.etcd("kv/put", key=b"a")
     first.etcd("kv/put", key=b"b")
     expect(fact(page, "Keys")).to_have_text(["2", "1"])
@@ -104,7 +105,7 @@ def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
     visit(page, first)
     cluster.nodes[2].stop()
     expect(page.locator("#verdict strong")).to_have_text("Degraded")
-    expect(page.get_by_text("6 empty groups")).to_be_visible()
+    expect(page.get_by_text("5 empty groups")).to_be_visible()
     cluster.nodes[1].stop()
     expect(page.locator("#groups tbody tr")).to_have_count(6)
     expect(page.locator("#keyspaces .badge")).to_have_text("no leader")
