@@ -60,7 +60,10 @@ strip_programs() {
   local program id symbols
   mkdir "$work/bin"
   for program in kvserver kvctl loadgen; do
-    [[ $program != loadgen || -x $programs/$program ]] || continue
+    if [[ $program == loadgen && ! -x $programs/$program ]]; then
+      echo "$0: warning: $programs has no loadgen, so the packages lack it" >&2
+      continue
+    fi
     id=$(readelf --notes "$programs/$program" | grep -oP 'Build ID: \K\w+') ||
       fail "$programs/$program is not a program with a build id"
     symbols=$work/symbols/.build-id/${id:0:2}/${id:2}.debug
