@@ -20,9 +20,9 @@ def copy_checkout(checkout: Path, programs: Path) -> None:
         shutil.copytree(TOP / name, checkout / name)
     for name in ["AGENTS.md", "LICENSE", "README.md"]:
         shutil.copy(TOP / name, checkout)
-    (checkout / "target/release").mkdir(parents=True)
+    (checkout / "target/dist").mkdir(parents=True)
     for name in ["kvserver", "kvctl"]:
-        shutil.copy(programs / name, checkout / "target/release")
+        shutil.copy(programs / name, checkout / "target/dist")
 
 
 @pytest.fixture(scope="session")
