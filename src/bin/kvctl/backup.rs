@@ -33,7 +33,7 @@ use distribkv_state::mvcc::Stage;
 use serde_json::{Value, json};
 
 use crate::backup_target::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, USAGE};
 use crate::groups::Groups;
 use crate::output::note;
 use crate::progress::Progress;
@@ -216,15 +216,15 @@ async fn from_any(
     source: &Source<'_>,
     attempt: impl AsyncFn(&str) -> Result<Saved, Failure>,
 ) -> Result<Saved, Failure> {
-    let mut last = None;
+    let mut failures = Vec::new();
     for address in source.clerk.endpoints() {
-        report_next(last.take(), address);
+        report_next(failures.last(), address);
         match attempt(address).await {
-            Err(failure) if failure.is_of_node() => last = Some(failure),
+            Err(failure) if failure.is_of_node() => failures.push(failure),
             ended => return ended,
         }
     }
-    Err(last.unwrap_or(Failure::Unreachable))
+    Err(main_cause(failures))
 }
 
 /// Tries the endpoints in turn until one has sent data. A failure after that is final, because standard
@@ -233,24 +233,29 @@ async fn to_stdout(source: &Source<'_>, key: Option<&Key>) -> Result<Saved, Fail
     let (mut out, mut has_written) = (io::stdout().lock(), false);
     // A reader that closes the pipe early has no complete backup: this is a failure.
     let unwritten = |error| Failure::Save("standard output".into(), error);
-    let mut last = None;
+    let mut failures = Vec::new();
     for address in source.clerk.endpoints() {
-        report_next(last.take(), address);
+        report_next(failures.last(), address);
         let write = async |bytes: &[u8]| {
             has_written = true;
             out.write_all(bytes).map_err(unwritten)
         };
         match from_one(source, address, key, write).await {
-            Err(failure) if failure.is_of_node() && !has_written => last = Some(failure),
+            Err(failure) if failure.is_of_node() && !has_written => failures.push(failure),
             Ok(summary) => return out.flush().map_err(unwritten).map(|()| summary),
             Err(failure) => return Err(failure),
         }
     }
-    Err(last.unwrap_or(Failure::Unreachable))
+    Err(main_cause(failures))
+}
+
+/// The last refusal, or else the last failure. A node that is down must not hide a missing login.
+fn main_cause(failures: Vec<Failure>) -> Failure {
+    failures.into_iter().max_by_key(|failure| failure.code() == USAGE).unwrap_or(Failure::Unreachable)
 }
 
 /// Prints why the previous endpoint failed, and which one is tried next.
-fn report_next(failure: Option<Failure>, next: &str) {
+fn report_next(failure: Option<&Failure>, next: &str) {
     failure.into_iter().for_each(|failure| note(format_args!("{failure}; trying {next}")));
 }
 

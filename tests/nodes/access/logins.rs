@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::methods::request_of;
 use super::support::{GET, RANGE, Stream, add_users, as_root, code_of, token_of};
-use crate::processes::{Cluster, Node, get, new_dir};
+use crate::processes::{Cluster, Node, Process, free_port, get, new_dir};
 
 const TTL: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(250);
@@ -74,6 +74,11 @@ async fn refusals_name_their_cause() {
     node.process().wait_for_line("links between nodes are not authenticated").await;
     for line in ["get k", "put k v", "status", "backup -"] {
         assert_refused(&cluster, line, "access control is on").await;
+    }
+    let endpoints = format!("{},127.0.0.1:{}", cluster.address(1), free_port());
+    for line in ["backup -", "backup refused"] {
+        let exit = Process::run(cluster.kvctl_command_at(&endpoints, line)).await;
+        assert_eq!(exit.code, Some(2), "a node that is down hides the refusal: {exit:?}");
     }
     assert_refused(&cluster, "--user unknown:x put k v", "invalid user ID or password").await;
     assert_refused(&cluster, "--user app:app-secret put k v", "user \"app\" may not write key \"k\"").await;

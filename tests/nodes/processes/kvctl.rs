@@ -42,7 +42,7 @@ impl Cluster {
         known.map(|node| node.address.clone()).collect()
     }
 
-    fn kvctl_command_at(&self, endpoints: &str, line: &str) -> Command {
+    pub fn kvctl_command_at(&self, endpoints: &str, line: &str) -> Command {
         let mut command = self.tool(KVCTL);
         command.args(["--endpoints", endpoints]).args(self.kvctl_flags.split_whitespace());
         command.args(line.split_whitespace());
