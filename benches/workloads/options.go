@@ -81,7 +81,7 @@ func parseOptions() (*options, error) {
 	flag.DurationVar(&o.soak, "soak", 0, "run no rows, but one cluster under load and kills for this `time`")
 	flag.DurationVar(&o.soakKillInterval, "soak-kill-interval", 5*time.Minute,
 		"`time` between two kills, and between two compactions")
-	flag.IntVar(&o.soakRate, "soak-rate", 200, "`writes` a second, in all keyspaces together")
+	flag.IntVar(&o.soakRate, "soak-rate", 60, "`writes` a second, in all keyspaces together")
 	flag.Usage = func() {
 		fmt.Fprint(flag.CommandLine.Output(), usage)
 		flag.PrintDefaults()
