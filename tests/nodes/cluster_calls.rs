@@ -182,43 +182,52 @@ async fn a_scan_is_in_order_over_all_shards_and_in_pages() {
     }
 }
 
+/// Sends each shard appends to a new key, each followed by a read that must see it and no later one.
+async fn check_pipeline(node: &Node, prefix: &str) -> Result<(), v1::Error> {
+    const EACH: u64 = 100;
+    let keys: Vec<String> = (0..SHARDS).map(|shard| key_of(shard, prefix)).collect();
+    let steps = (0..EACH).flat_map(|step| keys.iter().enumerate().map(move |(at, key)| (step, at, key)));
+    let requests: Vec<v1::PipelineRequest> = steps
+        .flat_map(|(step, at, key)| {
+            let tag = (step * u64::from(SHARDS) + at as u64) * 2;
+            let one = operation(Op::Append(append(key, "x")));
+            let two = operation(Op::Get(get(key)));
+            let request = |tag, operation| v1::PipelineRequest { tag, operation: Some(operation) };
+            [request(tag, one), request(tag + 1, two)]
+        })
+        .collect();
+    let count = requests.len();
+    let answers = node.kv().pipeline(stream::iter(requests)).await.expect("the call succeeds").into_inner();
+    let answers: BTreeMap<u64, Option<Outcome>> =
+        all(answers).await.into_iter().map(|answer| (answer.tag, answer.outcome)).collect();
+    assert_eq!(answers.len(), count, "every tag gets a response");
+    for (tag, outcome) in answers {
+        let length = match outcome {
+            Some(Outcome::Result(v1::OperationResult { result: Some(OpResult::Append(done)) })) => {
+                done.length
+            }
+            Some(Outcome::Result(v1::OperationResult { result: Some(OpResult::Get(read)) })) => {
+                read.kv.expect("the key exists").value.len() as u64
+            }
+            // A deposed leader answers so. The later lengths then depend on that outcome.
+            Some(Outcome::Error(error)) if error.reason() == v1::Reason::OutcomeUnknown => return Err(error),
+            other => panic!("tag {tag}: {other:?}"),
+        };
+        assert_eq!(length, tag / 2 / u64::from(SHARDS) + 1, "tag {tag} through node {}", node.id);
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_pipeline_takes_effect_in_the_order_sent() {
-    const EACH: u64 = 100;
     let cluster = Cluster::quick(3).await;
+    let mut attempts = 0;
     for node in &cluster.nodes {
-        let keys: Vec<String> =
-            (0..SHARDS).map(|shard| key_of(shard, &format!("pipe/{}/", node.id))).collect();
-        // For each shard in turn: an append, and a read that must see it and no later one.
-        let steps = (0..EACH).flat_map(|step| keys.iter().enumerate().map(move |(at, key)| (step, at, key)));
-        let requests: Vec<v1::PipelineRequest> = steps
-            .flat_map(|(step, at, key)| {
-                let tag = (step * u64::from(SHARDS) + at as u64) * 2;
-                let one = operation(Op::Append(append(key, "x")));
-                let two = operation(Op::Get(get(key)));
-                let request = |tag, operation| v1::PipelineRequest { tag, operation: Some(operation) };
-                [request(tag, one), request(tag + 1, two)]
-            })
-            .collect();
-        let count = requests.len();
-        let answers =
-            node.kv().pipeline(stream::iter(requests)).await.expect("the call succeeds").into_inner();
-        let answers: BTreeMap<u64, Option<Outcome>> =
-            all(answers).await.into_iter().map(|answer| (answer.tag, answer.outcome)).collect();
-        assert_eq!(answers.len(), count, "every tag gets a response");
-        for (tag, outcome) in answers {
-            let step = tag / 2 / u64::from(SHARDS);
-            let length = match outcome {
-                Some(Outcome::Result(v1::OperationResult { result: Some(OpResult::Append(done)) })) => {
-                    done.length
-                }
-                Some(Outcome::Result(v1::OperationResult { result: Some(OpResult::Get(read)) })) => {
-                    read.kv.expect("the key exists").value.len() as u64
-                }
-                other => panic!("tag {tag}: {other:?}"),
-            };
-            assert_eq!(length, step + 1, "tag {tag} through node {}", node.id);
-        }
+        wait_until("a pipeline without a change of leaders", async || {
+            attempts += 1;
+            check_pipeline(node, &format!("pipe/{attempts}/")).await
+        })
+        .await;
     }
 }
 
