@@ -131,6 +131,7 @@ impl Application {
             Decision::Compact(revision, checkpoint) => {
                 ledger.compaction = Some(revision);
                 ledger.dropped = checkpoint.map_or(ledger.dropped, |checkpoint| checkpoint.obsolete);
+                store.deletes.compact(revision);
                 Ok(Answer::Done)
             }
             Decision::Advance(revision) => {

@@ -35,6 +35,15 @@ impl Deletes {
         }
     }
 
+    /// Drops the deletes up to a compacted revision. Otherwise each keyspace would fill its limit.
+    pub(super) fn compact(&mut self, revision: Revision) {
+        self.after = self.after.max(revision);
+        while let Some((_, key)) = self.keys.pop_front_if(|(deleted, _)| *deleted <= revision) {
+            self.bytes -= DELETE_BYTES + key.len();
+        }
+        self.keys.shrink_to(2 * self.keys.len());
+    }
+
     /// The keys that were deleted after a revision. `None` if not all of them are known.
     pub(super) fn after(&self, revision: Revision) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
         let first = self.keys.partition_point(|(deleted, _)| *deleted <= revision);

@@ -57,7 +57,7 @@ fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refus
 /// The state of the etcd keyspace.
 pub struct State {
     config: Config,
-    store: Store,
+    pub(super) store: Store,
     applied: Index,
     /// The unfinished next entry.
     applying: Option<Application>,

@@ -39,7 +39,7 @@ pub(super) struct Store {
     pub(super) page_counts: PageCounts,
     pub(super) planted: Planted,
     gaps: Gaps,
-    deletes: Deletes,
+    pub(super) deletes: Deletes,
     /// See [`Readable::newest`].
     newest: Position,
     /// The totals of the change entries of the unfinished revision.

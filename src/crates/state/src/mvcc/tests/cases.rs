@@ -85,6 +85,18 @@ fn large_deletes_take_steps_and_a_compaction_frees_their_space() {
 }
 
 #[test]
+fn a_compaction_frees_the_list_of_deleted_keys() {
+    let mut replica = filled(5, 100);
+    let full = replica.state.revision();
+    replica.apply(&delete_all(false)).expect("it is accepted");
+    let listed = |replica: &Replica| replica.state.store.deletes.after(full).map(|keys| keys.len());
+    replica.apply(&Command::Compact { revision: full }).expect("it is accepted");
+    assert_eq!((listed(&replica), count(&mut replica, KeyRange::all(), Some(full))), (Some(5), 5));
+    replica.apply(&Command::Compact { revision: full.next() }).expect("it is accepted");
+    assert_eq!(listed(&replica), None);
+}
+
+#[test]
 fn a_large_answer_is_refused_before_any_change() {
     let mut replica = filled(13, 1 << 20);
     let digest = replica.state.digest();
