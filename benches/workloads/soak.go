@@ -5,6 +5,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
@@ -321,7 +322,9 @@ func (s *soak) checkMirror() error {
 	}
 	for start := time.Now(); time.Since(start) < patience; sleep(s.ctx, time.Second) {
 		output, err := s.runAndLog(s.mirrorCommand("verify"))
-		if err != nil || strings.Contains(output, fmt.Sprintf("equal at revision %d\n", revision)) {
+		var compared struct{ Revision int64 }
+		err = cmp.Or(err, json.NewDecoder(strings.NewReader(output)).Decode(&compared))
+		if err != nil || compared.Revision == revision {
 			return err
 		}
 	}
