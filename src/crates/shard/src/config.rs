@@ -177,7 +177,8 @@ impl Settings {
         self.node.validate()?;
         let (id, nodes) = (self.node.id as usize, self.cluster.peers.len());
         if !(1..=nodes).contains(&id) {
-            let reason = format!("is {id}, and --peers names {nodes} nodes: use 1 to {nodes}");
+            let given = if id == 0 { "missing or 0".into() } else { id.to_string() };
+            let reason = format!("is {given}, and --peers names {nodes} nodes: use 1 to {nodes}");
             return Err(invalid("--id", reason));
         }
         Ok(())

@@ -51,7 +51,7 @@ fn a_value_out_of_range_has_its_place_too() {
         ("name = \"\"\n[node]\nid = 1", "a.toml: line 3, column 8: cluster.name: has to be"),
         ("[node]\nid = 2", "a.toml: line 4, column 6: node.id: is 2"),
         ("[node]\nid = 1\ncalls_max = 1", "a.toml: line 5, column 13: node.calls_max: is 1"),
-        ("[node]", "--id: is 0"),
+        ("[node]", "--id: is missing"),
     ] {
         let text = format!("[cluster]\npeers = [\"a:1\"]\n{more}");
         let invalid = read(&text).expect(more).validate().expect_err(more);
