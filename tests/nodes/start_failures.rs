@@ -43,6 +43,9 @@ async fn invalid_settings_are_refused_before_the_data_directory_is_created() {
         (&["--cores", "many"], "--cores"),
         (&["--config", "/nowhere.toml"], "/nowhere.toml"),
         (&["--no-such-flag"], "--no-such-flag"),
+        (&["--recover", "cff7018dfdcfc6e9"], "--recover=CLUSTER_ID"),
+        (&["--client-cert-auth", "false"], "--client-cert-auth=BOOL"),
+        (&["--recover", "--no-such-flag"], "unexpected argument '--no-such-flag'"),
     ] {
         let exit = node(more).await;
         assert_eq!(exit.code, Some(2), "{more:?}: {}", exit.output);

@@ -2,9 +2,11 @@
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts are not Markdown")]
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, Args, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, Args, CommandFactory as _, Parser, Subcommand};
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::ATTEMPTS_MAX;
 use distribkv::host::start::directory::Directory;
@@ -123,6 +125,20 @@ fn node_flags(sections: usize) -> Vec<Arg> {
         }
     }
     flags
+}
+
+/// The error for an optional value without `=`, which the parser takes for a subcommand. `rest` is what
+/// `split_flags` has left of the command line.
+pub fn missing_equals(all: &[OsString], rest: &[OsString]) -> Option<clap::Error> {
+    let mut command = Cli::command();
+    let text = all.windows(2).find_map(|pair| {
+        let (name, word) = (pair[0].to_str()?.strip_prefix('-')?.trim_start_matches('-'), pair[1].to_str()?);
+        let flag = command.get_arguments().find(|it| it.get_long() == Some(name))?;
+        let value = flag.get_value_names()?.first()?;
+        (flag.is_require_equals_set() && !word.starts_with('-') && rest.contains(&pair[1]))
+            .then(|| format!("unexpected {word:?} after --{name}: write --{name} or --{name}={value}"))
+    })?;
+    Some(command.error(ErrorKind::NoEquals, text))
 }
 
 #[derive(Args)]
@@ -345,8 +361,6 @@ pub fn setup_of(given: &Setup) -> Result<Setup, Exit> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
