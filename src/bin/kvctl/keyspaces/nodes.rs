@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::output::{note, reason_of};
 
 /// The longest delay by a member that does not answer.
-pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct Node {

@@ -7,11 +7,14 @@ use distribkv_client::wire::v1::{KeyspaceInfo, ListKeyspacesRequest, ListKeyspac
 use serde_json::json;
 
 use super::admin::Admin;
-use super::nodes::{ANSWER_WAIT_MAX, Node, Nodes};
+use super::nodes::{Node, Nodes};
 use crate::failure::Failure;
 use crate::output::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// [`Nodes::check`] has removed the members that are down. The others may be slow, and their answers carry
+/// the warnings.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
@@ -33,7 +36,8 @@ pub async fn report(
 ) -> Result<(), Failure> {
     let (name, port) = (&keyspace.name, keyspace.settings.unwrap_or_default().port);
     // The state of the replicas takes longer, and an empty keyspace without a port does not need it.
-    let answers = settled(nodes, keyspace, port.is_some() || outcome != Outcome::Created).await;
+    let replicas = port.is_some() || outcome != Outcome::Created;
+    let answers = settled(nodes, keyspace, replicas, admin.timeout.min(CHANGE_WAIT_MAX)).await;
     warn(name, &answers);
     if outcome != Outcome::Updated && answers.iter().any(|(_, listed)| !listed.access_control) {
         note("warning: access control is off, so any client can use every keyspace; see `kvctl auth enable`");
@@ -68,6 +72,7 @@ async fn settled(
     nodes: &Nodes,
     keyspace: &KeyspaceInfo,
     replicas: bool,
+    wait: Duration,
 ) -> Vec<(Node, ListKeyspacesResponse)> {
     let request = ListKeyspacesRequest { name: keyspace.name.clone(), linearizable: false, replicas };
     let wants_port = keyspace.group != 0 && keyspace.settings.is_some_and(|it| it.port.is_some());
@@ -75,7 +80,7 @@ async fn settled(
         let has_tried = own.replica.as_ref().is_some_and(|it| it.port != 0 || !it.port_error.is_empty());
         (own.group, own.settings, has_tried) == (keyspace.group, keyspace.settings, wants_port)
     };
-    let until = Instant::now() + ANSWER_WAIT_MAX;
+    let until = Instant::now() + wait;
     loop {
         let (mut answers, mut late) = (Vec::new(), Vec::new());
         for (node, listed) in nodes.list(&request).await {
