@@ -75,6 +75,10 @@ impl Nodes {
         Ok(Self { client, all: all.collect() })
     }
 
+    pub fn without_members(self) -> Self {
+        Self { all: Vec::new(), ..self }
+    }
+
     /// Fails if a member cannot serve such a keyspace. A member that does not answer is not asked again.
     pub async fn check(&mut self, target: &Configured) -> Result<(), Failure> {
         let settings = target.settings()?;

@@ -12,8 +12,8 @@ use crate::failure::Failure;
 use crate::output::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// [`Nodes::check`] has removed the members that are down. The others may be slow, and their answers carry
-/// the warnings.
+/// The longest wait for the members to confirm a change. Their answers carry the warnings, and
+/// [`Nodes::check`] has removed those that were down before the change.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]

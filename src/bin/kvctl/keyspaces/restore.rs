@@ -95,7 +95,11 @@ pub async fn restore(admin: &Admin, args: &RestoreArgs, path: &Path) -> Result<(
     }
     admin.add_limits(&args.target).await?;
     let outcome = Outcome::Restored { keys, leases: contents.leases.len(), users };
-    report(admin, &nodes, &keyspace, outcome).await
+    // The restore is complete, so a signal ends only the wait for the members.
+    match signals.unless_received(report(admin, &nodes, &keyspace, outcome)).await {
+        Some(result) => result,
+        None => report(admin, &nodes.without_members(), &keyspace, outcome).await,
+    }
 }
 
 /// Verifies the source, and returns the part to restore.
