@@ -135,7 +135,8 @@ pub fn missing_equals(all: &[OsString], rest: &[OsString]) -> Option<clap::Error
         let (name, word) = (pair[0].to_str()?.strip_prefix('-')?.trim_start_matches('-'), pair[1].to_str()?);
         let flag = command.get_arguments().find(|it| it.get_long() == Some(name))?;
         let value = flag.get_value_names()?.first()?;
-        (flag.is_require_equals_set() && !word.starts_with('-') && rest.contains(&pair[1]))
+        let is_value = !word.starts_with('-') && command.find_subcommand(word).is_none();
+        (flag.is_require_equals_set() && is_value && rest.contains(&pair[1]))
             .then(|| format!("unexpected {word:?} after --{name}: write --{name} or --{name}={value}"))
     })?;
     Some(command.error(ErrorKind::NoEquals, text))

@@ -89,8 +89,10 @@ fn parse_command_line() -> (Cli, NodeArgs) {
         output::stdout().last_line(format!("etcd Version: {ETCD_VERSION}\nServed by: kvserver {own}"));
         output::exit(0);
     }
-    let cli = Cli::try_parse_from(&args)
-        .unwrap_or_else(|error| exit_with_usage(&all, &args::missing_equals(&all, &args).unwrap_or(error)));
+    let cli = Cli::try_parse_from(&args).unwrap_or_else(|error| {
+        let cause = args::missing_equals(&all, &args).filter(|_| has_node && error.use_stderr());
+        exit_with_usage(&all, &cause.unwrap_or(error))
+    });
     if !flags.is_empty() && !matches!(cli.command, None | Some(Command::Restore(_) | Command::Tune(_))) {
         exit_with(&Exit::Usage("write the subcommand before its flags".into()));
     }

@@ -146,8 +146,8 @@ const FURTHER: &[Row] = &[
         member add`. Give the address that was added with --initial-advertise-peer-urls, and a name with \
         --name: see tuning/members.md"),
     flag("recover", Switch("CLUSTER_ID"), "Recover this node under its id, because its data directory is \
-        lost for good. The lost directory must never be used again. It is needed for one start, and a \
-        restored cluster needs its id: see tuning/recovery.md"),
+        lost for good. The lost directory must never be used again. It is needed for one start. In a \
+        restored cluster, pass the cluster's id: see tuning/recovery.md"),
     flag("reset-root-password", Text("FILE"), "Set the lost password of the user root to the first line of \
         this file. Needed for one start"),
     flag("listen", Text("HOST:PORT"), "Address to listen on for clients and peers [default: this node's \
