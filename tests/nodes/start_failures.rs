@@ -414,7 +414,11 @@ async fn a_torn_tail_is_truncated_and_acknowledged_writes_are_kept() {
 /// Appends the first block of an incomplete batch after the last batch, as a power cut during a write does.
 /// Returns false if the segment has no space for it, which happens if batches fill it to its last block.
 fn tear(cluster: &Cluster) -> bool {
-    let used = |path: &PathBuf| bytes_at(path, BLOCK as u64, BLOCK).iter().any(|byte| *byte != 0);
+    let used = |path: &PathBuf| {
+        // The node may have been killed while it created its next segment.
+        let is_allocated = fs::metadata(path).expect("the segment exists").len() >= 2 * BLOCK as u64;
+        is_allocated && bytes_at(path, BLOCK as u64, BLOCK).iter().any(|byte| *byte != 0)
+    };
     let last = segments(cluster, 1).into_iter().rfind(used).expect("something was written");
     let bytes = fs::read(&last).expect("the segment exists");
     let mut blocks = bytes.chunks(BLOCK);
