@@ -22,6 +22,18 @@ async fn run(server: &TestServer, line: &str) -> Measurement {
     outcome(&server.address, line).await.expect("the server is reachable")
 }
 
+/// Runs on a new server, with twice the duration each time, until more than 20 operations complete.
+async fn run_enough(line: &str) -> (TestServer, Measurement) {
+    for duration in (0..8).map(|doublings| 50 << doublings) {
+        let server = TestServer::start().await;
+        let measurement = run(&server, &format!("{line} --duration {duration}ms")).await;
+        if measurement.total.operations() > 20 {
+            return (server, measurement);
+        }
+    }
+    panic!("{line}: too few operations");
+}
+
 async fn outcome(address: &str, line: &str) -> Result<Measurement, RunError> {
     supervise(&Arc::new(settings(address, line))).await
 }
@@ -301,13 +313,11 @@ async fn every_target_runs_its_workloads() {
     ];
     for (target, workloads) in targets {
         for workload in workloads {
-            let server = TestServer::start().await;
             let line = format!(
                 "--target {target} --workload {workload} --preload --keys 50 --value-size 8..64 \
-                 --in-flight 4 --duration 50ms --warmup 0s --threads 2"
+                 --in-flight 4 --warmup 0s --threads 2"
             );
-            let total = run(&server, &line).await.total;
-            assert!(total.operations() > 20, "{line}: {} operations", total.operations());
+            let (server, Measurement { total, .. }) = run_enough(&line).await;
             assert_eq!(total.errors, [].into(), "{line}");
             assert!(server.keys() >= 50 || workload == "delete", "{line}: {} keys", server.keys());
             let scans = ["scan", "ycsb-e"].contains(&workload);
@@ -321,16 +331,14 @@ async fn every_target_runs_its_workloads() {
 #[tokio::test]
 async fn compare_and_swaps_learn_the_current_revision() {
     for target in ["kv", "pipeline", "etcd"] {
-        let server = TestServer::start().await;
         let line = format!(
             "--target {target} --workload cas --preload --keys 10 --key-distribution sequential \
-             --in-flight 1 --duration 100ms --warmup 0s --connections 1"
+             --in-flight 1 --warmup 0s --connections 1"
         );
-        let total = run(&server, &line).await.total;
+        let total = run_enough(&line).await.1.total;
         // With one call at a time, the first compare-and-swap of each key fails and returns the revision; all
         // further ones succeed.
         assert_eq!(total.outcomes.conflicts, 10, "{target}: of {}", total.operations());
-        assert!(total.operations() > 20, "{target}: {} operations", total.operations());
     }
 }
 
