@@ -108,6 +108,10 @@ impl<E: Env> PipelineOrder for NodePipeline<E> {
         self.0.submit(number, shard, request, deadline);
     }
 
+    fn submit_unordered(&self, number: u64, shard: ShardId, request: Request, deadline: Instant) {
+        self.0.submit_unordered(number, shard, request, deadline);
+    }
+
     fn poll_answer(&self, context: &mut Context<'_>) -> Poll<(u64, Result<Answered, Failure>)> {
         self.0.poll_answer(context)
     }

@@ -594,7 +594,10 @@ fn read_frames(data: &[u8]) {
 /// on the size of the chunks.
 pub fn grpc_frame(data: &[u8]) {
     let [method, cuts, rest @ ..] = data else { return };
-    let method = UNARY_METHODS[usize::from(*method) % UNARY_METHODS.len()];
+    let method = match method {
+        224.. => "Batch",
+        _ => UNARY_METHODS[usize::from(*method) % UNARY_METHODS.len()],
+    };
     let bounds = RequestBounds {
         limits: Limits::DEFAULT,
         shards: 8,

@@ -51,6 +51,7 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
         (true, "Txn") => v1::TxnRequest { otherwise: vec![operation], ..Default::default() }.encode_to_vec(),
         (true, "Scan") => v1::ScanRequest { start: key, end, ..Default::default() }.encode_to_vec(),
         (true, "Pipeline") => v1::PipelineRequest { tag: 1, operation: Some(operation) }.encode_to_vec(),
+        (true, "Batch") => v1::BatchRequest { operations: vec![operation], unordered: false }.encode_to_vec(),
         (_, "Range" | "RangeStream") => range.encode_to_vec(),
         (_, "Put") => etcd::PutRequest { key, ..Default::default() }.encode_to_vec(),
         (_, "DeleteRange") => etcd::DeleteRangeRequest { key, ..Default::default() }.encode_to_vec(),
@@ -78,7 +79,7 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
     })
 }
 
-/// The first result of a call. Pipeline and Watch report a refusal inside an answer.
+/// The first result of a call. Pipeline, Batch and Watch report a refusal inside an answer.
 async fn first_result(node: &Node, token: &str, path: &str, request: Vec<u8>) -> Result<(), Status> {
     let mut stream = Stream::open(node, token, path, request).await?;
     match path {
@@ -88,6 +89,14 @@ async fn first_result(node: &Node, token: &str, path: &str, request: Vec<u8>) ->
             }
             _ => Ok(()),
         },
+        "/distribkv.v1.KV/Batch" => {
+            match stream.next::<v1::BatchResponse>().await?.outcomes.remove(0).outcome {
+                Some(v1::batch_outcome::Outcome::Error(error)) => {
+                    Err(Status::new(error.code.into(), error.message))
+                }
+                _ => Ok(()),
+            }
+        }
         "/etcdserverpb.Watch/Watch" => {
             let reason = stream.next::<etcd::WatchResponse>().await?.cancel_reason;
             let text = reason.strip_prefix("rpc error: code = PermissionDenied desc = ");

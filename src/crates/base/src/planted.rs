@@ -262,6 +262,8 @@ planted_bugs! {
         ReplyFromDeposedLeader,
         /// A change without a request id is resent after a missing answer.
         ResentWithoutAnswer,
+        /// The writes of a Batch lose their request ids, so a resent Batch is applied twice.
+        BatchAppliedTwice,
         /// A forwarded change is proposed in a later term than the one it names.
         ProposedInLaterTerm,
         /// A call whose first attempt was lost ends in "not executed".

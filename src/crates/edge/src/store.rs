@@ -201,6 +201,11 @@ pub trait PipelineOrder: 'static {
     /// Sends a request to a shard. This call determines its place in the order. `number` identifies the
     /// answer.
     fn submit(&self, number: u64, shard: ShardId, request: Request, deadline: Instant);
+    /// Like [`Self::submit`], for a request that needs no place in the order.
+    #[doc(hidden)]
+    fn submit_unordered(&self, number: u64, shard: ShardId, request: Request, deadline: Instant) {
+        self.submit(number, shard, request, deadline);
+    }
     /// Returns the next available answer and its number, in any order.
     fn poll_answer(&self, context: &mut Context<'_>) -> Poll<(u64, Result<Answered, Failure>)>;
 }

@@ -6,6 +6,8 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
+pub mod batch;
+
 /// Package `distribkv.v1`: the API of distribKV.
 pub mod v1 {
     tonic::include_proto!("distribkv.v1");

@@ -20,7 +20,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
-use distribkv_shard::route::call::{Failure, FailureKind};
+use distribkv_shard::route::call::{Failure, FailureKind, Request};
 use futures_lite::future::{or, yield_now, zip};
 
 use super::caller::Caller;
@@ -128,6 +128,38 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
         return Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown)));
     }
     Ok(())
+}
+
+/// One wait for the policy, which native requests share if they have arrived together.
+pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
+    edge: &'a Edge<E, S>,
+    caller: &'a Caller,
+    waited: Result<(), AccessError>,
+}
+
+impl<'a, E: Env, S: Store> PolicyWait<'a, E, S> {
+    /// Waits until the policy is fresh enough for each of the requests.
+    pub(crate) async fn of(
+        edge: &'a Edge<E, S>,
+        caller: &'a Caller,
+        requests: impl Iterator<Item = &Request>,
+        deadline: Instant,
+    ) -> Self {
+        let freshness = requests.map(|request| edge.access().freshness_of(caller, request)).max();
+        let waited = wait_for_policy(edge, freshness.unwrap_or(Freshness::Local), deadline).await;
+        Self { edge, caller, waited }
+    }
+
+    /// Checks one of the requests, and converts its session id. Stale reads do not fail with the wait.
+    pub(crate) fn check(&self, request: &mut Request) -> Result<(), AccessError> {
+        let access = self.edge.access();
+        match &self.waited {
+            Err(error) if access.freshness_of(self.caller, request) == Freshness::Confirmed => {
+                Err(error.clone())
+            }
+            _ => access.check_request(self.caller, request),
+        }
+    }
 }
 
 /// Runs a read that the node's present policy permits, while `check` waits for a fresh policy and checks it.
@@ -250,7 +282,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
 fn may_be_linearizable(method: Method) -> bool {
     matches!(
         method,
-        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn))
+        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch)
             | Method::Scan
             | Method::Pipeline
             | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)

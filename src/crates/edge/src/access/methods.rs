@@ -34,7 +34,7 @@ impl Requirement {
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems) => Self::Status,
-            Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn))
+            Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch)
             | Method::Scan
             | Method::Pipeline => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,

@@ -41,7 +41,9 @@ pub(super) use checks::Access;
 pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;
 pub use first_root::create_root;
-pub(super) use freshness::{Freshness, admit_late, first_freshness, read_with_check, wait_for_policy};
+pub(super) use freshness::{
+    Freshness, PolicyWait, admit_late, first_freshness, read_with_check, wait_for_policy,
+};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
 pub use store::PolicyStore;

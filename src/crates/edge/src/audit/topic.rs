@@ -47,7 +47,7 @@ impl Topic {
             Snapshot | ExportSettings | ExportAccounts => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
-            ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
+            Batch | ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }
 

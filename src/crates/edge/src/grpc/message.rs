@@ -55,6 +55,7 @@ impl RawMessage {
 #[derive(Clone, Copy)]
 enum Shape {
     Pipeline,
+    Batch,
     Operation,
     Txn,
     EtcdOperation,
@@ -69,6 +70,7 @@ impl Shape {
     fn of<M: 'static>() -> Self {
         match TypeId::of::<M>() {
             id if id == TypeId::of::<v1::PipelineRequest>() => Self::Pipeline,
+            id if id == TypeId::of::<v1::BatchRequest>() => Self::Batch,
             id if id == TypeId::of::<v1::TxnRequest>() => Self::Txn,
             id if id == TypeId::of::<etcdserverpb::TxnRequest>() => Self::EtcdTxn,
             id if id == TypeId::of::<v1::ChangeMembersRequest>() => Self::MemberChange,
@@ -79,7 +81,7 @@ impl Shape {
     /// The type of the message in a field.
     fn within(self, tag: u32) -> Self {
         match (self, tag) {
-            (Self::Pipeline, 2) | (Self::Txn, THEN | OTHERWISE) => Self::Operation,
+            (Self::Pipeline, 2) | (Self::Batch, 1) | (Self::Txn, THEN | OTHERWISE) => Self::Operation,
             (Self::MemberChange, 1..=4) => Self::Flat,
             (Self::Operation, 5) => Self::Txn,
             (Self::EtcdTxn, SUCCESS | FAILURE) => Self::EtcdOperation,
@@ -140,6 +142,9 @@ mod tests {
             received(&|| message.encode_to_vec()).decode::<v1::PipelineRequest>()
         };
         assert!(within(FIELDS_MAX - 10).is_ok() && within(FIELDS_MAX).is_err());
+        let batch =
+            v1::BatchRequest { operations: vec![operation(txn(FIELDS_MAX / 2)); 2], unordered: false };
+        assert!(received(&|| batch.encode_to_vec()).decode::<v1::BatchRequest>().is_err());
         let nested = v1::TxnRequest { otherwise: vec![operation(txn(FIELDS_MAX))], ..Default::default() };
         assert!(received(&|| nested.encode_to_vec()).decode::<v1::TxnRequest>().is_err());
     }

@@ -75,6 +75,8 @@ pub(crate) enum Method {
 pub(crate) enum Unary {
     /// A request to one shard.
     Shard(ShardCall),
+    /// `distribkv.v1.KV/Batch`.
+    Batch,
     /// `distribkv.v1.Cluster/Status`.
     ClusterStatus,
     /// `distribkv.v1.Cluster/Shards`.
@@ -169,6 +171,7 @@ impl Method {
             "Append" => Some(Self::to_shard(ShardCall::Append)),
             "Delete" => Some(Self::to_shard(ShardCall::Delete)),
             "Txn" => Some(Self::to_shard(ShardCall::Txn)),
+            "Batch" => Some(Self::Unary(Unary::Batch)),
             "Scan" => Some(Self::Scan),
             "Pipeline" => Some(Self::Pipeline),
             _ => None,

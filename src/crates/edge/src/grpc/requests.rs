@@ -18,8 +18,8 @@ use crate::budget::CoreBudget;
 use crate::etcd::method::EtcdMethod;
 use crate::etcd::options::EtcdOptions;
 use crate::etcd::request::{self as etcd_request, KvRequest};
-use crate::native::answer_message;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::native::{answer_message, batch};
 
 /// The methods whose messages become requests to one shard.
 pub const UNARY_METHODS: [&str; 9] =
@@ -40,8 +40,9 @@ pub struct RequestBounds {
     pub encoding: Encoding,
 }
 
-/// Decodes a stream, received in these chunks, whose messages belong to one of [`UNARY_METHODS`]. Returns
-/// each request with its shard. The status is the one that a client would get.
+/// Decodes a stream, received in these chunks, whose messages belong to `Batch` or to one of
+/// [`UNARY_METHODS`]. Returns each request with its shard. The status is the one that a client would
+/// get.
 ///
 /// # Errors
 /// The stream is truncated, or a message is too long, malformed or invalid.
@@ -57,6 +58,13 @@ pub fn requests_of(
         deframer.push(chunk);
         loop {
             match deframer.take_message()? {
+                Some(message) if method == "Batch" => {
+                    let bounds = Bounds { limits: &bounds.limits, shards: bounds.shards };
+                    for operation in batch::decode(message)?.0.operations {
+                        let ShardRequest { shard, request } = request::operation(Some(operation), &bounds)?;
+                        requests.push((shard, request));
+                    }
+                }
                 Some(message) => {
                     let ShardRequest { shard, request } = decode_request(method, message, bounds)?;
                     requests.push((shard, request));

@@ -384,6 +384,7 @@ async fn serve_unary<E: Env, S: Store>(
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
         Unary::Shard(_)
+        | Unary::Batch
         | Unary::ChangeMembers
         | Unary::ChangeKeyspace
         | Unary::ImportKeys

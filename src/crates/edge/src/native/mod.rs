@@ -26,6 +26,7 @@ use crate::store::Store;
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
 
+pub(crate) mod batch;
 pub(crate) mod convert;
 pub(super) mod cluster;
 pub(super) mod health;
@@ -68,6 +69,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
                 }
             }
         }
+        Unary::Batch => Box::pin(batch::answer(edge, budget, caller, message, deadline)).await,
         Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
         Unary::ClusterGroups => cluster::groups(edge, message).await,
         Unary::ClusterIdentify => cluster::identify(edge, message),

@@ -36,7 +36,7 @@ use prost::Message as _;
 use slab::Slab;
 
 use super::Edge;
-use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::access::{Caller, PolicyWait};
 use crate::budget::{Budget, Reservation};
 use crate::counters::{Begun, CallCounters, Row};
 use crate::grpc::frame::{self, Messages, ReadError};
@@ -312,24 +312,18 @@ async fn gather<E: Env, S: Store>(
     None
 }
 
-/// Waits for the policy, and submits the permitted operations. Stale reads do not fail with that wait.
+/// Waits for the policy, and submits the permitted operations.
 async fn submit_checked<E: Env, S: Store>(
     edge: &Edge<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     batch: Vec<Decoded>,
 ) {
-    let access = edge.access();
-    access.renew(caller);
-    let freshness_of = |decoded: &Decoded| access.freshness_of(caller, &decoded.request.request);
-    let Some(freshness) = batch.iter().map(freshness_of).max() else { return };
-    let waited = wait_for_policy(edge, freshness, batch[0].deadline).await;
+    edge.access().renew(caller);
+    let requests = batch.iter().map(|decoded| &decoded.request.request);
+    let policy = PolicyWait::of(edge, caller, requests, batch[0].deadline).await;
     for mut decoded in batch {
-        let checked = match &waited {
-            Err(error) if freshness_of(&decoded) == Freshness::Confirmed => Err(error.clone()),
-            _ => access.check_request(caller, &mut decoded.request.request),
-        };
-        match checked {
+        match policy.check(&mut decoded.request.request) {
             Ok(()) => state.begin(decoded),
             Err(error) => state.answer(decoded.operation.tag, decoded.operation.begun, Err(error.into())),
         }

@@ -97,7 +97,7 @@ catalog! {
     CallSeconds: CALLS grpc_server_handling_seconds(grpc_method, grpc_service, grpc_type);
     /// Streams that are not a call of a known method.
     CallsRejected: Counter distribkv_grpc_rejected_streams_total();
-    /// Answered operations of Pipeline streams.
+    /// Answered operations of Pipeline streams and of Batch calls.
     Operations: Counter distribkv_pipeline_operations_total(grpc_code, operation);
     /// Time from reading an operation to encoding its answer.
     OperationSeconds: CALLS distribkv_pipeline_operation_duration_seconds(operation);

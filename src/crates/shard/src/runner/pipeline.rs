@@ -30,6 +30,13 @@ impl<E: Env> Pipeline<E> {
         self.runner.start(NewCall { shard, request, deadline, stream: Some(self.stream), sender });
     }
 
+    /// Sends a call outside of the order. Its answer arrives among those of the stream.
+    #[doc(hidden)]
+    pub fn submit_unordered(&self, number: u64, shard: ShardId, request: Request, deadline: Instant) {
+        let sender = self.answers.sender(number);
+        self.runner.start(NewCall { shard, request, deadline, stream: None, sender });
+    }
+
     /// Polls for the next answer, in order of arrival.
     pub fn poll_answer(&self, context: &mut Context<'_>) -> Poll<(u64, Result<Answered, Failure>)> {
         self.answers.poll_next(context).map(|(number, outcome)| (number, known(outcome)))

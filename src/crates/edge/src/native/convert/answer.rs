@@ -85,8 +85,13 @@ pub(crate) fn txn(cluster: ClusterId, answered: Answered) -> Result<v1::TxnRespo
     Ok(v1::TxnResponse { header, succeeded, results })
 }
 
-/// The result of an operation in a Pipeline. Its type follows from the answer, because the store's answers
-/// match their requests.
+/// Whether the answer is that of a write, which may have changed keys.
+pub(crate) fn is_of_write(answered: &Answered) -> bool {
+    matches!(answered.body, Body::Command(_))
+}
+
+/// The result of an operation in a Pipeline or a Batch. Its type follows from the answer, because the store's
+/// answers match their requests.
 pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::OperationResult, Status> {
     use v1::operation_result::Result as Of;
     let result = match &answered.body {
@@ -102,7 +107,7 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         | Body::Transferred { .. }
         | Body::Members(_)
         | Body::Ordered(_) => {
-            return Err(unexpected_answer("Pipeline"));
+            return Err(unexpected_answer("an operation"));
         }
     };
     Ok(v1::OperationResult { result: Some(result) })

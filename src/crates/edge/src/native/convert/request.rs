@@ -123,7 +123,7 @@ pub(crate) fn txn(message: v1::TxnRequest, bounds: &Bounds<'_>) -> Result<ShardR
     }
 }
 
-/// Converts an operation of a Pipeline.
+/// Converts an operation of a Pipeline or a Batch.
 pub(crate) fn operation(message: Option<v1::Operation>, bounds: &Bounds<'_>) -> Result<ShardRequest, Status> {
     use v1::operation::Operation as Kind;
     match message.and_then(|message| message.operation) {
@@ -132,7 +132,7 @@ pub(crate) fn operation(message: Option<v1::Operation>, bounds: &Bounds<'_>) -> 
         Some(Kind::Append(message)) => append(message, bounds),
         Some(Kind::Delete(message)) => delete(message, bounds),
         Some(Kind::Txn(message)) => txn(message, bounds),
-        None => Err(Status::invalid("an empty operation in a Pipeline")),
+        None => Err(Status::invalid("an empty operation in a Pipeline or a Batch")),
     }
 }
 

@@ -1,0 +1,138 @@
+//! `KV/Batch`: independent operations in one unary call, each with its own outcome.
+//!
+//! All operations are submitted at once. Only those that [share a key](order) use an ordered stream, because
+//! reads and writes of a stream wait for each other.
+//!
+//! Invariants:
+//! - The call fails as a whole only before its first operation is submitted.
+//! - The answer is complete before the deadline of the call, even if a shard does not answer.
+
+mod order;
+mod outcomes;
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use distribkv_base::planted::PlantedBug;
+use distribkv_client::wire::batch::{OPERATIONS_MAX, answer_margin};
+use distribkv_client::wire::v1;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::route::call::Request;
+use distribkv_state::kv::Command;
+use futures_lite::future::or;
+
+use crate::Edge;
+use crate::access::{Caller, PolicyWait};
+use crate::budget::{Budget, Reservation};
+use crate::counters::{Begun, Row};
+use crate::grpc::frame;
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::Status;
+use crate::native::convert::answer;
+use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::store::{PipelineOrder as _, Store};
+use outcomes::Outcomes;
+
+/// The bytes in flight that an operation takes besides its message: its decoded form and a short outcome.
+const OPERATION_BYTES: usize = 512;
+
+/// A valid operation.
+struct Decoded {
+    /// Its position in the request.
+    number: usize,
+    is_ordered: bool,
+    request: ShardRequest,
+}
+
+/// Decodes the message of a call, and checks the number of its operations.
+pub(crate) fn decode(message: RawMessage) -> Result<(v1::BatchRequest, Reservation), Status> {
+    let (batch, reserved) = message.decode::<v1::BatchRequest>()?;
+    let count = batch.operations.len();
+    if count > OPERATIONS_MAX {
+        return Err(Status::limit("a Batch", format_args!("{count} operations"), OPERATIONS_MAX));
+    }
+    Ok((batch, reserved))
+}
+
+/// Serves a call.
+pub(super) async fn answer<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (batch, mut reserved) = decode(message)?;
+    if !reserved.try_grow(batch.operations.len() * OPERATION_BYTES) {
+        return Err(Status::too_many_bytes_in_flight());
+    }
+    let at = edge.env().now();
+    let timeout = deadline.since(at);
+    let deadline = at + (timeout - answer_margin(timeout));
+    let begun = |operation| Begun { row: Row::of_operation(Some(operation)), at };
+    let begun: Vec<Begun> = batch.operations.iter().map(begun).collect();
+    let mut outcomes = Outcomes::new(begun.len(), edge.limits().message_bytes_max, budget);
+
+    let valid = convert(edge, batch, &mut outcomes);
+    let requests = valid.iter().map(|decoded| &decoded.request.request);
+    let policy = PolicyWait::of(edge, caller, requests, deadline).await;
+    // Clients log in again after the status of a call, not after that of an operation.
+    edge.access().check(caller, |_| Ok(()))?;
+    let stream = edge.store().pipeline();
+    for Decoded { number, is_ordered, request: ShardRequest { shard, mut request } } in valid {
+        if edge.store().planted().is(PlantedBug::BatchAppliedTwice)
+            && let Request::Command(Command::Write { id, .. }) = &mut request
+        {
+            *id = None;
+        }
+        match policy.check(&mut request) {
+            Ok(()) if is_ordered => stream.submit(number as u64, shard, request, deadline),
+            Ok(()) => stream.submit_unordered(number as u64, shard, request, deadline),
+            Err(error) => outcomes.fail(number, error.into()),
+        }
+    }
+
+    let cluster = edge.store().identity().cluster;
+    let collect = async {
+        while !outcomes.is_complete() {
+            let (number, outcome) = poll_fn(|context| stream.poll_answer(context)).await;
+            let number = usize::try_from(number).expect("it is a position in the request");
+            let is_write = outcome.as_ref().is_ok_and(answer::is_of_write);
+            let outcome = outcome.map_err(|failure| Status::of_failure(&failure));
+            match outcome.and_then(|answered| answer::operation(cluster, answered)) {
+                Ok(result) if is_write => outcomes.add_write(number, result),
+                Ok(result) => outcomes.add_read(number, result),
+                Err(status) => outcomes.fail(number, status),
+            }
+        }
+    };
+    // The store notices a deadline only at its next tick.
+    or(collect, edge.env().sleep(deadline.since(edge.env().now()))).await;
+
+    let counters = &edge.inner.counters;
+    let response = outcomes.finish(|number, failure| match failure {
+        None => counters.succeed(begun[number]),
+        Some(code) => counters.fail(begun[number], code),
+    });
+    counters.settle_now();
+    // `Outcomes` enforces the limit. An error at this point would deny the writes.
+    frame::encode(&response, usize::MAX)
+}
+
+/// Converts the valid operations, and fails the others.
+fn convert<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    batch: v1::BatchRequest,
+    outcomes: &mut Outcomes,
+) -> Vec<Decoded> {
+    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    let conflicts = order::conflicts(&batch);
+    let mut valid = Vec::with_capacity(conflicts.len());
+    for (number, (operation, is_ordered)) in batch.operations.into_iter().zip(conflicts).enumerate() {
+        match request::operation(Some(operation), &bounds) {
+            Ok(request) => valid.push(Decoded { number, is_ordered, request }),
+            Err(status) => outcomes.fail(number, status),
+        }
+    }
+    valid
+}
