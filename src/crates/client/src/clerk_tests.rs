@@ -170,9 +170,32 @@ impl Node {
                 let results = vec![v1::OperationResult::default(); request.then.len()];
                 frame(&v1::TxnResponse { header, succeeded: true, results })
             }
+            "Batch" => frame(&self.batch(decode(bytes))),
             "Scan" => return self.scan(&decode(bytes)),
             other => panic!("the fake node has no method {other}"),
         }]
+    }
+
+    /// Serves appends. A Get has a result that does not fit, and a Put one of the wrong type.
+    fn batch(&mut self, request: v1::BatchRequest) -> v1::BatchResponse {
+        use v1::batch_outcome::Outcome;
+        let mut outcomes = Vec::new();
+        for operation in request.operations.into_iter().filter_map(|it| it.operation) {
+            let length = match operation {
+                v1::operation::Operation::Append(request) => self.append(request),
+                v1::operation::Operation::Get(_) => {
+                    let error =
+                        v1::Error { code: 8, reason: v1::Reason::Overloaded.into(), ..Default::default() };
+                    outcomes.push(v1::BatchOutcome { outcome: Some(Outcome::Error(error)), too_long: true });
+                    continue;
+                }
+                _ => 0,
+            };
+            let appended = v1::AppendResponse { length, ..Default::default() };
+            let result = v1::OperationResult { result: Some(v1::operation_result::Result::Append(appended)) };
+            outcomes.push(v1::BatchOutcome { outcome: Some(Outcome::Result(result)), too_long: false });
+        }
+        v1::BatchResponse { outcomes }
     }
 
     fn append(&mut self, request: v1::AppendRequest) -> u64 {
@@ -260,6 +283,92 @@ fn an_append_whose_answer_is_lost_is_executed_once() {
         clerk.clone().close().await;
         assert_eq!(seen(&node, "Close"), 1);
         assert_eq!(clerk.append("k", "d").await, Err(Error::Reconnect));
+    });
+}
+
+/// Makes twenty concurrent calls.
+async fn twenty<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    clerk: &Clerk,
+    call: impl Fn(Clerk) -> F,
+) -> Vec<T> {
+    (0..20).map(|_| call(clerk.clone())).collect::<tokio::task::JoinSet<T>>().join_all().await
+}
+
+/// The sorted lengths that twenty concurrent appends of one byte return.
+async fn append_twenty(clerk: &Clerk) -> Vec<u64> {
+    let results = twenty(clerk, async |clerk| clerk.append("k", "x").await).await;
+    let mut lengths: Vec<u64> = results.into_iter().map(|it| it.expect("it succeeds").length).collect();
+    lengths.sort_unstable();
+    lengths
+}
+
+#[test]
+fn concurrent_appends_share_a_batch_and_are_executed_once_if_it_is_lost() {
+    block_on(async {
+        let node = start_node().await;
+        let clerk = connect(&[&address(&node)]);
+        assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 0));
+        twist(&node, "Batch", Twist::ServeAndReset);
+        assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
+        let batches = seen(&node, "Batch");
+        assert_eq!(clerk.append("k", "x").await.map(|response| response.length), Ok(41));
+        assert_eq!(seen(&node, "Batch"), batches, "a lone call is no Batch");
+
+        twist(&node, "Batch", Twist::ServeAndReset);
+        let unstamped = clerk.with_writes(Writes::Unstamped);
+        let results = twenty(&unstamped, async |clerk| clerk.append("k", "x").await).await;
+        assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
+        assert_eq!(with(&node, |node| node.values[&b"k"[..]].len()), 61);
+    });
+}
+
+#[test]
+fn a_node_or_a_proxy_without_batch_gets_single_calls() {
+    let cases = [
+        (Twist::Refuse(12, v1::Reason::Unspecified), Writes::Unstamped),
+        (Twist::Proxy(12), Writes::Unstamped),
+        (Twist::Proxy(7), Writes::ExactlyOnce),
+    ];
+    for (refusal, writes) in cases {
+        block_on(async {
+            let node = start_node().await;
+            let clerk = connect(&[&address(&node)]);
+            assert!(clerk.put("session", "").await.is_ok());
+            let clerk = clerk.with_writes(writes);
+            twist(&node, "Batch", refusal);
+            assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
+            assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
+            assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 40));
+        });
+    }
+}
+
+#[test]
+fn a_result_that_does_not_fit_in_a_batch_changes_no_outcome() {
+    block_on(async {
+        let node = start_node().await;
+        let clerk = connect(&[&address(&node)]);
+        assert!(clerk.put("k", "v").await.is_ok());
+        let results = twenty(&clerk, async |clerk| clerk.get("k").await).await;
+        assert!(results.into_iter().all(|it| it.is_ok_and(|response| response.kv.is_some())));
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Get")), (1, 20));
+        let unstamped = clerk.with_writes(Writes::Unstamped);
+        let results = twenty(&unstamped, async |clerk| clerk.compare_and_swap("k", 1, "w").await).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        assert_eq!(seen(&node, "Batch"), 1, "a failed comparison returns a value, and cannot be repeated");
+    });
+}
+
+#[test]
+fn a_result_of_the_wrong_type_leaves_the_outcome_unknown() {
+    block_on(async {
+        let node = start_node().await;
+        let clerk = connect(&[&address(&node)]);
+        assert!(clerk.put("k", "v").await.is_ok());
+        let results =
+            twenty(&clerk.with_writes(Writes::Unstamped), async |clerk| clerk.put("k", "w").await).await;
+        assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
     });
 }
 

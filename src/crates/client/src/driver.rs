@@ -1,5 +1,5 @@
-//! Runs the policy on tokio. Each client has one task that owns the policy, and starts a task for each
-//! attempt.
+//! Runs the policy on tokio. Each client has one task that owns the policy and the combiner, and
+//! starts a task for each call of gRPC.
 //!
 //! Invariants:
 //! - Only this task accesses the policy.
@@ -11,24 +11,26 @@
 //! The driver makes no decisions.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{SessionId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
+use crate::batch;
 use crate::channels::Channels;
+use crate::combiner::{Combiner, Group, Outgoing, QueueId};
 use crate::error::Error;
 use crate::gate::Scope;
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Request, Spec, Target};
 use crate::operation::{Operation, Reply};
 use crate::policy::Policy;
-use crate::rpc;
-use crate::tls_connector::{Ended, FirstContact};
+use crate::rpc::{self, End, Ended};
+use crate::tls_connector::FirstContact;
 
 /// The most commands in the queue.
 pub(super) const COMMANDS_MAX: usize = 1024;
@@ -45,8 +47,16 @@ pub(super) enum Command {
 enum Wakeup {
     Command(Command),
     HandlesDropped,
-    AttemptEnded(Ended<Reply>),
+    CallEnded(Returned),
     TimerFired,
+}
+
+/// The result of the task of a call of gRPC.
+struct Returned {
+    address: Arc<str>,
+    /// `None`: the call has bypassed the combiner.
+    queue: Option<QueueId>,
+    ended: Ended,
 }
 
 /// The state of the task.
@@ -57,7 +67,8 @@ pub(super) struct Driver {
     handles: Handles,
     callers: BTreeMap<CallId, oneshot::Sender<Result<Reply, Error>>>,
     closers: Vec<oneshot::Sender<()>>,
-    attempts: JoinSet<Ended<Reply>>,
+    combiner: Combiner<Operation>,
+    calls: JoinSet<Returned>,
     first_contact: FirstContact,
     /// The latest session of each shard, and the number of adoptions before it was opened.
     sessions: BTreeMap<ShardId, (SessionId, u64)>,
@@ -88,7 +99,8 @@ impl Driver {
             handles: Handles::Some,
             callers: BTreeMap::new(),
             closers: Vec::new(),
-            attempts: JoinSet::new(),
+            combiner: Combiner::default(),
+            calls: JoinSet::new(),
             first_contact: FirstContact::new(endpoints),
             sessions: BTreeMap::new(),
             started_at: Instant::now(),
@@ -99,42 +111,78 @@ impl Driver {
 
     /// Runs until the client is closed.
     pub(super) async fn run(mut self) {
+        let mut timer = pin!(tokio::time::sleep_until(self.started_at));
         while !self.policy.is_closed() {
-            let wakeup = self.next().await;
-            let (now, random) = (self.started_at.elapsed(), self.random());
-            match wakeup {
-                Wakeup::Command(Command::Call(spec, reply)) => {
-                    let call = self.policy.start(now, random, spec);
-                    self.callers.insert(call, reply);
-                }
-                Wakeup::Command(Command::Close(done)) => {
-                    self.closers.push(done);
-                    self.policy.close(now, random);
-                }
-                Wakeup::HandlesDropped => {
-                    self.handles = Handles::Dropped;
-                    self.policy.close(now, random);
-                }
-                Wakeup::AttemptEnded(ended) => {
-                    if let Event::Answered { answer: Answer::Opened { session, shard, .. }, .. } = ended.event
-                    {
-                        self.sessions.insert(shard, (session, self.channels.adoptions()));
-                    }
-                    let mismatch = self.first_contact.record(&ended);
-                    self.policy.event(now, random, ended.event);
-                    if let Some(failed) = mismatch {
-                        self.policy.fail_waiting(&failed);
-                    }
-                }
-                Wakeup::TimerFired => self.policy.tick(now, random),
+            let wakeup = self.next(timer.as_mut()).await;
+            let now = self.started_at.elapsed();
+            self.handle(now, wakeup);
+            // Everything that is ready now can share the calls of this round.
+            while let Some(returned) = self.calls.try_join_next() {
+                self.handle(now, returned.map_or(Wakeup::TimerFired, Wakeup::CallEnded));
             }
-            self.run_actions();
+            for _ in 0..COMMANDS_MAX {
+                let Ok(command) = self.commands.try_recv() else { break };
+                self.handle(now, Wakeup::Command(command));
+            }
+            for Group { queue, members, timeout } in self.combiner.take_ready(now) {
+                self.send(queue.target, Some(queue), members, timeout);
+            }
         }
         assert!(self.callers.is_empty(), "the client is closed, but {} calls are open", self.callers.len());
         self.reject_queued().await;
         for closer in self.closers {
             // An error means that the caller of `close` has stopped waiting.
             let _ = closer.send(());
+        }
+    }
+
+    fn handle(&mut self, now: Duration, wakeup: Wakeup) {
+        let random = self.random();
+        match wakeup {
+            Wakeup::Command(Command::Call(spec, reply)) => {
+                let call = self.policy.start(now, random, spec);
+                self.callers.insert(call, reply);
+            }
+            Wakeup::Command(Command::Close(done)) => {
+                self.closers.push(done);
+                self.policy.close(now, random);
+            }
+            Wakeup::HandlesDropped => {
+                self.handles = Handles::Dropped;
+                self.policy.close(now, random);
+            }
+            Wakeup::CallEnded(returned) => self.call_ended(now, random, returned),
+            Wakeup::TimerFired => self.policy.tick(now, random),
+        }
+        self.run_actions(now);
+    }
+
+    /// Reports the end of each attempt of a call to the policy.
+    fn call_ended(&mut self, now: Duration, random: u64, Returned { address, queue, ended }: Returned) {
+        if let Some(queue) = queue {
+            self.combiner.ended(queue, ended.answer_bytes());
+            if ended.lacks_batch {
+                self.combiner.pause(now, queue.target);
+            }
+        }
+        for end in ended.ends {
+            let event = match end {
+                End::Event(event) => event,
+                End::Repeat(attempt) => {
+                    if let Some((target, outgoing)) = self.policy.repeat(attempt) {
+                        self.send_alone(now, target, outgoing);
+                    }
+                    continue;
+                }
+            };
+            if let Event::Answered { answer: Answer::Opened { session, shard, .. }, .. } = event {
+                self.sessions.insert(shard, (session, self.channels.adoptions()));
+            }
+            let mismatch = self.first_contact.record(&address, &event, ended.is_mismatch);
+            self.policy.event(now, random, event);
+            if let Some(failed) = mismatch {
+                self.policy.fail_waiting(&failed);
+            }
         }
     }
 
@@ -150,29 +198,32 @@ impl Driver {
     }
 
     /// Waits for the next event. All branches are cancel-safe, so no event is lost.
-    fn next(&mut self) -> impl Future<Output = Wakeup> {
-        let due = self.policy.wake_at().map(|at| self.started_at + at);
-        let Self { commands, attempts, handles, .. } = self;
-        async move {
-            tokio::select! {
-                command = commands.recv(), if *handles == Handles::Some => {
-                    command.map_or(Wakeup::HandlesDropped, Wakeup::Command)
-                }
-                Some(ended) = attempts.join_next(), if !attempts.is_empty() => {
-                    // An error means that the attempt's task was aborted. The policy's timer handles that.
-                    ended.map_or(Wakeup::TimerFired, Wakeup::AttemptEnded)
-                }
-                () = sleep_until(due) => Wakeup::TimerFired,
+    async fn next(&mut self, mut timer: Pin<&mut Sleep>) -> Wakeup {
+        let due = [self.policy.wake_at(), self.combiner.wake_at()].into_iter().flatten().min();
+        let due = due.map(|at| self.started_at + at);
+        // Most timers are cancelled, and a tick that is too early is harmless. So the timer is rarely moved.
+        if let Some(due) = due
+            && (timer.is_elapsed() || due < timer.deadline())
+        {
+            timer.as_mut().reset(due);
+        }
+        tokio::select! {
+            biased;
+            () = timer, if due.is_some() => Wakeup::TimerFired,
+            // An error means that the task was aborted. The policy's timer handles that.
+            Some(returned) = self.calls.join_next() => returned.map_or(Wakeup::TimerFired, Wakeup::CallEnded),
+            command = self.commands.recv(), if self.handles == Handles::Some => {
+                command.map_or(Wakeup::HandlesDropped, Wakeup::Command)
             }
         }
     }
 
     /// Executes the actions of the policy.
-    fn run_actions(&mut self) {
+    fn run_actions(&mut self, now: Duration) {
         while let Some(action) = self.policy.next_action() {
             match action {
                 Action::Send { attempt, target, request, timeout } => {
-                    self.send(attempt, target, request, timeout);
+                    self.submit(now, target, Outgoing { attempt, request, expires_at: now + timeout });
                 }
                 Action::Finish { call, result } => {
                     if let Some(reply) = self.callers.remove(&call) {
@@ -184,16 +235,47 @@ impl Driver {
         }
     }
 
-    /// Starts the task of an attempt.
-    fn send(&mut self, attempt: AttemptId, target: Target, request: Request<Operation>, timeout: Duration) {
+    /// Passes an attempt to the combiner, or sends it if it cannot be combined.
+    fn submit(&mut self, now: Duration, target: Target, outgoing: Outgoing<Operation>) {
+        if let Request::Call { payload, .. } = &outgoing.request
+            && let Some(queue) = self.policy.queue_of(outgoing.attempt)
+            && let Some(bytes) = payload.combinable_bytes(queue.kind)
+        {
+            return self.combiner.push(now, queue, outgoing, bytes);
+        }
+        self.send_alone(now, target, outgoing);
+    }
+
+    fn send_alone(&mut self, now: Duration, target: Target, outgoing: Outgoing<Operation>) {
+        let timeout = outgoing.expires_at.saturating_sub(now);
+        self.send(target, None, vec![outgoing], timeout);
+    }
+
+    /// Starts the task of a call of gRPC.
+    fn send(
+        &mut self,
+        target: Target,
+        queue: Option<QueueId>,
+        mut members: Vec<Outgoing<Operation>>,
+        timeout: Duration,
+    ) {
         let address = self.policy.address(target);
-        match self.channels.with_scope(&address, self.scope_of(&request)) {
+        let channel = self.channels.with_scope(&address, self.scope_of(&members[0].request));
+        let returned = move |ended| Returned { address, queue, ended };
+        match channel {
+            Ok(channel) if members.len() == 1 => {
+                let Outgoing { attempt, request, .. } = members.remove(0);
+                self.calls
+                    .spawn(async move { returned(rpc::attempt(channel, attempt, request, timeout).await) });
+            }
             Ok(channel) => {
-                self.attempts.spawn(rpc::attempt(channel, address, attempt, request, timeout));
+                self.calls.spawn(async move { returned(batch::attempt(channel, members, timeout).await) });
             }
             Err(fault) => {
-                let event = Event::Unreached { attempt, detail: fault.to_string() };
-                self.attempts.spawn(async move { Ended { address, event, is_mismatch: false } });
+                let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
+                let ended =
+                    Ended::each(&attempts, |attempt| Event::Unreached { attempt, detail: fault.to_string() });
+                self.calls.spawn(async move { returned(ended) });
             }
         }
     }
@@ -213,13 +295,5 @@ impl Driver {
     fn random(&mut self) -> u64 {
         self.random_count += 1;
         self.random_state.hash_one(self.random_count)
-    }
-}
-
-/// Sleeps until `due`, or forever without it.
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }

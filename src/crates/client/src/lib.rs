@@ -5,10 +5,13 @@
 //! same rules as production. [`clerk`] drives it over gRPC on tokio.
 //!
 //! ```text
-//! caller ─► Clerk ─► driver ── start ──► Policy ── Action::Send ──► rpc ─► node
-//!                      ▲                   ▲                          │
-//!                      └── Action::Finish ─┘ ◄──── Event ◄────────────┘
+//! caller ─► Clerk ─► driver ── start ──► Policy ── Action::Send ──► combiner ─► rpc, batch ─► node
+//!                      ▲                   ▲                                        │
+//!                      └── Action::Finish ─┘ ◄──── Event ◄──────────────────────────┘
 //! ```
+//!
+//! Concurrent calls to one shard travel together in `KV.Batch`, so one Clerk with many calls in flight is
+//! the fastest way to use a cluster. A lone call is sent at once.
 //!
 //! With a cluster on this machine (`cargo run --release -- local`):
 //!
@@ -66,13 +69,15 @@
 //! - An address that a node advertised gets no call and no login until that connection has reported the
 //!   cluster of the endpoints. The Clerk moves to another cluster only if no endpoint has the old one.
 //!
-//! Non-goals: the Clerk does not cache values, batch requests, or order concurrent calls (await one before
-//! the next). Dropping the future of a call does not cancel the call, which continues until its deadline.
+//! Non-goals: the Clerk does not cache values, or order concurrent calls (await one before the next).
+//! Dropping the future of a call does not cancel the call, which continues until its deadline.
 
 #![warn(missing_docs)]
 
 pub mod backoff;
 pub mod clerk;
+#[doc(hidden)]
+pub mod combiner;
 pub mod error;
 #[doc(hidden)]
 pub mod identify;
@@ -89,6 +94,7 @@ pub mod window;
 pub mod wire;
 
 mod auth;
+mod batch;
 mod channels;
 mod driver;
 mod gate;

@@ -35,7 +35,7 @@ pub struct Spec<P> {
 }
 
 /// How to handle attempts that are lost (ended without an answer).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A read: retried until its deadline, on the leader if it is known.
     Read,

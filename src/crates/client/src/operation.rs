@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
+use prost::Message as _;
 
 use crate::message::{Kind, Route, Stamp};
 use crate::wire::v1;
@@ -86,6 +87,22 @@ impl Operation {
         }
     }
 
+    /// The size of the request, if it may go into a Batch. An unstamped write with a long result may not: it
+    /// could not be repeated if that result does not fit in the answer.
+    pub(super) fn combinable_bytes(&self, kind: Kind) -> Option<usize> {
+        let (bytes, may_return_values) = match self {
+            Self::Get(it) => (it.key.len(), true),
+            Self::Put(it) => {
+                (it.key.len() + it.value.len(), it.return_previous || it.if_mod_revision.is_some())
+            }
+            Self::Append(it) => (it.key.len() + it.value.len(), false),
+            Self::Delete(it) => (it.key.len(), it.return_previous || it.if_mod_revision.is_some()),
+            Self::Txn(it) => (it.encoded_len(), true),
+            Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => return None,
+        };
+        (kind != Kind::WriteOnce || !may_return_values).then_some(bytes)
+    }
+
     /// Sets the id of the request.
     pub(super) fn stamped(mut self, stamp: Option<Stamp>) -> Self {
         let id = stamp.map(|stamp| v1::RequestId {
@@ -105,6 +122,18 @@ impl Operation {
 }
 
 impl Reply {
+    /// The bytes of the keys and values in the result of a combinable operation.
+    pub(super) fn value_bytes(&self) -> usize {
+        let kv = match self {
+            Self::Get(response) => &response.kv,
+            Self::Put(response) => &response.previous,
+            Self::Delete(response) => &response.previous,
+            Self::Txn(response) => return response.encoded_len(),
+            Self::Append(_) | Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => &None,
+        };
+        kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
+    }
+
     /// The node that served the request, if the answer names it.
     pub(super) fn served_by(&self) -> Option<NodeId> {
         let header = match self {

@@ -39,6 +39,7 @@ use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
+use crate::combiner::{Outgoing, QueueId};
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
 use crate::routing::Routing;
@@ -298,6 +299,31 @@ impl<P: Clone, A> Policy<P, A> {
     #[must_use]
     pub fn address(&self, target: Target) -> Arc<str> {
         self.routing.address(target)
+    }
+
+    /// The queue in which the attempt of a call may join others. `None`: its shard is unknown, or it belongs
+    /// to no call.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn queue_of(&self, attempt: AttemptId) -> Option<QueueId> {
+        let (target, call) = self.call_of(attempt)?;
+        let session = call.stamp.map(|stamp| stamp.session);
+        Some(QueueId { target, shard: call.shard?, kind: call.spec.kind, session })
+    }
+
+    /// The attempt of a call once more, with its stamp and the rest of its timeout. It must not have been
+    /// executed. `None`: it was given up.
+    pub(crate) fn repeat(&self, attempt: AttemptId) -> Option<(Target, Outgoing<P>)> {
+        let (target, call) = self.call_of(attempt)?;
+        let request = Request::Call { payload: call.spec.payload.clone(), stamp: call.stamp };
+        Some((target, Outgoing { attempt, request, expires_at: call.wake_at }))
+    }
+
+    fn call_of(&self, attempt: AttemptId) -> Option<(Target, &Call<P>)> {
+        let Attempt { purpose: Purpose::Call(id), target, .. } = self.attempts.get(&attempt)? else {
+            return None;
+        };
+        Some((*target, self.calls.get(id)?))
     }
 
     /// The number of calls that have not finished.

@@ -7,7 +7,6 @@
 //!   passed and there is at least one key. Then the stream is dropped.
 
 use std::error::Error as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, SessionId, ShardId};
@@ -19,7 +18,7 @@ use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{Operation, Reply, StreamEnd};
 use crate::routing::{ShardPlace, Table};
 use crate::status::{self, Verdict};
-use crate::tls_connector::{self as tls, Ended};
+use crate::tls_connector as tls;
 use crate::wire::v1;
 use crate::wire::v1::cluster_client::ClusterClient;
 use crate::wire::v1::kv_client::KvClient;
@@ -27,32 +26,77 @@ use crate::wire::v1::maintenance_client::MaintenanceClient;
 use crate::wire::v1::session_client::SessionClient;
 
 /// The largest message that is accepted: the protocol's 4 MiB, and room for its frame.
-const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
+pub(super) const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
+
+/// The end of a call of gRPC.
+pub(super) struct Ended {
+    /// One for each of its attempts.
+    pub(super) ends: Vec<End>,
+    /// See [`tls::is_mismatch`].
+    pub(super) is_mismatch: bool,
+    /// Whether the node, or a proxy before it, does not serve Batch.
+    pub(super) lacks_batch: bool,
+}
+
+/// The end of an attempt.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(super) enum End {
+    Event(Event<Reply>),
+    /// It was not executed in a Batch, and needs a call of its own.
+    Repeat(AttemptId),
+}
+
+impl Ended {
+    pub(super) fn of(ends: Vec<End>) -> Self {
+        Self { ends, is_mismatch: false, lacks_batch: false }
+    }
+
+    /// The same end for each attempt.
+    pub(super) fn each(attempts: &[AttemptId], event: impl Fn(AttemptId) -> Event<Reply>) -> Self {
+        Self::of(attempts.iter().map(|attempt| End::Event(event(*attempt))).collect())
+    }
+
+    pub(super) fn lost(attempts: &[AttemptId], detail: &str) -> Self {
+        Self::each(attempts, |attempt| Event::Lost { attempt, detail: detail.to_owned() })
+    }
+
+    pub(super) fn failed(attempts: &[AttemptId], status: &Status) -> Self {
+        let ended = if is_connect_error(status) {
+            Self::each(attempts, |attempt| Event::Unreached { attempt, detail: status.message().to_owned() })
+        } else {
+            let verdict = verdict_of(status);
+            Self::each(attempts, |attempt| event_of(attempt, verdict.clone()))
+        };
+        Self { is_mismatch: tls::is_mismatch(status), ..ended }
+    }
+
+    /// The mean size of the results. That of a repeated attempt was probably too long.
+    pub(super) fn answer_bytes(&self) -> usize {
+        let bytes = |end: &End| match end {
+            End::Event(Event::Answered { answer: Answer::Call { answer, .. }, .. }) => answer.value_bytes(),
+            End::Event(_) => 0,
+            End::Repeat(_) => MESSAGE_BYTES_MAX,
+        };
+        self.ends.iter().map(bytes).sum::<usize>() / self.ends.len().max(1)
+    }
+}
 
 /// Sends a request and returns its result.
 pub(super) async fn attempt(
     channel: UserChannel,
-    address: Arc<str>,
     attempt: AttemptId,
     request: Request<Operation>,
     timeout: Duration,
-) -> Ended<Reply> {
-    let result = tokio::time::timeout(timeout, send(channel, request, timeout)).await;
-    let is_mismatch = matches!(&result, Ok(Err(status)) if tls::is_mismatch(status));
-    let event = match result {
-        Ok(Ok(answer)) => Event::Answered { attempt, answer },
-        Ok(Err(status)) => event_of(attempt, &status),
-        Err(_) => Event::Lost { attempt, detail: "no answer in time".to_owned() },
-    };
-    Ended { address, event, is_mismatch }
+) -> Ended {
+    match tokio::time::timeout(timeout, send(channel, request, timeout)).await {
+        Ok(Ok(answer)) => Ended::of(vec![End::Event(Event::Answered { attempt, answer })]),
+        Ok(Err(status)) => Ended::failed(&[attempt], &status),
+        Err(_) => Ended::lost(&[attempt], "no answer in time"),
+    }
 }
 
-/// Converts a status to an event.
-fn event_of(attempt: AttemptId, status: &Status) -> Event<Reply> {
-    if is_connect_error(status) {
-        return Event::Unreached { attempt, detail: status.message().to_owned() };
-    }
-    match verdict_of(status) {
+pub(super) fn event_of(attempt: AttemptId, verdict: Verdict) -> Event<Reply> {
+    match verdict {
         Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
         Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
         Verdict::Lost { detail } => Event::Lost { attempt, detail },

@@ -54,6 +54,11 @@ pub fn judge(code: i32, text: &str, trailer: Option<&[u8]>) -> Verdict {
     let Some(Ok(error)) = trailer.map(v1::Error::decode) else {
         return Verdict::Lost { detail: detail_of(text) };
     };
+    judge_error(code, text, &error)
+}
+
+/// Maps the error of a node. `text` stands in for an empty message.
+pub(crate) fn judge_error(code: i32, text: &str, error: &v1::Error) -> Verdict {
     let leader = (error.leader != 0).then_some(NodeId(error.leader));
     let detail = detail_of(if error.message.is_empty() { text } else { &error.message });
     match reason_of(code, error.reason()) {

@@ -104,14 +104,6 @@ pub(super) fn is_mismatch(status: &Status) -> bool {
         || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
 }
 
-/// The end of an attempt.
-pub(super) struct Ended<A> {
-    pub(super) address: Arc<str>,
-    pub(super) event: Event<A>,
-    /// See [`is_mismatch`].
-    pub(super) is_mismatch: bool,
-}
-
 /// Ends the retries of a client that has never reached a node, once each endpoint is down or has other TLS
 /// settings. A client that has reached a node keeps retrying, because the operator may be replacing
 /// certificates.
@@ -129,12 +121,18 @@ impl FirstContact {
         }
     }
 
-    /// Returns the reason if the waiting calls should fail now.
-    pub(super) fn record<A>(&mut self, ended: &Ended<A>) -> Option<FailedAttempt> {
-        *self.has_failed.get_mut(&*ended.address)? = true;
-        match &ended.event {
-            Event::Unreached { detail, .. } | Event::Lost { detail, .. } if ended.is_mismatch => {
-                let address = Arc::clone(&ended.address);
+    /// Records the end of an attempt, and whether it [is a mismatch](is_mismatch). Returns the reason if the
+    /// waiting calls should fail now.
+    pub(super) fn record<A>(
+        &mut self,
+        address: &Arc<str>,
+        event: &Event<A>,
+        is_mismatch: bool,
+    ) -> Option<FailedAttempt> {
+        *self.has_failed.get_mut(&**address)? = true;
+        match event {
+            Event::Unreached { detail, .. } | Event::Lost { detail, .. } if is_mismatch => {
+                let address = Arc::clone(address);
                 self.mismatch =
                     Some(FailedAttempt { address, cause: Cause::Unreached, detail: detail.clone() });
             }

@@ -1,0 +1,123 @@
+//! One Batch call over tonic: sends the attempts of a group, and returns the end of each.
+//!
+//! Invariants:
+//! - The outcome of an operation is judged like the status of its own call.
+//! - An attempt is [repeated alone](End::Repeat) only if the Batch has certainly not executed it.
+
+use std::time::Duration;
+
+use tonic::{Code, Status};
+
+use crate::combiner::Outgoing;
+use crate::login::UserChannel;
+use crate::message::{Answer, AttemptId, Event, Request};
+use crate::operation::{Operation, Reply};
+use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
+use crate::status::{self, TRAILER};
+use crate::wire::v1::batch_outcome::Outcome;
+use crate::wire::v1::kv_client::KvClient;
+use crate::wire::v1::operation::Operation as Of;
+use crate::wire::{batch, v1};
+
+/// Sends attempts whose operations are [combinable](Operation::combinable_bytes).
+pub(super) async fn attempt(
+    channel: UserChannel,
+    members: Vec<Outgoing<Operation>>,
+    timeout: Duration,
+) -> Ended {
+    let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
+    let operations: Vec<Of> = members.into_iter().map(|member| operation_of(member.request)).collect();
+    let methods: Vec<Method> = operations.iter().map(Method::of).collect();
+    let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
+    let request = v1::BatchRequest { operations, unordered: true };
+    let mut kv = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let call = kv.batch(rpc::with_deadline(request, batch::timeout_for(timeout)));
+    let outcomes = match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => response.into_inner().outcomes,
+        Ok(Err(status)) => return failed(&attempts, &status),
+        Err(_) => return Ended::lost(&attempts, "no answer in time"),
+    };
+    if outcomes.len() != attempts.len() {
+        return Ended::lost(&attempts, "the answer belongs to another request");
+    }
+    let ends = attempts.into_iter().zip(methods).zip(outcomes);
+    Ended::of(ends.map(|((attempt, method), outcome)| end_of(attempt, method, outcome)).collect())
+}
+
+/// The type of an operation, which its result must have too.
+#[derive(Clone, Copy)]
+enum Method {
+    Get,
+    Put,
+    Append,
+    Delete,
+    Txn,
+}
+
+impl Method {
+    fn of(operation: &Of) -> Self {
+        match operation {
+            Of::Get(_) => Self::Get,
+            Of::Put(_) => Self::Put,
+            Of::Append(_) => Self::Append,
+            Of::Delete(_) => Self::Delete,
+            Of::Txn(_) => Self::Txn,
+        }
+    }
+
+    fn reply(self, result: v1::OperationResult) -> Option<Reply> {
+        use v1::operation_result::Result as Of;
+        match (self, result.result?) {
+            (Self::Get, Of::Get(response)) => Some(Reply::Get(response)),
+            (Self::Put, Of::Put(response)) => Some(Reply::Put(response)),
+            (Self::Append, Of::Append(response)) => Some(Reply::Append(response)),
+            (Self::Delete, Of::Delete(response)) => Some(Reply::Delete(response)),
+            (Self::Txn, Of::Txn(response)) => Some(Reply::Txn(response)),
+            _ => None,
+        }
+    }
+}
+
+fn operation_of(request: Request<Operation>) -> Of {
+    let Request::Call { payload, stamp } = request else { unreachable!("only calls are combined") };
+    match payload.stamped(stamp) {
+        Operation::Get(request) => Of::Get(request),
+        Operation::Put(request) => Of::Put(request),
+        Operation::Append(request) => Of::Append(request),
+        Operation::Delete(request) => Of::Delete(request),
+        Operation::Txn(request) => Of::Txn(request),
+        other => unreachable!("{other:?} cannot be combined"),
+    }
+}
+
+/// The ends of the attempts of a call that has failed as a whole.
+fn failed(attempts: &[AttemptId], status: &Status) -> Ended {
+    if status.code() == Code::Unimplemented {
+        let ends = attempts.iter().copied().map(End::Repeat).collect();
+        return Ended { lacks_batch: true, ..Ended::of(ends) };
+    }
+    // A proxy that permits only the methods that it knows.
+    let is_forbidden = status.code() == Code::PermissionDenied && !status.metadata().contains_key(TRAILER);
+    Ended { lacks_batch: is_forbidden, ..Ended::failed(attempts, status) }
+}
+
+fn end_of(attempt: AttemptId, method: Method, outcome: v1::BatchOutcome) -> End {
+    let reply = match outcome.outcome {
+        Some(Outcome::Result(result)) => method.reply(result),
+        Some(Outcome::Error(error)) => {
+            return match Code::from(error.code) {
+                Code::ResourceExhausted if outcome.too_long => End::Repeat(attempt),
+                // The channel logs in again if that helps, but only after the status of a call.
+                Code::PermissionDenied | Code::Unauthenticated => End::Repeat(attempt),
+                _ => End::Event(rpc::event_of(attempt, status::judge_error(error.code, "", &error))),
+            };
+        }
+        None => None,
+    };
+    End::Event(match reply {
+        Some(answer) => {
+            Event::Answered { attempt, answer: Answer::Call { served_by: answer.served_by(), answer } }
+        }
+        None => Event::Lost { attempt, detail: "the answer belongs to another request".to_owned() },
+    })
+}
