@@ -10,6 +10,7 @@ mod archive;
 mod audit;
 mod audit_log;
 mod backup;
+mod batch;
 mod chaos;
 mod client_memory;
 mod cluster;
