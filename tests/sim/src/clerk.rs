@@ -1,16 +1,18 @@
 //! The product's Clerk in the simulator: the real client policy over simulated calls.
 //!
-//! A [`SimClerk`] runs in a process of its own and makes one call at a time. A request can be lost before it
-//! reaches a node, an answer on its way back, and the node can crash in between.
+//! A [`SimClerk`] runs in a process of its own. A request can be lost before it reaches a node, an answer on
+//! its way back, and the node can crash in between. A [combining](SimClerk::combining) client sends its calls
+//! through the product's combiner to the product's edge.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::ids::{NodeId, Sequence, SessionId, ShardId};
 use distribkv_base::slot;
+use distribkv_client::combiner::{Combiner, Group, Outgoing, QueueId};
 use distribkv_client::{
     Action, Answer, AttemptId, CallId, Config, Error, Event, Policy, Reason, Refusal, Request, ShardPlace,
     Spec, Table,
@@ -20,10 +22,16 @@ use distribkv_shard::route::call::{self, Answered, Body, Consistency, Failure, F
 use distribkv_state::kv::{Command, Query, RequestId, Write};
 use futures_lite::future::or;
 
+use crate::batches;
 use crate::cluster::{Cluster, EdgeCore};
+use crate::edges::Edges;
 use crate::executor::{Process, WorldHandle};
+use crate::marks::Mark;
 use crate::random::{Chance, Random};
 use crate::strangers::{Connections, ENDPOINT};
+
+/// The size that the combiner assumes for a payload. It is large, so that some groups fill.
+const PAYLOAD_BYTES: usize = 15_000;
 
 /// The operation of a call.
 #[derive(Clone, Debug)]
@@ -45,11 +53,16 @@ pub struct SimClerk {
     loss: Chance,
     /// `None`: every node is an endpoint, and no stranger is reached.
     connections: Option<Connections>,
+    /// `None`: the client combines no calls.
+    edges: Option<Rc<Edges>>,
+    combiner: Combiner<Payload>,
+    sent_stamps: BTreeSet<(SessionId, Sequence)>,
 }
 
 #[derive(Default)]
 struct Events {
     queue: RefCell<VecDeque<Event<Answered>>>,
+    ended_groups: RefCell<Vec<QueueId>>,
     signal: Signal,
 }
 
@@ -80,6 +93,9 @@ impl SimClerk {
             events: Rc::default(),
             loss,
             connections: None,
+            edges: None,
+            combiner: Combiner::default(),
+            sent_stamps: BTreeSet::new(),
         }
     }
 
@@ -100,13 +116,34 @@ impl SimClerk {
         }
     }
 
+    /// Lets the client combine concurrent calls, and send them to these edges.
+    #[must_use]
+    pub fn combining(self, edges: Rc<Edges>) -> Self {
+        Self { edges: Some(edges), ..self }
+    }
+
     /// Makes one call and waits for its result.
     pub async fn call(&mut self, spec: Spec<Payload>) -> Result<Answered, Error> {
+        let started = self.start(spec);
+        let (call, result) = self.next_finished().await;
+        assert_eq!(call, started, "another call was in progress");
+        result
+    }
+
+    /// Starts a call. [`Self::next_finished`] sends it.
+    pub fn start(&mut self, spec: Spec<Payload>) -> CallId {
         let (now, random) = (self.now(), self.random.draw());
-        let call = self.policy.start(now, random, spec);
+        self.policy.start(now, random, spec)
+    }
+
+    /// Waits until any call has finished.
+    pub async fn next_finished(&mut self) -> (CallId, Result<Answered, Error>) {
         loop {
-            if let Some(result) = self.act(call) {
-                return result;
+            if let Some(finished) = self.act() {
+                return finished;
+            }
+            for group in self.combiner.take_ready(self.now()) {
+                self.send_group(group);
             }
             self.wait().await;
         }
@@ -118,10 +155,14 @@ impl SimClerk {
 
     /// Waits for an event or a timer and passes it to the policy.
     async fn wait(&mut self) {
-        let due = self.policy.wake_at().map_or(Duration::from_secs(1), |at| at.saturating_sub(self.now()));
+        let due = [self.policy.wake_at(), self.combiner.wake_at()].into_iter().flatten().min();
+        let due = due.map_or(Duration::from_secs(1), |at| at.saturating_sub(self.now()));
         // Simulated time has a resolution of 1 µs; the extra microsecond puts the wake-up past the deadline.
         let due = due + Duration::from_micros(1);
         or(self.events.signal.wait(), self.world.sleep(self.process, due)).await;
+        for queue in self.events.ended_groups.take() {
+            self.combiner.ended(queue, 0);
+        }
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
         for event in events {
             let (now, random) = (self.now(), self.random.draw());
@@ -131,21 +172,77 @@ impl SimClerk {
         self.policy.tick(now, random);
     }
 
-    /// Performs the actions that the policy requests. Returns the result of the call when it has finished.
-    fn act(&mut self, waited_for: CallId) -> Option<Result<Answered, Error>> {
+    /// Performs the actions that the policy requests, until a call has finished.
+    fn act(&mut self) -> Option<(CallId, Result<Answered, Error>)> {
         while let Some(action) = self.policy.next_action() {
             match action {
                 Action::Send { attempt, target, request, timeout } => {
-                    let node = node_of(&self.policy.address(target));
-                    self.send(attempt, node, request, timeout);
+                    let now = self.now();
+                    match self.policy.queue_of(attempt) {
+                        Some(queue) if self.edges.is_some() => {
+                            let outgoing = Outgoing { attempt, request, expires_at: now + timeout };
+                            self.combiner.push(now, queue, outgoing, PAYLOAD_BYTES);
+                        }
+                        _ => self.send(attempt, node_of(&self.policy.address(target)), request, timeout),
+                    }
                 }
-                Action::Finish { call, result } => {
-                    assert_eq!(call, waited_for, "a client makes one call at a time");
-                    return Some(result);
-                }
+                Action::Finish { call, result } => return Some((call, result)),
             }
         }
         None
+    }
+
+    /// Sends a group as a Batch, even if it has only one attempt.
+    fn send_group(&mut self, Group { queue, members, timeout }: Group<Payload>) {
+        let node = node_of(&self.policy.address(queue.target));
+        let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
+        let events = Rc::clone(&self.events);
+        if !self.cluster.is_up(node) {
+            events.ended_groups.borrow_mut().push(queue);
+            for attempt in attempts {
+                events.push(Event::Unreached { attempt, detail: "the node is down".into() });
+            }
+            return;
+        }
+        self.mark(&members);
+        let edges = self.edges.as_ref().expect("only a client with edges combines calls");
+        edges.start_missing();
+        let at = EdgeCore { node, core: self.random.index(self.cluster.config().cores as usize) };
+        let (request_lost, answer_lost) = (self.random.happens(self.loss), self.random.happens(self.loss));
+        let call = (!request_lost).then(|| edges.call(at, batches::request(&members)));
+        let expired = self.world.sleep(self.process, timeout);
+        self.world.spawn(self.process, async move {
+            let answered = async {
+                match call {
+                    Some(call) if !answer_lost => call.await.and_then(Result::ok),
+                    _ => std::future::pending().await,
+                }
+            };
+            let answer = or(answered, async {
+                expired.await;
+                None
+            });
+            for event in batches::events(&attempts, answer.await) {
+                events.push(event);
+            }
+            events.ended_groups.borrow_mut().push(queue);
+        });
+    }
+
+    fn mark(&mut self, members: &[Outgoing<Payload>]) {
+        let mut resent = 0;
+        for member in members {
+            if let Request::Call { stamp: Some(stamp), .. } = member.request {
+                resent += usize::from(!self.sent_stamps.insert((stamp.session, stamp.sequence)));
+            }
+        }
+        if members.len() > 1 {
+            self.cluster.marks().set(if resent > 0 {
+                Mark::CombinedWriteResent
+            } else {
+                Mark::CallsCombined
+            });
+        }
     }
 
     fn send(&mut self, attempt: AttemptId, node: NodeId, request: Request<Payload>, timeout: Duration) {

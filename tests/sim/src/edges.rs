@@ -26,7 +26,8 @@ use crate::executor::{Process, WorldHandle};
 /// The code of a call that ended without a status.
 pub const UNKNOWN: i32 = 2;
 pub const FAILED_PRECONDITION: i32 = 9;
-/// The only call whose outcome has all its answers.
+/// The calls whose outcomes are read to their end.
+pub const BATCH: &str = "/distribkv.v1.KV/Batch";
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 pub type SimEdge = Edge<SimEnv, NodeStore<SimEnv>>;
@@ -178,7 +179,7 @@ async fn exchange(pipe: tokio::io::DuplexStream, request: Request) -> Option<Out
         let (head, mut body) = response.await.ok()?.into_parts();
         if let Some(data) = body.data().await {
             let mut answers = data.ok()?[5..].to_vec();
-            while request.path == SNAPSHOT
+            while [SNAPSHOT, BATCH].contains(&request.path)
                 && let Some(data) = body.data().await
             {
                 answers.extend(data.ok()?);

@@ -39,6 +39,7 @@
 //! - After a crash, no task, timer or disk operation of the process runs, and it sends no packets.
 
 pub mod access;
+mod batches;
 pub mod clerk;
 pub mod cluster;
 pub mod corruption;

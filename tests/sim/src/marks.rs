@@ -53,6 +53,12 @@ pub enum Mark {
     /// A log batch has so many entries that the next one waits for more.
     BatchDelayed,
 
+    // --batches
+    /// A Clerk sends several calls in one Batch.
+    CallsCombined,
+    /// Such a Batch has a write that was sent before.
+    CombinedWriteResent,
+
     // --many-shards
     /// A core flushes several groups in one round, because they share its memory or its log.
     SharedFlushRound,

@@ -20,6 +20,9 @@ pub struct Mode {
     /// Run many concurrent writers, so that the log's batches wait for more records.
     #[arg(long)]
     crowd: bool,
+    /// Run Clerks with concurrent calls, which they combine into Batch calls to the product's edge.
+    #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
+    batches: bool,
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]
     many_shards: bool,
@@ -63,6 +66,7 @@ impl Mode {
             text,
             disks_fill: self.full_disks,
             is_crowded: self.crowd,
+            has_batches: self.batches,
             has_many_shards: self.many_shards,
             uses_keyspace: self.keyspace,
             has_tenants: self.tenants,
@@ -113,6 +117,7 @@ impl fmt::Display for Mode {
             (self.full_disks, "full-disks"),
             (self.many_shards, "many-shards"),
             (self.crowd, "crowd"),
+            (self.batches, "batches"),
             (self.keyspace, "keyspace"),
             (self.tenants, "tenants"),
             (self.mirrors, "mirrors"),

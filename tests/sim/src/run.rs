@@ -44,6 +44,8 @@ pub struct Options {
     pub disks_fill: bool,
     /// Whether many streams write concurrently, so that log batches wait for more records.
     pub is_crowded: bool,
+    /// Whether some clients have concurrent calls, and combine them.
+    pub has_batches: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
     pub has_many_shards: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
@@ -277,12 +279,16 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
     let drawn = WorkloadConfig {
         clients: 3 + u32::try_from(random.below(3)).expect("small"),
         streams: 1,
+        combining: 0,
         keys: 2 + u32::try_from(random.below(3)).expect("small"),
         operations: 40 + random.below(60),
         loss: Chance::per_mille(if random.index(2) == 0 { 0 } else { 30 }),
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
+    if options.has_batches {
+        return WorkloadConfig { clients: 1, streams: 0, combining: 2, keys: 2 * drawn.keys, ..drawn };
+    }
     if options.creates_keyspaces() {
         // This client sets the length of the run, in which each second costs as much as several others.
         let operations = drawn.operations / if options.has_tenants { 4 } else { 2 };

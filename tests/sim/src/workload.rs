@@ -3,9 +3,10 @@
 //! Each client makes one operation after another on a few keys, and records its invocation and its outcome.
 //! Appended values are unique tokens, so that a duplicated append is visible. Every third client writes
 //! without a session, the others write through one, exactly once. Further clients submit bursts on ordered
-//! streams.
+//! streams, or keep several calls in flight, which their Clerk combines.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use distribkv_state::kv::{self, Command, Query, Write};
 
 use crate::clerk::{Payload, SimClerk};
 use crate::cluster::{Cluster, EdgeCore};
-use crate::executor::WorldHandle;
+use crate::edges::{Edges, Follows};
+use crate::executor::{Process, WorldHandle};
 use crate::history::{Answer, Call, Client, Condition, History, Observed, Outcome, Previous, token};
 use crate::random::{Chance, Random};
 
@@ -31,7 +33,9 @@ pub struct WorkloadConfig {
     pub clients: u32,
     /// Number of clients that use ordered streams.
     pub streams: u32,
-    /// Number of keys that the first kind of clients share.
+    /// Number of clients with concurrent calls.
+    pub combining: u32,
+    /// Number of keys that all clients but the streams share.
     pub keys: u32,
     /// Operations per client.
     pub operations: u64,
@@ -69,6 +73,9 @@ pub fn is_stream_key(key: &[u8]) -> bool {
     key.starts_with(STREAM_KEY.as_bytes())
 }
 
+/// The most calls in flight of a combining client. More would overwhelm the check of linearizability.
+const CONCURRENT_CALLS_MAX: u64 = 8;
+
 /// Operations that a stream submits without waiting.
 pub const STREAM_BURST: u64 = 8;
 
@@ -76,14 +83,27 @@ impl Workload {
     /// Starts the clients.
     #[must_use]
     pub fn start(world: &WorldHandle, cluster: &Cluster, config: &WorkloadConfig) -> Self {
-        let running = config.clients + config.streams;
+        let first_combining = config.clients + config.streams;
+        let running = first_combining + config.combining;
         let state = State { history: History::default(), running };
         let workload = Self { state: Rc::new(RefCell::new(state)) };
         for number in 0..config.clients {
             workload.spawn_client(world, cluster, config, number);
         }
-        for number in config.clients..running {
+        for number in config.clients..first_combining {
             workload.spawn_stream(world, cluster, config, number);
+        }
+        let edges = Rc::new(Edges::new(world, cluster, Follows { policy: false, keyspaces: false }));
+        for number in first_combining..running {
+            let process = world.start(NodeId(FIRST_CLIENT + number));
+            let clerk = SimClerk::new(world, cluster, process, policy_of(config), config.loss);
+            let client = CombiningClient {
+                client: Client(number),
+                clerk: clerk.combining(Rc::clone(&edges)),
+                world: world.clone(),
+                process,
+            };
+            world.spawn(process, workload.clone().run_combining(client, config.clone()));
         }
         workload
     }
@@ -101,14 +121,7 @@ impl Workload {
 
     fn spawn_client(&self, world: &WorldHandle, cluster: &Cluster, config: &WorkloadConfig, number: u32) {
         let process = world.start(NodeId(FIRST_CLIENT + number));
-        let policy = Config {
-            session_ttl: Duration::from_secs(2),
-            window_max: 16,
-            attempt_timeout: Duration::from_millis(700),
-            backoff: Backoff { first: Duration::from_millis(5), most: Duration::from_millis(200) },
-            ..Config::with_planted(config.planted)
-        };
-        let mut clerk = SimClerk::new(world, cluster, process, policy, config.loss);
+        let mut clerk = SimClerk::new(world, cluster, process, policy_of(config), config.loss);
         let mut random = world.random(0x776f_726b_0000_0000 | u64::from(number));
         let (workload, world, config) = (self.clone(), world.clone(), config.clone());
         let kind = if number % 3 == 2 { Kind::WriteOnce } else { Kind::Write };
@@ -129,6 +142,34 @@ impl Workload {
             }
             workload.state.borrow_mut().running -= 1;
         });
+    }
+
+    /// Makes bursts of calls. Each finished call of a burst starts another one, until the burst is complete.
+    async fn run_combining(self, combining: CombiningClient, config: WorkloadConfig) {
+        let CombiningClient { client, mut clerk, world, process } = combining;
+        let mut random = world.random(0x6261_7463_0000_0000 | u64::from(client.0));
+        let (mut step, mut in_flight) = (0, BTreeMap::new());
+        while step < 2 * config.operations {
+            let width = random.between(2, CONCURRENT_CALLS_MAX);
+            let end = step + width + random.below(width);
+            // Writes without a session stay open after a loss, which multiplies the states of the check.
+            let kind = if width <= 3 { Kind::WriteOnce } else { Kind::Write };
+            while step < end || !in_flight.is_empty() {
+                while step < end && (in_flight.len() as u64) < width {
+                    let key = format!("key-{}", random.below(u64::from(config.keys)));
+                    let call = self.draw_call((client, step), &key, &mut random);
+                    let history = &mut self.state.borrow_mut().history;
+                    let id = history.invoke(client, key.as_bytes(), call.clone(), world.time().0);
+                    in_flight.insert(clerk.start(spec(kind, &key, &call)), (id, call));
+                    step += 1;
+                }
+                let (finished, result) = clerk.next_finished().await;
+                let (id, call) = in_flight.remove(&finished).expect("each call finishes once");
+                self.end(id, &call, result, world.time().0);
+            }
+            world.sleep(process, Duration::from_micros(random.below(4 * config.pause_us_max))).await;
+        }
+        self.state.borrow_mut().running -= 1;
     }
 
     fn end(&self, id: crate::history::OperationId, call: &Call, result: Result<Answered, Error>, at_us: u64) {
@@ -229,6 +270,24 @@ impl Workload {
             };
             self.state.borrow_mut().history.end(id, outcome, world.time().0);
         }
+    }
+}
+
+/// A client whose Clerk combines its calls.
+struct CombiningClient {
+    client: Client,
+    clerk: SimClerk,
+    world: WorldHandle,
+    process: Process,
+}
+
+fn policy_of(config: &WorkloadConfig) -> Config {
+    Config {
+        session_ttl: Duration::from_secs(2),
+        window_max: 16,
+        attempt_timeout: Duration::from_millis(700),
+        backoff: Backoff { first: Duration::from_millis(5), most: Duration::from_millis(200) },
+        ..Config::with_planted(config.planted)
     }
 }
 

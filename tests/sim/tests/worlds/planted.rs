@@ -65,6 +65,9 @@ const OF_KEYSPACE: [(&str, u64); 8] = [
 const OF_ACCESS: [(&str, u64); 3] =
     [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 10)];
 
+/// The faults that Clerks with combined calls detect.
+const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 1), ("ClerkAcknowledgedTooFar", 1)];
+
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
@@ -142,6 +145,11 @@ fn deliberate_faults_of_the_keyspace_are_detected() {
 #[test]
 fn deliberate_faults_of_access_control_are_detected() {
     find_all(OF_ACCESS.iter(), &Options { changes_policy: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_combined_calls_are_detected() {
+    find_all(OF_BATCHES.iter(), &Options { has_batches: true, ..Options::default() });
 }
 
 #[test]

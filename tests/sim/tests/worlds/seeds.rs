@@ -80,6 +80,12 @@ fn runs_with_many_clients_are_correct() {
 }
 
 #[test]
+fn runs_with_combined_calls_are_correct() {
+    run_seeds("--batches", 0..100, &[CallsCombined, CombinedWriteResent, LeaderChanged]);
+    run_seeds("--batches --members --full-disks", 0..4, &[CallsCombined]);
+}
+
+#[test]
 fn runs_with_many_shards_are_correct() {
     run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
