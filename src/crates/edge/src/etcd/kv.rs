@@ -68,15 +68,7 @@ async fn read<E: Env, S: Store>(
     {
         return Box::pin(lists::range(call, range.clone(), consistency)).await;
     }
-    let (served, reserved) = match call.read_long(query.clone(), consistency).await {
-        Ok(served) => (served, None),
-        Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
-            let (served, reserved) =
-                Box::pin(large_reads::repeat(call, query.clone(), consistency, bytes)).await?;
-            (served, Some(reserved))
-        }
-        Err(error) => return Err(call.status_of(&error)),
-    };
+    let (served, reserved) = large_reads::read(call, query, consistency).await?;
     respond(call, served, reserved).await
 }
 

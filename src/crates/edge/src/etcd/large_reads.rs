@@ -1,8 +1,8 @@
 //! Answers that need a reservation of memory.
 //!
 //! The size of an answer is unknown before the read, and only a [list](super::lists) can be read in pages.
-//! So the first attempt of any other has a small limit. If the answer
-//! exceeds it, memory is reserved and the read is repeated with a higher limit.
+//! So the first attempt of any other has a small limit. If the answer exceeds it, memory is reserved and the
+//! read is repeated with a higher limit. A Txn with many operations starts with a higher one if memory is free.
 //!
 //! The memory comes from the spare half of the connection's bytes in flight, or else from a
 //! [pool](crate::pool) that the node has only for this purpose. So large answers never take the room of
@@ -23,7 +23,7 @@ use futures_lite::future::or;
 use super::call::Call;
 use super::error;
 use super::request::SHORT_ANSWER_BYTES;
-use crate::budget::Reservation;
+use crate::budget::{Budget, Reservation};
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
 use crate::memory::MEMORY_PER_WEIGHT;
@@ -34,16 +34,59 @@ use crate::store::Store;
 const GROWTH: usize = 4;
 /// The factor if memory is short.
 const GROWTH_MIN: usize = 2;
+/// The expected weight of the result of one operation of a Txn.
+const OP_BYTES: usize = 1 << 10;
+/// The highest limit of a first attempt.
+const FIRST_BYTES_MAX: usize = SHORT_ANSWER_BYTES * GROWTH * GROWTH;
 
-/// Repeats a Range or a Txn whose first attempt was refused with this estimate of its size.
-pub(super) async fn repeat<E: Env, S: Store>(
+/// Runs a Range or a Txn. A large answer comes with its memory.
+pub(super) async fn read<E: Env, S: Store>(
     call: &Call<'_, E, S>,
-    mut query: Query,
+    query: &Query,
     consistency: Consistency,
+) -> Result<(Served<Answer>, Option<Reservation>), Status> {
+    let (limit, reserved) = first_limit(query, call.budget, call.options().answer_bytes_max);
+    match call.read_long(with_limit(query, limit), consistency).await {
+        Ok(served) => Ok((served, reserved)),
+        Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { bytes })) => {
+            drop(reserved);
+            let (served, reserved) = Box::pin(repeat(call, query, consistency, limit, bytes)).await?;
+            Ok((served, Some(reserved)))
+        }
+        Err(error) => Err(call.status_of(&error)),
+    }
+}
+
+/// The limit of a first attempt, with the memory for it if it is not short. It is only a guess, so it takes
+/// nothing from the pool.
+fn first_limit(query: &Query, budget: &Budget, limit_max: usize) -> (usize, Option<Reservation>) {
+    let ops = if let Query::Txn { txn, .. } = query { txn.then.len().max(txn.otherwise.len()) } else { 1 };
+    let expected = (ops * OP_BYTES).min(FIRST_BYTES_MAX).min(limit_max);
+    if expected > SHORT_ANSWER_BYTES
+        && let Some(reserved) = budget.try_reserve_spare(expected * MEMORY_PER_WEIGHT)
+    {
+        return (expected, Some(reserved));
+    }
+    (SHORT_ANSWER_BYTES, None)
+}
+
+fn with_limit(query: &Query, limit: usize) -> Query {
+    let mut query = query.clone();
+    if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
+        *bytes_max = limit;
+    }
+    query
+}
+
+/// Repeats a read whose attempt with `limit` was refused with this estimate of its size.
+async fn repeat<E: Env, S: Store>(
+    call: &Call<'_, E, S>,
+    query: &Query,
+    consistency: Consistency,
+    mut limit: usize,
     mut estimate: u64,
 ) -> Result<(Served<Answer>, Reservation), Status> {
     let limit_max = call.options().answer_bytes_max;
-    let mut limit = SHORT_ANSWER_BYTES;
     while limit < limit_max {
         let expected = usize::try_from(estimate.saturating_add(estimate / 4)).unwrap_or(usize::MAX);
         let wanted = expected.max(limit * GROWTH).min(limit_max);
@@ -58,10 +101,7 @@ pub(super) async fn repeat<E: Env, S: Store>(
             Some(free) => free,
             None => (least, reserve(call, least * MEMORY_PER_WEIGHT).await?),
         };
-        if let Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. } = &mut query {
-            *bytes_max = limit;
-        }
-        match call.read_long(query.clone(), consistency).await {
+        match call.read_long(with_limit(query, limit), consistency).await {
             Ok(served) => {
                 reserved.shrink_to(served.value.weight() * MEMORY_PER_WEIGHT);
                 return Ok((served, reserved));
@@ -145,4 +185,33 @@ pub(super) async fn reserve<E: Env, S: Store>(
 
 fn allocation<E: Env, S: Store>(call: &Call<'_, E, S>) -> Allocation {
     call.edge.allocation(&call.edge.inner.memory.answers, call.budget, &call.caller)
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_state::mvcc::{Op, Range, Txn};
+
+    use super::*;
+    use crate::budget::CoreBudget;
+
+    fn txn(ranges: usize) -> Query {
+        let then = vec![Op::Range(Range::default()); ranges];
+        Query::Txn { txn: Txn { then, ..Txn::default() }, bytes_max: SHORT_ANSWER_BYTES }
+    }
+
+    #[test]
+    fn a_long_txn_starts_with_a_higher_limit_while_memory_is_free() {
+        let core = CoreBudget::new(4 << 20);
+        let budget = core.connection(4 << 20);
+        let first = |ranges, limit_max| {
+            let (limit, _reserved) = first_limit(&txn(ranges), &budget, limit_max);
+            (limit, core.reserved())
+        };
+        assert_eq!(first(32, usize::MAX), (SHORT_ANSWER_BYTES, 0));
+        assert_eq!(first(100, usize::MAX), (100 << 10, 300 << 10));
+        assert_eq!(first(100, 50 << 10), (50 << 10, 150 << 10));
+        assert_eq!(first(10_000, usize::MAX), (FIRST_BYTES_MAX, 3 * FIRST_BYTES_MAX));
+        let _requests = budget.force_reserve(2 << 20);
+        assert_eq!(first(100, usize::MAX), (SHORT_ANSWER_BYTES, 2 << 20));
+    }
 }

@@ -23,7 +23,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget as WireTarget};
 use pb::request_op::Request;
 
-/// The limit of the first attempt of a read, which reserves no memory for its answer.
+/// The limit of a read that has reserved no memory for its answer.
 pub(super) const SHORT_ANSWER_BYTES: usize = 32 << 10;
 /// The largest command in the log. A Txn of many small operations is longer there than its message. With the
 /// writable keys of its user, at most 1 MB, it stays below the limit of a Raft entry.
