@@ -4,8 +4,8 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-/// The longest key that is stored inline.
-const INLINE_BYTES_MAX: usize = 22;
+/// The longest key that is stored inline. The history of the etcd keyspace adds 11 bytes to a client's key.
+const INLINE_BYTES_MAX: usize = 30;
 
 /// A key. Clones share the bytes of a long key.
 #[derive(Clone)]
@@ -76,14 +76,14 @@ impl Ord for Key {
 }
 
 /// The bytes as numbers in the same order.
-fn words(bytes: &[u8; INLINE_BYTES_MAX]) -> [u64; 3] {
+fn words(bytes: &[u8; INLINE_BYTES_MAX]) -> [u64; 4] {
     let word =
         |at: usize| u64::from_be_bytes(*bytes[at..].first_chunk().expect("the word is within the key"));
-    // The last word overlaps the second one. The shared bytes are equal whenever the last word is compared.
-    [word(0), word(8), word(INLINE_BYTES_MAX - 8)]
+    // The last word overlaps the third one. The shared bytes are equal whenever the last word is compared.
+    [word(0), word(8), word(16), word(INLINE_BYTES_MAX - 8)]
 }
 
-const _: () = assert!(size_of::<Key>() == 24);
+const _: () = assert!(size_of::<Key>() == 32);
 
 #[cfg(test)]
 mod tests {
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn keys_are_ordered_by_their_bytes() {
         let mut keys: Vec<Vec<u8>> = vec![Vec::new(), vec![0], vec![0, 0], vec![255; 40]];
-        for length in [1, 7, 8, 9, 13, 14, 15, 16, 17, 21, 22, 23, 24, 40] {
+        for length in [1, 7, 8, 9, 13, 14, 15, 16, 17, 21, 22, 23, 24, 25, 29, 30, 31, 32, 40] {
             for last in [0, 1, 127, 128, 255] {
                 let mut key = vec![b'k'; length];
                 key[length - 1] = last;

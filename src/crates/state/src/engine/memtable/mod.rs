@@ -1,9 +1,9 @@
 //! The memtable: changes since the last table, found by hash and iterated in order.
 //!
 //! ```text
-//!  order: sorted   key (24 bytes) ─► cell id ───┐
+//!  order: sorted   key (32 bytes) ─► cell id ───┐
 //!  index: hashed   32 bits of the hash ─► id ───┼─► cell: key │ value │ create, mod, version, digest
-//!                                               ┘            (24)  (32)   (8 each)   └► the value's bytes
+//!                                               ┘            (32)  (32)   (8 each)   └► the value's bytes
 //! ```
 //!
 //! Point lookups use the hash index and cost three dependent memory accesses: index, cell, value. Each is
@@ -363,7 +363,7 @@ impl Record {
     }
 }
 
-const _: () = assert!(size_of::<Cell>() == 88 && size_of::<IndexEntry>() == 8);
+const _: () = assert!(size_of::<Cell>() == 96 && size_of::<IndexEntry>() == 8);
 
 #[cfg(test)]
 mod tests {
@@ -413,7 +413,7 @@ mod tests {
     #[test]
     fn appended_keys_are_found_among_the_others() {
         let mut memtable = Memtable::default();
-        let key_of = |number: usize| format!("{number:030}").into_bytes();
+        let key_of = |number: usize| format!("{number:040}").into_bytes();
         let numbers = (2..2400).step_by(2).chain((1..2400).step_by(6)).collect::<Vec<_>>();
         for key in numbers.iter().copied().map(key_of) {
             memtable.append(&key, Record::Live(Entry::put(&key, b"value", None, Revision(1))));

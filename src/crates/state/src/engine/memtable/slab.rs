@@ -1,6 +1,6 @@
 //! A slab: it stores values under ids that stay valid until the value is removed.
 //!
-//! It grows by chunks of 512 cells, about 45 KiB, so that no growth moves many cells. The first chunk starts
+//! It grows by chunks of 512 cells, 48 KiB, so that no growth moves many cells. The first chunk starts
 //! small, because a node may have thousands of memtables with a few keys.
 
 /// The cells in a chunk.
