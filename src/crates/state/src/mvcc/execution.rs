@@ -196,6 +196,7 @@ impl Execution {
     }
 
     fn range(&mut self, reader: &mut Reader<'_>, range: &Range) -> Result<OpResult, Stop> {
+        self.plan.index_puts();
         let plan = Some(&self.plan).filter(|plan| range.revision.is_none() && !plan.is_empty());
         let revision = self.revision_of(range)?;
         let is_older = revision < self.revision;
@@ -233,6 +234,7 @@ impl Execution {
     fn plan_delete(&mut self, reader: &mut Reader<'_>, delete: &DeleteRange) -> Result<(), Stop> {
         let Self { plan, weight, meter, step, .. } = self;
         let has_caller = reader.has_caller;
+        plan.index_puts();
         step.scan.keys(reader, &delete.keys, self.revision, meter, |visit, meter| {
             if plan.hides(visit.key) {
                 meter.visit(visit.key, visit.row().value.length())?;

@@ -174,8 +174,11 @@ pub(super) struct Plan {
     cost: u64,
     /// The limit of a [revised](super::Command::revised) command.
     cost_max: Option<u64>,
-    /// The number of the write of each key that is put.
+    /// The number of keys that are put.
+    put_count: usize,
+    /// The number of the write of each key that is put, among the first `indexed` writes.
     puts: BTreeMap<Bytes, usize>,
+    indexed: usize,
     /// The ranges in which earlier operations deleted keys.
     deleted: KeySet,
     /// The load that is added to each lease.
@@ -188,7 +191,7 @@ impl Plan {
     }
 
     pub(super) fn has_deletes(&self) -> bool {
-        self.len > self.puts.len()
+        self.len > self.put_count
     }
 
     /// The number of keys that the writes add to a range, except for those of [`Self::subtract_swept`].
@@ -248,9 +251,24 @@ impl Plan {
             let planned = self.loads.entry(lease).or_default();
             *planned += write.check_lease(ledger, *planned)?;
         }
-        self.puts.insert(write.key.clone(), self.writes.len());
+        self.put_count += 1;
         self.push(write);
         self.check_size()
+    }
+
+    /// Prepares [`Self::hides`] and [`Self::puts_in`]. Most transactions read nothing after their puts.
+    pub(super) fn index_puts(&mut self) {
+        for number in self.indexed..self.writes.len() {
+            if let Some(Write { key, new: Some(_), .. }) = self.writes[number].write() {
+                self.puts.insert(key.clone(), number);
+            }
+        }
+        self.indexed = self.writes.len();
+    }
+
+    fn indexed_puts(&self) -> &BTreeMap<Bytes, usize> {
+        assert!(self.puts.len() == self.put_count, "{} of {} puts indexed", self.puts.len(), self.put_count);
+        &self.puts
     }
 
     /// Adds a write without any check.
@@ -300,12 +318,12 @@ impl Plan {
 
     /// Whether an earlier operation has replaced or deleted the stored version of a key.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        self.puts.contains_key(key) || self.deleted.contains(key)
+        self.indexed_puts().contains_key(key) || self.deleted.contains(key)
     }
 
     /// The new versions in a range.
     pub(super) fn puts_in(&self, keys: &KeyRange) -> impl Iterator<Item = Item> {
-        let from = self.puts.range::<[u8], _>((Bound::Included(&keys.key[..]), Bound::Unbounded));
+        let from = self.indexed_puts().range::<[u8], _>((Bound::Included(&keys.key[..]), Bound::Unbounded));
         let within = from.take_while(|(key, _)| keys.contains(key));
         within.filter_map(|(key, number)| {
             Some(self.writes[*number].write()?.new.clone()?.into_item(key.clone()))
