@@ -36,6 +36,7 @@ mod merge;
 pub(crate) mod pins;
 pub(crate) mod run;
 pub(crate) mod run_merge;
+mod prefetch;
 mod step;
 pub(crate) mod sums;
 pub mod table;

@@ -15,6 +15,7 @@
 //! - A new filter has at least one line. An empty filter would exclude every key.
 
 use super::layout::key_hash;
+use crate::engine::prefetch::prefetch;
 
 /// The bits of the filter per key.
 const KEY_BITS: u64 = 10;
@@ -28,10 +29,15 @@ const SPREAD: u32 = 0x9e37_79b9;
 const BIT_SHIFT: u32 = u32::BITS - 9;
 const _: () = assert!(LINE_BYTES * 8 == 1 << (u32::BITS - BIT_SHIFT));
 
+/// The keys whose bits are set together, so that the cache misses of their lines overlap.
+const PENDING_MAX: usize = 64;
+
 /// Builds a filter.
 pub(super) struct FilterBuilder {
     salt: u64,
     bits: Vec<u8>,
+    /// The hashes of the keys whose bits are not set yet.
+    pending: Vec<u64>,
 }
 
 impl FilterBuilder {
@@ -40,17 +46,36 @@ impl FilterBuilder {
         let lines = keys.saturating_mul(KEY_BITS).div_ceil(LINE_BYTES as u64 * 8).max(1);
         let bytes = usize::try_from(lines).ok().and_then(|lines| lines.checked_mul(LINE_BYTES));
         let bytes = bytes.expect("the keys of a table fit into memory or on a disk");
-        Self { salt, bits: vec![0; bytes] }
+        Self { salt, bits: vec![0; bytes], pending: Vec::new() }
     }
 
     pub(super) fn insert(&mut self, key: &[u8]) {
-        let (line, probes) = line_and_probes(key, self.salt, self.bits.len());
-        let line = &mut self.bits[line..line + LINE_BYTES];
-        probes.for_each(|(byte, bit)| line[byte] |= bit);
+        self.pending.push(key_hash(self.salt, key));
+        if self.pending.len() == PENDING_MAX {
+            self.set_pending();
+        }
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(super) fn bytes(&mut self) -> &[u8] {
+        self.set_pending();
         &self.bits
+    }
+
+    fn set_pending(&mut self) {
+        warm(&self.bits, &self.pending);
+        for hash in self.pending.drain(..) {
+            let (line, probes) = line_and_probes(hash, self.bits.len());
+            let line = &mut self.bits[line..line + LINE_BYTES];
+            probes.for_each(|(byte, bit)| line[byte] |= bit);
+        }
+    }
+}
+
+/// Prefetches the lines of the keys with these hashes.
+pub(super) fn warm(bits: &[u8], hashes: &[u64]) {
+    for hash in hashes {
+        let (line, _) = line_and_probes(*hash, bits.len());
+        prefetch(bits.get(line..line + LINE_BYTES).unwrap_or_default());
     }
 }
 
@@ -59,14 +84,13 @@ pub(super) fn may_contain(bits: &[u8], salt: u64, key: &[u8]) -> bool {
     if bits.is_empty() {
         return false;
     }
-    let (line, mut probes) = line_and_probes(key, salt, bits.len());
+    let (line, mut probes) = line_and_probes(key_hash(salt, key), bits.len());
     let line = &bits[line..line + LINE_BYTES];
     probes.all(|(byte, bit)| line[byte] & bit != 0)
 }
 
 /// The offset of a key's line, and the byte and bit mask of each probe in it.
-fn line_and_probes(key: &[u8], salt: u64, bytes: usize) -> (usize, impl Iterator<Item = (usize, u8)>) {
-    let hash = key_hash(salt, key);
+fn line_and_probes(hash: u64, bytes: usize) -> (usize, impl Iterator<Item = (usize, u8)>) {
     let lines = (bytes / LINE_BYTES) as u128;
     let line = (u128::from(hash >> 32) * lines) >> 32;
     let line = usize::try_from(line).expect("the line is below the number of lines");
@@ -87,7 +111,8 @@ mod tests {
     fn has_no_false_negatives_and_few_false_positives() {
         let mut filter = FilterBuilder::new(7, 10_000);
         (0..10_000_u64).for_each(|key| filter.insert(&key.to_le_bytes()));
-        let passes = |key: u64| may_contain(filter.bytes(), 7, &key.to_le_bytes());
+        let bits = filter.bytes();
+        let passes = |key: u64| may_contain(bits, 7, &key.to_le_bytes());
         assert!((0..10_000).all(passes));
         let others = (10_000..110_000).filter(|key| passes(*key)).count();
         assert!(others < 1500, "{others} false positives of 100000 keys");
@@ -96,7 +121,7 @@ mod tests {
 
     #[test]
     fn an_empty_filter_excludes_every_key() {
-        let filter = FilterBuilder::new(7, 0);
+        let mut filter = FilterBuilder::new(7, 0);
         assert!(!may_contain(filter.bytes(), 7, b"k") && !may_contain(&[], 7, b"k"));
     }
 }

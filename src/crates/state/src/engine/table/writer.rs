@@ -321,7 +321,7 @@ impl TableWriter {
     /// Generates the next piece of the sections after the sessions. Returns whether there was any.
     fn extend_tail(&mut self) -> bool {
         let Phase::Tail(tail) = &mut self.phase else { return false };
-        let filter = self.filter.as_ref().map_or(&[][..], FilterBuilder::bytes);
+        let filter = self.filter.as_mut().map_or(&[][..], FilterBuilder::bytes);
         let whole = if tail.filter.is_none() { filter } else { &self.index[..] };
         let done = usize::try_from(tail.open_section.length).expect("the section is in memory");
         let piece = &whole[done..whole.len().min(done + self.chunk_bytes)];
