@@ -15,7 +15,7 @@ use distribkv_base::planted::PlantedBug;
 use super::counts::Counts;
 use super::cursor::{Fetched, RunCursor};
 use super::frozen::Frozen;
-use super::memtable::Record;
+use super::memtable::{Record, WARM_KEYS, warm_records};
 use super::run::RunFacts;
 use super::step::{MergeError, MergeStep};
 use super::sums::Sums;
@@ -161,7 +161,8 @@ impl RunMerge {
         let (content, start) = (Rc::clone(self.frozen().content()), self.next.take());
         let from = |start| content.memtables().iter().flat_map(move |memtable| memtable.iter_from(start));
         let mut records = start.as_deref().into_iter().flat_map(from).peekable();
-        let mut processed = 0;
+        let mut ahead = start.as_deref().into_iter().flat_map(from).map(|(_, record)| record);
+        let (mut processed, mut taken) = (0, 0_usize);
         let step = loop {
             if let Some(handle) = self.fill() {
                 break Some(MergeStep::Block(handle));
@@ -171,6 +172,12 @@ impl RunMerge {
             }
             let in_runs = self.cursor.head().map(|(block, at)| block.key(at));
             let in_memory = records.next_if(|(key, _)| in_runs.is_none_or(|other| *key <= other));
+            if in_memory.is_some() {
+                if taken.is_multiple_of(WARM_KEYS) {
+                    warm_records(&mut ahead);
+                }
+                taken += 1;
+            }
             let is_in_runs = in_runs.is_some_and(|other| in_memory.is_none_or(|(key, _)| key == other));
             let (mut newest, mut delta) = (in_memory.map(|(key, record)| record.row(key)), 0_i8);
             for (block, at, of_run) in is_in_runs.then(|| self.cursor.heads()).into_iter().flatten() {

@@ -44,16 +44,14 @@ use hashbrown::HashTable;
 pub(crate) use self::entry::{Entry, EntryView};
 pub(crate) use self::key::Key;
 use self::slab::{CellId, Slab};
+use crate::engine::prefetch::prefetch;
 use crate::engine::table::Row;
 
 /// The memory per key in tree, index and cell. Tree and index are assumed to be two thirds full.
 const KEY_BYTES: usize =
     (size_of::<Key>() + size_of::<CellId>() + size_of::<IndexEntry>()) * 3 / 2 + size_of::<Cell>();
 /// The keys that are prefetched together: about as many cache misses as a CPU core handles in parallel.
-const WARM_KEYS: usize = 16;
-/// The prefetched part of a value. The hardware prefetcher loads the rest.
-const WARM_VALUE_BYTES: usize = 512;
-const CACHE_LINE_BYTES: usize = 64;
+pub(crate) const WARM_KEYS: usize = 16;
 
 /// A sorted map from keys to entries and tombstones.
 #[derive(Default)]
@@ -244,12 +242,7 @@ impl Memtable {
             let cells = cells.iter().flatten().map(|cell| self.cells.get(*cell));
             let fetched = cells.clone().map(|cell| cell.key.as_slice().len() + cell.record.length());
             black_box(fetched.sum::<usize>());
-            let values = cells.filter_map(|cell| cell.record.view()?.value);
-            let fetched = values.map(|value| {
-                let lines = value.chunks(CACHE_LINE_BYTES).take(WARM_VALUE_BYTES / CACHE_LINE_BYTES);
-                usize::from(value.is_unique()) + lines.map(|line| usize::from(line[0])).sum::<usize>()
-            });
-            black_box(fetched.sum::<usize>());
+            cells.for_each(|cell| cell.record.warm_value());
             if count < WARM_KEYS {
                 return;
             }
@@ -286,6 +279,17 @@ impl Memtable {
         let replaced = self.order.insert(key, cell);
         assert!(replaced.is_none(), "the key of {cell:?} already had {replaced:?}");
     }
+}
+
+/// Prefetches the next [`WARM_KEYS`] records with their values. Their order in memory is unrelated to that of
+/// their keys.
+pub(crate) fn warm_records<'a>(records: impl Iterator<Item = &'a Record>) {
+    let mut batch = [&Record::Tombstone; WARM_KEYS];
+    for (place, record) in batch.iter_mut().zip(records) {
+        *place = record;
+    }
+    black_box(batch.iter().map(|record| record.length()).sum::<usize>());
+    batch.into_iter().for_each(Record::warm_value);
 }
 
 /// The remaining content of a memtable that is being dropped.
@@ -354,6 +358,14 @@ impl Record {
         match self {
             Self::Live(entry) => entry.memory_bytes(),
             Self::Tombstone => 0,
+        }
+    }
+
+    /// Prefetches the value and its reference count.
+    fn warm_value(&self) {
+        if let Some(value) = self.view().and_then(|view| view.value) {
+            black_box(value.is_unique());
+            prefetch(value);
         }
     }
 
