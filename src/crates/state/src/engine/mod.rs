@@ -14,6 +14,7 @@
 //! | [`table`], `run`, `counts`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
 //! | `frozen`, `merge`, `run_merge` | the input of a merge, its steps, and its loop |
+//! | `prefetch` | loading memory into the CPU's cache for several keys at a time |
 //! | `sums`, `digest` | the totals of a state, and the hash that replicas compare |
 //! | [`backup`] | the backup format: the files of all shards in one file |
 //!

@@ -138,7 +138,10 @@ impl Execution {
         }
         let succeeded = !self.frames[depth].has_failed;
         let branch = if succeeded { &txn.then } else { &txn.otherwise };
+        let results = &mut self.frames[depth].results;
+        results.reserve_exact(branch.len() - results.len());
         while let Some(op) = branch.get(self.frames[depth].results.len()) {
+            reader.look_ahead(branch[self.frames[depth].results.len()..].iter().map_while(single_key));
             let result = match op {
                 Op::Range(range) => self.range(reader, range)?,
                 Op::Put(put) => self.put(reader, ledger, put)?,
@@ -289,6 +292,17 @@ impl Execution {
     /// The newest revision, including the writes so far.
     fn newest(&self) -> Revision {
         if self.plan.is_empty() { self.revision } else { self.revision.next() }
+    }
+}
+
+/// The key of an operation that names only one.
+fn single_key(op: &Op) -> Option<&[u8]> {
+    match op {
+        Op::Put(put) => Some(&put.key),
+        Op::Range(Range { keys, .. }) | Op::DeleteRange(DeleteRange { keys, .. }) => {
+            keys.end.is_empty().then_some(&keys.key)
+        }
+        Op::Txn(_) => None,
     }
 }
 

@@ -36,7 +36,7 @@ impl Write {
         if let Some(lease) = put.lease.filter(|lease| *lease != LeaseId::NONE) {
             ledger.leases.get(lease)?;
         }
-        let old = reader.get(&current_key(&put.key))?.map(|found| found.version());
+        let old = reader.current(&put.key)?.map(|found| found.version());
         let lease = put.lease.or(old.as_ref().map(Version::lease)).ok_or(Refusal::KeyNotFound)?;
         let data = match (&put.value, old.as_ref().map(|old| &old.data)) {
             (Some(value), _) => Data::Inline(data_of(lease, value)),

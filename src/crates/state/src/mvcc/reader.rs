@@ -4,6 +4,7 @@
 //! keys and revisions, which stay valid when entries are applied or tables replaced before the next call.
 
 use std::cmp::Ordering;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
@@ -11,7 +12,8 @@ use distribkv_base::ids::Revision;
 use super::answer::Refusal;
 use super::deletes::Deletes;
 use super::entries::{
-    Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key, without_revision,
+    CURRENT, Change, Checkpoint, LAST_SUB, Version, change_key, current_key, history_key, live_key,
+    without_revision,
 };
 use super::gaps::Gaps;
 use super::layers::{Layers, Memory};
@@ -28,6 +30,8 @@ pub(super) const STEP_COST: usize = 1 << 20;
 pub(super) const VISIT_COST: usize = 256;
 /// The cost of a search in all layers.
 const SEEK_COST: usize = 1024;
+/// The most keys that are looked up together.
+const AHEAD_KEYS_MAX: usize = if cfg!(test) { 3 } else { 32 };
 
 /// Why an operation did not finish in this call.
 pub(super) enum Stop {
@@ -113,6 +117,9 @@ pub(super) struct Reader<'a> {
     source: &'a mut dyn BlockSource,
     held: &'a mut Held,
     budget: usize,
+    /// The results of [`Self::look_ahead`] for the next calls of [`Self::current`]. `None`: the key is in no
+    /// layer, or a block is not cached.
+    ahead: VecDeque<Option<Found<'a>>>,
     /// Whether anyone gets the answer. Otherwise the values that only fill it are not loaded.
     pub(super) has_caller: bool,
 }
@@ -125,7 +132,7 @@ impl<'a> Reader<'a> {
         budget: usize,
     ) -> Self {
         held.receive(source, of.layers.runs.len());
-        Self { of, source, held, budget, has_caller: true }
+        Self { of, source, held, budget, ahead: VecDeque::new(), has_caller: true }
     }
 
     /// The unused part of the budget.
@@ -161,6 +168,51 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
+    /// Looks up the current entry of a client's key.
+    pub(super) fn current(&mut self, key: &[u8]) -> Result<Option<Found<'a>>, Stop> {
+        match self.ahead.pop_front().flatten() {
+            Some(found) if live_key(found.key()) == Some(key) => {
+                self.spend(SEEK_COST);
+                Ok((!found.is_tombstone()).then_some(found))
+            }
+            Some(_) | None => self.get(&current_key(key)),
+        }
+    }
+
+    /// Announces the keys of the next calls of [`Self::current`]. They are looked up together, one layer at a
+    /// time, so that their cache misses overlap. It requests no block, and changes no result or cost.
+    pub(super) fn look_ahead<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]> + Clone) {
+        let keys = keys.take(AHEAD_KEYS_MAX);
+        if !self.ahead.is_empty() || keys.clone().nth(1).is_none() {
+            return;
+        }
+        let mut buffer = Vec::new();
+        let mut open = current_keys(keys, &mut buffer);
+        let (layers, ahead) = (self.of.layers, &mut self.ahead);
+        ahead.resize(open.len(), None);
+        for memtable in layers.memories().map(|memory| memory.of(&[CURRENT])) {
+            memtable.warm(open.iter().map(|(_, key)| *key));
+            for &(number, key) in &open {
+                ahead[number] = memtable.get_key_value(key).map(|(key, record)| Found::Memory(key, record));
+            }
+            open.retain(|(number, _)| ahead[*number].is_none());
+        }
+        let mut blocks = Vec::with_capacity(open.len());
+        for run in &layers.runs {
+            run.index.warm(open.iter().map(|(_, key)| *key));
+            for &(number, key) in &open {
+                let Place::Block(handle) = run.index.locate(key) else { continue };
+                let Some(block) = self.source.block(&handle) else { return };
+                blocks.push((number, key, block));
+            }
+            Block::warm(blocks.iter().map(|(_, key, block)| (block, *key)));
+            for (number, key, block) in blocks.drain(..) {
+                ahead[number] = block.position(key).map(|at| Found::Table(block, at));
+            }
+            open.retain(|(number, _)| ahead[*number].is_none());
+        }
+    }
+
     /// Loads a separate value.
     pub(super) fn value(&mut self, reference: &ValueRef) -> Result<Bytes, Stop> {
         Ok(self.block(reference.handle())?.value().clone())
@@ -173,7 +225,7 @@ impl<'a> Reader<'a> {
 
     /// The version of a client's key at a revision.
     pub(super) fn version_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<Found<'a>>, Stop> {
-        match self.get(&current_key(key))? {
+        match self.current(key)? {
             Some(current) if current.exists_at(revision) => Ok(Some(current)),
             Some(_) | None => self.ended_version_at(key, revision),
         }
@@ -272,6 +324,23 @@ impl<'a> Reader<'a> {
     fn block(&mut self, handle: BlockHandle) -> Result<Block, Stop> {
         self.held.get(handle, self.source).ok_or(Stop::Missing)
     }
+}
+
+/// The internal keys of the current entries of several keys, each with its number. They share one buffer.
+fn current_keys<'k>(
+    keys: impl Iterator<Item = &'k [u8]> + Clone,
+    buffer: &mut Vec<u8>,
+) -> Vec<(usize, &[u8])> {
+    buffer.reserve(keys.clone().map(|key| 1 + key.len()).sum());
+    for key in keys.clone() {
+        buffer.push(CURRENT);
+        buffer.extend_from_slice(key);
+    }
+    let (mut internal, mut rest) = (Vec::with_capacity(AHEAD_KEYS_MAX), &buffer[..]);
+    for (number, key) in keys.enumerate() {
+        internal.push((number, rest.split_off(..=key.len()).expect("the buffer has all keys")));
+    }
+    internal
 }
 
 /// The remaining records of a memtable.

@@ -22,6 +22,7 @@ use super::layout::{
     u32_at, u64_at, verify_leading_checksum,
 };
 use super::row::{Data, REFERENCE_BYTES, Row, RowValue, VALUE_ID_LIMIT, ValueRef};
+use crate::engine::prefetch::prefetch;
 
 /// The minimum size of a block: one page.
 pub(super) const BLOCK_BYTES_MIN: u64 = PAGE_BYTES as u64;
@@ -175,6 +176,22 @@ impl Block {
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
         let tag = tag_of(self.0.handle.table, key);
         self.0.tags.iter().enumerate().position(|(at, found)| *found == tag && self.key(at) == key)
+    }
+
+    /// Prefetches the entries of several keys, each in its block.
+    pub(crate) fn warm<'a>(lookups: impl Iterator<Item = (&'a Self, &'a [u8])> + Clone) {
+        for (Self(block), _) in lookups.clone() {
+            prefetch(&block.tags);
+            prefetch(&block.starts);
+        }
+        let mut entries = Vec::with_capacity(lookups.size_hint().0);
+        for (Self(block), key) in lookups {
+            let tag = tag_of(block.handle.table, key);
+            let Some(at) = block.tags.iter().position(|found| *found == tag) else { continue };
+            let end = block.starts.get(at + 1).map_or(block.bytes.len(), |next| *next as usize);
+            entries.push(&block.bytes[block.starts[at] as usize..end]);
+        }
+        entries.into_iter().for_each(prefetch);
     }
 
     /// Iterates over all entries in either direction.

@@ -20,7 +20,7 @@ use super::block::BlockHandle;
 use super::error::{Part, TableError, TableErrorKind};
 use super::filter;
 use super::footer::{Footer, TableMeta};
-use super::layout::{BLOCK_BYTES_MAX, INDEX_ENTRY_HEADER_BYTES, PAGE, check_equal, u32_at, u64_at};
+use super::layout::{BLOCK_BYTES_MAX, INDEX_ENTRY_HEADER_BYTES, PAGE, check_equal, key_hash, u32_at, u64_at};
 
 /// The content of a lost page of the filter.
 pub const LOST_FILTER_BYTE: u8 = 0xFF;
@@ -111,6 +111,12 @@ impl TableIndex {
     #[must_use]
     pub fn may_contain(&self, key: &[u8]) -> bool {
         filter::may_contain(&self.filter, self.salt(), key)
+    }
+
+    /// Prefetches the filter for several keys.
+    pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let hashes: Vec<u64> = keys.map(|key| key_hash(self.salt(), key)).collect();
+        filter::warm(&self.filter, &hashes);
     }
 
     /// The number of blocks.
