@@ -37,7 +37,7 @@ mod merge;
 pub(crate) mod pins;
 pub(crate) mod run;
 pub(crate) mod run_merge;
-mod prefetch;
+pub(crate) mod prefetch;
 mod step;
 pub(crate) mod sums;
 pub mod table;

@@ -5,6 +5,8 @@
 
 use std::hint::black_box;
 
+use bytes::Bytes;
+
 const CACHE_LINE_BYTES: usize = 64;
 /// The prefetched lines of a long slice. The hardware prefetcher loads the rest.
 const LINES_MAX: usize = 8;
@@ -15,4 +17,9 @@ pub(crate) fn prefetch<T: Copy>(items: &[T]) {
         black_box(*item);
     }
     black_box(items.last().copied());
+}
+
+/// Prefetches the parts of a buffer that its release writes to: the reference count and the start.
+pub(crate) fn prefetch_for_drop(bytes: &Bytes) {
+    black_box((bytes.is_unique(), bytes.first().copied()));
 }

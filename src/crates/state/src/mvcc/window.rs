@@ -12,6 +12,8 @@ use super::answer::Event;
 use super::loading::Item;
 use super::request::Position;
 use crate::engine::Released;
+use crate::engine::memtable::WARM_KEYS;
+use crate::engine::prefetch::prefetch_for_drop;
 use crate::engine::table::ValueRef;
 use crate::engine::values::Marks;
 
@@ -29,6 +31,8 @@ pub(super) struct Window {
     bytes_max: usize,
     /// The weight of all events so far.
     total_bytes: u64,
+    /// The number of removed events.
+    removed: usize,
     /// The previous values of the events that have left the window.
     pub(super) released: Released,
 }
@@ -64,6 +68,7 @@ impl Window {
             bytes: 0,
             bytes_max,
             total_bytes: 0,
+            removed: 0,
             released: Released::default(),
         }
     }
@@ -94,6 +99,21 @@ impl Window {
             self.bytes -= oldest.weight();
             self.start = Position { sub: oldest.event.sub + 1, ..oldest.position() };
             oldest.reference().into_iter().for_each(|reference| self.released.push(reference.handle()));
+            self.removed += 1;
+            if self.removed.is_multiple_of(WARM_KEYS) {
+                self.warm_oldest();
+            }
+        }
+    }
+
+    /// Prefetches the buffers of the events that are removed next.
+    fn warm_oldest(&self) {
+        for Recent { event, previous } in self.events.iter().take(WARM_KEYS) {
+            prefetch_for_drop(&event.kv.key);
+            prefetch_for_drop(&event.kv.value);
+            if let Some(previous) = previous {
+                prefetch_for_drop(&previous.kv.value);
+            }
         }
     }
 

@@ -44,7 +44,7 @@ use hashbrown::HashTable;
 pub(crate) use self::entry::{Entry, EntryView};
 pub(crate) use self::key::Key;
 use self::slab::{CellId, Slab};
-use crate::engine::prefetch::prefetch;
+use crate::engine::prefetch::{prefetch, prefetch_for_drop};
 use crate::engine::table::Row;
 
 /// The memory per key in tree, index and cell. Tree and index are assumed to be two thirds full.
@@ -303,6 +303,8 @@ impl RetiredMemtable {
     /// Drops up to `count` keys. Returns whether any are left.
     pub(crate) fn drop_some(&mut self, count: usize) -> bool {
         self.order.by_ref().take(count).for_each(drop);
+        let dropped = self.cells.iter().rev().chain(self.appended.iter().rev()).take(count);
+        dropped.filter_map(|cell| cell.record.view()?.value).for_each(prefetch_for_drop);
         let has_cells = self.cells.drop_some(count) || self.appended.drop_some(count);
         has_cells || self.order.len() > 0
     }

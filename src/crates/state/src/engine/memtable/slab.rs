@@ -66,6 +66,11 @@ impl<T> Slab<T> {
         self.chunks.last()?.last()
     }
 
+    /// All cells, including free ones.
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
+        self.chunks.iter().flatten()
+    }
+
     /// The cells that follow those below a bound. The cells must be sorted, and none may be free.
     pub(super) fn iter_from(&self, is_below: &dyn Fn(&T) -> bool) -> impl Iterator<Item = &T> + use<'_, T> {
         let chunks = &self.chunks[self.chunks.partition_point(|chunk| chunk.last().is_some_and(is_below))..];
