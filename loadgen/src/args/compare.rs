@@ -60,8 +60,9 @@ impl FromStr for CompareTarget {
 }
 
 fn target_of(text: &str) -> Result<Target, String> {
-    Target::from_str(text, false)
-        .map_err(|_| format!("'{text}' before the @ is not a target: use kv, pipeline, health or etcd"))
+    Target::from_str(text, false).map_err(|_| {
+        format!("'{text}' before the @ is not a target: use kv, pipeline, batch, health or etcd")
+    })
 }
 
 /// Splits the options into those of the two sides, which differ in target, endpoints and certificates.
@@ -69,7 +70,7 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
     if !(1..=ROUNDS_MAX).contains(&args.rounds) {
         return Err(usage_error(&format!("--rounds {} is outside 1 to {ROUNDS_MAX}", args.rounds)));
     }
-    let one = Args { compare: None, ..args.clone() };
+    let mut one = Args { compare: None, ..args.clone() };
     let tls = TlsArgs {
         cacert: args.compare_cacert.clone(),
         cert: args.compare_cert.clone(),
@@ -77,7 +78,7 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
     };
     let target = against.target.unwrap_or(args.target);
     let inherited = args.keyspace.clone().filter(|_| !target.has_routing());
-    let other = Args {
+    let mut other = Args {
         tls: tls.or(args.tls.clone()),
         target,
         keyspace: args.compare_keyspace.clone().or(inherited),
@@ -87,6 +88,8 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         compact: args.compact.filter(|_| !args.baseline),
         ..one.clone()
     };
+    drop_options_of(other.target, &mut one);
+    drop_options_of(one.target, &mut other);
     let are_health = [&one, &other].map(|side| side.target == Target::Health);
     // A health check has no workload of its own, so it can be compared with any workload.
     Ok(match are_health {
@@ -94,6 +97,14 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         [false, true] => (one, without_workload(other)),
         [true, true] | [false, false] => (one, other),
     })
+}
+
+/// Removes the options from a side that only the opposite target has. An option that neither target has stays,
+/// and is refused.
+fn drop_options_of(opposite: Target, side: &mut Args) {
+    if opposite == Target::Batch && side.target != Target::Batch {
+        side.batch_size = None;
+    }
 }
 
 /// Removes the workload options, for a side that only does health checks.
@@ -132,6 +143,16 @@ mod tests {
         let settings = check(line).expect(line);
         let compare_settings = settings.compare.clone().expect("--compare is set");
         (settings, compare_settings)
+    }
+
+    #[test]
+    fn an_option_of_one_target_applies_to_its_side() {
+        let settings = check("--batch-size 7 --compare batch@b:1").expect("the second side has the option");
+        assert_eq!(settings.compare.expect("--compare is set").other.batch_size, 7);
+        let settings =
+            check("--target batch --batch-size 7 --compare kv@b:1").expect("the first side has it");
+        assert_eq!(settings.batch_size, 7);
+        assert!(check("--batch-size 7 --compare pipeline@b:1").is_err());
     }
 
     #[test]

@@ -101,6 +101,14 @@ pub struct Args {
     #[arg(long, value_name = "N", help_heading = "Connection")]
     pub connections: Option<usize>,
 
+    /// Most operations in one call of --target batch, up to 1024 [default: 100]
+    ///
+    /// The operations of one shard that are ready together share a call, and none waits for more. So
+    /// --in-flight, which counts operations, must be about this number times the shards to fill the calls. A
+    /// call also ends before its request, or an answer with the largest --value-size, would exceed 4 MiB.
+    #[arg(long, value_name = "N", help_heading = "Connection")]
+    pub batch_size: Option<usize>,
+
     #[command(flatten)]
     pub tls: TlsArgs,
 

@@ -17,6 +17,7 @@ use super::limit::Limits;
 use super::{Args, Arrivals, KeyDistribution, Kind, Output, RouteTo, Target, ValueSizes, Workload};
 use crate::audit::MARK_BYTES;
 use crate::output::ReportFile;
+use crate::protocol::batch;
 use crate::protocol::login::Login;
 use crate::protocol::method::Method;
 use crate::workload::schedule::LATE_NS;
@@ -32,6 +33,8 @@ const IN_FLIGHT_OPEN: usize = 1024;
 const IN_FLIGHT_KUBERNETES: usize = 96;
 /// Maximum of `--in-flight`.
 const IN_FLIGHT_MAX: usize = 1 << 16;
+/// Default of `--batch-size`.
+const BATCH_SIZE: usize = 100;
 /// Maximum number of connections to a node.
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of threads.
@@ -74,6 +77,8 @@ pub struct Settings {
     pub trace: Option<TraceSettings>,
     /// Connections to each node.
     pub connections: usize,
+    /// Maximum number of operations in a call of [`Target::Batch`].
+    pub batch_size: usize,
     /// Number of concurrent calls in a closed loop; maximum number of outstanding calls in an open loop.
     pub in_flight: usize,
     /// Arrival rate in calls per second; `None` for a closed loop.
@@ -153,6 +158,7 @@ impl Settings {
             return compare::checked(&args, against);
         }
         check_ranges(&args)?;
+        check_target(&args)?;
         let workload = workload_of(&args)?;
         let (endpoints, security) = endpoints_of(&args)?;
         let in_flight = args.in_flight.unwrap_or(default_in_flight(&args));
@@ -183,6 +189,7 @@ impl Settings {
             route: args.route,
             trace,
             connections: args.connections.unwrap_or(args.threads),
+            batch_size: args.batch_size.unwrap_or(BATCH_SIZE),
             in_flight,
             rate: args.rate,
             arrivals: args.arrivals,
@@ -251,6 +258,7 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
         ("--threads", args.threads as u64, 1, THREADS_MAX as u64),
         ("--connections", connections as u64, 1, CONNECTIONS_MAX as u64),
         ("--in-flight", in_flight as u64, 1, IN_FLIGHT_MAX as u64),
+        ("--batch-size", args.batch_size.unwrap_or(1) as u64, 1, batch::OPERATIONS_MAX as u64),
         ("--keys", args.keys, 1, KEYS_MAX),
         ("--scan-length", u64::from(args.scan_length), 1, u64::from(SCAN_LENGTH_MAX)),
         ("--rate", args.rate.unwrap_or(1), 1, RATE_MAX),
@@ -278,6 +286,14 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
     Ok(())
 }
 
+/// Refuses the options that have no effect on the target.
+fn check_target(args: &Args) -> Result<(), clap::Error> {
+    if args.target != Target::Batch && args.batch_size.is_some() {
+        return Err(usage_error("--batch-size needs --target batch"));
+    }
+    Ok(())
+}
+
 /// The workload, if the target supports it.
 fn workload_of(args: &Args) -> Result<Workload, clap::Error> {
     if args.target != Target::Etcd && (args.watchers > 0 || args.compact.is_some()) {
@@ -301,9 +317,10 @@ fn workload_of(args: &Args) -> Result<Workload, clap::Error> {
     if args.target == Target::Etcd && workload.has(Kind::Append) {
         return Err(usage_error("--target etcd does not support --workload append"));
     }
-    if args.target == Target::Pipeline && workload.has(Kind::Scan) {
+    if matches!(args.target, Target::Pipeline | Target::Batch) && workload.has(Kind::Scan) {
         return Err(usage_error(&format!(
-            "--target pipeline does not support scans, as in --workload {workload}: use --target kv"
+            "--target {} does not support scans, as in --workload {workload}: use --target kv",
+            args.target
         )));
     }
     Ok(workload)
@@ -451,6 +468,11 @@ mod tests {
             "--target etcd --workload append",
             "--target pipeline --workload scan",
             "--target pipeline --workload ycsb-e",
+            "--target batch --workload scan",
+            "--target batch --batch-size 0",
+            "--target batch --batch-size 1025",
+            "--target batch --keyspace other",
+            "--batch-size 10",
             "--load --rate 5",
             "--load --preload",
             "--in-flight 0",

@@ -19,6 +19,8 @@ pub enum Target {
     Kv,
     /// The key-value store, with one Pipeline stream per connection; no scans.
     Pipeline,
+    /// The key-value store, with one Batch call for the ready operations of a shard; no scans.
+    Batch,
     /// The standard health check, `grpc.health.v1.Health/Check`, at the given endpoints only.
     Health,
     /// etcd's v3 API (Range, Put, DeleteRange, Txn; no append): etcd, or the etcd keyspace of distribKV.
@@ -29,7 +31,7 @@ impl Target {
     /// Whether the target has a routing table with the leaders of the shards.
     pub fn has_routing(self) -> bool {
         match self {
-            Self::Kv | Self::Pipeline => true,
+            Self::Kv | Self::Pipeline | Self::Batch => true,
             Self::Health | Self::Etcd => false,
         }
     }
@@ -37,7 +39,7 @@ impl Target {
     /// The target's equivalent of a method of distribKV.
     pub fn method(self, method: Method) -> Method {
         match self {
-            Self::Kv | Self::Pipeline | Self::Health => method,
+            Self::Kv | Self::Pipeline | Self::Batch | Self::Health => method,
             Self::Etcd => method.at_etcd(),
         }
     }
@@ -48,6 +50,7 @@ impl fmt::Display for Target {
         f.write_str(match self {
             Self::Kv => "kv",
             Self::Pipeline => "pipeline",
+            Self::Batch => "batch",
             Self::Health => "health",
             Self::Etcd => "etcd",
         })

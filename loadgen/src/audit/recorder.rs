@@ -22,8 +22,8 @@ use crate::workload::engine_thread::EngineThread;
 pub struct Recorder {
     shared: Arc<Shared>,
     thread: usize,
-    /// Whether the operations are sent over a Pipeline stream.
-    is_piped: bool,
+    /// Whether an answer is an `OperationResult`, instead of a message with its prefix.
+    has_results: bool,
     /// A key is sampled if its hash is not above this.
     hash_max: u64,
     keys: BTreeMap<Box<[u8]>, u32>,
@@ -64,7 +64,7 @@ impl Recorder {
         Some(Self {
             shared: Arc::clone(shared),
             thread: thread.number,
-            is_piped: settings.target == Target::Pipeline,
+            has_results: matches!(settings.target, Target::Pipeline | Target::Batch),
             hash_max,
             keys: BTreeMap::new(),
             in_flight: (0..calls_max).map(|_| None).collect(),
@@ -162,10 +162,10 @@ impl Recorder {
         }
     }
 
-    /// Returns the message of an answer: the bytes after the gRPC prefix, or those inside the result of a
-    /// Pipeline operation.
+    /// Returns the message of an answer: the bytes after the gRPC prefix, or those inside an
+    /// `OperationResult`.
     fn message_in<'a>(&self, kept: &'a [u8]) -> Option<&'a [u8]> {
-        match (self.is_piped, read_field(kept)) {
+        match (self.has_results, read_field(kept)) {
             (true, Some((Field::Bytes(_, message), _))) => Some(message),
             (true, Some((Field::Number(..), _)) | None) => None,
             (false, _) => kept.get(PREFIX_BYTES..),

@@ -8,6 +8,7 @@
 //! call that was given up is not taken for a response to the next one.
 
 use crate::protocol::http2::EventKind;
+use crate::protocol::message::Message;
 use crate::protocol::method::Method;
 use crate::protocol::response::{self, Reply, ResponseReader};
 use crate::protocol::status::{self, ErrorKind, Failure};
@@ -56,8 +57,19 @@ enum Phase {
 pub struct Route {
     /// Index of the connection.
     pub link: u32,
-    /// HTTP/2 stream; calls of a Pipeline share one.
+    /// HTTP/2 stream; calls of a Pipeline share one. For a Batch it is the token of its stream.
     pub stream: u32,
+}
+
+/// An operation to be sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Sending<'a> {
+    /// The request.
+    pub message: Message<'a>,
+    /// Tag of the call.
+    pub tag: u64,
+    /// Index of the call.
+    pub index: u32,
 }
 
 impl Call {
@@ -201,7 +213,7 @@ impl Call {
         self.check_reply(self.response.read(self.op.method))
     }
 
-    /// The result of an operation of a Pipeline.
+    /// The result of an operation of a Pipeline or a Batch.
     pub fn outcome_of_result(&mut self, result: &[u8]) -> Result<Reply, Failure> {
         if let Some(kept) = &mut self.kept {
             kept.extend_from_slice(result);

@@ -46,9 +46,9 @@ impl Completions<'_> {
         }
     }
 
-    /// Handles the result or the error of an operation of a Pipeline. Responses to calls that were given up
-    /// are ignored.
-    pub fn complete_pipelined(&mut self, tag: u64, response: Result<&[u8], Failure>) {
+    /// Handles the result or the error of an operation of a Pipeline or a Batch. Responses to calls that were
+    /// given up are ignored.
+    pub fn complete_tagged(&mut self, tag: u64, response: Result<&[u8], Failure>) {
         let index = Call::index_of(tag);
         let Some(call) = self.calls.get_mut(index as usize) else { return };
         if call.tag() == tag && call.route().is_some() {
@@ -66,7 +66,7 @@ impl Completions<'_> {
         }
     }
 
-    /// Frees a pipelined call right away, so that a duplicate response to it is ignored.
+    /// Frees a call right away, so that a duplicate response to it is ignored.
     fn end(&mut self, index: u32, outcome: Result<Reply, Failure>) {
         self.calls[index as usize].end();
         self.ended.push(Completed { index, outcome, at_ns: self.now_ns });

@@ -28,14 +28,15 @@ use distribkv_client::identity::Rejection;
 use distribkv_client::tls::TlsError;
 use http::uri::Authority;
 
-use crate::engine::call::Route;
+use crate::engine::batches::Batches;
+use crate::engine::call::{Route, Sending};
 use crate::engine::completions::{Completions, pipeline_failure};
 use crate::output;
+use crate::protocol::batch::BatchLimits;
 use crate::protocol::connection::{Connection, grpc_timeout};
 use crate::protocol::http2::{Event, EventKind, Request, RequestHeaders};
 use crate::protocol::login::Login;
 use crate::protocol::members::Members;
-use crate::protocol::message::Message;
 use crate::protocol::method::Method;
 use crate::protocol::pipeline::Pipeline;
 use crate::protocol::status::{ErrorKind, Failure};
@@ -56,17 +57,8 @@ pub enum StreamMode {
     Unary,
     /// All operations share one stream.
     Pipeline,
-}
-
-/// An operation to be sent.
-#[derive(Clone, Copy, Debug)]
-pub struct Sending<'a> {
-    /// The request.
-    pub message: Message<'a>,
-    /// Tag of the call.
-    pub tag: u64,
-    /// Index of the call.
-    pub index: u32,
+    /// The operations of one shard and one turn share a stream, within these limits.
+    Batch(BatchLimits),
 }
 
 /// One connection, up or not.
@@ -176,7 +168,8 @@ impl Link {
                     return self.disconnect(completions);
                 }
                 Poll::Ready(Ok(connection)) => {
-                    self.state = State::Up(Box::new(Up { connection, pipeline: None, is_broken: false }));
+                    let streams = SharedStreams::of(self.stream_mode);
+                    self.state = State::Up(Box::new(Up { connection, streams, is_broken: false }));
                     self.settled = true;
                     self.lost_ns = None;
                     change = LinkChange::CameUp;
@@ -201,10 +194,10 @@ impl Link {
     /// Drops the connection, fails its calls and schedules the next dial.
     fn disconnect(&mut self, completions: &mut Completions<'_>) -> LinkChange {
         if let State::Up(up) = &mut self.state {
-            let Up { connection, pipeline, .. } = &mut **up;
+            let Up { connection, streams, .. } = &mut **up;
             connection.session.lose(&mut |event| {
                 // The Pipeline's stream is gone with the connection, so there is nothing to cancel.
-                dispatch(event, self.number, pipeline, completions);
+                dispatch(event, self.number, streams, completions);
             });
             self.lost_ns = Some(completions.now_ns);
         }
@@ -248,36 +241,50 @@ impl Link {
             self.refused = true;
             return None;
         }
-        let message = &sending.message;
-        let stream = match self.stream_mode {
-            StreamMode::Unary => {
+        let (message, session) = (&sending.message, &mut up.connection.session);
+        let stream = match &mut up.streams {
+            SharedStreams::None => {
                 let request = Request { token: sending.index, path: message.method.index() };
-                up.connection.session.send(request, message.framed_len(), |out| message.write(out))
+                session.send(request, message.framed_len(), |out| message.write(out))
             }
-            StreamMode::Pipeline => {
-                let session = &mut up.connection.session;
-                let pipeline = up.pipeline.get_or_insert_with(|| {
+            SharedStreams::Pipeline(pipeline) => {
+                let pipeline = pipeline.get_or_insert_with(|| {
                     let request = Request { token: PIPELINE_TOKEN, path: Method::PIPELINE };
                     Pipeline::new(session.open_streaming(request))
                 });
                 session.write(pipeline.stream, |out| message.write_pipelined(sending.tag, out));
                 pipeline.stream
             }
+            SharedStreams::Batches(batches) => batches.open(sending, session),
         };
         Some(Route { link: self.number, stream })
     }
 
-    /// Cancels a unary call. An operation of a Pipeline cannot be cancelled.
+    /// Adds an operation to the Batch that [`Link::send`] has opened since the last flush. Returns false if
+    /// that is full.
+    pub fn join_batch(&mut self, token: u32, sending: &Sending<'_>) -> bool {
+        let State::Up(up) = &mut self.state else { return false };
+        let SharedStreams::Batches(batches) = &mut up.streams else { return false };
+        batches.add(token, sending, &mut up.connection.session)
+    }
+
+    /// Cancels a unary call, or a Batch with its last operation. An operation of a Pipeline cannot be
+    /// cancelled.
     pub fn cancel(&mut self, stream: u32) {
-        match (&mut self.state, self.stream_mode) {
-            (State::Up(up), StreamMode::Unary) => up.connection.session.cancel(stream),
-            (State::Up(_), StreamMode::Pipeline) | (State::Down { .. } | State::Connecting(_), _) => {}
+        let State::Up(up) = &mut self.state else { return };
+        match &mut up.streams {
+            SharedStreams::None => up.connection.session.cancel(stream),
+            SharedStreams::Pipeline(_) => {}
+            SharedStreams::Batches(batches) => batches.abandon(stream, &mut up.connection.session),
         }
     }
 
     /// Writes the queued bytes. After an error the next poll drops the connection.
     pub fn flush(&mut self) {
         let State::Up(up) = &mut self.state else { return };
+        if let SharedStreams::Batches(batches) = &mut up.streams {
+            batches.flush(&mut up.connection.session);
+        }
         let mut context = Context::from_waker(&self.waker);
         if let Poll::Ready(Err(_)) = up.connection.poll_write(&mut context) {
             up.is_broken = true;
@@ -298,10 +305,28 @@ enum End {
     Broken(ProtocolError),
 }
 
-/// An established connection with its Pipeline.
+/// The streams of a connection that carry several operations.
+enum SharedStreams {
+    None,
+    /// The next operation opens a missing stream.
+    Pipeline(Option<Pipeline>),
+    Batches(Batches),
+}
+
+impl SharedStreams {
+    fn of(mode: StreamMode) -> Self {
+        match mode {
+            StreamMode::Unary => Self::None,
+            StreamMode::Pipeline => Self::Pipeline(None),
+            StreamMode::Batch(limits) => Self::Batches(Batches::new(limits)),
+        }
+    }
+}
+
+/// An established connection.
 struct Up {
     connection: Connection,
-    pipeline: Option<Pipeline>,
+    streams: SharedStreams,
     is_broken: bool,
 }
 
@@ -331,10 +356,10 @@ impl Up {
 
     /// Handles the complete frames in the buffer.
     fn take(&mut self, number: u32, completions: &mut Completions<'_>) -> Result<(), ProtocolError> {
-        let Self { connection, pipeline, .. } = self;
+        let Self { connection, streams, .. } = self;
         let mut malformed = None;
         connection.receive(&mut |event| {
-            if let Some(stream) = dispatch(event, number, pipeline, completions) {
+            if let Some(stream) = dispatch(event, number, streams, completions) {
                 malformed = Some(stream);
             }
         })?;
@@ -345,17 +370,28 @@ impl Up {
     }
 }
 
-/// Passes an event on to its call or Pipeline. Returns the stream of a Pipeline that has failed.
+/// Passes an event on to its call, Batch or Pipeline. Returns the stream of a Pipeline that has failed.
 fn dispatch(
+    event: Event<'_>,
+    number: u32,
+    streams: &mut SharedStreams,
+    completions: &mut Completions<'_>,
+) -> Option<u32> {
+    match streams {
+        SharedStreams::None => completions.take(event),
+        SharedStreams::Batches(batches) => batches.take(event, completions),
+        SharedStreams::Pipeline(pipeline) => return dispatch_pipelined(event, number, pipeline, completions),
+    }
+    None
+}
+
+/// Passes an event on to the Pipeline. Returns its stream if it has failed.
+fn dispatch_pipelined(
     event: Event<'_>,
     number: u32,
     pipeline: &mut Option<Pipeline>,
     completions: &mut Completions<'_>,
 ) -> Option<u32> {
-    if event.token != PIPELINE_TOKEN {
-        completions.take(event);
-        return None;
-    }
     let open = pipeline.as_mut()?;
     let failure = match event.kind {
         EventKind::Fields(fields) => {
@@ -363,7 +399,7 @@ fn dispatch(
             return None;
         }
         EventKind::Data(data) => {
-            match open.take(data, &mut |tag, outcome| completions.complete_pipelined(tag, outcome)) {
+            match open.take(data, &mut |tag, outcome| completions.complete_tagged(tag, outcome)) {
                 Ok(()) => return None,
                 Err(_) => Failure::of(ErrorKind::Malformed),
             }
@@ -382,6 +418,7 @@ fn dispatch(
 mod tests {
     use super::*;
     use crate::engine::shared::Shared;
+    use crate::protocol::message::Message;
     use crate::protocol::routing::Routing;
     use crate::workload::keys::format_key;
 

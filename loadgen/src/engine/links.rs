@@ -3,7 +3,7 @@
 //! A call goes to the leader of its shard. If the leader is unknown or disconnected, or if any node may serve
 //! it, the call goes to the next node, which forwards it. The connections of a node take turns, each for a
 //! few calls: the calls of one turn then share a write here and a read on the server, and a burst still uses
-//! all connections.
+//! all connections. A Batch counts as one call here, and the further operations of its shard join it.
 //!
 //! A node that leaves the routing table gets no new calls, and is not redialled. Its connections keep their
 //! indexes, so that the calls in flight can end.
@@ -14,9 +14,9 @@ use std::time::Duration;
 use distribkv_client::Security;
 
 use crate::args::RouteTo;
-use crate::engine::call::Route;
+use crate::engine::call::{Route, Sending};
 use crate::engine::completions::Completions;
-use crate::engine::connection::{BadAddress, Link, LinkChange, Sending, StreamMode};
+use crate::engine::connection::{BadAddress, Link, LinkChange, StreamMode};
 use crate::engine::ready::ReadyList;
 use crate::output;
 use crate::protocol::login::Login;
@@ -38,6 +38,8 @@ pub struct Links {
     next_node: usize,
     /// Connections with something to write; may contain duplicates.
     dirty: Vec<u32>,
+    /// By shard, the Batch that collects operations until the next flush.
+    collecting: Vec<Option<Route>>,
     options: LinkOptions,
 }
 
@@ -97,6 +99,7 @@ impl Links {
             current: Vec::new(),
             next_node: 0,
             dirty: Vec::new(),
+            collecting: Vec::new(),
             options,
         };
         links.set_routing(routing);
@@ -171,6 +174,7 @@ impl Links {
 
     /// Writes the queued calls, with one write per connection.
     pub fn flush(&mut self) {
+        self.collecting.clear();
         self.dirty.sort_unstable();
         self.dirty.dedup();
         for index in self.dirty.drain(..) {
@@ -201,6 +205,21 @@ impl Links {
     /// Queues an operation for the node that serves its shard, until the next [`Links::flush`]. Returns
     /// `None` if no connection can take it now.
     pub fn send(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
+        let StreamMode::Batch(_) = self.options.stream_mode else { return self.start(shard, sending) };
+        if self.collecting.len() <= shard {
+            self.collecting.resize(shard + 1, None);
+        }
+        if let Some(route) = self.collecting[shard]
+            && self.links[route.link as usize].join_batch(route.stream, sending)
+        {
+            return Some(route);
+        }
+        self.collecting[shard] = self.start(shard, sending);
+        self.collecting[shard]
+    }
+
+    /// Chooses a connection, and passes the operation to it.
+    fn start(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
         let node = self.node_for(shard)?;
         for _ in 0..self.options.per_node {
             let entry = &mut self.nodes[node];

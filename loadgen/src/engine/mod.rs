@@ -18,6 +18,7 @@
 //!   sent, and is never sent before it starts.
 //! - After the end of the schedule, the engine ends with the last outstanding call, which deadlines bound.
 
+pub mod batches;
 pub mod call;
 pub mod completions;
 pub mod connection;
@@ -36,13 +37,14 @@ use bytes::Bytes;
 
 use crate::args::{Arrivals, Settings, Target, Workload};
 use crate::audit::Recorder;
-use crate::engine::call::Call;
+use crate::engine::call::{Call, Sending};
 use crate::engine::completions::{Completed, Completions};
-use crate::engine::connection::{LinkChange, Sending, StreamMode};
+use crate::engine::connection::{LinkChange, StreamMode};
 use crate::engine::links::{ConnectionCount, LinkOptions, Links};
 use crate::engine::ready::ReadyList;
 use crate::engine::shared::{CHECK_EVERY_NS, Shared};
 use crate::engine::timer::Alarm;
+use crate::protocol::batch::BatchLimits;
 use crate::protocol::message::Message;
 use crate::protocol::response::Reply;
 use crate::protocol::routing::Routing;
@@ -147,9 +149,13 @@ impl Engine {
         let stream_mode = match settings.target {
             Target::Kv | Target::Health | Target::Etcd => StreamMode::Unary,
             Target::Pipeline => StreamMode::Pipeline,
+            Target::Batch => StreamMode::Batch(BatchLimits {
+                operations_max: settings.batch_size,
+                value_bytes_max: size_max(settings) as usize,
+            }),
         };
-        // Only unary calls carry a deadline that the server can enforce.
-        let grace_ns = if stream_mode == StreamMode::Unary { GRACE_NS } else { 0 };
+        // The operations of a Pipeline carry no deadline that the server could enforce.
+        let grace_ns = if settings.target == Target::Pipeline { 0 } else { GRACE_NS };
         let (security, timeout, woken) = (settings.security.clone(), settings.timeout, Arc::clone(&ready));
         let options = LinkOptions {
             security,

@@ -49,6 +49,14 @@ impl Message<'_> {
     /// Encodes the request as an operation of a Pipeline, with its prefix. Panics if the method cannot be
     /// one.
     pub fn write_pipelined(&self, tag: u64, out: &mut Vec<u8>) {
+        write_prefix(number_len(tag) + field_len(field_len(self.len())), out);
+        write_number(0x08, tag, out);
+        self.write_operation(0x12, out);
+    }
+
+    /// Encodes the request as an `Operation`, in the field with this protobuf tag. Panics if the method
+    /// cannot be one.
+    pub fn write_operation(&self, field: u8, out: &mut Vec<u8>) {
         let operation = match self.method {
             Method::Get => 0x0a,
             Method::Put | Method::Cas => 0x12,
@@ -59,12 +67,9 @@ impl Message<'_> {
                 0x00
             }
         };
-        assert!(operation != 0, "{:?} is not an operation of a Pipeline", self.method);
+        assert!(operation != 0, "{:?} is not an operation of a Pipeline or a Batch", self.method);
         let request_len = self.len();
-        let operation_len = field_len(request_len);
-        write_prefix(number_len(tag) + field_len(operation_len), out);
-        write_number(0x08, tag, out);
-        write_head(0x12, operation_len, out);
+        write_head(field, field_len(request_len), out);
         write_head(operation, request_len, out);
         self.write_body(out);
     }

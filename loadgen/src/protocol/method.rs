@@ -37,8 +37,8 @@ pub struct Row {
 }
 
 impl Method {
-    /// The path of each method by its index, and at [`Method::PIPELINE`] the path of the Pipeline stream.
-    pub const PATHS: [&str; 13] = [
+    /// The path of each method by its index, then those of the calls that carry several operations.
+    pub const PATHS: [&str; 14] = [
         "/distribkv.v1.KV/Get",
         "/distribkv.v1.KV/Put",
         "/distribkv.v1.KV/Append",
@@ -52,9 +52,12 @@ impl Method {
         "/etcdserverpb.KV/Txn",
         "/etcdserverpb.KV/Range",
         "/distribkv.v1.KV/Pipeline",
+        "/distribkv.v1.KV/Batch",
     ];
     /// Index of the Pipeline's path.
     pub const PIPELINE: usize = 12;
+    /// Index of the path of Batch.
+    pub const BATCH: usize = 13;
     /// The row of read-modify-write operations.
     pub const READ_MODIFY_WRITE: Row = Row { index: Self::PATHS.len(), name: "get+put" };
     /// Number of rows.
@@ -110,5 +113,6 @@ mod tests {
         assert_eq!(path(Method::EtcdScan), path(Method::EtcdGet));
         assert_eq!(path(Method::EtcdCas), "/etcdserverpb.KV/Txn");
         assert_eq!(Method::PATHS[Method::PIPELINE], "/distribkv.v1.KV/Pipeline");
+        assert_eq!(Method::PATHS[Method::BATCH], "/distribkv.v1.KV/Batch");
     }
 }

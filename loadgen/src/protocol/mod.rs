@@ -3,6 +3,7 @@
 //! The measured calls use [`http2`] and are encoded and decoded by hand, to save CPU time. Infrequent
 //! requests, such as those for the routing table, use the `h2` crate (see [`control`]).
 
+pub mod batch;
 pub mod connection;
 pub mod control;
 pub mod etcd;

@@ -6,9 +6,6 @@
 //! ```
 //! Invariant: at most one incomplete message is buffered, of at most `MESSAGE_BYTES_MAX` bytes.
 
-use distribkv_client::wire::v1;
-use prost::Message as _;
-
 use crate::protocol::http2::Fields;
 use crate::protocol::protobuf::{Field, PREFIX_BYTES, read_field};
 use crate::protocol::status::{self, ErrorKind, Failure};
@@ -39,9 +36,7 @@ impl Pipeline {
 
     /// Handles the headers or trailers of the stream.
     pub fn take_fields(&mut self, fields: &Fields) {
-        let refused = fields.http_status.filter(|status| *status != 200);
-        let refused = refused.map(|status| Err(Failure::of(ErrorKind::Http(status))));
-        self.status = status::of_fields(fields).or(refused).or(self.status);
+        self.status = status::of_stream(fields).or(self.status);
     }
 
     /// Adds bytes of the stream. Passes each complete response to `sink`: the tag, and the encoded
@@ -88,10 +83,7 @@ fn read(mut message: &[u8]) -> Result<(u64, Result<&[u8], Failure>), Malformed> 
         match field {
             Field::Number(1, number) => tag = Some(number),
             Field::Bytes(2, result) => outcome = Ok(result),
-            Field::Bytes(3, error) => {
-                let error = v1::Error::decode(error).map_err(|_| Malformed)?;
-                outcome = Err(status::of_error(&error));
-            }
+            Field::Bytes(3, error) => outcome = Err(status::of_encoded_error(error).ok_or(Malformed)?),
             Field::Number(..) | Field::Bytes(..) => {}
         }
         message = rest;
@@ -101,8 +93,10 @@ fn read(mut message: &[u8]) -> Result<(u64, Result<&[u8], Failure>), Malformed> 
 
 #[cfg(test)]
 mod tests {
+    use distribkv_client::wire::v1;
     use distribkv_client::wire::v1::operation_result::Result as Of;
     use distribkv_client::wire::v1::pipeline_response::Outcome;
+    use prost::Message as _;
 
     use super::*;
 

@@ -79,7 +79,7 @@ impl ResponseReader {
     }
 }
 
-/// Decodes an `OperationResult` of a Pipeline.
+/// Decodes an `OperationResult` of a Pipeline or a Batch.
 pub fn of_result(method: Method, result: &[u8]) -> Reply {
     let number = match method {
         Method::Get => 1,

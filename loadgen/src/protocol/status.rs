@@ -153,7 +153,18 @@ pub fn of_fields(fields: &Fields) -> Option<Result<(), Failure>> {
     }
 }
 
-/// The error of an operation of a Pipeline.
+/// Like [`of_fields`], but an HTTP status other than 200 is a failure too.
+pub fn of_stream(fields: &Fields) -> Option<Result<(), Failure>> {
+    let refused = fields.http_status.filter(|status| *status != 200);
+    of_fields(fields).or(refused.map(|status| Err(Failure::of(ErrorKind::Http(status)))))
+}
+
+/// Decodes the error of an operation; `None` if it is malformed.
+pub fn of_encoded_error(error: &[u8]) -> Option<Failure> {
+    v1::Error::decode(error).ok().map(|error| of_error(&error))
+}
+
+/// The error of an operation of a Pipeline or a Batch.
 pub fn of_error(error: &v1::Error) -> Failure {
     let code = u16::try_from(error.code).unwrap_or(u16::MAX);
     Failure { kind: ErrorKind::Status { code, reason: error.reason }, leader: error.leader }

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::args::{Arrivals, Kind, RouteTo, Settings, Workload};
+use crate::args::{Arrivals, Kind, RouteTo, Settings, Target, Workload};
 use crate::output::ReportFile;
 use crate::protocol::control::ServerInfo;
 use crate::report::host::Host;
@@ -42,13 +42,12 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
         file.as_ref().map_or("none".to_owned(), |file| file.path.display().to_string())
     };
     let connections = format!("{} to each node, on {} thread(s)", settings.connections, settings.threads);
-    let keyspace = settings.security.keyspace().map(|name| format!(", keyspace {name}")).unwrap_or_default();
     vec![
         ("host", host.name.clone().unwrap_or_else(unknown)),
         ("kernel", host.kernel.clone().unwrap_or_else(unknown)),
         ("hardware", host.hardware()),
         ("endpoints", settings.endpoints.join(",")),
-        ("target", format!("{}{keyspace}", settings.target)),
+        ("target", target(settings)),
         ("workload", workload(settings)),
         ("pace", pace(settings)),
         ("time", time(settings)),
@@ -65,6 +64,14 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
         ("html", file(&settings.html)),
         ("errors max", format!("{} %", settings.errors_max_percent)),
     ]
+}
+
+fn target(settings: &Settings) -> String {
+    match (settings.target, settings.security.keyspace()) {
+        (Target::Batch, _) => format!("batch, up to {} operations a call", settings.batch_size),
+        (target, Some(name)) => format!("{target}, keyspace {name}"),
+        (target, None) => target.to_string(),
+    }
 }
 
 fn workload(settings: &Settings) -> String {

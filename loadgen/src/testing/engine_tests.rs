@@ -18,7 +18,7 @@ use crate::run::{RunError, reach, runtime, supervise};
 use crate::testing::server::{Fault, TestServer};
 use crate::workload::engine_thread::EngineThread;
 
-async fn run(server: &TestServer, line: &str) -> Measurement {
+pub(super) async fn run(server: &TestServer, line: &str) -> Measurement {
     outcome(&server.address, line).await.expect("the server is reachable")
 }
 
@@ -309,6 +309,7 @@ async fn every_target_runs_its_workloads() {
     let targets = [
         ("kv", with(&["append", "scan", "ycsb-e"])),
         ("pipeline", with(&["append"])),
+        ("batch", with(&["append"])),
         ("etcd", with(&["scan", "ycsb-e"])),
     ];
     for (target, workloads) in targets {
@@ -330,7 +331,7 @@ async fn every_target_runs_its_workloads() {
 
 #[tokio::test]
 async fn compare_and_swaps_learn_the_current_revision() {
-    for target in ["kv", "pipeline", "etcd"] {
+    for target in ["kv", "pipeline", "batch", "etcd"] {
         let line = format!(
             "--target {target} --workload cas --preload --keys 10 --key-distribution sequential \
              --in-flight 1 --warmup 0s --connections 1"
@@ -353,7 +354,7 @@ async fn a_read_modify_write_that_cannot_write_fails_once() {
 
 #[tokio::test]
 async fn read_modify_writes_are_counted_separately() {
-    for target in ["kv", "pipeline", "etcd"] {
+    for target in ["kv", "pipeline", "batch", "etcd"] {
         let server = TestServer::start().await;
         let line = format!("--target {target} --workload ycsb-f --keys 10 --duration 50ms --warmup 0s");
         let total = run(&server, &line).await.total;
@@ -433,6 +434,7 @@ async fn an_audit_passes_on_a_correct_server() {
     let targets = [
         ("kv", [&shared[..], &["append", "ycsb-e", "put --trace"]].concat()),
         ("pipeline", [&shared[..], &["append"]].concat()),
+        ("batch", [&shared[..], &["append", "put --trace"]].concat()),
         ("etcd", shared.to_vec()),
     ];
     let trace = tempfile("put a 30\nget a\nappend a 20\ndelete b\nappend b 40\nget b\nput c 99\n");
@@ -460,7 +462,7 @@ async fn an_audit_fails_on_wrong_answers() {
         (Fault::LoseEvery(100), "--workload mixed:50 --keys 4", "acknowledged write lost"),
         (Fault::DoubleEvery(100), "--workload append --value-size 20 --keys 4", "write executed twice"),
     ];
-    for target in ["kv", "pipeline"] {
+    for target in ["kv", "pipeline", "batch"] {
         for (fault, line, kind) in cases {
             let server = TestServer::faulty(fault).await;
             let audit = audited(&server, &format!("--target {target} {line}")).await;
@@ -488,7 +490,7 @@ async fn an_audit_passes_with_failed_calls_and_retries() {
 }
 
 /// Creates a new temporary file with this content.
-fn tempfile(text: &str) -> std::path::PathBuf {
+pub(super) fn tempfile(text: &str) -> std::path::PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let path = std::env::temp_dir().join(format!("loadgen-{process}-{number}.trace"));

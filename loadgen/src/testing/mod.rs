@@ -4,6 +4,7 @@ mod etcd;
 pub mod server;
 mod watch;
 
+mod batch_tests;
 mod compare_tests;
 mod saturation_tests;
 mod engine_tests;

@@ -19,6 +19,8 @@ use crate::testing::watch::Watchers;
 
 /// Maximum number of concurrent streams per connection, like a node's.
 const STREAMS_MAX: u32 = 1024;
+/// Maximum length of the request and of the response of a Batch, like a node's.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// A server on its own port. It runs until the test ends.
 pub struct TestServer {
@@ -44,6 +46,8 @@ pub struct Inner {
     pub compactions: Vec<(u64, u64)>,
     /// The requests for bounded ranges.
     pub pages: Vec<etcd::Page>,
+    /// The keys of the operations of each Batch.
+    pub batches: Vec<Vec<Bytes>>,
     calls: u64,
     fault: Option<Fault>,
     /// An older state of the keys and its revision, for [`Fault::StaleEvery`].
@@ -159,7 +163,10 @@ async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, stat
         let pages = pages(&message, &state).into_iter().flat_map(framed).collect();
         return answer(Ok(pages), respond);
     }
-    let (reply, stalled_until) = reply(head.uri.path(), message, &state);
+    let (reply, stalled_until) = match head.uri.path() {
+        "/distribkv.v1.KV/Batch" => batch(message, &state),
+        path => reply(path, message, &state),
+    };
     if let Some(stalled_until) = stalled_until {
         tokio::time::sleep_until(stalled_until).await;
     }
@@ -242,10 +249,46 @@ async fn watch(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Ar
 
 /// Executes one operation of a Pipeline.
 fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineResponse {
+    use v1::pipeline_response::Outcome;
+    let outcome = execute(request.operation.expect("an operation"), state);
+    v1::PipelineResponse {
+        tag: request.tag,
+        outcome: Some(outcome.map_or_else(Outcome::Error, Outcome::Result)),
+    }
+}
+
+/// Returns the answer to a Batch, and the time until which it is delayed.
+fn batch(message: Bytes, state: &State) -> (Reply, Option<Instant>) {
+    use v1::batch_outcome::Outcome;
+    use v1::operation::Operation;
+    if message.len() > MESSAGE_BYTES_MAX {
+        return (Err((3, v1::Reason::Limit)), None);
+    }
+    let request = v1::BatchRequest::decode(message).expect("loadgen sends valid requests");
+    let (mut keys, mut outcomes) = (Vec::new(), Vec::new());
+    for operation in request.operations {
+        keys.push(match operation.operation.as_ref().expect("an operation") {
+            Operation::Get(get) => get.key.clone(),
+            Operation::Put(put) => put.key.clone(),
+            Operation::Append(append) => append.key.clone(),
+            Operation::Delete(delete) => delete.key.clone(),
+            Operation::Txn(_) => panic!("loadgen never sends {operation:?}"),
+        });
+        let outcome = execute(operation, state).map_or_else(Outcome::Error, Outcome::Result);
+        outcomes.push(v1::BatchOutcome { outcome: Some(outcome), too_long: false });
+    }
+    let mut inner = state.inner.lock().expect("no test panics while it holds the lock");
+    inner.batches.push(keys);
+    let response = v1::BatchResponse { outcomes }.encode_to_vec();
+    let reply = if response.len() > MESSAGE_BYTES_MAX { Err((8, v1::Reason::Limit)) } else { Ok(response) };
+    (reply, inner.stalled_until)
+}
+
+/// Executes one operation of a Pipeline or a Batch.
+fn execute(operation: v1::Operation, state: &State) -> Result<v1::OperationResult, v1::Error> {
     use v1::operation::Operation;
     use v1::operation_result::Result as Of;
-    use v1::pipeline_response::Outcome;
-    let operation = request.operation.and_then(|operation| operation.operation).expect("an operation");
+    let operation = operation.operation.expect("an operation");
     let (path, message) = match &operation {
         Operation::Get(get) => ("/distribkv.v1.KV/Get", get.encode_to_vec()),
         Operation::Put(put) => ("/distribkv.v1.KV/Put", put.encode_to_vec()),
@@ -253,7 +296,7 @@ fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineRes
         Operation::Delete(delete) => ("/distribkv.v1.KV/Delete", delete.encode_to_vec()),
         Operation::Txn(_) => panic!("loadgen never sends {operation:?}"),
     };
-    let outcome = match reply(path, message.into(), state).0 {
+    match reply(path, message.into(), state).0 {
         Ok(answer) => {
             let answer = &answer[..];
             let of = match operation {
@@ -264,13 +307,12 @@ fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineRes
                     v1::AppendResponse::decode(answer).map(Of::Append)
                 }
             };
-            Outcome::Result(v1::OperationResult { result: Some(of.expect("it was just encoded")) })
+            Ok(v1::OperationResult { result: Some(of.expect("it was just encoded")) })
         }
         Err((code, reason)) => {
-            Outcome::Error(v1::Error { code: i32::from(code), reason: reason as i32, ..Default::default() })
+            Err(v1::Error { code: i32::from(code), reason: reason as i32, ..Default::default() })
         }
-    };
-    v1::PipelineResponse { tag: request.tag, outcome: Some(outcome) }
+    }
 }
 
 pub fn framed(message: Vec<u8>) -> Bytes {

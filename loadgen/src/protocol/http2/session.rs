@@ -7,7 +7,8 @@
 //! - Every stream ends with exactly one `End`, `Reset` or `Lost` event, or without one by
 //!   [`Session::cancel`]. No event follows the end.
 //! - A DATA frame never exceeds the server's flow-control windows and its maximum frame size. The remaining
-//!   data is queued, at most `PENDING_BYTES_MAX` plus one body.
+//!   data is queued, at most `PENDING_BYTES_MAX` plus one body for each stream that was opened
+//!   with [`Session::open_call`] meanwhile.
 //! - Every block of header fields is decoded, even if its stream was cancelled, because it changes the
 //!   dynamic table.
 
@@ -176,13 +177,24 @@ impl Session {
             self.send_window -= len as i64;
             stream
         } else {
-            let stream = self.open(request, StreamKind::Call, Then::More);
+            let stream = self.open_call(request);
             let mut body = Vec::with_capacity(len);
             write(&mut body);
-            self.pending_bytes += body.len();
-            self.pending.push_back(PendingBody { stream, body, sent: 0, then: Then::End });
+            self.send_body(stream, body);
             stream
         }
+    }
+
+    /// Opens the stream of a call whose body follows with [`Session::send_body`]. Requires
+    /// [`Session::has_room`].
+    pub fn open_call(&mut self, request: Request) -> u32 {
+        self.open(request, StreamKind::Call, Then::More)
+    }
+
+    /// Queues the whole body of an open stream. [`Session::fill`] sends it.
+    pub fn send_body(&mut self, stream: u32, body: Vec<u8>) {
+        self.pending_bytes += body.len();
+        self.pending.push_back(PendingBody { stream, body, sent: 0, then: Then::End });
     }
 
     /// Sends a request without credentials. Its events have the token 0. Requires [`Session::has_room`].
@@ -190,8 +202,7 @@ impl Session {
         let send_window = self.stream_window;
         let stream = self.streams.insert(Stream { token: 0, received: 0, send_window, is_sent: false });
         frame::write_headers(stream, 0, &mut self.out, |out| self.headers.write_anonymous(path, out));
-        self.pending_bytes += body.len();
-        self.pending.push_back(PendingBody { stream, body, sent: 0, then: Then::End });
+        self.send_body(stream, body);
     }
 
     /// Opens a stream to which [`Session::write`] can append data, and returns its id. Requires

@@ -1,0 +1,65 @@
+//! Complete runs with `--target batch`. The tests of all targets are in `engine_tests`.
+
+use std::time::Duration;
+
+use distribkv_base::slot::slot_of;
+
+use crate::protocol::status::ErrorKind;
+use crate::testing::engine_tests::{run, tempfile};
+use crate::testing::server::{Fault, TestServer};
+use crate::workload::keys::format_key;
+
+#[tokio::test]
+async fn the_ready_operations_of_a_shard_share_a_call() {
+    for more in ["", "--connections 3", "--route any"] {
+        let server = TestServer::start().await;
+        // All operations are ready in the first turn.
+        let line = format!("--target batch --load --keys 500 --in-flight 500 --batch-size 40 {more}");
+        let total = run(&server, &line).await.total;
+        assert_eq!((total.operations(), total.failures(), server.keys()), (500, 0, 500), "{line}");
+        let mut sizes = [Vec::new(), Vec::new()];
+        for keys in server.inspect(|inner| inner.batches.clone()) {
+            let shards: Vec<_> = keys.iter().map(|key| usize::from(slot_of(key).0 >= 8192)).collect();
+            assert!(shards.iter().all(|shard| *shard == shards[0]), "{line}: {keys:?}");
+            sizes[shards[0]].push(keys.len());
+        }
+        for mut sizes in sizes {
+            sizes.sort_unstable();
+            assert!(sizes[0] <= 40 && sizes[1..].iter().all(|size| *size == 40), "{line}: {sizes:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn requests_and_answers_fit_into_a_message() {
+    let server = TestServer::start().await;
+    let line = "--target batch --load --keys 20 --value-size 1000000 --timeout 60s";
+    let total = run(&server, line).await.total;
+    assert_eq!((total.operations(), total.failures()), (20, 0));
+    // The put tells the run how large the values are.
+    let get = format!("get {}\n", format_key(1).escape_ascii());
+    let trace = tempfile(&format!("put other 1000000\n{}", get.repeat(10)));
+    let line = format!("--target batch --trace {} --trace-once --warmup 0s --timeout 60s", trace.display());
+    let total = run(&server, &line).await.total;
+    std::fs::remove_file(&trace).expect("the file exists");
+    assert_eq!((total.operations(), total.failures(), total.not_found), (11, 0, 0));
+}
+
+#[tokio::test]
+async fn a_refused_operation_fails_alone() {
+    let server = TestServer::faulty(Fault::RefuseEvery(7)).await;
+    let total = run(&server, "--target batch --load --keys 600 --in-flight 200").await.total;
+    assert_eq!((total.operations(), server.keys()), (600, 600));
+    let errors: Vec<_> = total.errors.iter().map(|(kind, count)| (kind.to_string(), *count)).collect();
+    // The 699th operation is the 600th that is not refused.
+    assert_eq!(errors, [("UNAVAILABLE (NO_LEADER)".to_owned(), 99)]);
+}
+
+#[tokio::test]
+async fn the_operations_of_an_unanswered_call_time_out() {
+    let server = TestServer::faulty(Fault::Stall { at: 1, span: Duration::from_secs(3600) }).await;
+    let line = "--target batch --rate 1000 --duration 50ms --warmup 0s --timeout 500ms";
+    let total = run(&server, line).await.total;
+    assert_eq!((total.operations(), total.timeouts()), (0, 50), "{:?}", total.errors);
+    assert!(total.errors.contains_key(&ErrorKind::Timeout), "{:?}", total.errors);
+}
