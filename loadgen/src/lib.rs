@@ -15,7 +15,8 @@
 //! - A call is measured if its start time lies in the measured window; its response may arrive after the
 //!   window. Only throughput counts the calls that end within the window.
 //! - Every call is sent once. Failures are counted by kind, never hidden by a retry. Only `--load`,
-//!   `--preload` and the creates of [`kubernetes`] retry writes.
+//!   `--preload` and the creates of [`kubernetes`] retry writes. The exception is `--target clerk`: the
+//!   Clerk retries in its own sessions, and loadgen sees only the result of a call.
 //! - Everything is bounded: calls, connections, bytes waiting for a socket, the duration of a call.
 //! - With `--audit` it checks a sample of the responses for linearizability (see [`audit`]).
 //!

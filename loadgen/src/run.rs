@@ -15,10 +15,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep_until};
 
-use crate::args::{Output, Settings, Workload};
+use crate::args::{Output, Settings, Target, Workload};
 use crate::audit;
-use crate::engine::links::ConnectionCount;
 use crate::engine::shared::Shared;
+use crate::engine::transport::ConnectionCount;
 use crate::engine::{Engine, schedule_of};
 use crate::interrupt;
 use crate::output;
@@ -87,6 +87,9 @@ impl RunError {
         match self {
             Self::Unreachable(error) => {
                 format!("none of {} could be reached: {error}", settings.endpoints.join(","))
+            }
+            Self::NoConnection if settings.target == Target::Clerk => {
+                "the Clerk could not connect".to_owned()
             }
             Self::NoConnection => {
                 "could not connect to any node of the routing table; behind a proxy, use --route any"
@@ -449,7 +452,9 @@ fn drive(
         let start_ns = started.wait_for(Option::is_some).await.map_or(None, |start| *start);
         let Some(start_ns) = start_ns else { return Ok(()) };
         engine.begin(schedule_of(settings, thread, start_ns));
-        unconstrained(poll_fn(|context| engine.poll_run(context))).await
+        unconstrained(poll_fn(|context| engine.poll_run(context))).await?;
+        engine.close().await;
+        Ok(())
     })
 }
 

@@ -9,7 +9,7 @@ use distribkv_base::input::address::{self, Scheme};
 use distribkv_client::tls::TlsArgs;
 
 use super::settings::{Settings, usage_error};
-use super::{Args, Target};
+use super::{Args, RouteTo, Target};
 
 /// Maximum number of rounds.
 pub const ROUNDS_MAX: usize = 1000;
@@ -61,7 +61,7 @@ impl FromStr for CompareTarget {
 
 fn target_of(text: &str) -> Result<Target, String> {
     Target::from_str(text, false).map_err(|_| {
-        format!("'{text}' before the @ is not a target: use kv, pipeline, batch, health or etcd")
+        format!("'{text}' before the @ is not a target: use kv, pipeline, batch, clerk, health or etcd")
     })
 }
 
@@ -99,11 +99,15 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
     })
 }
 
-/// Removes the options from a side that only the opposite target has. An option that neither target has stays,
-/// and is refused.
+/// Removes from a side the options that only the opposite target has. An option that neither target has
+/// stays, and is refused.
 fn drop_options_of(opposite: Target, side: &mut Args) {
     if opposite == Target::Batch && side.target != Target::Batch {
         side.batch_size = None;
+    }
+    if opposite != Target::Clerk && side.target == Target::Clerk {
+        side.connections = None;
+        side.route = RouteTo::Leader;
     }
 }
 
@@ -153,6 +157,9 @@ mod tests {
             check("--target batch --batch-size 7 --compare kv@b:1").expect("the first side has it");
         assert_eq!(settings.batch_size, 7);
         assert!(check("--batch-size 7 --compare pipeline@b:1").is_err());
+        let settings = check("--connections 3 --route any --compare clerk@b:1").expect("kv has both");
+        assert_eq!((settings.connections, settings.route), (3, RouteTo::Any));
+        assert!(check("--target clerk --connections 3 --compare b:1").is_err());
     }
 
     #[test]

@@ -40,6 +40,7 @@ Examples:
   loadgen --endpoints localhost:10001 --workload mixed:50 --audit
   loadgen --endpoints localhost:10001 --find-max 'p99<5ms'
   loadgen --endpoints localhost:10001 --in-flight 256 --compare etcd@localhost:2379
+  loadgen --endpoints localhost:10001 --target clerk --in-flight 1024 --compare pipeline@localhost:10001
   loadgen --endpoints localhost:10001 --target etcd --rate 1000 --watchers 100
   loadgen --endpoints localhost:10001 --target etcd --workload kubernetes --keys 250000 --duration 90s";
 
@@ -89,7 +90,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME[:PASSWORD]", help_heading = "Connection")]
     pub user: Option<String>,
 
-    /// Which node receives a call; etcd and health checks always use the endpoints
+    /// Which node receives a call; etcd and health checks always use the endpoints; not for --target clerk
     #[arg(long, value_enum, default_value_t = RouteTo::Leader, value_name = "ROUTE")]
     #[arg(help_heading = "Connection")]
     pub route: RouteTo,
@@ -97,7 +98,7 @@ pub struct Args {
     /// Connections to each node [default: one per thread]
     ///
     /// They are divided among the threads. One per thread is what gRPC clients use. One core of a node serves
-    /// a connection, with up to 1024 concurrent calls; more calls wait in loadgen.
+    /// a connection, with up to 1024 concurrent calls; more calls wait in loadgen. Not for --target clerk.
     #[arg(long, value_name = "N", help_heading = "Connection")]
     pub connections: Option<usize>,
 
@@ -253,7 +254,7 @@ pub struct Args {
     /// Timeout of a call
     ///
     /// It is sent to the server as grpc-timeout. Operations of a Pipeline carry no timeout; loadgen stops
-    /// waiting for them.
+    /// waiting for them. With --target clerk it covers all attempts of a call.
     #[arg(long, default_value = "5s", value_parser = parse_span, value_name = "SPAN")]
     #[arg(default_value_if("workload", "kubernetes", "60s"), help_heading = "Rate and duration")]
     pub timeout: Duration,
@@ -282,11 +283,12 @@ pub struct Args {
     ///
     /// For example etcd@localhost:2379. TARGET is a value of --target; by default both targets are of the
     /// same type. All other settings apply to both, except that a health check has no workload; comparing
-    /// with one shows how much the other side's operations cost. Each round runs both sides, each with
-    /// --warmup and --duration, and the order alternates, so that drift affects both sides equally. Both
-    /// clusters stay up all the time, so each also bears the idle load of the other. A ratio is the median of
-    /// the rounds' ratios. To see the measurement noise, compare a cluster with itself. --preload loads each
-    /// side once, before the rounds.
+    /// with one shows how much the other side's operations cost. --batch-size, --connections and --route
+    /// apply to the sides whose target has them. Each round runs both sides, each with --warmup and
+    /// --duration, and the order alternates, so that drift affects both sides equally. Both clusters stay up
+    /// all the time, so each also bears the idle load of the other. A ratio is the median of the rounds'
+    /// ratios. To see the measurement noise, compare a cluster with itself. --preload loads each side once,
+    /// before the rounds.
     #[arg(long, value_name = "[TARGET@]HOST:PORT,...")]
     #[arg(conflicts_with_all = ["load", "audit", "trace_once", "hgrm", "interval_log"])]
     #[arg(help_heading = "Comparison")]

@@ -291,6 +291,12 @@ fn check_target(args: &Args) -> Result<(), clap::Error> {
     if args.target != Target::Batch && args.batch_size.is_some() {
         return Err(usage_error("--batch-size needs --target batch"));
     }
+    if args.target == Target::Clerk && (args.connections.is_some() || args.route == RouteTo::Any) {
+        return Err(usage_error(
+            "--target clerk cannot be combined with --connections or --route any: the Clerk of each thread \
+             chooses its nodes and opens its connections",
+        ));
+    }
     Ok(())
 }
 
@@ -457,6 +463,26 @@ mod tests {
     }
 
     #[test]
+    fn options_that_a_target_lacks_are_refused() {
+        let cases = [
+            ("--batch-size 10", "--batch-size needs --target batch"),
+            ("--target batch --batch-size 0", "outside the range 1 to 1024"),
+            ("--target batch --batch-size 1025", "outside the range 1 to 1024"),
+            ("--target batch --workload scan", "--target batch does not support scans"),
+            ("--target batch --keyspace other", "a keyspace needs --target etcd"),
+            ("--target clerk --batch-size 10", "--batch-size needs --target batch"),
+            ("--target clerk --connections 2", "cannot be combined with --connections"),
+            ("--target clerk --route any", "--route any"),
+            ("--target clerk --keyspace other", "a keyspace needs --target etcd"),
+            ("--target clerk --watchers 1", "need --target etcd"),
+        ];
+        for (line, message) in cases {
+            let refused = check(line).expect_err(line);
+            assert!(refused.exit_code() == 2 && refused.to_string().contains(message), "{line}: {refused}");
+        }
+    }
+
+    #[test]
     fn invalid_options() {
         let lines = [
             "--workload mixed:101",
@@ -468,11 +494,6 @@ mod tests {
             "--target etcd --workload append",
             "--target pipeline --workload scan",
             "--target pipeline --workload ycsb-e",
-            "--target batch --workload scan",
-            "--target batch --batch-size 0",
-            "--target batch --batch-size 1025",
-            "--target batch --keyspace other",
-            "--batch-size 10",
             "--load --rate 5",
             "--load --preload",
             "--in-flight 0",

@@ -21,6 +21,8 @@ pub enum Target {
     Pipeline,
     /// The key-value store, with one Batch call for the ready operations of a shard; no scans.
     Batch,
+    /// The key-value store, through the client library: one Clerk per thread, which retries until --timeout.
+    Clerk,
     /// The standard health check, `grpc.health.v1.Health/Check`, at the given endpoints only.
     Health,
     /// etcd's v3 API (Range, Put, DeleteRange, Txn; no append): etcd, or the etcd keyspace of distribKV.
@@ -31,7 +33,7 @@ impl Target {
     /// Whether the target has a routing table with the leaders of the shards.
     pub fn has_routing(self) -> bool {
         match self {
-            Self::Kv | Self::Pipeline | Self::Batch => true,
+            Self::Kv | Self::Pipeline | Self::Batch | Self::Clerk => true,
             Self::Health | Self::Etcd => false,
         }
     }
@@ -39,7 +41,7 @@ impl Target {
     /// The target's equivalent of a method of distribKV.
     pub fn method(self, method: Method) -> Method {
         match self {
-            Self::Kv | Self::Pipeline | Self::Batch | Self::Health => method,
+            Self::Kv | Self::Pipeline | Self::Batch | Self::Clerk | Self::Health => method,
             Self::Etcd => method.at_etcd(),
         }
     }
@@ -51,6 +53,7 @@ impl fmt::Display for Target {
             Self::Kv => "kv",
             Self::Pipeline => "pipeline",
             Self::Batch => "batch",
+            Self::Clerk => "clerk",
             Self::Health => "health",
             Self::Etcd => "etcd",
         })

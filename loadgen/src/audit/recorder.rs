@@ -64,7 +64,7 @@ impl Recorder {
         Some(Self {
             shared: Arc::clone(shared),
             thread: thread.number,
-            has_results: matches!(settings.target, Target::Pipeline | Target::Batch),
+            has_results: matches!(settings.target, Target::Pipeline | Target::Batch | Target::Clerk),
             hash_max,
             keys: BTreeMap::new(),
             in_flight: (0..calls_max).map(|_| None).collect(),

@@ -10,7 +10,7 @@ use crate::audit::event::{ObservedValue, Outcome, Position, Tail};
 use crate::audit::mark;
 use crate::protocol::method::Method;
 use crate::protocol::protobuf::{Field, read_field};
-use crate::protocol::status::{ErrorKind, Failure};
+use crate::protocol::status::{ClerkError, ErrorKind, Failure};
 
 /// The gRPC codes that mean that a request was not executed, if distribKV's own error details come with them:
 /// INVALID_ARGUMENT, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE.
@@ -22,6 +22,7 @@ pub fn is_not_executed(method: Method, failure: Failure) -> bool {
     match failure.kind {
         ErrorKind::NoConnection | ErrorKind::Dropped => true,
         ErrorKind::Status { code, reason } => reason != 0 && NOT_EXECUTED.contains(&code) && !is_etcd(method),
+        ErrorKind::Clerk(error) => error != ClerkError::CheckOutcome,
         ErrorKind::Http(_)
         | ErrorKind::Reset(_)
         | ErrorKind::ConnectionLost
@@ -316,5 +317,22 @@ mod tests {
         assert!(!is_not_executed(Method::EtcdPut, status(14, 1)));
         assert!(is_not_executed(Method::EtcdPut, Failure::of(ErrorKind::NoConnection)));
         assert!(!is_not_executed(Method::Put, Failure::of(ErrorKind::Timeout)));
+    }
+
+    #[test]
+    fn errors_of_the_clerk_keep_their_guarantee() {
+        use distribkv_client::{Cause, Error, FailedAttempt};
+        let last = FailedAttempt { address: "a:1".into(), cause: Cause::Unreached, detail: String::new() };
+        for error in [
+            Error::TryAgain { last: None },
+            Error::SlowDown { last: None },
+            Error::FreeSpace { last: last.clone() },
+            Error::ChangeRequest { last },
+            Error::CheckOutcome { last: None },
+            Error::Reconnect,
+        ] {
+            let failure = Failure::of(ErrorKind::Clerk(ClerkError::of(&error)));
+            assert_eq!(is_not_executed(Method::Put, failure), error.is_not_executed(), "{error}");
+        }
     }
 }

@@ -57,7 +57,8 @@ enum Phase {
 pub struct Route {
     /// Index of the connection.
     pub link: u32,
-    /// HTTP/2 stream; calls of a Pipeline share one. For a Batch it is the token of its stream.
+    /// HTTP/2 stream; calls of a Pipeline share one. For a Batch it is the token of its stream, and for
+    /// the Clerk the index of the call.
     pub stream: u32,
 }
 
@@ -150,6 +151,11 @@ impl Call {
     /// Whether the complete response is kept.
     pub fn is_kept(&self) -> bool {
         self.kept.is_some()
+    }
+
+    /// The buffer for the complete response, if it is kept.
+    pub fn kept_mut(&mut self) -> Option<&mut Vec<u8>> {
+        self.kept.as_mut()
     }
 
     /// Takes the complete response, if it was kept: a message, with its prefix if the call was unary.

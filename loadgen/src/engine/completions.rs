@@ -67,7 +67,7 @@ impl Completions<'_> {
     }
 
     /// Frees a call right away, so that a duplicate response to it is ignored.
-    fn end(&mut self, index: u32, outcome: Result<Reply, Failure>) {
+    pub fn end(&mut self, index: u32, outcome: Result<Reply, Failure>) {
         self.calls[index as usize].end();
         self.ended.push(Completed { index, outcome, at_ns: self.now_ns });
     }

@@ -18,6 +18,7 @@ use crate::engine::call::{Route, Sending};
 use crate::engine::completions::Completions;
 use crate::engine::connection::{BadAddress, Link, LinkChange, StreamMode};
 use crate::engine::ready::ReadyList;
+use crate::engine::transport::{ConnectionCount, Transport};
 use crate::output;
 use crate::protocol::login::Login;
 use crate::protocol::routing::Routing;
@@ -41,15 +42,6 @@ pub struct Links {
     /// By shard, the Batch that collects operations until the next flush.
     collecting: Vec<Option<Route>>,
     options: LinkOptions,
-}
-
-/// Number of connections.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ConnectionCount {
-    /// Those that are up.
-    pub up: usize,
-    /// All of them.
-    pub total: usize,
 }
 
 /// Options for new connections.
@@ -106,16 +98,6 @@ impl Links {
         links
     }
 
-    /// Replaces the routing table. New nodes get connections, which the next [`Links::poll_due`] dials.
-    pub fn set_routing(&mut self, routing: Routing) {
-        self.routed = routing.nodes.iter().map(|node| self.node_index(&node.address)).collect();
-        let firsts = self.routed.iter().flatten().map(|node| self.nodes[*node].first);
-        self.current = firsts.flat_map(|first| first..first + self.options.per_node).collect();
-        self.current.sort_unstable();
-        self.current.dedup();
-        self.routing = routing;
-    }
-
     /// The index of the node with this address, which is added if it is new. Returns `None` if the address is
     /// invalid.
     fn node_index(&mut self, address: &str) -> Option<usize> {
@@ -146,78 +128,6 @@ impl Links {
         Some(self.nodes.len() - 1)
     }
 
-    /// Updates the leader of a shard from a hint in a response.
-    pub fn hint(&mut self, shard: usize, leader: u32) {
-        self.routing.hint(shard, leader);
-    }
-
-    /// The index of a key's shard.
-    pub fn shard_of(&self, key: &[u8]) -> usize {
-        self.routing.shard_of(key)
-    }
-
-    /// Polls one connection.
-    pub fn poll(&mut self, index: u32, completions: &mut Completions<'_>) -> LinkChange {
-        self.dirty.push(index);
-        self.links[index as usize].poll(completions)
-    }
-
-    /// Dials the connections whose backoff is over.
-    pub fn poll_due(&mut self, completions: &mut Completions<'_>) {
-        for index in &self.current {
-            let link = &mut self.links[*index];
-            if link.dial_ns().is_some_and(|dial_ns| dial_ns <= completions.now_ns) {
-                link.poll(completions);
-            }
-        }
-    }
-
-    /// Writes the queued calls, with one write per connection.
-    pub fn flush(&mut self) {
-        self.collecting.clear();
-        self.dirty.sort_unstable();
-        self.dirty.dedup();
-        for index in self.dirty.drain(..) {
-            self.links[index as usize].flush();
-        }
-        for node in self.nodes.iter_mut().filter(|node| node.taken > 0) {
-            node.next_connection(self.options.per_node);
-        }
-    }
-
-    /// Whether every connection has been up, or has failed, at least once.
-    pub fn are_settled(&self) -> bool {
-        self.current.iter().all(|index| self.links[*index].is_settled())
-    }
-
-    /// The number of connections that are up, and of all.
-    pub fn up(&self) -> ConnectionCount {
-        let up = self.current.iter().filter(|index| self.links[**index].is_up()).count();
-        ConnectionCount { up, total: self.current.len() }
-    }
-
-    /// Number of connections that were lost before `since_ns` and are still down, or were so in an earlier
-    /// call.
-    pub fn count_lost(&mut self, since_ns: u64) -> usize {
-        self.current.iter().map(|index| usize::from(self.links[*index].was_lost(since_ns))).sum()
-    }
-
-    /// Queues an operation for the node that serves its shard, until the next [`Links::flush`]. Returns
-    /// `None` if no connection can take it now.
-    pub fn send(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
-        let StreamMode::Batch(_) = self.options.stream_mode else { return self.start(shard, sending) };
-        if self.collecting.len() <= shard {
-            self.collecting.resize(shard + 1, None);
-        }
-        if let Some(route) = self.collecting[shard]
-            && self.links[route.link as usize].join_batch(route.stream, sending)
-        {
-            return Some(route);
-        }
-        self.collecting[shard] = self.start(shard, sending);
-        self.collecting[shard]
-    }
-
     /// Chooses a connection, and passes the operation to it.
     fn start(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
         let node = self.node_for(shard)?;
@@ -235,12 +145,6 @@ impl Links {
             entry.next_connection(self.options.per_node);
         }
         None
-    }
-
-    /// Cancels a call.
-    pub fn cancel(&mut self, route: Route) {
-        self.links[route.link as usize].cancel(route.stream);
-        self.mark_dirty(route.link);
     }
 
     /// Notes that a connection has something to write.
@@ -271,5 +175,85 @@ impl Links {
     fn is_up(&self, node: usize) -> bool {
         let first = self.nodes[node].first;
         self.links[first..first + self.options.per_node].iter().any(Link::is_up)
+    }
+}
+
+impl Transport for Links {
+    fn is_settled(&self) -> bool {
+        self.current.iter().all(|index| self.links[*index].is_settled())
+    }
+
+    fn up(&self) -> ConnectionCount {
+        let up = self.current.iter().filter(|index| self.links[**index].is_up()).count();
+        ConnectionCount { up, total: self.current.len() }
+    }
+
+    fn send(&mut self, shard: usize, sending: &Sending<'_>) -> Option<Route> {
+        let StreamMode::Batch(_) = self.options.stream_mode else { return self.start(shard, sending) };
+        if self.collecting.len() <= shard {
+            self.collecting.resize(shard + 1, None);
+        }
+        if let Some(route) = self.collecting[shard]
+            && self.links[route.link as usize].join_batch(route.stream, sending)
+        {
+            return Some(route);
+        }
+        self.collecting[shard] = self.start(shard, sending);
+        self.collecting[shard]
+    }
+
+    fn cancel(&mut self, route: Route) {
+        self.links[route.link as usize].cancel(route.stream);
+        self.mark_dirty(route.link);
+    }
+
+    fn poll(&mut self, index: u32, completions: &mut Completions<'_>) {
+        self.dirty.push(index);
+        match self.links[index as usize].poll(completions) {
+            LinkChange::Same | LinkChange::CameUp => {}
+            LinkChange::WentDown => completions.shared.refresh.notify_one(),
+        }
+    }
+
+    fn flush(&mut self) {
+        self.collecting.clear();
+        self.dirty.sort_unstable();
+        self.dirty.dedup();
+        for index in self.dirty.drain(..) {
+            self.links[index as usize].flush();
+        }
+        for node in self.nodes.iter_mut().filter(|node| node.taken > 0) {
+            node.next_connection(self.options.per_node);
+        }
+    }
+
+    fn poll_due(&mut self, completions: &mut Completions<'_>) {
+        for index in &self.current {
+            let link = &mut self.links[*index];
+            if link.dial_ns().is_some_and(|dial_ns| dial_ns <= completions.now_ns) {
+                link.poll(completions);
+            }
+        }
+    }
+
+    fn count_lost(&mut self, since_ns: u64) -> usize {
+        self.current.iter().map(|index| usize::from(self.links[*index].was_lost(since_ns))).sum()
+    }
+
+    fn shard_of(&self, key: &[u8]) -> usize {
+        self.routing.shard_of(key)
+    }
+
+    fn hint(&mut self, shard: usize, leader: u32) {
+        self.routing.hint(shard, leader);
+    }
+
+    fn set_routing(&mut self, routing: Routing) {
+        self.routed = routing.nodes.iter().map(|node| self.node_index(&node.address)).collect();
+        let firsts = self.routed.iter().flatten().map(|node| self.nodes[*node].first);
+        self.current = firsts.flat_map(|first| first..first + self.options.per_node).collect();
+        self.current.sort_unstable();
+        self.current.dedup();
+        self.routing = routing;
     }
 }

@@ -6,7 +6,8 @@
 //! Turns repeat until no connection is ready. Then the engine sleeps until a socket or the alarm wakes it.
 //! All calls that one turn starts on a connection leave in one write.
 //!
-//! Calls are kept in a table with `--in-flight` entries (see [`Call`]) and identified by their index.
+//! Calls are kept in a table with `--in-flight` entries (see [`Call`]) and identified by their index. A
+//! [`Transport`] carries them; with `--target clerk` the future of each call takes the place of a connection.
 //!
 //! Invariants:
 //! - An entry is free, backing off after a failure, or in use. An entry whose call waits for a connection is
@@ -20,12 +21,14 @@
 
 pub mod batches;
 pub mod call;
+pub mod clerk;
 pub mod completions;
 pub mod connection;
 pub mod links;
 pub mod ready;
 pub mod shared;
 pub mod timer;
+pub mod transport;
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,12 +41,14 @@ use bytes::Bytes;
 use crate::args::{Arrivals, Settings, Target, Workload};
 use crate::audit::Recorder;
 use crate::engine::call::{Call, Sending};
+use crate::engine::clerk::ClerkCalls;
 use crate::engine::completions::{Completed, Completions};
-use crate::engine::connection::{LinkChange, StreamMode};
-use crate::engine::links::{ConnectionCount, LinkOptions, Links};
+use crate::engine::connection::StreamMode;
+use crate::engine::links::{LinkOptions, Links};
 use crate::engine::ready::ReadyList;
 use crate::engine::shared::{CHECK_EVERY_NS, Shared};
 use crate::engine::timer::Alarm;
+use crate::engine::transport::{ConnectionCount, Transport};
 use crate::protocol::batch::BatchLimits;
 use crate::protocol::message::Message;
 use crate::protocol::response::Reply;
@@ -82,7 +87,7 @@ pub struct Engine {
     record: SharedRecord,
     ready: Arc<ReadyList>,
     alarm: Alarm,
-    links: Links,
+    transport: Box<dyn Transport>,
     routing_version: u64,
     calls: Vec<Call>,
     free: Vec<u32>,
@@ -136,6 +141,37 @@ fn share(whole: usize, thread: EngineThread) -> usize {
     whole / threads + usize::from(number < whole % threads)
 }
 
+/// Creates the transport of a thread for the target.
+fn transport_of(
+    settings: &Settings,
+    thread: EngineThread,
+    routing: Routing,
+    ready: &Arc<ReadyList>,
+) -> io::Result<Box<dyn Transport>> {
+    let stream_mode = match settings.target {
+        Target::Clerk => {
+            let calls_max = share(settings.in_flight, thread) as u32;
+            return Ok(Box::new(ClerkCalls::new(settings, calls_max, ready)?));
+        }
+        Target::Kv | Target::Health | Target::Etcd => StreamMode::Unary,
+        Target::Pipeline => StreamMode::Pipeline,
+        Target::Batch => StreamMode::Batch(BatchLimits {
+            operations_max: settings.batch_size,
+            value_bytes_max: size_max(settings) as usize,
+        }),
+    };
+    let options = LinkOptions {
+        security: settings.security.clone(),
+        login: settings.login.clone(),
+        per_node: share(settings.connections, thread),
+        stream_mode,
+        route: settings.route,
+        timeout: settings.timeout,
+        ready: Arc::clone(ready),
+    };
+    Ok(Box::new(Links::new(routing, options)))
+}
+
 impl Engine {
     /// Creates the engine of thread `(number, threads)`. Must be called inside the runtime that polls it.
     pub fn new(
@@ -146,26 +182,8 @@ impl Engine {
     ) -> io::Result<Self> {
         let ready = Arc::new(ReadyList::default());
         let per_node = share(settings.connections, thread);
-        let stream_mode = match settings.target {
-            Target::Kv | Target::Health | Target::Etcd => StreamMode::Unary,
-            Target::Pipeline => StreamMode::Pipeline,
-            Target::Batch => StreamMode::Batch(BatchLimits {
-                operations_max: settings.batch_size,
-                value_bytes_max: size_max(settings) as usize,
-            }),
-        };
         // The operations of a Pipeline carry no deadline that the server could enforce.
         let grace_ns = if settings.target == Target::Pipeline { 0 } else { GRACE_NS };
-        let (security, timeout, woken) = (settings.security.clone(), settings.timeout, Arc::clone(&ready));
-        let options = LinkOptions {
-            security,
-            login: settings.login.clone(),
-            per_node,
-            stream_mode,
-            route: settings.route,
-            timeout,
-            ready: woken,
-        };
         let (routing, routing_version) = match shared.routing_after(0) {
             Some((routing, version)) => (Routing::clone(&routing), version),
             None => (Routing::any_of(&settings.endpoints), 0),
@@ -175,7 +193,7 @@ impl Engine {
         let random = Random::of(settings.seed, thread.number);
         Ok(Self {
             alarm: Alarm::new()?,
-            links: Links::new(routing, options),
+            transport: transport_of(settings, thread, routing, &ready)?,
             routing_version,
             calls: (0..in_flight).map(Call::new).collect(),
             free: (0..in_flight).rev().collect(),
@@ -206,7 +224,7 @@ impl Engine {
 
     /// Number of connections that are up, and of all connections.
     pub fn links_up(&self) -> ConnectionCount {
-        self.links.up()
+        self.transport.up()
     }
 
     /// Connects. Ready when every connection is up or has failed once.
@@ -215,8 +233,8 @@ impl Engine {
             let now_ns = self.shared.now_ns();
             self.dial_due(now_ns);
             self.poll_links(now_ns);
-            self.links.flush();
-            if self.links.are_settled() || now_ns > CONNECT_NS_MAX {
+            self.transport.flush();
+            if self.transport.is_settled() || now_ns > CONNECT_NS_MAX {
                 return Poll::Ready(Ok(()));
             }
             if self.ready.sleep(context) {
@@ -239,7 +257,7 @@ impl Engine {
             if self.is_over(now_ns) {
                 self.sweep(now_ns);
                 self.end_meter(now_ns);
-                record::lock(&self.record).total.lost = self.links.count_lost(now_ns) as u64;
+                record::lock(&self.record).total.lost = self.transport.count_lost(now_ns) as u64;
                 if let Some(recorder) = &mut self.recorder {
                     recorder.finish();
                 }
@@ -251,6 +269,14 @@ impl Engine {
         }
         context.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Releases what the transport holds in the cluster, after [`Engine::poll_run`].
+    pub async fn close(&mut self) {
+        let is_interrupted = self.shared.stopped_ns().is_some();
+        let limit_ns = if is_interrupted { INTERRUPTED_NS_MAX } else { self.call_time_max_ns };
+        // Sessions that stay open expire.
+        let _ = tokio::time::timeout(Duration::from_nanos(limit_ns), self.transport.close()).await;
     }
 
     /// Sets the alarm and returns `Pending`.
@@ -273,7 +299,7 @@ impl Engine {
             self.free.extend(self.backing_off.pop_front().map(|(_, index)| index));
         }
         self.start_due();
-        self.links.flush();
+        self.transport.flush();
         now_ns
     }
 
@@ -301,10 +327,7 @@ impl Engine {
         while let Some(index) = self.ready_links.pop() {
             let (calls, ended) = (&mut self.calls[..], &mut self.ended);
             let mut completions = Completions { calls, ended, shared: &self.shared, now_ns };
-            match self.links.poll(index, &mut completions) {
-                LinkChange::Same | LinkChange::CameUp => {}
-                LinkChange::WentDown => self.shared.refresh.notify_one(),
-            }
+            self.transport.poll(index, &mut completions);
         }
         self.finish_ended();
     }
@@ -312,7 +335,7 @@ impl Engine {
     /// Dials the connections whose backoff is over.
     fn dial_due(&mut self, now_ns: u64) {
         let (calls, ended) = (&mut self.calls[..], &mut self.ended);
-        self.links.poll_due(&mut Completions { calls, ended, shared: &self.shared, now_ns });
+        self.transport.poll_due(&mut Completions { calls, ended, shared: &self.shared, now_ns });
     }
 
     /// Records the calls that the connections have completed.
@@ -392,7 +415,7 @@ impl Engine {
     fn handle_failure(&mut self, index: u32, failure: Failure, now_ns: u64, record: &mut Record) {
         let call = &self.calls[index as usize];
         if failure.leader != 0 {
-            self.links.hint(call.shard, failure.leader);
+            self.transport.hint(call.shard, failure.leader);
         }
         if failure.needs_routing_refresh() {
             self.shared.refresh.notify_one();
@@ -424,7 +447,7 @@ impl Engine {
             let Some(index) = self.free.pop() else { return };
             self.schedule.advance();
             self.coalescer.started(now_ns);
-            let shard = self.links.shard_of(self.source.key(&op, &mut [0; KEY_BYTES]));
+            let shard = self.transport.shard_of(self.source.key(&op, &mut [0; KEY_BYTES]));
             let deadline_ns = now_ns + self.call_time_max_ns;
             self.calls[index as usize].begin(op, shard, start_ns, deadline_ns);
             self.calls[index as usize].had_no_place = start_ns <= self.last_full_ns;
@@ -500,7 +523,7 @@ impl Engine {
         }
         let key = self.source.key(&op, &mut key_buffer);
         let message = Message { method: op.method, key, value, number: op.number };
-        match self.links.send(call.shard, &Sending { message, tag: call.tag(), index }) {
+        match self.transport.send(call.shard, &Sending { message, tag: call.tag(), index }) {
             Some(route) => {
                 call.sent(route, now_ns);
                 true
@@ -520,7 +543,7 @@ impl Engine {
             self.end_meter(now_ns);
         }
         if let Some((routing, version)) = self.shared.routing_after(self.routing_version) {
-            self.links.set_routing(Routing::clone(&routing));
+            self.transport.set_routing(Routing::clone(&routing));
             self.routing_version = version;
         }
         let mut give_up = None;
@@ -538,7 +561,7 @@ impl Engine {
         let dropped = self.schedule.drop_due_before(expired_ns, || source.skip());
         record.total.fail(ErrorKind::Dropped, dropped, now_ns - expired_ns);
         record.interval.fail(ErrorKind::Dropped, dropped);
-        record.total.lost = self.links.count_lost(now_ns.saturating_sub(LOST_NS_MAX)) as u64;
+        record.total.lost = self.transport.count_lost(now_ns.saturating_sub(LOST_NS_MAX)) as u64;
         let late = std::mem::take(&mut self.late);
         record.interval.late += late.all;
         record.total.late += late.measured;
@@ -562,7 +585,7 @@ impl Engine {
             let overdue = match call.route() {
                 None => ErrorKind::NoConnection,
                 Some(route) => {
-                    self.links.cancel(route);
+                    self.transport.cancel(route);
                     ErrorKind::Timeout
                 }
             };

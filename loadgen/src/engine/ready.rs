@@ -1,4 +1,5 @@
-//! The list of connections that are ready to be polled. Their wakers add them.
+//! The list of connections that are ready to be polled. Their wakers add them. With `--target clerk` it
+//! lists calls instead.
 //!
 //! Each connection has one reusable waker, so waking needs neither an allocation nor a task. The lock is
 //! uncontended, since an engine's wakers are woken on its own thread; a waker only has to be `Send`.

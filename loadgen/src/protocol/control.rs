@@ -178,7 +178,7 @@ impl Control {
             let response = limited(async {
                 let mut session = dial(address, &self.security, &self.login).await?;
                 match target {
-                    Target::Kv | Target::Pipeline | Target::Batch | Target::Health => {
+                    Target::Kv | Target::Pipeline | Target::Batch | Target::Clerk | Target::Health => {
                         Ok(distribkv_info(&query(&mut session, STATUS).await?))
                     }
                     // Through the etcd API, distribKV reports a version of etcd.

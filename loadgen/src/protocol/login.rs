@@ -45,6 +45,11 @@ impl Login {
         })
     }
 
+    /// The user and its password, for a client that logs in by itself.
+    pub fn credentials(&self) -> Option<Credentials> {
+        self.credentials.clone()
+    }
+
     /// Follows the token.
     pub fn tokens(&self) -> Tokens {
         self.token.subscribe()

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
+use distribkv_client::Error;
 use distribkv_client::wire::v1;
 use http::HeaderMap;
 use prost::Message as _;
@@ -70,6 +71,32 @@ pub enum ErrorKind {
     Dropped,
     /// A key of a load could not be written within its time limit.
     Unwritten,
+    /// The Clerk gave up, after its retries.
+    Clerk(ClerkError),
+}
+
+/// The variants of the Clerk's [`Error`], without their causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClerkError {
+    TryAgain,
+    SlowDown,
+    FreeSpace,
+    ChangeRequest,
+    CheckOutcome,
+    Reconnect,
+}
+
+impl ClerkError {
+    pub fn of(error: &Error) -> Self {
+        match error {
+            Error::TryAgain { .. } => Self::TryAgain,
+            Error::SlowDown { .. } => Self::SlowDown,
+            Error::FreeSpace { .. } => Self::FreeSpace,
+            Error::ChangeRequest { .. } => Self::ChangeRequest,
+            Error::CheckOutcome { .. } => Self::CheckOutcome,
+            Error::Reconnect => Self::Reconnect,
+        }
+    }
 }
 
 impl ErrorKind {
@@ -82,6 +109,8 @@ impl ErrorKind {
                 false
             }
             Self::Unanswered | Self::Unwritten => false,
+            // The Clerk returns these two when its retries have used up the time.
+            Self::Clerk(error) => matches!(error, ClerkError::TryAgain | ClerkError::CheckOutcome),
         }
     }
 }
@@ -110,6 +139,7 @@ impl fmt::Display for ErrorKind {
             Self::Unanswered => f.write_str("unanswered when interrupted"),
             Self::Dropped => f.write_str("dropped (never sent)"),
             Self::Unwritten => f.write_str("key left unwritten"),
+            Self::Clerk(error) => write!(f, "{error:?} of the Clerk"),
         }
     }
 }
@@ -140,7 +170,7 @@ impl Failure {
             | ErrorKind::NoConnection
             | ErrorKind::Timeout => true,
             ErrorKind::Http(_) | ErrorKind::Malformed | ErrorKind::NotServing => false,
-            ErrorKind::Unanswered | ErrorKind::Dropped | ErrorKind::Unwritten => false,
+            ErrorKind::Unanswered | ErrorKind::Dropped | ErrorKind::Unwritten | ErrorKind::Clerk(_) => false,
         }
     }
 }

@@ -41,7 +41,10 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
     let file = |file: &Option<ReportFile>| {
         file.as_ref().map_or("none".to_owned(), |file| file.path.display().to_string())
     };
-    let connections = format!("{} to each node, on {} thread(s)", settings.connections, settings.threads);
+    let connections = match settings.target {
+        Target::Clerk => format!("those of one Clerk on each of {} thread(s)", settings.threads),
+        _ => format!("{} to each node, on {} thread(s)", settings.connections, settings.threads),
+    };
     vec![
         ("host", host.name.clone().unwrap_or_else(unknown)),
         ("kernel", host.kernel.clone().unwrap_or_else(unknown)),

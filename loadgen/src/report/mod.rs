@@ -114,7 +114,7 @@ impl Report<'_> {
         let (settings, total) = (self.settings, &self.measurement.total);
         let mut text = String::new();
         match settings.target {
-            Target::Kv | Target::Pipeline | Target::Batch | Target::Etcd => {
+            Target::Kv | Target::Pipeline | Target::Batch | Target::Clerk | Target::Etcd => {
                 row(&mut text, "not found", &total.not_found.to_string());
             }
             Target::Health => {}

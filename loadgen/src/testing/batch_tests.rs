@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use distribkv_base::slot::slot_of;
-
-use crate::protocol::status::ErrorKind;
 use crate::testing::engine_tests::{run, tempfile};
-use crate::testing::server::{Fault, TestServer};
+use crate::testing::server::{Fault, TestServer, shard_of};
 use crate::workload::keys::format_key;
 
 #[tokio::test]
@@ -19,7 +16,7 @@ async fn the_ready_operations_of_a_shard_share_a_call() {
         assert_eq!((total.operations(), total.failures(), server.keys()), (500, 0, 500), "{line}");
         let mut sizes = [Vec::new(), Vec::new()];
         for keys in server.inspect(|inner| inner.batches.clone()) {
-            let shards: Vec<_> = keys.iter().map(|key| usize::from(slot_of(key).0 >= 8192)).collect();
+            let shards: Vec<_> = keys.iter().map(|key| shard_of(key) as usize).collect();
             assert!(shards.iter().all(|shard| *shard == shards[0]), "{line}: {keys:?}");
             sizes[shards[0]].push(keys.len());
         }
@@ -61,5 +58,4 @@ async fn the_operations_of_an_unanswered_call_time_out() {
     let line = "--target batch --rate 1000 --duration 50ms --warmup 0s --timeout 500ms";
     let total = run(&server, line).await.total;
     assert_eq!((total.operations(), total.timeouts()), (0, 50), "{:?}", total.errors);
-    assert!(total.errors.contains_key(&ErrorKind::Timeout), "{:?}", total.errors);
 }

@@ -96,6 +96,23 @@ async fn the_sides_alternate_and_so_does_the_first_one() {
 }
 
 #[tokio::test]
+async fn the_clerk_is_compared_with_batches() {
+    let server = TestServer::start().await;
+    let line = "--target clerk --batch-size 7 --keys 50 --preload --rate 100 --duration 100ms --warmup 0s \
+                --rounds 1 --output json";
+    let settings = sides(&server.address, &format!("batch@{}", server.address), line);
+    let compare_settings = settings.compare_settings.clone();
+    let (comparison, ended, _) = run(settings, None).await;
+    assert!(matches!(ended, Ended::Completed), "{ended:?}");
+    let json = json::of(&comparison, &compare_settings);
+    for (side, label, batch_size) in [("a", "clerk", None), ("b", "batch", Some(7))] {
+        let side = &json["compare"][side];
+        assert_eq!((&side["label"], side["settings"]["batch_size"].as_u64()), (&label.into(), batch_size));
+        assert_eq!((&side["runs"][0]["operations"], &side["runs"][0]["errors"]), (&10.into(), &0.into()));
+    }
+}
+
+#[tokio::test]
 async fn a_store_is_compared_with_health_checks() {
     let server = TestServer::start().await;
     let line = format!("{SHORT} --workload get --preload --rounds 1");

@@ -310,6 +310,7 @@ async fn every_target_runs_its_workloads() {
         ("kv", with(&["append", "scan", "ycsb-e"])),
         ("pipeline", with(&["append"])),
         ("batch", with(&["append"])),
+        ("clerk", with(&["append", "scan", "ycsb-e"])),
         ("etcd", with(&["scan", "ycsb-e"])),
     ];
     for (target, workloads) in targets {
@@ -331,10 +332,10 @@ async fn every_target_runs_its_workloads() {
 
 #[tokio::test]
 async fn compare_and_swaps_learn_the_current_revision() {
-    for target in ["kv", "pipeline", "batch", "etcd"] {
+    for target in ["kv", "pipeline", "batch", "clerk", "etcd"] {
         let line = format!(
             "--target {target} --workload cas --preload --keys 10 --key-distribution sequential \
-             --in-flight 1 --warmup 0s --connections 1"
+             --in-flight 1 --warmup 0s"
         );
         let total = run_enough(&line).await.1.total;
         // With one call at a time, the first compare-and-swap of each key fails and returns the revision; all
@@ -354,7 +355,7 @@ async fn a_read_modify_write_that_cannot_write_fails_once() {
 
 #[tokio::test]
 async fn read_modify_writes_are_counted_separately() {
-    for target in ["kv", "pipeline", "batch", "etcd"] {
+    for target in ["kv", "pipeline", "batch", "clerk", "etcd"] {
         let server = TestServer::start().await;
         let line = format!("--target {target} --workload ycsb-f --keys 10 --duration 50ms --warmup 0s");
         let total = run(&server, &line).await.total;
@@ -422,10 +423,17 @@ async fn the_schedule_ends_with_the_trace() {
     std::fs::remove_file(&trace).expect("the file exists");
 }
 
+/// Audits runs, with twice the duration each time, until one has a violation or enough operations for every
+/// fault to show.
 async fn audited(server: &TestServer, line: &str) -> serde_json::Value {
-    let line =
-        format!("{line} --audit --in-flight 8 --duration 200ms --warmup 0s --threads 2 --connections 2");
-    run(server, &line).await.total.audit.expect("--audit was given").json()
+    for duration in (0..8).map(|doublings| 200 << doublings) {
+        let line = format!("{line} --audit --in-flight 8 --duration {duration}ms --warmup 0s --threads 2");
+        let audit = run(server, &line).await.total.audit.expect("--audit was given").json();
+        if audit["violations_total"] != 0 || audit["operations"].as_u64() > Some(250) {
+            return audit;
+        }
+    }
+    panic!("{line}: too few operations");
 }
 
 #[tokio::test]
@@ -435,6 +443,7 @@ async fn an_audit_passes_on_a_correct_server() {
         ("kv", [&shared[..], &["append", "ycsb-e", "put --trace"]].concat()),
         ("pipeline", [&shared[..], &["append"]].concat()),
         ("batch", [&shared[..], &["append", "put --trace"]].concat()),
+        ("clerk", [&shared[..], &["append", "put --trace"]].concat()),
         ("etcd", shared.to_vec()),
     ];
     let trace = tempfile("put a 30\nget a\nappend a 20\ndelete b\nappend b 40\nget b\nput c 99\n");
@@ -462,7 +471,7 @@ async fn an_audit_fails_on_wrong_answers() {
         (Fault::LoseEvery(100), "--workload mixed:50 --keys 4", "acknowledged write lost"),
         (Fault::DoubleEvery(100), "--workload append --value-size 20 --keys 4", "write executed twice"),
     ];
-    for target in ["kv", "pipeline", "batch"] {
+    for target in ["kv", "pipeline", "batch", "clerk"] {
         for (fault, line, kind) in cases {
             let server = TestServer::faulty(fault).await;
             let audit = audited(&server, &format!("--target {target} {line}")).await;

@@ -5,6 +5,7 @@ pub mod server;
 mod watch;
 
 mod batch_tests;
+mod clerk_tests;
 mod compare_tests;
 mod saturation_tests;
 mod engine_tests;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use distribkv_base::slot::slot_of;
 use distribkv_client::wire::{health, v1};
 use h2::RecvStream;
 use h2::server::SendResponse;
@@ -48,6 +49,10 @@ pub struct Inner {
     pub pages: Vec<etcd::Page>,
     /// The keys of the operations of each Batch.
     pub batches: Vec<Vec<Bytes>>,
+    sessions_opened: u64,
+    pub sessions_closed: u64,
+    /// The answers to the writes with a `RequestId`, by session and sequence.
+    answers: BTreeMap<(u64, u64), Reply>,
     calls: u64,
     fault: Option<Fault>,
     /// An older state of the keys and its revision, for [`Fault::StaleEvery`].
@@ -78,6 +83,8 @@ pub enum Fault {
     LoseEvery(u64),
     /// Executes an append twice at every n-th call.
     DoubleEvery(u64),
+    /// Executes every n-th call, but reports its outcome as unknown.
+    UnknownEvery(u64),
     /// Delays the answers to call number `at` (counted from 1) and to all calls in the `span` after it, until
     /// the end of the span.
     Stall {
@@ -335,10 +342,17 @@ fn reply(path: &str, message: Bytes, state: &State) -> (Reply, Option<Instant>) 
         return (Ok(status.encode_to_vec()), None);
     }
     let mut inner = state.inner.lock().expect("no test panics while it holds the lock");
+    if let Some(method) = path.strip_prefix("/distribkv.v1.Session/") {
+        return (Ok(session(method, message, &mut inner)), None);
+    }
     inner.calls += 1;
     match inner.fault {
         Some(Fault::RefuseEvery(every)) if inner.calls.is_multiple_of(every) => {
             return (Err((14, v1::Reason::NoLeader)), None);
+        }
+        Some(Fault::UnknownEvery(every)) if inner.calls.is_multiple_of(every) => {
+            drop(store_once(path, message, &mut inner));
+            return (Err((2, v1::Reason::OutcomeUnknown)), None);
         }
         Some(Fault::Stall { at, span }) if inner.calls == at => {
             inner.stalled_until = Some(Instant::now() + span)
@@ -348,7 +362,47 @@ fn reply(path: &str, message: Bytes, state: &State) -> (Reply, Option<Instant>) 
         }
         Some(_) | None => {}
     }
-    (store(path, message, &mut inner), inner.stalled_until)
+    (store_once(path, message, &mut inner), inner.stalled_until)
+}
+
+/// Answers a call of the service `Session`. Sessions never expire.
+fn session(method: &str, message: Bytes, inner: &mut Inner) -> Vec<u8> {
+    let ttl_ms = 60_000;
+    match method {
+        "Open" => {
+            let key = v1::OpenSessionRequest::decode(message).expect("the Clerk sends valid requests").key;
+            inner.sessions_opened += 1;
+            v1::OpenSessionResponse { session: inner.sessions_opened, ttl_ms, shard: shard_of(&key) }
+                .encode_to_vec()
+        }
+        "KeepAlive" => v1::KeepAliveResponse { ttl_ms }.encode_to_vec(),
+        "Close" => {
+            inner.sessions_closed += 1;
+            Vec::new()
+        }
+        _ => panic!("the service Session has no method {method}"),
+    }
+}
+
+/// Executes a call, unless it repeats a write with a `RequestId`.
+fn store_once(path: &str, message: Bytes, inner: &mut Inner) -> Reply {
+    let id = match path {
+        "/distribkv.v1.KV/Put" => v1::PutRequest::decode(&message[..]).ok().and_then(|put| put.id),
+        "/distribkv.v1.KV/Append" => {
+            v1::AppendRequest::decode(&message[..]).ok().and_then(|append| append.id)
+        }
+        "/distribkv.v1.KV/Delete" => {
+            v1::DeleteRequest::decode(&message[..]).ok().and_then(|delete| delete.id)
+        }
+        _ => None,
+    };
+    let Some(id) = id.map(|id| (id.session, id.sequence)) else { return store(path, message, inner) };
+    if let Some(reply) = inner.answers.get(&id) {
+        return reply.clone();
+    }
+    let reply = store(path, message, inner);
+    inner.answers.insert(id, reply.clone());
+    reply
 }
 
 fn store(path: &str, message: Bytes, inner: &mut Inner) -> Reply {
@@ -431,7 +485,10 @@ impl Inner {
     fn is_due(&self, is_kind: impl Fn(&Fault) -> bool) -> bool {
         match self.fault.filter(is_kind) {
             Some(Fault::LoseEvery(every) | Fault::DoubleEvery(every)) => self.calls.is_multiple_of(every),
-            Some(Fault::RefuseEvery(_) | Fault::StaleEvery(_) | Fault::Stall { .. }) | None => false,
+            Some(
+                Fault::RefuseEvery(_) | Fault::StaleEvery(_) | Fault::UnknownEvery(_) | Fault::Stall { .. },
+            )
+            | None => false,
         }
     }
 
@@ -464,6 +521,11 @@ fn pages(message: &Bytes, state: &State) -> Vec<Vec<u8>> {
     let kvs: Vec<v1::KeyValue> = keys.filter_map(|(key, _)| inner.kv(key)).collect();
     let page = |kvs: &[v1::KeyValue]| v1::ScanResponse { kvs: kvs.to_vec(), headers: vec![] };
     kvs.chunks(10).map(|kvs| page(kvs).encode_to_vec()).collect()
+}
+
+/// The shard of a key in the table of [`shards`].
+pub fn shard_of(key: &[u8]) -> u32 {
+    u32::from(slot_of(key).0 >= 8192)
 }
 
 /// A routing table with two shards, both led by this server.

@@ -1,0 +1,212 @@
+//! The transport of `--target clerk`: each operation is one call of the client library.
+//!
+//! The Clerk runs on the engine's thread, so its CPU time counts as loadgen's own. The engine polls the
+//! future of each call itself, with the waker of the call's entry. This costs one allocation and no task.
+//!
+//! The Clerk routes, retries and opens its sessions by itself. Only the result of a call is visible here.
+
+use std::future::ready;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use distribkv_client::wire::v1;
+use distribkv_client::wire::v1::operation_result::Result as Response;
+use distribkv_client::{Clerk, Error, Options};
+
+use crate::args::Settings;
+use crate::engine::call::{Route, Sending};
+use crate::engine::completions::Completions;
+use crate::engine::ready::ReadyList;
+use crate::engine::transport::{ConnectionCount, Transport};
+use crate::output;
+use crate::protocol::message::Message;
+use crate::protocol::method::Method;
+use crate::protocol::response::Reply;
+use crate::protocol::status::{ClerkError, ErrorKind, Failure};
+
+/// Time limit for the first contact with the cluster. It is shorter than the engine's limit for connections.
+const CONTACT_TIME_MAX: Duration = Duration::from_secs(4);
+/// Number of the waker of the first contact: no call has this index.
+const CONTACT_WAKER: u32 = u32::MAX;
+
+/// A call of the Clerk in progress.
+type Calling<T> = Pin<Box<dyn Future<Output = Result<T, Error>>>>;
+
+/// The result of a successful call.
+struct Answer {
+    reply: Reply,
+    /// For the audit; a scan has none.
+    response: Option<Response>,
+}
+
+/// The Clerk of one thread, and its calls.
+pub struct ClerkCalls {
+    clerk: Rc<Clerk>,
+    contact: Contact,
+    /// By the index of the call.
+    entries: Vec<Entry>,
+    /// The kinds of errors that were logged. The report has only their counts, without the cause.
+    logged: Vec<ClerkError>,
+}
+
+struct Entry {
+    waker: Waker,
+    call: Option<Calling<Answer>>,
+}
+
+/// A request for the routing table, which shows before the run whether TLS and the login work.
+enum Contact {
+    Asking(Calling<v1::ShardsResponse>, Waker),
+    Answered,
+    Failed,
+}
+
+impl ClerkCalls {
+    /// Starts a Clerk on the current runtime, for at most `calls_max` concurrent calls.
+    pub fn new(settings: &Settings, calls_max: u32, ready: &Arc<ReadyList>) -> io::Result<Self> {
+        let options = Options { timeout: settings.timeout, ..Options::default() };
+        let security = settings.security.clone().with_credentials(settings.login.credentials());
+        let clerk =
+            Clerk::connect_secure(&settings.endpoints, options, security).map_err(io::Error::other)?;
+        let (asking, waker) = (clerk.with_timeout(CONTACT_TIME_MAX), ready.waker(CONTACT_WAKER));
+        waker.wake_by_ref();
+        Ok(Self {
+            clerk: Rc::new(clerk),
+            contact: Contact::Asking(Box::pin(async move { asking.shards().await }), waker),
+            entries: (0..calls_max).map(|index| Entry { waker: ready.waker(index), call: None }).collect(),
+            logged: Vec::new(),
+        })
+    }
+
+    fn poll_contact(&mut self) {
+        let Contact::Asking(asking, waker) = &mut self.contact else { return };
+        match asking.as_mut().poll(&mut Context::from_waker(waker)) {
+            Poll::Pending => {}
+            Poll::Ready(Ok(_)) => self.contact = Contact::Answered,
+            Poll::Ready(Err(error)) => {
+                output::log(format!("the Clerk cannot read the routing table: {error}"));
+                self.contact = Contact::Failed;
+            }
+        }
+    }
+
+    /// Classifies an error, and logs the first one of its kind.
+    fn failure_of(&mut self, error: &Error) -> Failure {
+        let kind = ClerkError::of(error);
+        if !self.logged.contains(&kind) {
+            self.logged.push(kind);
+            output::log(format!("the first {}: {error}", ErrorKind::Clerk(kind)));
+        }
+        Failure::of(ErrorKind::Clerk(kind))
+    }
+}
+
+impl Transport for ClerkCalls {
+    fn is_settled(&self) -> bool {
+        !matches!(self.contact, Contact::Asking(..))
+    }
+
+    /// The Clerk counts as one connection.
+    fn up(&self) -> ConnectionCount {
+        ConnectionCount { up: usize::from(matches!(self.contact, Contact::Answered)), total: 1 }
+    }
+
+    fn send(&mut self, _shard: usize, sending: &Sending<'_>) -> Option<Route> {
+        let entry = &mut self.entries[sending.index as usize];
+        let mut call = start(Rc::clone(&self.clerk), &sending.message);
+        if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) {
+            // A call may complete only in `poll`.
+            call = Box::pin(ready(result));
+            entry.waker.wake_by_ref();
+        }
+        entry.call = Some(call);
+        Some(Route { link: 0, stream: sending.index })
+    }
+
+    fn cancel(&mut self, route: Route) {
+        self.entries[route.stream as usize].call = None;
+    }
+
+    fn poll(&mut self, number: u32, completions: &mut Completions<'_>) {
+        if number == CONTACT_WAKER {
+            return self.poll_contact();
+        }
+        let entry = &mut self.entries[number as usize];
+        let Some(call) = &mut entry.call else { return };
+        let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) else { return };
+        entry.call = None;
+        completions.bytes_arrived();
+        let outcome = match result {
+            Ok(Answer { reply, response }) => {
+                if let (Some(kept), Some(response)) =
+                    (completions.calls[number as usize].kept_mut(), response)
+                {
+                    response.encode(kept);
+                }
+                Ok(reply)
+            }
+            Err(error) => Err(self.failure_of(&error)),
+        };
+        completions.end(number, outcome);
+    }
+
+    fn close(&mut self) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(Clerk::clone(&self.clerk).close())
+    }
+}
+
+/// Creates the future of an operation. Panics if the Clerk has no such method.
+fn start(clerk: Rc<Clerk>, message: &Message<'_>) -> Calling<Answer> {
+    let (key, number) = (message.key.to_vec(), message.number);
+    let answer = |reply, response| Answer { reply, response: Some(response) };
+    let done_if = |exists| if exists { Reply::Done } else { Reply::Absent };
+    match message.method {
+        Method::Get => Box::pin(async move {
+            let got = clerk.get(key).await?;
+            Ok(answer(done_if(got.kv.is_some()), Response::Get(got)))
+        }),
+        Method::Put => {
+            let value = message.value.to_vec();
+            Box::pin(async move { Ok(answer(Reply::Done, Response::Put(clerk.put(key, value).await?))) })
+        }
+        Method::Append => {
+            let value = message.value.to_vec();
+            Box::pin(
+                async move { Ok(answer(Reply::Done, Response::Append(clerk.append(key, value).await?))) },
+            )
+        }
+        Method::Delete => Box::pin(async move {
+            let deleted = clerk.delete(key).await?;
+            Ok(answer(done_if(deleted.existed), Response::Delete(deleted)))
+        }),
+        Method::Cas => {
+            let value = message.value.to_vec();
+            Box::pin(async move {
+                let put = clerk.compare_and_swap(key, number, value).await?;
+                Ok(answer(reply_of_swap(&put), Response::Put(put)))
+            })
+        }
+        Method::Scan => Box::pin(async move {
+            let mut scan =
+                clerk.scan(v1::ScanRequest { start: key.into(), limit: number, ..Default::default() });
+            let mut rows = 0;
+            while let Some(kvs) = scan.next().await? {
+                rows += kvs.len() as u32;
+            }
+            Ok(Answer { reply: Reply::Rows(rows), response: None })
+        }),
+        method => panic!("{method:?} is not a call of the Clerk"),
+    }
+}
+
+fn reply_of_swap(put: &v1::PutResponse) -> Reply {
+    if put.succeeded {
+        Reply::Swapped(put.header.map_or(0, |header| header.revision))
+    } else {
+        Reply::Conflict(put.previous.as_ref().map_or(0, |kv| kv.mod_revision))
+    }
+}
