@@ -1,4 +1,4 @@
-// Starts and stops servers on loopback. Both servers take etcd's flags.
+// Starts and stops servers on loopback. kvserver and etcd both take etcd's flags.
 
 package main
 
@@ -34,6 +34,7 @@ type cluster struct {
 	memoryMax int64       // in bytes; 0 for no limit
 	tls       *tls.Config // of clients; nil without TLS
 	caFile    string
+	isReady   func(*node) bool
 }
 
 type node struct {
@@ -46,7 +47,11 @@ type node struct {
 }
 
 func newCluster(s server, dir string, shape scenario) (*cluster, error) {
+	if p := peers[s.name]; p != nil {
+		return p.newCluster(s, dir, shape)
+	}
 	c := &cluster{}
+	c.isReady = func(n *node) bool { return c.answers(n.url + "/health") }
 	nodes := 1 + shape.followers
 	urls, err := freeURLs(2 * nodes)
 	if err != nil {
@@ -114,8 +119,12 @@ func (c *cluster) start(ctx context.Context) error {
 			return err
 		}
 	}
+	return c.awaitReady(ctx)
+}
+
+func (c *cluster) awaitReady(ctx context.Context) error {
 	for _, n := range c.nodes {
-		for !c.answers(n.url + "/health") {
+		for !c.isReady(n) {
 			if err := c.checkRunning(); err != nil {
 				return err
 			}
@@ -177,6 +186,34 @@ func (c *cluster) settle(ctx context.Context) {
 			quiet = 0
 		}
 	}
+}
+
+// awaitQuietDisks waits until the nodes write almost nothing for a second. A node that preallocates its log
+// uses too little CPU time for settle.
+func (c *cluster) awaitQuietDisks(ctx context.Context) {
+	const quietBytesMax = 1 << 20
+	written := func() (sum int64) {
+		for _, n := range c.nodes {
+			sum += n.process.counter("io", "write_bytes")
+		}
+		return sum
+	}
+	for {
+		before := written()
+		if !sleep(ctx, time.Second) || written()-before < quietBytesMax {
+			return
+		}
+	}
+}
+
+func (n *node) address() string {
+	_, address, _ := strings.Cut(n.url, "://")
+	return address
+}
+
+func (n *node) port() string {
+	_, port, _ := strings.Cut(n.address(), ":")
+	return port
 }
 
 func (n *node) start(firstArgs ...string) (err error) {

@@ -1,4 +1,4 @@
-// Workloads compares distribKV with etcd, with another kvserver, or with itself under other conditions.
+// Workloads compares distribKV with other stores, another kvserver, or itself under other conditions.
 //
 //	go run . --kvserver PATH --etcd PATH                  # the ordinary rows, at both sizes
 //	go run . --kvserver PATH --baseline PATH --pairs 5    # compare two versions
@@ -75,12 +75,20 @@ func runPairs(ctx context.Context, scenarios []scenario, opts *options) (done re
 	for _, s := range scenarios {
 		for _, size := range s.sizes(opts.size) {
 			servers := s.servers(opts)
+			kept := keptTrials{}
 			for range opts.pairs {
 				for _, srv := range servers {
-					done = append(done, runScenario(ctx, s, &trial{opts: opts, server: srv, size: size})...)
+					t := &trial{opts: opts, server: srv, size: size}
+					if s.keepsServers {
+						done = append(done, runScenario(ctx, s, kept.reuse(s, t))...)
+					} else {
+						done = append(done, runScenario(ctx, s, t)...)
+						t.close()
+					}
 				}
 				slices.Reverse(servers)
 			}
+			kept.close()
 		}
 	}
 	return done

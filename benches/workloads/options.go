@@ -17,6 +17,7 @@ import (
 type options struct {
 	servers    []server
 	tools      string
+	python     string
 	savedFiles []string
 
 	rows      string
@@ -58,11 +59,14 @@ func parseOptions() (*options, error) {
 	baseline := flag.String("baseline", "", "`path` of another kvserver to compare with")
 	baselineArgs := flag.String("baseline-args", "", "more `flags` for the baseline")
 	etcd := flag.String("etcd", "", "`path` of etcd")
+	valkeyPath := flag.String("valkey", "", "`path` of valkey-server, for the rows peers-*")
+	zooKeeperJars := flag.String("zookeeper", "", "`directory` of ZooKeeper's jars, for peers-*; needs java")
 	flag.StringVar(&o.tools, "tools", "", "`directory` of kvctl and loadgen (default that of kvserver)")
+	flag.StringVar(&o.python, "python", "python3", "`path` of a Python with grpcio and grpcio-tools")
 	flag.StringVar(&o.rows, "rows", ordinarySet, "sets, or `globs` of row names, separated by commas")
 	flag.StringVar(&o.size, "size", "both", "small (a tenth), large, or both for the rows that compare sizes")
 	flag.Float64Var(&o.scale, "scale", 1, "`factor` of all sizes, at most 1")
-	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server, with fresh clusters")
+	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server")
 	flag.BoolVar(&o.list, "list", false, "list all rows with their sets")
 	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
 	flag.StringVar(&o.chartFile, "chart", "",
@@ -116,18 +120,29 @@ func parseOptions() (*options, error) {
 		return nil, errors.New("--soak needs --kvserver, a positive time and rate, and 10s between kills")
 	}
 	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
-	for _, s := range []server{
+	java := ""
+	if *zooKeeperJars != "" {
+		java = "java"
+	}
+	return o, o.addServers([]server{
 		{name: oursName, path: *kvserver, args: strings.Fields(*kvserverArgs)},
 		{name: baselineName, path: *baseline, args: strings.Fields(*baselineArgs)},
 		{name: etcdName, path: *etcd, args: []string{"--quota-backend-bytes", fmt.Sprint(64 << 30)}},
-	} {
+		{name: valkeyName, path: *valkeyPath},
+		{name: zooKeeperName, path: java, args: []string{"-cp", filepath.Join(*zooKeeperJars, "*")}},
+	})
+}
+
+// addServers adds those that have a path.
+func (o *options) addServers(servers []server) error {
+	for _, s := range servers {
 		if s.path == "" {
 			continue
 		}
 		if _, err := exec.LookPath(s.path); err != nil {
-			return nil, err
+			return err
 		}
 		o.servers = append(o.servers, s)
 	}
-	return o, nil
+	return nil
 }

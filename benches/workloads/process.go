@@ -89,13 +89,31 @@ func (p *process) kill() {
 
 // cpuTime returns the sum over all threads, including those that have ended.
 func (p *process) cpuTime() time.Duration {
-	// This is the result of clock_getcpuclockid(3).
-	clock := int32(^p.pid()<<3 | 2)
-	var used unix.Timespec
-	if unix.ClockGettime(clock, &used) == nil {
-		p.cpu = time.Duration(used.Nano())
+	if used, err := cpuTimeOf(p.pid()); err == nil {
+		p.cpu = used
 	}
 	return p.cpu
+}
+
+func cpuTimeOf(pid int) (time.Duration, error) {
+	// This is the result of clock_getcpuclockid(3).
+	clock := int32(^pid<<3 | 2)
+	var used unix.Timespec
+	err := unix.ClockGettime(clock, &used)
+	return time.Duration(used.Nano()), err
+}
+
+// childrenCPUTime returns the sum over the child processes that have ended.
+func (p *process) childrenCPUTime() time.Duration {
+	// proc_pid_stat(5) has cutime and cstime at this index after the name, in ticks.
+	const cutimeIndex, tick = 13, 10 * time.Millisecond
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", p.pid()))
+	_, rest, _ := strings.Cut(string(text), ") ")
+	var user, system time.Duration
+	if fields := strings.Fields(rest); len(fields) > cutimeIndex {
+		_, _ = fmt.Sscan(strings.Join(fields[cutimeIndex:], " "), &user, &system)
+	}
+	return (user + system) * tick
 }
 
 // memory returns a field of /proc/PID/status in bytes, or 0 if the process has ended.

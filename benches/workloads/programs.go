@@ -29,10 +29,14 @@ func environment() []string {
 
 // tool returns a command of kvctl or loadgen. The flags are separated by spaces.
 func (t *trial) tool(name string, urls []string, flags string) *exec.Cmd {
-	path, _ := filepath.Abs(filepath.Join(t.opts.tools, name)) // Without it, the start fails.
+	dir := cmp.Or(t.tools, t.opts.tools)
+	path, _ := filepath.Abs(filepath.Join(dir, name)) // Without it, the start fails.
 	args := []string{"--endpoints", strings.Join(urls, ","), "--output", "json"}
 	if name == "kvctl" && t.user != "" {
 		args = append(args, "--cacert", t.cluster.caFile, "--user", "root:root", "--timeout", "2m")
+	}
+	if name == "loadgen" && t.user != "" {
+		args = append(args, "--cacert", t.cluster.caFile, "--user", t.user+":"+t.user)
 	}
 	cmd := exec.Command(path, append(args, strings.Fields(flags)...)...)
 	cmd.Env = environment()
@@ -112,7 +116,12 @@ func (t *trial) startLoad(urls []string, flags string, multiple int) (load, erro
 	} else if !strings.Contains(flags, "--load") {
 		flags += " --warmup 0"
 	}
-	p, err := t.spawn(t.tool("loadgen", urls, flags))
+	return t.startClient(t.tool("loadgen", urls, flags), firstLine)
+}
+
+// startClient starts loadgen, or a program with the same report, and returns when it has logged the line.
+func (t *trial) startClient(cmd *exec.Cmd, firstLine *regexp.Regexp) (load, error) {
+	p, err := t.spawn(cmd)
 	if err != nil {
 		return load{}, err
 	}
@@ -136,6 +145,7 @@ func (t *trial) finishLoad(l load) (sample, error) {
 	var report struct {
 		loadCalls
 		Rate   float64 `json:"throughput_per_s"`
+		OwnCPU float64 `json:"own_cpu_us_per_op"`
 		Phases []struct {
 			Calls   loadCalls
 			Objects int
@@ -164,6 +174,7 @@ func (t *trial) finishLoad(l load) (sample, error) {
 		Bytes:   (first.counter("io", "write_bytes") - l.writtenBefore) / int64(calls),
 		Note:    fmt.Sprintf("%s, %d failed", costRate.format(report.Rate), report.Errors),
 	}
+	s.ClientCPU = micros(report.OwnCPU)
 	return s, t.checkMemory(s)
 }
 

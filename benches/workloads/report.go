@@ -23,11 +23,12 @@ type comparison struct {
 func compare(scenarios []scenario, all results, sizeChoice string) []comparison {
 	var lines []comparison
 	for _, s := range scenarios {
+		sides := []string{etcdName, baselineName, valkeyName, zooKeeperName, s.control}
 		for _, r := range s.rows {
 			for _, size := range s.sizes(sizeChoice) {
 				ours := all.find(r.name, size, oursName)
 				before := len(lines)
-				for _, against := range []string{etcdName, baselineName, s.control} {
+				for _, against := range sides {
 					if other := all.find(r.name, size, against); len(other) > 0 {
 						lines = append(lines, comparison{r, size, against, ours, other})
 					}
@@ -76,6 +77,11 @@ func printTable(lines []comparison) {
 		by := c.row.cost
 		printLine("`"+c.row.name+"`", c.row.titleAt(c.size), string(by), costCell(c.ours, by), c.against,
 			costCell(c.other, by), ratioCell(c), detailCell(c.ours, by), detailCell(c.other, by))
+		for _, by := range c.row.moreCosts {
+			c.row.cost = by
+			printLine("", "", string(by), costCell(c.ours, by), c.against,
+				costCell(c.other, by), ratioCell(c), "", "")
+		}
 	}
 }
 
@@ -142,7 +148,7 @@ func (c cost) format(figure float64) string {
 	switch c {
 	case costNone:
 		return "ok"
-	case costMemory, costDisk:
+	case costMemory, costDisk, costPeak:
 		return formatBytes(int64(figure))
 	case costShare:
 		return formatNumber(100*figure) + " %"

@@ -22,6 +22,9 @@ type sample struct {
 	Rate    float64       `json:"rate_per_s,omitempty"`
 	Lanes   int           `json:"lanes,omitempty"`
 	Note    string        `json:"note,omitempty"` // further figures, as text
+
+	ClientCPU time.Duration `json:"client_cpu_ns,omitempty"` // for one call
+	Restart   time.Duration `json:"restart_ns,omitempty"`
 }
 
 // A cost names the figure of a sample that a row compares.
@@ -38,6 +41,9 @@ const (
 	costShare   cost = "core"
 	costRate    cost = "rate"
 	costLanes   cost = "lanes"
+	costClient  cost = "client's CPU"
+	costPeak    cost = "peak RSS"
+	costRestart cost = "restart"
 )
 
 // of returns times in nanoseconds, and sizes in bytes.
@@ -57,6 +63,12 @@ func (c cost) of(s sample) float64 {
 		return s.Rate
 	case costLanes:
 		return float64(s.Lanes)
+	case costClient:
+		return float64(s.ClientCPU)
+	case costPeak:
+		return float64(s.PeakRSS)
+	case costRestart:
+		return float64(s.Restart)
 	default:
 		return float64(s.CPU)
 	}

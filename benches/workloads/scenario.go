@@ -23,9 +23,12 @@ type scenario struct {
 	args      string // more flags for kvserver
 	isSecure  bool   // TLS for clients and peers, and access control
 	keyspaces bool   // the load creates some, so it needs their ports
+	hasPeers  bool   // Valkey and ZooKeeper run it too
 	// The name of a second run of --kvserver, which replaces etcd and the baseline, and its flags.
 	control, controlArgs string
 	load                 func(*trial) error
+	// The servers and their data last for all pairs. A control is then another client of the same servers.
+	keepsServers bool
 	// The multiple of --duration to wait after the load. With 0, each row waits until the nodes are idle.
 	pause int
 	rows  []row
@@ -33,12 +36,13 @@ type scenario struct {
 
 // A row is one measurement. It must also work if the other rows of its scenario are not selected.
 type row struct {
-	name     string
-	title    string // # stands for the size
-	cost     cost
-	oursOnly bool               // etcd cannot run it
-	prepare  func(*trial) error // not measured
-	run      func(*trial) (sample, error)
+	name      string
+	title     string // # stands for the size
+	cost      cost
+	moreCosts []cost             // each gets a further line in the table
+	oursOnly  bool               // etcd cannot run it
+	prepare   func(*trial) error // not measured
+	run       func(*trial) (sample, error)
 }
 
 func (r row) titleAt(size int) string {
@@ -73,6 +77,8 @@ func (s scenario) servers(opts *options) (sides []server) {
 			return server{name, srv.path, slices.Concat(srv.args, strings.Fields(args))}
 		}
 		switch {
+		case peers[srv.name] != nil && !s.hasPeers:
+			continue
 		case s.control == "" && srv.name == etcdName:
 			sides = append(sides, srv)
 		case s.control == "":
@@ -97,6 +103,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("limits", readLimitScenarios, snapshotScenarios(opts), sizeLimitScenarios)
 	add("cores", coreScenarios, tenantScenarios, clientScenarios)
 	add("keyspaces", keyspaceScenarios)
+	add("batches", batchScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
 	add("archive", archiveScenarios)

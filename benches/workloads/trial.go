@@ -34,8 +34,12 @@ type trial struct {
 	mutex     sync.Mutex // guards programs
 	programs  []*process
 	user      string // of new clients; empty without access control
+	tools     string // replaces --tools, unless it is empty
 	pool      []*clientv3.Client
 	turn      atomic.Uint64
+
+	isLoaded bool
+	loadErr  error
 
 	// The load notes these for the rows.
 	revision  int64
@@ -45,20 +49,44 @@ type trial struct {
 	mirror    mirror
 }
 
+// keptTrials has the trials that last for all pairs, by the name of their server.
+type keptTrials map[string]*trial
+
+// reuse returns the trial that has the servers for the side of a new trial.
+func (kept keptTrials) reuse(s scenario, fresh *trial) *trial {
+	owner := fresh.server.name
+	if owner == s.control {
+		owner = oursName
+	}
+	if kept[owner] == nil {
+		kept[owner] = fresh
+	}
+	kept[owner].server = fresh.server
+	return kept[owner]
+}
+
+func (kept keptTrials) close() {
+	for _, t := range kept {
+		t.close()
+	}
+}
+
+// runScenario starts and loads the servers, unless the trial has run before. The caller closes the trial.
 func runScenario(ctx context.Context, s scenario, t *trial) results {
 	rows := slices.Clone(s.rows)
 	rows = slices.DeleteFunc(rows, func(r row) bool { return r.oursOnly && t.server.name == etcdName })
 	if len(rows) == 0 || ctx.Err() != nil {
 		return nil
 	}
-	defer t.close()
-	loadErr := t.load(ctx, s)
+	if !t.isLoaded {
+		t.isLoaded, t.loadErr = true, t.load(ctx, s)
+	}
 	var done results
 	for _, r := range rows {
 		res := result{Row: r.name, Size: t.size, Server: t.server.name}
 		var err error
-		if loadErr != nil {
-			err = fmt.Errorf("setup: %w", loadErr)
+		if t.loadErr != nil {
+			err = fmt.Errorf("setup: %w", t.loadErr)
 		} else {
 			res.sample, err = t.runRow(ctx, s, r)
 		}
@@ -90,7 +118,9 @@ func (t *trial) load(ctx context.Context, s scenario) (err error) {
 			return err
 		}
 	}
-	if t.pool, err = t.connectPool(t.cluster.urls()); err != nil {
+	if p := peers[t.server.name]; p != nil {
+		s.load = p.load
+	} else if t.pool, err = t.connectPool(t.cluster.urls()); err != nil {
 		return err
 	}
 	if s.load != nil {
@@ -99,6 +129,10 @@ func (t *trial) load(ctx context.Context, s scenario) (err error) {
 		}
 	}
 	sleep(ctx, t.span(s.pause))
+	if s.keepsServers {
+		t.cluster.awaitQuietDisks(ctx)
+		t.cluster.settle(ctx)
+	}
 	return nil
 }
 
@@ -132,6 +166,10 @@ func (t *trial) runRow(ctx context.Context, s scenario, r row) (sample, error) {
 	}
 	if s.pause == 0 {
 		t.cluster.settle(ctx)
+	}
+	if s.keepsServers {
+		// The remaining work of these servers must not slow down the next row or the other side.
+		defer t.cluster.settle(ctx)
 	}
 	if t.opts.during != "" {
 		stop, err := startDuring(t, r)

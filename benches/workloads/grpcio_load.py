@@ -1,0 +1,118 @@
+"""Sends native puts or gets with grpcio, as unary calls or in Batches, and reports like `loadgen`.
+
+It uses loadgen's keys, and ends at the first failed operation. It needs grpcio and grpcio-tools.
+"""
+
+import argparse
+import asyncio
+import json
+import random
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import grpc  # type: ignore[import-untyped]
+
+VALUE_BYTES = 256
+TIMEOUT_SECONDS = 20
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "proto"))
+messages, services = grpc.protos_and_services("distribkv/v1/kv.proto")
+
+
+class Load:
+    """Each call chooses random keys, and checks its answer."""
+
+    def __init__(self, key_count: int, batch_size: int) -> None:
+        self.keys = [b"key-%012d" % number for number in range(key_count)]
+        self.value = random.randbytes(VALUE_BYTES)
+        self.batch_size = batch_size
+
+    async def put(self, kv: Any) -> None:
+        request = messages.PutRequest(key=random.choice(self.keys), value=self.value)
+        answer = await kv.Put(request, timeout=TIMEOUT_SECONDS)
+        assert answer.succeeded, answer
+
+    async def get(self, kv: Any) -> None:
+        answer = await kv.Get(messages.GetRequest(key=random.choice(self.keys)), timeout=TIMEOUT_SECONDS)
+        assert len(answer.kv.value) == VALUE_BYTES, answer
+
+    async def put_batch(self, kv: Any) -> None:
+        request = messages.BatchRequest()
+        for key in random.choices(self.keys, k=self.batch_size):
+            put = request.operations.add().put
+            put.key, put.value = key, self.value
+        for outcome in await self.send(kv, request):
+            assert outcome.result.put.succeeded, outcome
+
+    async def get_batch(self, kv: Any) -> None:
+        request = messages.BatchRequest()
+        for key in random.choices(self.keys, k=self.batch_size):
+            request.operations.add().get.key = key
+        for outcome in await self.send(kv, request):
+            assert len(outcome.result.get.kv.value) == VALUE_BYTES, outcome
+
+    async def send(self, kv: Any, request: Any) -> Any:
+        answer = await kv.Batch(request, timeout=TIMEOUT_SECONDS)
+        assert len(answer.outcomes) == self.batch_size, f"{len(answer.outcomes)} outcomes"
+        return answer.outcomes
+
+
+async def repeat(call: Callable[[Any], Awaitable[None]], kv: Any, end: float) -> list[float]:
+    """Returns the latencies in microseconds."""
+    latencies = []
+    while (start := time.monotonic()) < end:
+        await call(kv)
+        latencies.append((time.monotonic() - start) * 1e6)
+    return latencies
+
+
+async def measure(arguments: argparse.Namespace) -> dict[str, object]:
+    load = Load(arguments.keys, arguments.batch_size)
+    if arguments.batch_size:
+        call = load.put_batch if arguments.workload == "put" else load.get_batch
+    else:
+        call = load.put if arguments.workload == "put" else load.get
+    options = [("grpc.enable_http_proxy", 0)]
+    channels = [grpc.aio.insecure_channel(address, options) for address in arguments.endpoints.split(",")]
+    stubs = [services.KVStub(channel) for channel in channels]
+    for kv in stubs:
+        await call(kv)
+    # The runner starts to count the nodes' CPU time at this line.
+    print(f"grpcio {grpc.__version__}\n  connected {len(stubs)} up", file=sys.stderr, flush=True)
+
+    start, cpu_before = time.monotonic(), time.process_time()
+    end = start + arguments.seconds
+    tasks = [repeat(call, stubs[task % len(stubs)], end) for task in range(arguments.in_flight)]
+    latencies_of_tasks = await asyncio.gather(*tasks)
+    seconds, cpu_seconds = time.monotonic() - start, time.process_time() - cpu_before
+    for channel in channels:
+        await channel.close()
+
+    latencies = sorted(latency for of_task in latencies_of_tasks for latency in of_task)
+    calls = len(latencies)
+    percentiles = {"p50": latencies[calls // 2], "p99": latencies[calls * 99 // 100], "max": latencies[-1]}
+    operations = calls * max(1, arguments.batch_size)
+    return {
+        "operations": operations,
+        "throughput_per_s": operations / seconds,
+        "own_cpu_us_per_op": cpu_seconds * 1e6 / operations,
+        "latency_us": percentiles,
+    }
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--endpoints", required=True, metavar="HOST:PORT,...")
+    parser.add_argument("--workload", required=True, choices=["put", "get"])
+    parser.add_argument("--keys", type=int, required=True)
+    parser.add_argument("--seconds", type=float, required=True)
+    parser.add_argument("--in-flight", type=int, required=True, help="concurrent calls")
+    parser.add_argument("--batch-size", type=int, default=0, help="operations of a call [default: no Batch]")
+    return parser.parse_args()
+
+
+if __name__ == "__main__":
+    print(json.dumps(asyncio.run(measure(parse_arguments()))))

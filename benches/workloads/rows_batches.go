@@ -1,0 +1,150 @@
+// Clients with many operations in flight: the Clerk, Batch, Python, Txns of the etcd API, and other stores.
+// All rows have three nodes and values of 256 B, and their figures are for one key.
+
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	pipelineName = "Pipeline"
+	unaryName    = "unary"
+
+	// One Pipeline has at most 1,024 operations in flight, so this needs several for each node.
+	deepPipeline = "--target pipeline --in-flight 4096" + spread
+	// The length of a run, as a multiple of --duration.
+	batchSpans = 4
+)
+
+var batchScenarios = []scenario{
+	batchScenario(scenario{control: pipelineName, load: loadNative},
+		putsAndGets("clerk-%s", "%ss of the Clerk, 1,024 in flight", againstPipeline("clerk")),
+		putsAndGets("batch-%s", "%ss in Batches of 100, 1,024 in flight", againstPipeline("batch"))),
+	batchScenario(scenario{control: pipelineName, load: loadNative, isSecure: true},
+		putsAndGets("clerk-%s-secure", "%ss of the Clerk, TLS and a login", againstPipeline("clerk"))),
+	batchScenario(scenario{load: loadNative}, []row{
+		{name: "clerk-lone", title: "a lone put of the Clerk", cost: costMedian,
+			moreCosts: []cost{costCPU, costClient}, oursOnly: true, run: lonePuts},
+	}),
+	batchScenario(scenario{control: unaryName, load: loadNative},
+		putsAndGets("python-%s", "%ss of Python in Batches of 100", runPython)),
+	batchScenario(scenario{load: txnDriver.load},
+		putsAndGets("txn-%s", "%ss of the etcd API in Txns of 100", runTxns)),
+	batchScenario(scenario{load: loadNative, hasPeers: true},
+		withoutEtcd(putsAndGets("peers-%s", "native %ss, 4,096 in flight", nativeOrPeer))),
+	batchScenario(scenario{load: loadNative}, []row{
+		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
+			moreCosts: []cost{costCPU, costPeak, costRestart}, oursOnly: true, run: sustainedPuts},
+	}),
+}
+
+func batchScenario(s scenario, rows ...[]row) scenario {
+	s.size, s.followers, s.keepsServers, s.pause = 100_000, 2, true, 2
+	s.rows = slices.Concat(rows...)
+	return s
+}
+
+// putsAndGets returns two rows. In the name and the title, %s stands for the verb.
+func putsAndGets(name, title string, run func(t *trial, verb string) (sample, error)) (rows []row) {
+	for _, verb := range []string{"put", "get"} {
+		rows = append(rows, row{
+			name: fmt.Sprintf(name, verb), title: fmt.Sprintf(title, verb) + ", # keys",
+			cost: costRate, moreCosts: []cost{costCPU, costClient},
+			run: func(t *trial) (sample, error) { return run(t, verb) },
+		})
+	}
+	return rows
+}
+
+func withoutEtcd(rows []row) []row {
+	for i := range rows {
+		rows[i].oursOnly = true
+	}
+	return rows
+}
+
+// loadNative writes the keys of loadgen. With access control, it first gives them to the user.
+func loadNative(t *trial) error {
+	if t.user != "" {
+		root, err := t.connectAs("root", t.cluster.urls())
+		if err != nil {
+			return err
+		}
+		defer root.Close()
+		end := clientv3.GetPrefixRangeEnd(loadgenPrefix)
+		readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
+		if _, err := root.RoleGrantPermission(t.ctx, t.user, loadgenPrefix, end, readWrite); err != nil {
+			return err
+		}
+	}
+	return preload("--keys # --target pipeline --in-flight 1024")(t)
+}
+
+// runNative gives each run its own seed, so that a short run does not repeat the keys of the previous one.
+func (t *trial) runNative(flags, verb string, multiple int) (sample, error) {
+	flags += fmt.Sprintf(" --keys # --workload %s --seed %d --timeout 20s", verb, t.turn.Add(1))
+	return t.runLoad(t.cluster.urls(), flags, multiple)
+}
+
+// againstPipeline takes a target of loadgen.
+func againstPipeline(target string) func(*trial, string) (sample, error) {
+	return func(t *trial, verb string) (sample, error) {
+		if t.server.name == pipelineName {
+			return t.runNative("--in-flight 1024 --target pipeline", verb, batchSpans)
+		}
+		return t.runNative("--in-flight 1024 --target "+target, verb, batchSpans)
+	}
+}
+
+// lonePuts compares two versions of the Clerk, so the baseline uses the loadgen beside its kvserver.
+func lonePuts(t *trial) (sample, error) {
+	if t.server.name == baselineName {
+		t.tools = filepath.Dir(t.server.path)
+	}
+	return t.runNative("--in-flight 1 --target clerk", "put", batchSpans)
+}
+
+// runPython takes the script from the source tree, where it finds kv.proto.
+func runPython(t *trial, verb string) (sample, error) {
+	_, source, _, _ := runtime.Caller(0)
+	shape := "--batch-size 100 --in-flight 8"
+	if t.server.name == unaryName {
+		shape = "--in-flight 256"
+	}
+	endpoints := strings.ReplaceAll(strings.Join(t.cluster.urls(), ","), "http://", "")
+	flags := fmt.Sprintf("%s --endpoints %s --workload %s --keys %d --seconds %f",
+		shape, endpoints, verb, t.size, t.span(batchSpans).Seconds())
+	cmd := exec.Command(t.opts.python, filepath.Join(filepath.Dir(source), "grpcio_load.py"))
+	cmd.Args = append(cmd.Args, strings.Fields(flags)...)
+	l, err := t.startClient(cmd, connectedLine)
+	if err != nil {
+		return sample{}, err
+	}
+	return t.finishLoad(l)
+}
+
+func runTxns(t *trial, verb string) (sample, error) {
+	return txnDriver.run(t, verb, t.span(batchSpans))
+}
+
+// sustainedPuts kills all nodes right after the puts, so that they have a log to replay.
+func sustainedPuts(t *trial) (sample, error) {
+	s, err := t.runNative(deepPipeline, "put", 20)
+	if err != nil {
+		return s, err
+	}
+	s.Note += fmt.Sprintf(", %d B written for each", s.Bytes)
+	restarted, err := restart(t)
+	s.Restart = restarted.Longest
+	t.cluster.awaitQuietDisks(t.ctx)
+	return s, cmp.Or(err, t.ctx.Err())
+}
