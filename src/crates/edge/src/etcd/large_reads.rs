@@ -2,7 +2,7 @@
 //!
 //! The size of an answer is unknown before the read, and only a [list](super::lists) can be read in pages.
 //! So the first attempt of any other has a small limit. If the answer exceeds it, memory is reserved and the
-//! read is repeated with a higher limit. A Txn with many operations starts with a higher one if memory is free.
+//! read is repeated with a higher limit. A Txn with many operations starts higher if memory is free.
 //!
 //! The memory comes from the spare half of the connection's bytes in flight, or else from a
 //! [pool](crate::pool) that the node has only for this purpose. So large answers never take the room of
