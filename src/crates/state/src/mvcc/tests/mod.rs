@@ -5,6 +5,7 @@ mod codec;
 mod costs;
 mod generate;
 mod imports;
+mod look_ahead;
 mod mirrors;
 mod pins;
 mod model;
