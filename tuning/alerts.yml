@@ -94,7 +94,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "More than 5 % of the Pipeline operations fail on {{ $labels.instance }}."
+          summary: "More than 5 % of the Pipeline and Batch operations fail on {{ $labels.instance }}."
           description: The label grpc_code of the metric shows how.
 
       - alert: DistribKVCallsSlow
