@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Sequence, SessionId, ShardId};
 use distribkv_base::slot;
-use distribkv_client::combiner::{Combiner, Group, Outgoing, QueueId};
+use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
 use distribkv_client::{
     Action, Answer, AttemptId, CallId, Config, Error, Event, Policy, Reason, Refusal, Request, ShardPlace,
     Spec, Table,
@@ -62,7 +62,8 @@ pub struct SimClerk {
 #[derive(Default)]
 struct Events {
     queue: RefCell<VecDeque<Event<Answered>>>,
-    ended_groups: RefCell<Vec<QueueId>>,
+    /// The queues of the ended Batch calls, and whether these were answered.
+    ended_groups: RefCell<Vec<(QueueId, bool)>>,
     signal: Signal,
 }
 
@@ -160,7 +161,10 @@ impl SimClerk {
         // Simulated time has a resolution of 1 µs; the extra microsecond puts the wake-up past the deadline.
         let due = due + Duration::from_micros(1);
         or(self.events.signal.wait(), self.world.sleep(self.process, due)).await;
-        for queue in self.events.ended_groups.take() {
+        for (queue, is_answered) in self.events.ended_groups.take() {
+            if is_answered {
+                self.combiner.report(self.now(), queue.target, BatchReport::Answered);
+            }
             self.combiner.ended(queue, 0);
         }
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
@@ -198,7 +202,7 @@ impl SimClerk {
         let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
         let events = Rc::clone(&self.events);
         if !self.cluster.is_up(node) {
-            events.ended_groups.borrow_mut().push(queue);
+            events.ended_groups.borrow_mut().push((queue, false));
             for attempt in attempts {
                 events.push(Event::Unreached { attempt, detail: "the node is down".into() });
             }
@@ -222,10 +226,11 @@ impl SimClerk {
                 expired.await;
                 None
             });
-            for event in batches::events(&attempts, answer.await) {
+            let answer = answer.await;
+            events.ended_groups.borrow_mut().push((queue, answer.is_some()));
+            for event in batches::events(&attempts, answer) {
                 events.push(event);
             }
-            events.ended_groups.borrow_mut().push(queue);
         });
     }
 

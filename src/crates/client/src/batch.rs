@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 
-use crate::combiner::Outgoing;
+use crate::combiner::{BatchReport, Outgoing};
+use crate::identity::Identity;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{Operation, Reply};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
 use crate::status::{self, TRAILER};
+use crate::wire::v1;
 use crate::wire::v1::batch_outcome::Outcome;
 use crate::wire::v1::kv_client::KvClient;
 use crate::wire::v1::operation::Operation as Of;
-use crate::wire::{batch, v1};
 
 /// Sends attempts whose operations are [combinable](Operation::combinable_bytes).
 pub(super) async fn attempt(
@@ -31,17 +32,20 @@ pub(super) async fn attempt(
     let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
     let request = v1::BatchRequest { operations, unordered: true };
     let mut kv = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let call = kv.batch(rpc::with_deadline(request, batch::timeout_for(timeout)));
-    let outcomes = match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(response)) => response.into_inner().outcomes,
+    let call = kv.batch(rpc::with_deadline(request, timeout));
+    let (_, v1::BatchResponse { outcomes }, extensions) = match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => response.into_parts(),
         Ok(Err(status)) => return failed(&attempts, &status),
         Err(_) => return Ended::lost(&attempts, "no answer in time"),
     };
     if outcomes.len() != attempts.len() {
         return Ended::lost(&attempts, "the answer belongs to another request");
     }
+    let has_result = outcomes.iter().any(|it| matches!(it.outcome, Some(Outcome::Result(_))));
+    let served_by = extensions.get::<Identity>().copied().filter(|_| has_result);
     let ends = attempts.into_iter().zip(methods).zip(outcomes);
-    Ended::of(ends.map(|((attempt, method), outcome)| end_of(attempt, method, outcome)).collect())
+    let ends = ends.map(|((attempt, method), outcome)| end_of(attempt, method, outcome)).collect();
+    Ended { batch: Some(BatchReport::Answered), served_by, ..Ended::of(ends) }
 }
 
 /// The type of an operation, which its result must have too.
@@ -94,11 +98,10 @@ fn operation_of(request: Request<Operation>) -> Of {
 fn failed(attempts: &[AttemptId], status: &Status) -> Ended {
     if status.code() == Code::Unimplemented {
         let ends = attempts.iter().copied().map(End::Repeat).collect();
-        return Ended { lacks_batch: true, ..Ended::of(ends) };
+        return Ended { batch: Some(BatchReport::Unimplemented), ..Ended::of(ends) };
     }
-    // A proxy that permits only the methods that it knows.
-    let is_forbidden = status.code() == Code::PermissionDenied && !status.metadata().contains_key(TRAILER);
-    Ended { lacks_batch: is_forbidden, ..Ended::failed(attempts, status) }
+    let is_of_proxy = !status.metadata().contains_key(TRAILER) && !rpc::is_connect_error(status);
+    Ended { batch: is_of_proxy.then_some(BatchReport::Intercepted), ..Ended::failed(attempts, status) }
 }
 
 fn end_of(attempt: AttemptId, method: Method, outcome: v1::BatchOutcome) -> End {

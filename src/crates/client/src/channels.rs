@@ -11,7 +11,7 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::gate::{Gate, Scope};
-use crate::identity::Origin;
+use crate::identity::{Identity, Origin};
 use crate::link::Link;
 use crate::login::{Login, UserChannel};
 use crate::routing::TARGETS_MAX;
@@ -116,6 +116,11 @@ impl Channels {
         let (gate, link) = (Arc::clone(&self.gate), Arc::clone(&entry.link));
         let send = move |request| Arc::clone(&gate).send(Arc::clone(&link), scope, request);
         Ok(UserChannel::over(send, entry.login.clone()))
+    }
+
+    /// Records that a server has executed an operation of a Batch.
+    pub(super) fn served(&self, server: Identity) {
+        self.gate.home().served(server);
     }
 
     /// How often the client has moved to another cluster.

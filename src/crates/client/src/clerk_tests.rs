@@ -328,7 +328,9 @@ fn a_node_or_a_proxy_without_batch_gets_single_calls() {
     let cases = [
         (Twist::Refuse(12, v1::Reason::Unspecified), Writes::Unstamped),
         (Twist::Proxy(12), Writes::Unstamped),
-        (Twist::Proxy(7), Writes::ExactlyOnce),
+        (Twist::Proxy(7), Writes::Unstamped),
+        (Twist::Refuse(12, v1::Reason::Unspecified), Writes::ExactlyOnce),
+        (Twist::Proxy(14), Writes::ExactlyOnce),
     ];
     for (refusal, writes) in cases {
         block_on(async {
@@ -365,7 +367,7 @@ fn a_result_of_the_wrong_type_leaves_the_outcome_unknown() {
     block_on(async {
         let node = start_node().await;
         let clerk = connect(&[&address(&node)]);
-        assert!(clerk.put("k", "v").await.is_ok());
+        append_twenty(&clerk).await;
         let results =
             twenty(&clerk.with_writes(Writes::Unstamped), async |clerk| clerk.put("k", "w").await).await;
         assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");

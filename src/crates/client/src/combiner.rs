@@ -10,6 +10,7 @@
 //! - An attempt that finds its queue idle leaves at once.
 //! - The attempts of a group have one node, shard, kind and session. So a slow shard delays no other, and a
 //!   read waits for no disk.
+//! - Writes without a stamp cannot be resent, so they are combined only for a node that has answered a Batch.
 //! - A group times out with its earliest attempt, and takes only a small part of the time of the others.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -32,7 +33,7 @@ const OPERATION_BYTES: usize = 128;
 /// The most groups that gather in a queue.
 const OPEN_MAX: usize = 8;
 /// How long a node without Batch gets single calls. It may be upgraded meanwhile.
-const PAUSE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_secs(5);
 
 /// An attempt to send.
 #[derive(Clone, Debug)]
@@ -60,18 +61,35 @@ pub struct QueueId {
 pub struct Group<P> {
     /// For [`Combiner::ended`].
     pub queue: QueueId,
-    /// At least one attempt.
+    /// Without any, the Batch only tests whether the node serves that call.
     pub members: Vec<Outgoing<P>>,
     /// The time limit for the answer.
     pub timeout: Duration,
+}
+
+/// What the end of a Batch shows about its node, or about a proxy before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchReport {
+    /// It serves Batch.
+    Answered,
+    /// It lacks that method.
+    Unimplemented,
+    /// The status came from no node. A proxy may permit only the methods that it knows.
+    Intercepted,
+}
+
+/// Whether a node gets Batch calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Support {
+    Proven,
+    PausedUntil(Duration),
 }
 
 /// The queues of one client.
 pub struct Combiner<P> {
     /// Only those with an attempt or an unanswered call.
     queues: BTreeMap<QueueId, Queue<P>>,
-    /// The nodes that lack Batch, and when it is tried again.
-    paused_until: BTreeMap<Target, Duration>,
+    support: BTreeMap<Target, Support>,
     ready: VecDeque<Group<P>>,
 }
 
@@ -93,7 +111,7 @@ struct OpenGroup<P> {
 
 impl<P> Default for Combiner<P> {
     fn default() -> Self {
-        Self { queues: BTreeMap::new(), paused_until: BTreeMap::new(), ready: VecDeque::new() }
+        Self { queues: BTreeMap::new(), support: BTreeMap::new(), ready: VecDeque::new() }
     }
 }
 
@@ -102,11 +120,18 @@ impl<P> Combiner<P> {
     pub fn push(&mut self, now: Duration, id: QueueId, outgoing: Outgoing<P>, bytes: usize) {
         let queue =
             self.queues.entry(id).or_insert(Queue { open: Vec::new(), in_flight: 0, answer_bytes: 0 });
-        let is_paused = self.paused_until.get(&id.target).is_some_and(|until| now < *until);
-        let bytes = if is_paused { BYTES_MAX } else { OPERATION_BYTES + bytes + queue.answer_bytes };
+        let support = self.support.get(&id.target).copied();
+        let is_paused = matches!(support, Some(Support::PausedUntil(until)) if now < until);
+        let needs_proof = id.kind == Kind::WriteOnce && support != Some(Support::Proven);
+        let is_alone = is_paused || needs_proof;
+        let bytes = if is_alone { BYTES_MAX } else { OPERATION_BYTES + bytes + queue.answer_bytes };
         let expires_at = outgoing.expires_at;
         let slack = expires_at.saturating_sub(now) / TIMEOUT_PARTS;
         let new = OpenGroup { members: Vec::new(), bytes, expires_at, leaves_at: now + slack.min(HOLD_MAX) };
+        if needs_proof && !is_paused && queue.in_flight >= IN_FLIGHT_MAX {
+            self.support.insert(id.target, Support::PausedUntil(now + PAUSE));
+            queue.send(now, id, OpenGroup { members: Vec::new(), ..new }, &mut self.ready);
+        }
         if bytes > BYTES_MAX / 2 {
             return queue.send(now, id, OpenGroup { members: vec![outgoing], ..new }, &mut self.ready);
         }
@@ -157,9 +182,14 @@ impl<P> Combiner<P> {
         }
     }
 
-    /// Records that a node, or a proxy before it, lacks Batch.
-    pub fn pause(&mut self, now: Duration, target: Target) {
-        self.paused_until.insert(target, now + PAUSE);
+    /// Records whether a node serves Batch.
+    pub fn report(&mut self, now: Duration, target: Target, report: BatchReport) {
+        let support = match report {
+            BatchReport::Answered => Support::Proven,
+            BatchReport::Intercepted if self.support.get(&target) == Some(&Support::Proven) => return,
+            BatchReport::Intercepted | BatchReport::Unimplemented => Support::PausedUntil(now + PAUSE),
+        };
+        self.support.insert(target, support);
     }
 }
 
@@ -234,7 +264,7 @@ mod tests {
         let mut client = Client::busy();
         client.push(QUEUE, TIMEOUT, 10);
         client.push(QueueId { shard: ShardId(1), ..QUEUE }, TIMEOUT, 10);
-        client.push(QueueId { kind: Kind::WriteOnce, ..QUEUE }, TIMEOUT, 10);
+        client.push(QueueId { kind: Kind::Write, ..QUEUE }, TIMEOUT, 10);
         assert_eq!(client.ready(), [[5], [4]]);
         assert_eq!(client.combiner.wake_at(), Some(HOLD_MAX));
         client.now = HOLD_MAX;
@@ -270,9 +300,24 @@ mod tests {
     }
 
     #[test]
+    fn writes_without_a_stamp_are_combined_after_an_empty_batch_was_answered() {
+        let (mut client, queue) = (Client::default(), QueueId { kind: Kind::WriteOnce, ..QUEUE });
+        for _ in 0..4 {
+            client.push(queue, TIMEOUT, 10);
+        }
+        assert_eq!(client.ready(), [vec![1], vec![2], vec![], vec![3], vec![4]]);
+        client.combiner.report(client.now, queue.target, BatchReport::Answered);
+        client.combiner.report(client.now, queue.target, BatchReport::Intercepted);
+        client.push(queue, TIMEOUT, 10);
+        client.push(queue, TIMEOUT, 10);
+        client.now = HOLD_MAX;
+        assert_eq!(client.ready(), [[5, 6]]);
+    }
+
+    #[test]
     fn a_node_without_batch_gets_single_calls_for_a_while() {
         let mut client = Client::busy();
-        client.combiner.pause(client.now, QUEUE.target);
+        client.combiner.report(client.now, QUEUE.target, BatchReport::Intercepted);
         client.push(QUEUE, TIMEOUT, 10);
         client.push(QUEUE, TIMEOUT, 10);
         assert_eq!(client.ready(), [[3], [4]]);

@@ -161,9 +161,12 @@ impl Driver {
     fn call_ended(&mut self, now: Duration, random: u64, Returned { address, queue, ended }: Returned) {
         if let Some(queue) = queue {
             self.combiner.ended(queue, ended.answer_bytes());
-            if ended.lacks_batch {
-                self.combiner.pause(now, queue.target);
+            if let Some(report) = ended.batch {
+                self.combiner.report(now, queue.target, report);
             }
+        }
+        if let Some(server) = ended.served_by {
+            self.channels.served(server);
         }
         for end in ended.ends {
             let event = match end {
@@ -260,7 +263,8 @@ impl Driver {
         timeout: Duration,
     ) {
         let address = self.policy.address(target);
-        let channel = self.channels.with_scope(&address, self.scope_of(&members[0].request));
+        let scope = members.first().map_or(Scope::Cluster, |first| self.scope_of(&first.request));
+        let channel = self.channels.with_scope(&address, scope);
         let returned = move |ended| Returned { address, queue, ended };
         match channel {
             Ok(channel) if members.len() == 1 => {

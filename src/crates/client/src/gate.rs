@@ -97,13 +97,14 @@ impl Gate {
             return Err(session_expired().into());
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
+        let is_batch = request.uri().path().ends_with("/Batch");
         let mut channel = connection.channel.clone();
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         let mut response = channel.call(request).await?;
         if let Some(identity) = identity {
             response.extensions_mut().insert(identity);
-            // Only a failure has its status in the headers.
-            if !is_local && !response.headers().contains_key("grpc-status") {
+            // Only a failure has its status in the headers. Those of a Batch are in its outcomes.
+            if !is_local && !is_batch && !response.headers().contains_key("grpc-status") {
                 self.home().served(identity);
             }
         }

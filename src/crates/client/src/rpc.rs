@@ -13,6 +13,8 @@ use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::combiner::BatchReport;
+use crate::identity::Identity;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{Operation, Reply, StreamEnd};
@@ -34,8 +36,10 @@ pub(super) struct Ended {
     pub(super) ends: Vec<End>,
     /// See [`tls::is_mismatch`].
     pub(super) is_mismatch: bool,
-    /// Whether the node, or a proxy before it, does not serve Batch.
-    pub(super) lacks_batch: bool,
+    /// What the call has shown about the node's support of Batch.
+    pub(super) batch: Option<BatchReport>,
+    /// The server that has executed an operation of a Batch.
+    pub(super) served_by: Option<Identity>,
 }
 
 /// The end of an attempt.
@@ -48,7 +52,7 @@ pub(super) enum End {
 
 impl Ended {
     pub(super) fn of(ends: Vec<End>) -> Self {
-        Self { ends, is_mismatch: false, lacks_batch: false }
+        Self { ends, is_mismatch: false, batch: None, served_by: None }
     }
 
     /// The same end for each attempt.
