@@ -427,7 +427,7 @@ fn runner_config(
         },
         read_mode: if cluster.lease_reads { raft::ReadMode::Lease } else { raft::ReadMode::ReadIndex },
         kv: kv::Limits::DEFAULT,
-        snapshots: snapshots(&settings.node),
+        snapshots: busy_snapshots(settings),
         permits: permits.clone(),
         disk_reserve_bytes: settings.node.disk_reserve_bytes,
         auto_compaction: match settings.node.retention().expect("the settings are validated") {
@@ -441,6 +441,21 @@ fn runner_config(
         },
         planted: *planted,
     }
+}
+
+/// Lets busy shards flush less often, as far as the node's memory permits. Up to 512 MiB, nothing changes.
+/// Settings that ask for earlier flushes, or for another size of memtables, are obeyed.
+fn busy_snapshots(settings: &Settings) -> Snapshots {
+    let (node, defaults) = (&settings.node, config::Node::default());
+    let mut snapshots = snapshots(node);
+    if node.snapshot_bytes_min >= defaults.snapshot_bytes_min {
+        let memory = usize::try_from(settings.memory_bytes(cgroup::memory_bytes)).unwrap_or(usize::MAX);
+        snapshots.busy_bytes = memory / 128;
+        if node.snapshot_bytes_max == defaults.snapshot_bytes_max {
+            snapshots.memtable_factor = (snapshots.busy_bytes * 4 / snapshots.changes_bytes_max).clamp(1, 4);
+        }
+    }
+    snapshots
 }
 
 pub(super) fn snapshots(node: &config::Node) -> Snapshots {

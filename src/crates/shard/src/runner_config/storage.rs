@@ -7,7 +7,8 @@ use std::time::Duration;
 /// A flush is due as soon as the changes since the last one, including the bytes that they delete, reach one
 /// of:
 /// - `changes_bytes_max`;
-/// - half the size of the shard's files, but at least `changes_bytes_min`;
+/// - half the size of the shard's files, but at least `changes_bytes_min`; if that takes less than
+///   [`Self::BUSY_TIME`], also `busy_bytes`;
 /// - an eighth of the size of the files, after `every`;
 /// - any change at all, after 16 times `every`, or if the log would otherwise keep more than
 ///   `log_segments_max` segments, or ended segments although it has not filled one for `every`;
@@ -26,6 +27,14 @@ pub struct Snapshots {
     pub changes_bytes_max: usize,
     /// Below this size changes wait for `every`.
     pub changes_bytes_min: usize,
+    /// A busy shard gathers changes up to this size. Its flushes would otherwise rewrite the same keys many
+    /// times a minute.
+    #[doc(hidden)]
+    pub busy_bytes: usize,
+    /// Its memtable may then be this many times as large, and so may the limits of all memtables. A small
+    /// entry of the etcd keyspace takes several times its size there.
+    #[doc(hidden)]
+    pub memtable_factor: usize,
     /// The age of the changes from which an eighth of the table's size is enough.
     pub every: Duration,
     /// The longest time that a merge runs before it yields the core.
@@ -53,6 +62,10 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
+    /// The longest time that a busy shard gathers changes. A start has to replay them.
+    #[doc(hidden)]
+    pub const BUSY_TIME: Duration = Duration::from_secs(10);
+
     /// The length from which a value is moved to a value file.
     #[doc(hidden)]
     pub fn value_bytes_min(&self) -> usize {
@@ -70,21 +83,26 @@ impl Snapshots {
         self.changes_bytes_max as u64 / 4
     }
 
+    /// The size of a memtable at which its flush is due under any load.
+    pub(crate) fn memtable_bytes_max(&self) -> usize {
+        self.changes_bytes_max.saturating_mul(self.memtable_factor)
+    }
+
     /// Whether a memtable of this size is so close to the limit of writes that applying slows down.
     pub(crate) fn is_flush_late(&self, memtable_bytes: usize) -> bool {
-        memtable_bytes > self.changes_bytes_max.saturating_mul(3) / 2
+        memtable_bytes > self.memtable_bytes_max().saturating_mul(3) / 2
     }
 
     /// Whether a memtable of this size is so large that writes are refused until a table contains part of it.
     pub(crate) fn has_too_many_changes(&self, memtable_bytes: usize) -> bool {
-        memtable_bytes > self.changes_bytes_max.saturating_mul(2)
+        memtable_bytes > self.memtable_bytes_max().saturating_mul(2)
     }
 
     /// Whether a memtable of this size is so large that not even committed entries are applied until a table
     /// contains part of it. A leader refuses all writes but deletes long before that, so this is usually a
     /// follower that writes its tables more slowly than other nodes. The entries wait in the log.
     pub(crate) fn is_memory_full(&self, memtable_bytes: usize) -> bool {
-        memtable_bytes > self.changes_bytes_max.saturating_mul(4)
+        memtable_bytes > self.memtable_bytes_max().saturating_mul(4)
     }
 }
 
@@ -93,6 +111,8 @@ impl Default for Snapshots {
         Self {
             changes_bytes_max: 32 << 20,
             changes_bytes_min: 4 << 20,
+            busy_bytes: 0,
+            memtable_factor: 1,
             every: Duration::from_secs(30),
             step_time: Duration::from_micros(50),
             step_bytes: 64 << 10,

@@ -189,8 +189,9 @@ impl FlushSchedule {
         // Deleted data takes disk space until a flush lets a merge see the deletes, although these are short.
         let flushed = state.runs().first().map_or(0, |newest| newest.state_sums().bytes);
         let deleted = flushed.saturating_sub(state.bytes());
-        let bytes =
-            self.bytes.max(state.memtable_bytes()).max(usize::try_from(deleted).unwrap_or(usize::MAX));
+        let factor = if self.age(now) < Snapshots::BUSY_TIME { settings.memtable_factor } else { 1 };
+        let in_memory = state.memtable_bytes() / factor;
+        let bytes = self.bytes.max(in_memory).max(usize::try_from(deleted).unwrap_or(usize::MAX));
         let table = usize::try_from(stored.table_bytes()).unwrap_or(usize::MAX);
         let (age, is_requested) =
             (self.age(now), self.is_requested || self.wanted_full > Some(stored.table_end()));
@@ -215,7 +216,7 @@ impl FlushSchedule {
 
     /// Whether the core should finish its current table soon, because this shard waits for one.
     pub(crate) fn is_urgent(&self, memtable_bytes: usize, settings: &Snapshots) -> bool {
-        let bytes = self.bytes.max(memtable_bytes);
+        let bytes = self.bytes.max(memtable_bytes / settings.memtable_factor);
         self.is_requested
             || self.pins_segment
             || self.is_awaited
@@ -311,6 +312,8 @@ impl Snapshots {
     /// Whether changes of this size and age are due to be merged with a table of `table_bytes`.
     fn is_due(&self, changes: usize, age: Duration, table_bytes: usize, share: Share) -> bool {
         let enough = (table_bytes / 2).clamp(self.changes_bytes_min, self.changes_bytes_max);
+        let is_recent = age < share.of_time(Self::BUSY_TIME);
+        let enough = if is_recent { enough.max(self.busy_bytes.min(self.changes_bytes_max)) } else { enough };
         let is_large = changes >= share.of_bytes(enough);
         let is_old = age >= share.of_time(self.every) && changes >= table_bytes / 8;
         is_large || is_old || age >= self.every * 16
@@ -342,6 +345,17 @@ mod tests {
         let half = Share(1 << 15);
         assert!(settings.is_due(2 * mib, new, 0, half) && !settings.is_due(2 * mib - 1, new, 0, half));
         assert!(settings.is_due(mib, old / 2, 4 * mib, half));
+    }
+
+    #[test]
+    fn a_busy_shard_gathers_changes_for_a_limited_time_and_size() {
+        let (mib, late) = (1 << 20, Snapshots::BUSY_TIME);
+        let is_due = |busy_bytes, changes, age| {
+            Snapshots { busy_bytes, ..Snapshots::default() }.is_due(changes, age, 40 * mib, Share::WHOLE)
+        };
+        assert!(!is_due(24 * mib, 23 * mib, late / 2) && is_due(24 * mib, 24 * mib, late / 2));
+        assert!(is_due(24 * mib, 20 * mib, late) && !is_due(24 * mib, 19 * mib, late));
+        assert!(is_due(1024 * mib, 32 * mib, Duration::ZERO), "the maximum holds");
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl<E: Env> GroupStorage<E> {
         self.memtables.get().counted_bytes(
             state.memtable_bytes(),
             self.writes.is_light,
-            settings.changes_bytes_max,
+            settings.memtable_bytes_max(),
         )
     }
 

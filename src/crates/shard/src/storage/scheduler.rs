@@ -80,8 +80,11 @@ impl<'a, E: Env> Scheduler<'a, E> {
             self.shared.check_at.set(Some(self.now + PERMIT_RETRY_AFTER));
             return Vec::new();
         };
-        let mut round =
-            next_round(due, self.shared.has_flushed_full.get(), context.config.snapshots.changes_bytes_max);
+        let mut round = next_round(
+            due,
+            self.shared.has_flushed_full.get(),
+            context.config.snapshots.memtable_bytes_max(),
+        );
         // Each flush was only checked to fit on the disk alone.
         if self.level != Level::Enough {
             round.truncate(1);
@@ -120,7 +123,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
                 || group.storage.is_crowded(group.state, &config.snapshots)
                 || group.storage.is_bulk_full(group.state, &config.snapshots);
             let Some(urgency) = group.flush_due(lacks_memory, config, self.now) else { continue };
-            let is_full = bytes >= config.snapshots.changes_bytes_max || (lacks_memory && bytes == largest);
+            let is_full =
+                bytes >= config.snapshots.memtable_bytes_max() || (lacks_memory && bytes == largest);
             let is_early =
                 (group.storage.flushes.pins_segment() || lacks_memory) && urgency < Urgency::Requested;
             // A backup requests the tables of all created keyspaces at once.

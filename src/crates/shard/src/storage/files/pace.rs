@@ -89,7 +89,7 @@ impl Pace {
     }
 
     fn debt_max(&self) -> u64 {
-        2 * self.settings.changes_bytes_max as u64
+        2 * self.settings.memtable_bytes_max() as u64
     }
 }
 
