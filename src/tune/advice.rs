@@ -4,7 +4,7 @@
 //! A node may use at most seven tenths of the available memory. The changes of the shards get up to half of
 //! that. The cache follows the node's memory budget, or has a fixed size if the memory is small.
 
-use distribkv_shard::config::{Node, Settings};
+use distribkv_shard::config::{Node, PROFILE_THROUGHPUT, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;
@@ -27,6 +27,8 @@ const CACHE_BYTES_MIN: u64 = 8 << 20;
 const READY_BYTES_MAX: u64 = 512 << 20;
 const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
+/// The profile `throughput` is named if it needs at most this fraction of the memory, and so leaves the cache.
+const THROUGHPUT_MEMORY_SHARE: u64 = 8;
 /// A negligible cache size. With 0 the cache would take its size from the memory budget.
 const NO_CACHE: u64 = 1;
 /// The least time in which a single lane may fill a segment.
@@ -45,6 +47,22 @@ pub fn advise(host: &Host, settings: &Settings, disk: Option<&Disk>) -> Vec<Choi
     choices.extend(log(host, settings, lanes, disk));
     choices.extend([changes, tables_at_once(lanes, disk), cache, heap_ready(host, settings), spin(host)]);
     choices
+}
+
+/// The built-in profile that suits a host.
+#[must_use]
+pub fn built_in(host: &Host, settings: &Settings) -> Choice {
+    let layer = [("throughput".into(), PROFILE_THROUGHPUT.into())];
+    let mut larger = settings.clone();
+    larger.node.snapshot_bytes_max =
+        Settings::of_layers(&layer).expect("a built-in profile is valid").node.snapshot_bytes_max;
+    let (needed, memory) = (memory_bytes_max(&larger, cores(host).0), node_memory(host, settings));
+    let sizes = format!("`throughput` may need {} of {}", bytes_text(needed), bytes_text(memory));
+    if needed <= memory / THROUGHPUT_MEMORY_SHARE {
+        let reason = format!("{sizes}. It flushes less often than `balanced`, but a start replays more.");
+        return choice("profile", "throughput", reason);
+    }
+    choice("profile", "balanced", format!("It sizes its flushes by the memory and the load. {sizes}."))
 }
 
 fn choice(key: &'static str, value: impl ToString, reason: impl Into<String>) -> Choice {

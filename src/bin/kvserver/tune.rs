@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::start::settings::split_flags;
-use distribkv::tune::advice::disk_words;
+use distribkv::tune::advice::{built_in, disk_words};
 use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
@@ -52,8 +52,9 @@ pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
         Some(tuned) => findings(&gather::host(&tuned)?, &tuned, &measured),
         None => findings(&host, &settings, &measured),
     };
+    let profile = built_in(&host, &settings);
     let text = if args.json {
-        json::report(&host, &measured, &found, &choices)
+        json::report(&host, &measured, &found, &choices, &profile)
     } else {
         let style = style();
         let mut text =
@@ -62,6 +63,8 @@ pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
             text += &disk_text(&host, disk, &settings, style);
         }
         if !args.check || args.write.is_some() {
+            let head = title(&format!("Recommended built-in profile: {}", profile.value), style);
+            text += &format!("\n{head}{}", page::paragraph(&profile.reason));
             text += &advice_text(&choices, file, style);
         }
         text

@@ -6,7 +6,13 @@ use distribkv::tune::{Cell, Choice, Finding, Measured, Pace};
 use serde_json::{Value, json};
 
 /// Formats all findings, measurements and recommended settings as one JSON object and a newline.
-pub fn report(host: &Host, measured: &Measured, found: &[Finding], choices: &[Choice]) -> String {
+pub fn report(
+    host: &Host,
+    measured: &Measured,
+    found: &[Finding],
+    choices: &[Choice],
+    profile: &Choice,
+) -> String {
     let findings: Vec<Value> = found
         .iter()
         .map(|finding| {
@@ -49,6 +55,7 @@ pub fn report(host: &Host, measured: &Measured, found: &[Finding], choices: &[Ch
         "disk_pace": measured.disk_pace.as_ref().map(pace),
         "disk": disk,
         "settings": settings,
+        "profile": {"name": profile.value, "reason": profile.reason},
     });
     format!("{report:#}\n")
 }
