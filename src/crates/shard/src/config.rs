@@ -73,7 +73,7 @@ pub struct Settings {
 pub const PROFILE_BALANCED: &str = include_str!("../tuning/balanced.toml");
 /// The profile for low latency: short queues and a short election timeout.
 pub const PROFILE_LOW_LATENCY: &str = include_str!("../tuning/low-latency.toml");
-/// The profile for high throughput: large segments, more changes in memory, fewer tables.
+/// The profile for high throughput: more changes in memory, fewer flushes.
 pub const PROFILE_THROUGHPUT: &str = include_str!("../tuning/throughput.toml");
 /// The profile for development machines: small files, no pinned executors.
 pub const PROFILE_DEV: &str = include_str!("../tuning/dev.toml");
