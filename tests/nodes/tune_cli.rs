@@ -67,6 +67,7 @@ fn json_output_is_one_object() {
     let ran = tune(dir.path(), &["--check", "--json"]);
     assert!(JUDGED.contains(&ran.status.code()), "{ran:?}");
     let report: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("the output is valid JSON");
+    assert!(report["profile"]["name"].is_string(), "{report}");
     assert!(report["disk"].is_null(), "--check must not measure the disk");
     let findings = report["findings"].as_array().expect("a list");
     let kernel = findings.iter().find(|finding| finding["what"] == "kernel").expect("the kernel is checked");

@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use distribkv::tune::advice::built_in;
 use distribkv::tune::disk::{DEPTHS, SIZES};
 use distribkv::tune::facts::{Cpus, Device, Dir, FileSystem, Host, IoUring, Memory};
 use distribkv::tune::page::{self, COLUMNS, Style};
@@ -240,6 +241,16 @@ fn the_advice_follows_the_memory_of_the_settings() {
     settings.node.memory_bytes = 1 << 30;
     let limited = Host { memory: Memory { cgroup_max: Some(1 << 30), ..good_host().memory }, ..good_host() };
     assert_eq!(advise(&good_host(), &settings, None), advise(&limited, &Settings::default(), None));
+}
+
+#[test]
+fn the_named_profile_depends_on_the_memory_of_the_node() {
+    let named = |memory_bytes| {
+        let (mut host, mut settings) = (good_host(), Settings::default());
+        (host.memory.total, host.cpus.allowed, settings.node.memory_bytes) = (256 << 30, 8, memory_bytes);
+        built_in(&host, &settings).value
+    };
+    assert_eq!([512 << 20, 8 << 30, 0].map(named), ["balanced", "balanced", "throughput"]);
 }
 
 #[test]
