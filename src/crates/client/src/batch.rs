@@ -12,7 +12,7 @@ use crate::combiner::{BatchReport, Outgoing};
 use crate::identity::Identity;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
-use crate::operation::{Operation, Reply};
+use crate::operation::{Operation, Payload, Reply};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
 use crate::status::{self, TRAILER};
 use crate::wire::v1;
@@ -23,7 +23,7 @@ use crate::wire::v1::operation::Operation as Of;
 /// Sends attempts whose operations are [combinable](Operation::combinable_bytes).
 pub(super) async fn attempt(
     channel: UserChannel,
-    members: Vec<Outgoing<Operation>>,
+    members: Vec<Outgoing<Payload>>,
     timeout: Duration,
 ) -> Ended {
     let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
@@ -82,9 +82,9 @@ impl Method {
     }
 }
 
-fn operation_of(request: Request<Operation>) -> Of {
+fn operation_of(request: Request<Payload>) -> Of {
     let Request::Call { payload, stamp } = request else { unreachable!("only calls are combined") };
-    match payload.stamped(stamp) {
+    match Operation::clone(&payload).stamped(stamp) {
         Operation::Get(request) => Of::Get(request),
         Operation::Put(request) => Of::Put(request),
         Operation::Append(request) => Of::Append(request),
@@ -106,7 +106,7 @@ fn failed(attempts: &[AttemptId], status: &Status) -> Ended {
 
 fn end_of(attempt: AttemptId, method: Method, outcome: v1::BatchOutcome) -> End {
     let reply = match outcome.outcome {
-        Some(Outcome::Result(result)) => method.reply(result),
+        Some(Outcome::Result(result)) => method.reply(result).map(Box::new),
         Some(Outcome::Error(error)) => {
             return match Code::from(error.code) {
                 Code::ResourceExhausted if outcome.too_long => End::Repeat(attempt),

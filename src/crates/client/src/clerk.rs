@@ -280,11 +280,12 @@ impl Clerk {
     /// Sends an operation to the driver and waits for the result.
     async fn call(&self, operation: Operation) -> Result<Reply, Error> {
         let kind = operation.kind(self.options.writes);
-        let spec = Spec { kind, route: operation.route(), payload: operation, timeout: self.options.timeout };
+        let (route, payload) = (operation.route(), Arc::new(operation));
+        let spec = Spec { kind, route, payload, timeout: self.options.timeout };
         let (reply, answer) = oneshot::channel();
         self.commands.send(Command::Call(spec, reply)).await.map_err(|_| Error::Reconnect)?;
         match answer.await {
-            Ok(result) => result,
+            Ok(result) => result.map(|reply| *reply),
             // The runtime has stopped the driver task: the state of its attempts is unknown.
             Err(_) => Err(match kind {
                 Kind::Read | Kind::ReadAnywhere => Error::TryAgain { last: None },

@@ -27,8 +27,8 @@ use crate::combiner::{Combiner, Group, Outgoing, QueueId};
 use crate::error::Error;
 use crate::gate::Scope;
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Request, Spec, Target};
-use crate::operation::{Operation, Reply};
-use crate::policy::Policy;
+use crate::operation::{BoxedReply, Payload};
+use crate::policy::{ById, Policy};
 use crate::rpc::{self, End, Ended};
 use crate::tls_connector::FirstContact;
 
@@ -38,7 +38,7 @@ pub(super) const COMMANDS_MAX: usize = 1024;
 /// A command from a handle.
 pub(super) enum Command {
     /// Start a call. The channel receives its result.
-    Call(Spec<Operation>, oneshot::Sender<Result<Reply, Error>>),
+    Call(Spec<Payload>, oneshot::Sender<Result<BoxedReply, Error>>),
     /// Finish the calls in progress, close the sessions, then confirm on the channel.
     Close(oneshot::Sender<()>),
 }
@@ -61,20 +61,21 @@ struct Returned {
 
 /// The state of the task.
 pub(super) struct Driver {
-    policy: Policy<Operation, Reply>,
+    policy: Policy<Payload, BoxedReply>,
     channels: Arc<Channels>,
     commands: mpsc::Receiver<Command>,
     handles: Handles,
-    callers: BTreeMap<CallId, oneshot::Sender<Result<Reply, Error>>>,
+    callers: ById<CallId, oneshot::Sender<Result<BoxedReply, Error>>>,
     closers: Vec<oneshot::Sender<()>>,
-    combiner: Combiner<Operation>,
+    combiner: Combiner<Payload>,
     calls: JoinSet<Returned>,
     first_contact: FirstContact,
     /// The latest session of each shard, and the number of adoptions before it was opened.
     sessions: BTreeMap<ShardId, (SessionId, u64)>,
     started_at: Instant,
     random_state: RandomState,
-    random_count: u64,
+    /// The hash of the previous one, under the random key that the standard library gets from the system.
+    round_random: u64,
 }
 
 /// Whether a handle exists that can send commands.
@@ -87,7 +88,7 @@ enum Handles {
 impl Driver {
     /// Creates a driver. [`Self::run`] starts it.
     pub(super) fn new(
-        policy: Policy<Operation, Reply>,
+        policy: Policy<Payload, BoxedReply>,
         endpoints: &[String],
         channels: Arc<Channels>,
         commands: mpsc::Receiver<Command>,
@@ -97,7 +98,7 @@ impl Driver {
             channels,
             commands,
             handles: Handles::Some,
-            callers: BTreeMap::new(),
+            callers: ById::default(),
             closers: Vec::new(),
             combiner: Combiner::default(),
             calls: JoinSet::new(),
@@ -105,7 +106,7 @@ impl Driver {
             sessions: BTreeMap::new(),
             started_at: Instant::now(),
             random_state: RandomState::new(),
-            random_count: 0,
+            round_random: 0,
         }
     }
 
@@ -115,6 +116,7 @@ impl Driver {
         while !self.policy.is_closed() {
             let wakeup = self.next(timer.as_mut()).await;
             let now = self.started_at.elapsed();
+            self.round_random = self.random_state.hash_one(self.round_random);
             self.handle(now, wakeup);
             // Everything that is ready now can share the calls of this round.
             while let Some(returned) = self.calls.try_join_next() {
@@ -137,7 +139,7 @@ impl Driver {
     }
 
     fn handle(&mut self, now: Duration, wakeup: Wakeup) {
-        let random = self.random();
+        let random = self.round_random;
         match wakeup {
             Wakeup::Command(Command::Call(spec, reply)) => {
                 let call = self.policy.start(now, random, spec);
@@ -239,7 +241,7 @@ impl Driver {
     }
 
     /// Passes an attempt to the combiner, or sends it if it cannot be combined.
-    fn submit(&mut self, now: Duration, target: Target, outgoing: Outgoing<Operation>) {
+    fn submit(&mut self, now: Duration, target: Target, outgoing: Outgoing<Payload>) {
         if let Request::Call { payload, .. } = &outgoing.request
             && let Some(queue) = self.policy.queue_of(outgoing.attempt)
             && let Some(bytes) = payload.combinable_bytes(queue.kind)
@@ -249,7 +251,7 @@ impl Driver {
         self.send_alone(now, target, outgoing);
     }
 
-    fn send_alone(&mut self, now: Duration, target: Target, outgoing: Outgoing<Operation>) {
+    fn send_alone(&mut self, now: Duration, target: Target, outgoing: Outgoing<Payload>) {
         let timeout = outgoing.expires_at.saturating_sub(now);
         self.send(target, None, vec![outgoing], timeout);
     }
@@ -259,7 +261,7 @@ impl Driver {
         &mut self,
         target: Target,
         queue: Option<QueueId>,
-        mut members: Vec<Outgoing<Operation>>,
+        mut members: Vec<Outgoing<Payload>>,
         timeout: Duration,
     ) {
         let address = self.policy.address(target);
@@ -284,7 +286,7 @@ impl Driver {
         }
     }
 
-    fn scope_of(&self, request: &Request<Operation>) -> Scope {
+    fn scope_of(&self, request: &Request<Payload>) -> Scope {
         let session = match request {
             Request::Call { stamp: Some(stamp), .. } => stamp.session,
             Request::KeepAlive { session, .. } | Request::Close { session } => *session,
@@ -292,12 +294,5 @@ impl Driver {
         };
         let opened = self.sessions.values().find(|(id, _)| *id == session);
         Scope::Session(opened.map_or(0, |(_, adoptions)| *adoptions))
-    }
-
-    /// A random number: the hash of a counter, under the random key that the standard library gets from the
-    /// system.
-    fn random(&mut self) -> u64 {
-        self.random_count += 1;
-        self.random_state.hash_one(self.random_count)
     }
 }

@@ -1,6 +1,8 @@
 //! The operations of the Clerk and their answers, as the policy carries them. Of keys and values, this module
 //! reads only the keys that routing needs.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use prost::Message as _;
@@ -8,7 +10,11 @@ use prost::Message as _;
 use crate::message::{Kind, Route, Stamp};
 use crate::wire::v1;
 
-/// The payload of a call.
+/// The payload and the answer of a call in the policy. They pass many queues, so only pointers are moved.
+pub(super) type Payload = Arc<Operation>;
+pub(super) type BoxedReply = Box<Reply>;
+
+/// The request of a caller.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Get(v1::GetRequest),

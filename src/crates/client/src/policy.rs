@@ -31,11 +31,12 @@ mod sessions;
 mod state;
 mod table_refresh;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{NodeId, SessionId, ShardId};
+use distribkv_base::ids::{IdHasher, NodeId, SessionId, ShardId};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
@@ -49,6 +50,9 @@ use state::{Call, Refresh, ShardSession};
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The longest timeout of a call: one day.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
+/// A map whose keys are consecutive numbers. No decision may depend on the order of its entries.
+pub(crate) type ById<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
 
 /// The settings of a policy.
 #[derive(Clone, Debug)]
@@ -137,8 +141,8 @@ pub struct Policy<P, A> {
     routing: Routing,
     refresh: Refresh,
     sessions: BTreeMap<ShardId, ShardSession>,
-    calls: BTreeMap<CallId, Call<P>>,
-    attempts: BTreeMap<AttemptId, Attempt>,
+    calls: ById<CallId, Call<P>>,
+    attempts: ById<AttemptId, Attempt>,
     timers: BTreeSet<(Duration, Timer)>,
     actions: VecDeque<Action<P, A>>,
     last_call: u64,
@@ -215,8 +219,8 @@ impl<P: Clone, A> Policy<P, A> {
             routing: Routing::new(endpoints),
             refresh: Refresh::default(),
             sessions: BTreeMap::new(),
-            calls: BTreeMap::new(),
-            attempts: BTreeMap::new(),
+            calls: ById::default(),
+            attempts: ById::default(),
             timers: BTreeSet::new(),
             actions: VecDeque::new(),
             last_call: 0,
@@ -246,7 +250,6 @@ impl<P: Clone, A> Policy<P, A> {
         let deadline = self.now + spec.timeout.min(TIMEOUT_MAX);
         self.calls.insert(id, Call::new(spec, deadline));
         assert!(self.calls.len() <= self.config.calls_max, "{} calls in progress", self.calls.len());
-        self.timers.insert((deadline, Timer::Call(id)));
         self.request_table_if_due();
         self.advance(id);
         id

@@ -17,7 +17,7 @@ use crate::combiner::BatchReport;
 use crate::identity::Identity;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
-use crate::operation::{Operation, Reply, StreamEnd};
+use crate::operation::{BoxedReply, Operation, Payload, Reply, StreamEnd};
 use crate::routing::{ShardPlace, Table};
 use crate::status::{self, Verdict};
 use crate::tls_connector as tls;
@@ -43,9 +43,8 @@ pub(super) struct Ended {
 }
 
 /// The end of an attempt.
-#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(super) enum End {
-    Event(Event<Reply>),
+    Event(Event<BoxedReply>),
     /// It was not executed in a Batch, and needs a call of its own.
     Repeat(AttemptId),
 }
@@ -56,7 +55,7 @@ impl Ended {
     }
 
     /// The same end for each attempt.
-    pub(super) fn each(attempts: &[AttemptId], event: impl Fn(AttemptId) -> Event<Reply>) -> Self {
+    pub(super) fn each(attempts: &[AttemptId], event: impl Fn(AttemptId) -> Event<BoxedReply>) -> Self {
         Self::of(attempts.iter().map(|attempt| End::Event(event(*attempt))).collect())
     }
 
@@ -89,7 +88,7 @@ impl Ended {
 pub(super) async fn attempt(
     channel: UserChannel,
     attempt: AttemptId,
-    request: Request<Operation>,
+    request: Request<Payload>,
     timeout: Duration,
 ) -> Ended {
     match tokio::time::timeout(timeout, send(channel, request, timeout)).await {
@@ -99,7 +98,7 @@ pub(super) async fn attempt(
     }
 }
 
-pub(super) fn event_of(attempt: AttemptId, verdict: Verdict) -> Event<Reply> {
+pub(super) fn event_of(attempt: AttemptId, verdict: Verdict) -> Event<BoxedReply> {
     match verdict {
         Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
         Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
@@ -139,12 +138,13 @@ pub(super) fn with_deadline<M>(message: M, timeout: Duration) -> tonic::Request<
 /// Sends a request and converts the answer.
 async fn send(
     channel: UserChannel,
-    request: Request<Operation>,
+    request: Request<Payload>,
     timeout: Duration,
-) -> Result<Answer<Reply>, Status> {
+) -> Result<Answer<BoxedReply>, Status> {
     match request {
         Request::Call { payload, stamp } => {
-            let answer = send_call(channel, payload.stamped(stamp), timeout).await?;
+            let answer =
+                Box::new(send_call(channel, Operation::clone(&payload).stamped(stamp), timeout).await?);
             let served_by = answer.served_by();
             Ok(Answer::Call { answer, served_by })
         }

@@ -19,7 +19,7 @@ use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 
 /// State transitions of calls.
 impl<P: Clone, A> Policy<P, A> {
-    /// Sends the call, or makes it wait for the routing table or a session.
+    /// Sends the call, or makes it wait for the routing table or a session. Either sets its timer.
     pub(super) fn advance(&mut self, id: CallId) {
         if self.is_past_deadline(id) {
             return self.fail(id);
