@@ -18,7 +18,7 @@ const REGRESSIONS: [(Mark, &str, u64); 4] = [
     (FounderWithoutWitnesses, "--members --mistakes=false", 1_798_315_488_989),
     (EnablingBesideRemovedNode, "--members --access", 2),
     (DamageBeforeNewGroup, "--tenants", 9_311_427),
-    (NewOperatorMissed, "--tenants --full-disks --access", 9_420_770),
+    (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
 ];
 
 /// What each half of the fixed range must reach.
