@@ -27,7 +27,7 @@ const CACHE_BYTES_MIN: u64 = 8 << 20;
 const READY_BYTES_MAX: u64 = 512 << 20;
 const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
-/// The profile `throughput` is named if it needs at most this fraction of the memory, and so leaves the cache.
+/// The profile `throughput` is named if it needs at most this fraction of the memory.
 const THROUGHPUT_MEMORY_SHARE: u64 = 8;
 /// A negligible cache size. With 0 the cache would take its size from the memory budget.
 const NO_CACHE: u64 = 1;

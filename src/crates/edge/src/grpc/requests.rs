@@ -58,13 +58,7 @@ pub fn requests_of(
         deframer.push(chunk);
         loop {
             match deframer.take_message()? {
-                Some(message) if method == "Batch" => {
-                    let bounds = Bounds { limits: &bounds.limits, shards: bounds.shards };
-                    for operation in batch::decode(message)?.0.operations {
-                        let ShardRequest { shard, request } = request::operation(Some(operation), &bounds)?;
-                        requests.push((shard, request));
-                    }
-                }
+                Some(message) if method == "Batch" => requests.extend(decode_batch(message, bounds)?),
                 Some(message) => {
                     let ShardRequest { shard, request } = decode_request(method, message, bounds)?;
                     requests.push((shard, request));
@@ -138,6 +132,12 @@ fn decode_request(method: &str, message: RawMessage, bounds: &RequestBounds) -> 
         }
         _ => Err(Status::unimplemented("not a unary call to a shard")),
     }
+}
+
+fn decode_batch(message: RawMessage, bounds: &RequestBounds) -> Result<Vec<(ShardId, Request)>, Status> {
+    let bounds = Bounds { limits: &bounds.limits, shards: bounds.shards };
+    let convert = |operation| request::operation(Some(operation), &bounds).map(|it| (it.shard, it.request));
+    batch::decode(message)?.0.operations.into_iter().map(convert).collect()
 }
 
 fn read<M: Message + Default + 'static>(message: RawMessage) -> Result<M, Status> {

@@ -145,8 +145,8 @@ Node {
     /// two more, or up to four times as many while another node fetches a table.
     log_segments_max: u64 = 8, in 2..=65_000;
     /// The changes after which a shard flushes. At twice this value it refuses all writes but deletes, at
-    /// four times deletes as well. With the default, the changes in memory may take four times these sizes on a
-    /// node of 4 GiB.
+    /// four times deletes as well. With the default, the changes in memory may take four times these sizes
+    /// on a node of 4 GiB.
     snapshot_bytes_max: u64 = 32 * MIB => "read::size", in 64 * KIB..=GIB;
     /// From this amount on, changes of half the size of the shard's tables suffice. Unless it is lowered, a
     /// busy shard gathers changes for up to 10 s, and up to 1/128 of `memory_bytes`.
