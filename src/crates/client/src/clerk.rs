@@ -22,7 +22,7 @@ use crate::driver::{COMMANDS_MAX, Command, Driver};
 use crate::error::Error;
 use crate::keyspace_nodes::KeyspaceNodes;
 use crate::message::{Kind, Spec};
-use crate::operation::{Operation, Reply, StreamEnd};
+use crate::operation::{BoxedReply, Operation, Reply, StreamEnd};
 use crate::policy::{Config, Policy};
 use crate::routing::TARGETS_MAX;
 use crate::security::Security;
@@ -167,7 +167,7 @@ impl Clerk {
     /// # Errors
     /// As [`Clerk::get`].
     pub async fn get_with(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
-        match self.call(Operation::Get(request)).await? {
+        match *self.call(Operation::Get(request)).await? {
             Reply::Get(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -211,7 +211,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn put_with(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
-        match self.call(Operation::Put(request)).await? {
+        match *self.call(Operation::Put(request)).await? {
             Reply::Put(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -235,7 +235,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn append_with(&self, request: v1::AppendRequest) -> Result<v1::AppendResponse, Error> {
-        match self.call(Operation::Append(request)).await? {
+        match *self.call(Operation::Append(request)).await? {
             Reply::Append(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -254,7 +254,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn delete_with(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
-        match self.call(Operation::Delete(request)).await? {
+        match *self.call(Operation::Delete(request)).await? {
             Reply::Delete(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -265,7 +265,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
-        match self.call(Operation::Txn(request)).await? {
+        match *self.call(Operation::Txn(request)).await? {
             Reply::Txn(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -277,20 +277,26 @@ impl Clerk {
         Scan { clerk: self.clone(), request, state: ScanState::More }
     }
 
-    /// Sends an operation to the driver and waits for the result.
-    async fn call(&self, operation: Operation) -> Result<Reply, Error> {
+    /// Sends an operation to the driver at once, and returns the future of the result.
+    ///
+    /// A program may hold thousands of these futures, and their size costs it cache misses. So the future
+    /// contains neither the operation nor the rare wait for room in the queue.
+    fn call(&self, operation: Operation) -> impl Future<Output = Result<BoxedReply, Error>> {
         let kind = operation.kind(self.options.writes);
         let (route, payload) = (operation.route(), Arc::new(operation));
         let spec = Spec { kind, route, payload, timeout: self.options.timeout };
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Call(spec, reply)).await.map_err(|_| Error::Reconnect)?;
-        match answer.await {
-            Ok(result) => result.map(|reply| *reply),
-            // The runtime has stopped the driver task: the state of its attempts is unknown.
-            Err(_) => Err(match kind {
-                Kind::Read | Kind::ReadAnywhere => Error::TryAgain { last: None },
-                Kind::Write | Kind::WriteOnce => Error::CheckOutcome { last: None },
-            }),
+        let refused = self.commands.try_send(Command::Call(spec, reply)).err();
+        let sending = refused.map(|refused| Box::pin(self.commands.send(refused.into_inner())));
+        async move {
+            if let Some(sending) = sending {
+                sending.await.map_err(|_| Error::Reconnect)?;
+            }
+            // An error means that the runtime has stopped the driver: the state of its attempts is unknown.
+            answer.await.unwrap_or_else(|_| match kind {
+                Kind::Read | Kind::ReadAnywhere => Err(Error::TryAgain { last: None }),
+                Kind::Write | Kind::WriteOnce => Err(Error::CheckOutcome { last: None }),
+            })
         }
     }
 }
@@ -302,7 +308,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn shards(&self) -> Result<v1::ShardsResponse, Error> {
-        match self.call(Operation::Shards).await? {
+        match *self.call(Operation::Shards).await? {
             Reply::Shards(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -315,7 +321,7 @@ impl Clerk {
     /// See [`Error`].
     pub async fn transfer(&self, shard: ShardId, to: Option<NodeId>) -> Result<Option<NodeId>, Error> {
         let request = v1::TransferLeadershipRequest { shard: shard.0, to: to.unwrap_or_default().0 };
-        match self.call(Operation::Transfer(request)).await? {
+        match *self.call(Operation::Transfer(request)).await? {
             Reply::Transfer(response) => Ok((response.leader != 0).then_some(NodeId(response.leader))),
             other => mismatch(&other),
         }
@@ -360,7 +366,7 @@ impl Scan {
             return Ok(None);
         }
         let operation = Operation::ScanPart { request: self.request.clone(), bytes_max: SCAN_PART_BYTES };
-        let (mut kvs, ended) = match self.clerk.call(operation).await? {
+        let (mut kvs, ended) = match *self.clerk.call(operation).await? {
             Reply::ScanPart { kvs, ended } => (kvs, ended),
             other => mismatch(&other),
         };

@@ -10,9 +10,6 @@
 //!                      └── Action::Finish ─┘ ◄──── Event ◄──────────────────────────┘
 //! ```
 //!
-//! Concurrent calls to one shard travel together in `KV.Batch`, so one Clerk with many calls in flight is
-//! the fastest way to use a cluster. A lone call is sent at once.
-//!
 //! With a cluster on this machine (`cargo run --release -- local`):
 //!
 //! ```no_run
@@ -52,6 +49,25 @@
 //! assert!(existed);
 //! clerk.close().await;
 //! # Ok(())
+//! # }
+//! ```
+//!
+//! Concurrent calls to one shard travel together in `KV.Batch`, so one Clerk with many calls in flight is
+//! the fastest way to use a cluster. A lone call is sent at once.
+//!
+//! ```no_run
+//! # async fn example(clerk: distribkv_client::Clerk) -> Result<(), distribkv_client::Error> {
+//! let mut writers = tokio::task::JoinSet::new();
+//! for writer in 0..1024 {
+//!     let clerk = clerk.clone();
+//!     writers.spawn(async move {
+//!         for number in 0..100 {
+//!             clerk.put(format!("key-{writer}-{number}"), [7; 256]).await?;
+//!         }
+//!         Ok(())
+//!     });
+//! }
+//! writers.join_all().await.into_iter().collect()
 //! # }
 //! ```
 //!

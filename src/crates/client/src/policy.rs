@@ -44,7 +44,7 @@ use crate::combiner::{Outgoing, QueueId};
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
 use crate::routing::Routing;
-use state::{Call, Refresh, ShardSession};
+use state::{Call, DueCalls, Refresh, ShardSession};
 
 /// The longest `retry_after` of a node that is obeyed.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
@@ -144,6 +144,8 @@ pub struct Policy<P, A> {
     calls: ById<CallId, Call<P>>,
     attempts: ById<AttemptId, Attempt>,
     timers: BTreeSet<(Duration, Timer)>,
+    /// The calls of each [`Timer::Calls`].
+    due_calls: BTreeMap<Duration, DueCalls>,
     actions: VecDeque<Action<P, A>>,
     last_call: u64,
     last_attempt: u64,
@@ -181,7 +183,8 @@ enum Purpose {
 /// The object whose timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Call(CallId),
+    /// All calls that are due at this time.
+    Calls,
     Session(ShardId),
     Refresh,
     Closing,
@@ -222,6 +225,7 @@ impl<P: Clone, A> Policy<P, A> {
             calls: ById::default(),
             attempts: ById::default(),
             timers: BTreeSet::new(),
+            due_calls: BTreeMap::new(),
             actions: VecDeque::new(),
             last_call: 0,
             last_attempt: 0,
@@ -279,7 +283,7 @@ impl<P: Clone, A> Policy<P, A> {
         {
             self.timers.pop_first();
             match timer {
-                Timer::Call(id) => self.call_timer_fired(id),
+                Timer::Calls => self.call_timers_fired(at),
                 Timer::Session(shard) => self.session_timer_fired(shard),
                 Timer::Refresh => self.refresh_timer_fired(),
                 Timer::Closing => self.attempts.retain(|_, a| !matches!(a.purpose, Purpose::Close(_))),
@@ -319,7 +323,7 @@ impl<P: Clone, A> Policy<P, A> {
     pub(crate) fn repeat(&self, attempt: AttemptId) -> Option<(Target, Outgoing<P>)> {
         let (target, call) = self.call_of(attempt)?;
         let request = Request::Call { payload: call.spec.payload.clone(), stamp: call.stamp };
-        Some((target, Outgoing { attempt, request, expires_at: call.wake_at }))
+        Some((target, Outgoing { attempt, request, expires_at: call.wake_at? }))
     }
 
     fn call_of(&self, attempt: AttemptId) -> Option<(Target, &Call<P>)> {
@@ -368,9 +372,11 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// Updates the known nodes and leaders from the result of an attempt.
     fn update_routing(&mut self, attempt: &Attempt, report: Report<A>) -> Outcome<A> {
-        let shard = self.shard_of_attempt(attempt.purpose);
-        let address = self.routing.address(attempt.target);
-        let failed_attempt = |cause, detail: String| FailedAttempt { address, cause, detail };
+        let failed_attempt = |routing: &Routing, cause, detail: String| FailedAttempt {
+            address: routing.address(attempt.target),
+            cause,
+            detail,
+        };
         match report {
             Report::Answered(answer) => {
                 self.routing.reached(attempt.target);
@@ -379,31 +385,33 @@ impl<P: Clone, A> Policy<P, A> {
             Report::Refused(refusal) => {
                 self.routing.reached(attempt.target);
                 if refusal.reason.reaction() == Reaction::RetryElsewhere {
-                    self.leader_changed(shard, attempt.target, refusal.leader);
+                    self.leader_changed(attempt, refusal.leader);
                 }
-                let failed = failed_attempt(Cause::Refused(refusal.reason), refusal.detail.clone());
+                let failed =
+                    failed_attempt(&self.routing, Cause::Refused(refusal.reason), refusal.detail.clone());
                 Outcome::Refused(refusal, failed)
             }
             Report::Unreached(detail) => {
                 self.address_failed(attempt);
-                Outcome::Refused(Refusal::of(Reason::Unavailable), failed_attempt(Cause::Unreached, detail))
+                let failed = failed_attempt(&self.routing, Cause::Unreached, detail);
+                Outcome::Refused(Refusal::of(Reason::Unavailable), failed)
             }
             Report::Unknown(leader, detail) => {
                 self.routing.reached(attempt.target);
-                self.leader_changed(shard, attempt.target, leader);
-                Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
+                self.leader_changed(attempt, leader);
+                Outcome::Lost(failed_attempt(&self.routing, Cause::Unanswered, detail))
             }
             Report::Lost(detail) => {
                 self.address_failed(attempt);
-                Outcome::Lost(failed_attempt(Cause::Unanswered, detail))
+                Outcome::Lost(failed_attempt(&self.routing, Cause::Unanswered, detail))
             }
         }
     }
 
-    /// The node `asked` does not lead the shard. It may have named the leader.
-    fn leader_changed(&mut self, shard: Option<ShardId>, asked: Target, leader: Option<NodeId>) {
-        let Some(shard) = shard else { return };
-        self.routing.doubt_leader(shard, asked);
+    /// The node of the attempt does not lead its shard. It may have named the leader.
+    fn leader_changed(&mut self, attempt: &Attempt, leader: Option<NodeId>) {
+        let Some(shard) = self.shard_of_attempt(attempt.purpose) else { return };
+        self.routing.doubt_leader(shard, attempt.target);
         if let Some(leader) = leader {
             self.set_leader(shard, leader);
         }

@@ -209,10 +209,19 @@ impl<P: Clone, A> Policy<P, A> {
         self.set_call_timer(id, Some(at));
     }
 
-    /// The timer of the call has fired: the attempt has timed out, the backoff is over, or the deadline has
-    /// passed.
-    pub(super) fn call_timer_fired(&mut self, id: CallId) {
-        let Some(call) = self.calls.get(&id) else { return };
+    /// Fires the timers that are set to this time, in the order of the calls.
+    pub(super) fn call_timers_fired(&mut self, at: Duration) {
+        let mut ids = self.due_calls.remove(&at).unwrap_or_default().ids;
+        ids.sort_unstable();
+        for id in ids {
+            self.call_timer_fired(id, at);
+        }
+    }
+
+    /// The attempt of the call has timed out, its backoff is over, or its deadline has passed.
+    fn call_timer_fired(&mut self, id: CallId, at: Duration) {
+        let Some(call) = self.calls.get_mut(&id).filter(|call| call.wake_at == Some(at)) else { return };
+        call.wake_at = None;
         match call.phase {
             Phase::InFlight(attempt) => self.attempt_timed_out(attempt),
             Phase::Backoff if self.now < call.deadline => self.advance(id),
@@ -250,7 +259,7 @@ impl<P: Clone, A> Policy<P, A> {
             "{id:?} is no exactly-once write, but has {:?}",
             call.stamp
         );
-        self.timers.remove(&(call.wake_at, Timer::Call(id)));
+        self.cancel_call_timer(call.wake_at);
         if let Phase::InFlight(attempt) = call.phase {
             self.attempts.remove(&attempt);
         }
@@ -265,15 +274,30 @@ impl<P: Clone, A> Policy<P, A> {
     /// Sets the timer of the call, to its deadline at the latest.
     fn set_call_timer(&mut self, id: CallId, at: Option<Duration>) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        self.timers.remove(&(call.wake_at, Timer::Call(id)));
-        call.wake_at = at.map_or(call.deadline, |at| at.min(call.deadline));
-        assert!(
-            call.wake_at > self.now,
-            "{id:?} has a timer at {:?}, but the time is {:?}",
-            call.wake_at,
-            self.now
-        );
-        self.timers.insert((call.wake_at, Timer::Call(id)));
+        let at = at.map_or(call.deadline, |at| at.min(call.deadline));
+        assert!(at > self.now, "{id:?} has a timer at {at:?}, but the time is {:?}", self.now);
+        let before = call.wake_at.replace(at);
+        if before == Some(at) {
+            return;
+        }
+        self.cancel_call_timer(before);
+        let due = self.due_calls.entry(at).or_default();
+        if due.ids.is_empty() {
+            self.timers.insert((at, Timer::Calls));
+        }
+        due.ids.push(id);
+    }
+
+    /// Counts one timer of this time as cancelled. The last one removes the time.
+    fn cancel_call_timer(&mut self, at: Option<Duration>) {
+        let Some(at) = at else { return };
+        // The timers of this time may be firing.
+        let Some(due) = self.due_calls.get_mut(&at) else { return };
+        due.cancelled += 1;
+        if due.cancelled == due.ids.len() {
+            self.due_calls.remove(&at);
+            self.timers.remove(&(at, Timer::Calls));
+        }
     }
 
     /// The calls that wait for the routing table.

@@ -22,7 +22,16 @@ pub(super) struct Call<P> {
     pub(super) stamp: Option<Stamp>,
     pub(super) phase: Phase,
     pub(super) retry: RetryState,
-    pub(super) wake_at: Duration,
+    /// The time of its timer, until that fires.
+    pub(super) wake_at: Option<Duration>,
+}
+
+/// The calls whose timers have the same time. Calls that start together time out together, and most are
+/// answered before. So a cancelled timer is only counted, and skipped if the time comes.
+#[derive(Default)]
+pub(super) struct DueCalls {
+    pub(super) ids: Vec<CallId>,
+    pub(super) cancelled: usize,
 }
 
 /// What a call waits for.
@@ -46,7 +55,7 @@ impl<P> Call<P> {
 
     /// A new call without an attempt.
     pub(super) fn new(spec: Spec<P>, deadline: Duration) -> Self {
-        let (phase, wake_at) = (Phase::Backoff, deadline);
+        let (phase, wake_at) = (Phase::Backoff, None);
         Self { spec, deadline, shard: None, stamp: None, phase, retry: RetryState::default(), wake_at }
     }
 
