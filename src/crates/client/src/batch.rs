@@ -36,7 +36,10 @@ pub(super) async fn attempt(
     let (_, v1::BatchResponse { outcomes }, extensions) = match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => response.into_parts(),
         Ok(Err(status)) => return failed(&attempts, &status),
-        Err(_) => return Ended::lost(&attempts, "no answer in time"),
+        Err(_) => {
+            let lost = Ended::lost(&attempts, "no answer in time");
+            return Ended { batch: Some(BatchReport::Intercepted), ..lost };
+        }
     };
     if outcomes.len() != attempts.len() {
         return Ended::lost(&attempts, "the answer belongs to another request");

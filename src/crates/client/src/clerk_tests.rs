@@ -308,18 +308,20 @@ fn concurrent_appends_share_a_batch_and_are_executed_once_if_it_is_lost() {
         let node = start_node().await;
         let clerk = connect(&[&address(&node)]);
         assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
-        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 0));
-        twist(&node, "Batch", Twist::ServeAndReset);
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 20), "the first Batch is empty");
         assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (2, 20));
+        twist(&node, "Batch", Twist::ServeAndReset);
+        assert!(append_twenty(&clerk).await.into_iter().eq(41..=60));
         let batches = seen(&node, "Batch");
-        assert_eq!(clerk.append("k", "x").await.map(|response| response.length), Ok(41));
+        assert_eq!(clerk.append("k", "x").await.map(|response| response.length), Ok(61));
         assert_eq!(seen(&node, "Batch"), batches, "a lone call is no Batch");
 
         twist(&node, "Batch", Twist::ServeAndReset);
         let unstamped = clerk.with_writes(Writes::Unstamped);
         let results = twenty(&unstamped, async |clerk| clerk.append("k", "x").await).await;
         assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
-        assert_eq!(with(&node, |node| node.values[&b"k"[..]].len()), 61);
+        assert_eq!(with(&node, |node| node.values[&b"k"[..]].len()), 81);
     });
 }
 
@@ -330,6 +332,7 @@ fn a_node_or_a_proxy_without_batch_gets_single_calls() {
         (Twist::Proxy(12), Writes::Unstamped),
         (Twist::Proxy(7), Writes::Unstamped),
         (Twist::Refuse(12, v1::Reason::Unspecified), Writes::ExactlyOnce),
+        (Twist::Proxy(7), Writes::ExactlyOnce),
         (Twist::Proxy(14), Writes::ExactlyOnce),
     ];
     for (refusal, writes) in cases {

@@ -10,7 +10,8 @@
 //! - An attempt that finds its queue idle leaves at once.
 //! - The attempts of a group have one node, shard, kind and session. So a slow shard delays no other, and a
 //!   read waits for no disk.
-//! - Writes without a stamp cannot be resent, so they are combined only for a node that has answered a Batch.
+//! - Writes are combined only for a node that has answered a Batch. A proxy that refuses the method would
+//!   otherwise leave their outcome unknown.
 //! - A group times out with its earliest attempt, and takes only a small part of the time of the others.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -74,7 +75,7 @@ pub enum BatchReport {
     Answered,
     /// It lacks that method.
     Unimplemented,
-    /// The status came from no node. A proxy may permit only the methods that it knows.
+    /// No node has answered. A proxy may permit only the methods that it knows.
     Intercepted,
 }
 
@@ -122,7 +123,8 @@ impl<P> Combiner<P> {
             self.queues.entry(id).or_insert(Queue { open: Vec::new(), in_flight: 0, answer_bytes: 0 });
         let support = self.support.get(&id.target).copied();
         let is_paused = matches!(support, Some(Support::PausedUntil(until)) if now < until);
-        let needs_proof = id.kind == Kind::WriteOnce && support != Some(Support::Proven);
+        let is_write = matches!(id.kind, Kind::Write | Kind::WriteOnce);
+        let needs_proof = is_write && support != Some(Support::Proven);
         let is_alone = is_paused || needs_proof;
         let bytes = if is_alone { BYTES_MAX } else { OPERATION_BYTES + bytes + queue.answer_bytes };
         let expires_at = outgoing.expires_at;
@@ -300,8 +302,13 @@ mod tests {
     }
 
     #[test]
-    fn writes_without_a_stamp_are_combined_after_an_empty_batch_was_answered() {
-        let (mut client, queue) = (Client::default(), QueueId { kind: Kind::WriteOnce, ..QUEUE });
+    fn writes_are_combined_after_an_empty_batch_was_answered() {
+        assert_writes_wait_for_proof(Kind::Write);
+        assert_writes_wait_for_proof(Kind::WriteOnce);
+    }
+
+    fn assert_writes_wait_for_proof(kind: Kind) {
+        let (mut client, queue) = (Client::default(), QueueId { kind, ..QUEUE });
         for _ in 0..4 {
             client.push(queue, TIMEOUT, 10);
         }
