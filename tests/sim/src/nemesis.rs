@@ -276,6 +276,18 @@ impl Nemesis {
         }
     }
 
+    /// A read error is no loss of data, so it may hit a second node while the first recovers. If only that
+    /// node has the latest entries, its group needs the restart that the node's log asks for.
+    pub fn restart_second_victim(&self) {
+        let reports = self.cluster.reports();
+        let replicas = || reports.iter().flat_map(|(node, core)| core.replicas.iter().map(|it| (*node, it)));
+        for (node, replica) in replicas().filter(|(_, it)| it.is_state_damaged && it.leader.is_none()) {
+            if replicas().any(|(of, it)| of != node && it.shard == replica.shard && !it.is_whole) {
+                return self.cluster.crash(node, Crash::Process);
+            }
+        }
+    }
+
     /// Whether this node may lose durable data now. No other corrupted disk may be in use, and all nodes must
     /// be up and whole. Every shard must have committed an entry, because the first start of a cluster needs
     /// all data directories.

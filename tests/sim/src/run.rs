@@ -412,6 +412,9 @@ impl Run {
             }
             self.run_checked(step)?;
             left -= step;
+            if left == CONVERGENCE_TIME_MAX / 2 {
+                self.nemesis.restart_second_victim();
+            }
             self.nemesis.restart_ended();
         }
         Ok(())

@@ -550,6 +550,30 @@ fn an_unused_fetched_table_does_not_remove_the_current_one() {
     wait_until_intact(&story, &wanted);
 }
 
+/// Only one node has the latest entries: the second lags, and the third has lost its disk.
+#[test]
+fn a_restart_ends_the_damage_of_a_read_error_that_no_peer_can_repair() {
+    let (story, leader, lagging, wanted) = with_copied_table();
+    let [_, wiped] = story.others(leader);
+    story.cluster.crash(lagging, Crash::Process);
+    let wanted = wanted + &append(&story, 60);
+    story.pass(Duration::from_secs(1));
+    story.cluster.crash(wiped, Crash::Process);
+    story.cluster.replace_data_dir(wiped);
+    story.cluster.expect_damage(leader);
+    story.cluster.machine(leader).disk().fail(Fault::Always { kind: Kind::Read });
+    story.cluster.boot(lagging);
+    story.wait(|story| replica(story, leader).is_some_and(|of| of.is_state_damaged));
+    story.cluster.machine(leader).disk().heal();
+    story.cluster.boot_to_recover(wiped);
+    story.pass(Duration::from_secs(10));
+    assert_eq!(story.leader(), None, "a leader would lack acknowledged writes");
+
+    story.cluster.crash(leader, Crash::Process);
+    story.cluster.boot(leader);
+    wait_until_intact(&story, &wanted);
+}
+
 /// The fetched table may equal the lost one: it gets another name, and replaces the damaged one in the
 /// manifest.
 #[test]

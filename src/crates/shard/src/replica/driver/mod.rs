@@ -50,7 +50,7 @@ use crate::replica::applying::AppliedEntry;
 use crate::replica::proposals::Proposals;
 use crate::replica::repair::Repair;
 use crate::replica::repair::digests::Digests;
-use crate::replica::repair::leaderless::Leaderless;
+use crate::replica::repair::leaderless::{Leaderless, Observed};
 use crate::replica::transfers::Transfers;
 use crate::route::groups::Group;
 use crate::route::parcel::{Call, Parcel};
@@ -220,7 +220,9 @@ impl<E: Env> Replica<E> {
         }
         let ticks = ticks + std::mem::take(&mut self.quiet_ticks);
         self.balance.campaign_if_new(ticks, &mut self.raft);
-        let is_ask_due = self.leaderless.tick(ticks, self.shard, &self.name, &self.raft);
+        let is_state_damaged = self.repair.is_state_damaged();
+        let replica = Observed { shard: self.shard, group: &self.name, raft: &self.raft, is_state_damaged };
+        let is_ask_due = self.leaderless.tick(ticks, &replica);
         if is_ask_due && !turn.config.planted.is(PlantedBug::EntriesNeverCopied) {
             self.raft.ask_for_entries();
         }

@@ -25,6 +25,14 @@ const PEER_AGE_MAX: u64 = 3;
 const WAY_OUT: &str = "To continue without the lost data, stop all nodes and create a new cluster from the \
     most complete directory with `kvserver restore --from-data-dir DIR`, or from a backup";
 
+/// The replica that may have no leader.
+pub(crate) struct Observed<'a> {
+    pub(crate) shard: ShardId,
+    pub(crate) group: &'a str,
+    pub(crate) raft: &'a Raft,
+    pub(crate) is_state_damaged: bool,
+}
+
 /// The time since a replica last knew a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless {
@@ -60,7 +68,8 @@ impl Leaderless {
     }
 
     /// Advances time. Returns whether a request for entries is due.
-    pub(crate) fn tick(&mut self, ticks: u32, shard: ShardId, group: &str, raft: &Raft) -> bool {
+    pub(crate) fn tick(&mut self, ticks: u32, replica: &Observed<'_>) -> bool {
+        let raft = replica.raft;
         if raft.leader().is_some() {
             *self = Self::default();
             return false;
@@ -74,14 +83,14 @@ impl Leaderless {
             self.progressed();
         }
         self.peers.retain(|_, (_, at)| self.timeouts - *at <= PEER_AGE_MAX);
-        if self.timeouts >= self.report_at && self.report(shard, group, raft) {
+        if self.timeouts >= self.report_at && self.report(replica) {
             self.report_at = self.timeouts + REPORT_EVERY;
         }
         self.timeouts >= ASK_AFTER
     }
 
     /// Logs why no leader can be elected, if waiting for other nodes will not help. Returns whether it did.
-    fn report(&self, shard: ShardId, group: &str, raft: &Raft) -> bool {
+    fn report(&self, &Observed { shard, group, raft, is_state_damaged }: &Observed<'_>) -> bool {
         let (voters, quorum) = (raft.configuration().voters().count(), raft.configuration().quorum());
         let is_listed = raft.configuration().voters().any(|voter| voter.node == raft.id());
         let is_lost = matches!(raft.standing(), Standing::Forgetful { .. }) || !raft.is_voter();
@@ -95,6 +104,15 @@ impl Leaderless {
                 %shard, %group, ?nodes,
                 "no leader can be elected: these nodes lost their votes, and the others are no majority. \
                  {WAY_OUT}"
+            );
+            return true;
+        }
+        if is_state_damaged {
+            tracing::error!(
+                target: LOG_TARGET,
+                %shard, %group,
+                "no leader is elected, and no node has sent a table that repairs this replica. Start all \
+                 nodes. If the damage was a transient read error, restart this node"
             );
             return true;
         }
