@@ -197,8 +197,8 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
             "snapshot_bytes_max",
             grouped(changes),
             format!(
-                "The memtables of each of the {groups} groups use up to twice this size, or four times \
-             during a flush. {fits}."
+                "Each of the {groups} groups needs up to twice this size for its memtables, or four times \
+             during a flush. {fits}. Busy groups also use spare memory."
             ),
         ),
         choice("block_cache_bytes", grouped(cache), cache_reason),

@@ -28,7 +28,8 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
 /// [`distribkv_shard::config::Node`]), and the allocator's overhead for separate size classes.
 ///
 /// A cache without a fixed size counts with 128 MiB for each core. It grows beyond that only into the free
-/// part of the node's memory budget, and shrinks if the changes need the budget.
+/// part of the node's memory budget, and shrinks if the changes need the budget. The larger memtables of busy
+/// groups do not count either, because that budget limits them.
 #[must_use]
 pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     let node = &settings.node;

@@ -71,7 +71,7 @@ pub struct Settings {
 
 /// The profile for production: the defaults, written out.
 pub const PROFILE_BALANCED: &str = include_str!("../tuning/balanced.toml");
-/// The profile for low latency: short queues and a short election timeout.
+/// The profile for a fast failover: a short election timeout.
 pub const PROFILE_LOW_LATENCY: &str = include_str!("../tuning/low-latency.toml");
 /// The profile for high throughput: more changes in memory, fewer flushes.
 pub const PROFILE_THROUGHPUT: &str = include_str!("../tuning/throughput.toml");

@@ -83,6 +83,7 @@ table! {
 ///   that writes tables more slowly than its leader. About the same again for each core that flushes. The
 ///   sum of a core is flushed at an eighth of its part of `memory_bytes`, but not below `snapshot_bytes_max`
 ///   (less with over eight cores). Busy shards refuse writes at twice that sum. It stays below seven times.
+///   With the default `snapshot_bytes_max` and spare memory, a shard's limit is up to four times as high.
 /// - The cache: what these changes, the event window and the indexes leave of half of `memory_bytes`, or
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24

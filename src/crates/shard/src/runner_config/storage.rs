@@ -22,8 +22,9 @@ use std::time::Duration;
 /// of them with little data.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
-    /// The bytes of changes in memory and in the log at which a table is due whatever its size. At twice this
-    /// size all writes but deletes are refused until the table is written, at four times deletes as well.
+    /// The bytes of changes in memory and in the log at which a table is due whatever its size. A memtable
+    /// has `memtable_factor` times this limit. At twice its limit all writes but deletes are refused until
+    /// the table is written, at four times deletes as well.
     pub changes_bytes_max: usize,
     /// Below this size changes wait for `every`.
     pub changes_bytes_min: usize,

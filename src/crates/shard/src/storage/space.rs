@@ -28,7 +28,7 @@
 //! | 1 MiB a lane | manifests, directories |
 //!
 //! Changes count with their size, but at least with twice `changes_bytes_max`, which a single shard may
-//! reach at any time. The log releases a segment when the tables of all its shards contain its entries. So
+//! log at any time. The log releases a segment when the tables of all its shards contain its entries. So
 //! work in progress can finish, and deletes free space: below the watermark, a shard whose table contains
 //! many deleted bytes is merged early, and the log keeps no more segments than it needs. A merge whose
 //! output does not fit is not started, because it would fill the space that the log needs, and fail.
