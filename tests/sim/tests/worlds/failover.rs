@@ -56,6 +56,28 @@ fn calls_to_a_frozen_leader_move_to_its_successor() {
     }
 }
 
+/// The origin notices the end of the leader's process long before the election.
+#[test]
+fn changes_to_a_killed_leader_move_to_its_successor() {
+    for group in [SHARD, ORDERED] {
+        let story = settled(None);
+        let [leader, origin, _] = roles(&story, group);
+        let before = revision(&story, origin, group);
+        story.world.pause(leader);
+        let mut calls = vec![start(&story, origin, group, write(group))];
+        if group == SHARD {
+            calls.extend(story.cluster.pipeline(origin.into(), vec![(group, write(group)); 2], LONG));
+        }
+        let writes = calls.len() as u64;
+        story.pass(A_MOMENT);
+        story.cluster.crash(leader, Crash::Process);
+        for call in calls {
+            assert_eq!(kind(within(&story, SOON, call)), Some(Ok(())), "group {group}");
+        }
+        assert_eq!(revision(&story, origin, group), before + writes, "group {group}");
+    }
+}
+
 #[test]
 fn a_change_that_the_frozen_leader_has_logged_is_not_sent_again() {
     for (group, origin_has_entry) in [(SHARD, false), (SHARD, true), (ORDERED, false), (ORDERED, true)] {

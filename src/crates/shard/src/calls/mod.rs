@@ -122,7 +122,7 @@ pub(crate) struct Pending {
     sent_at: Instant,
     /// The start of the current wait for an answer.
     waits_since: Instant,
-    /// The attempt counts as lost then, because its leader was voted out.
+    /// The attempt counts as lost then, because its leader was voted out or its link has failed.
     lost_at: Instant,
     /// Attempts that ended without an answer.
     resends: u32,
@@ -338,11 +338,21 @@ impl Calls {
     }
 
     /// Handles the loss of the link to `node`: the unanswered calls that were sent over it are lost.
+    ///
+    /// If the node has failed, its term ends soon, and the log may prove that a change was never applied. So
+    /// a change that cannot be resent waits for that. If the node still leads after the longest election
+    /// timeout, only the link has failed, and no proof will come.
     pub(crate) fn link_down(&mut self, node: NodeId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
+        let lost_at = moment.now + 3 * self.config.times.election();
         for number in self.sent_where(|pending| pending.to == node) {
-            if let Some(pending) = self.sent.remove(&number) {
+            let Some(mut pending) = self.sent.remove(&number) else { continue };
+            if self.may_resend(&pending) || !pending.request.is_change() {
                 self.lost(pending, moment, out);
+                continue;
             }
+            pending.lost_at = pending.lost_at.min(lost_at);
+            self.attention_at = self.attention_at.min(lost_at);
+            self.sent.insert(number, pending);
         }
     }
 
@@ -602,6 +612,10 @@ impl Calls {
         let resend_after = self.config.times.resend_after;
         for number in self.sent_where(|pending| pending.attention_at(resend_after) <= moment.now) {
             let Some(mut pending) = self.sent.remove(&number) else { continue };
+            if pending.lost_at <= moment.now && moment.directory.known(pending.shard).leader.is_none() {
+                // The election is still running, and its end may show that the change can be resent.
+                pending.lost_at = moment.now + self.config.times.election();
+            }
             let is_lost = pending.lost_at <= moment.now
                 || pending.may_be_sent_again(&self.config)
                 || pending.member.is_some();

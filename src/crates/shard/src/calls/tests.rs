@@ -132,9 +132,28 @@ fn a_change_without_an_id_is_sent_once_and_its_loss_is_unknown() {
     let mut answer = bench.start(change(None), None);
     bench.sent();
     bench.link_down();
+    assert_eq!(ended(&mut answer), None, "an election may follow");
+    bench.pass(3 * bench.calls.config.times.election());
     assert_eq!(ended(&mut answer), Some(Err(FailureKind::OutcomeUnknown)));
     assert!(bench.out.is_empty(), "it is not sent again");
     assert_eq!(bench.calls.len(), 0);
+}
+
+#[test]
+fn a_change_on_a_failed_link_waits_for_a_long_election_until_its_deadline() {
+    let mut bench = Bench::new(Planted::NONE);
+    let election = bench.calls.config.times.election();
+    let mut answer = bench.start_within(10 * election, change(None), None);
+    bench.sent();
+    bench.link_down();
+    bench.leader(None, 1);
+    for _ in 0..9 {
+        bench.pass(election);
+        assert_eq!(ended(&mut answer), None);
+    }
+    bench.pass(election);
+    assert_eq!(ended(&mut answer), Some(Err(FailureKind::DeadlineExceeded)));
+    assert!(bench.out.is_empty(), "it is not sent again");
 }
 
 #[test]
