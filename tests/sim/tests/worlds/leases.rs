@@ -60,6 +60,7 @@ fn an_election_restarts_the_time() {
     story.cluster.partition(&[leader], &[one, other]);
     story.wait(|story| leader_at(story, one, ORDERED).is_some_and(|now| now != leader));
     story.cluster.heal_network();
+    assert_eq!(remaining(&story, one), TTL, "an election timeout is added");
     story.pass(SECOND / 2);
     assert_eq!(remaining(&story, one), TTL - 1);
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A lease may live longer than its time to live, never shorter. A new leader restarts the time of every
-//!   lease. Time in which this process was stopped does not count: KeepAlives may still be unread.
+//!   lease, and adds an election timeout, in which the clients find it. Time in which this process was
+//!   stopped does not count: KeepAlives may still be unread.
 //! - The planned time of a sleep of the group counts, although it may hide such a stop. So a sleep takes
 //!   at most half of the remaining time of each lease.
 //! - After a planned transfer, the restarted time is shortened to the previous leader's time, unless
@@ -105,12 +106,20 @@ impl LeaseClock {
         self.leases.contains_key(&id)
     }
 
-    /// Starts the time of these leases.
-    pub(super) fn start(&mut self, leases: impl Iterator<Item = (LeaseId, u64)>, now: Instant) {
+    /// Starts the time of these leases. Those of earlier terms get `extension` in addition.
+    pub(super) fn start(
+        &mut self,
+        leases: impl Iterator<Item = (LeaseId, u64)>,
+        extension: Duration,
+        now: Instant,
+    ) {
         let at = self.read(now);
         self.leases = leases.map(|(id, ttl)| (id, Lease::starting(at, ttl))).collect();
         if let Some(changed) = self.changed.take() {
-            self.leases.iter_mut().for_each(|(id, lease)| lease.is_provisional = !changed.contains(id));
+            for (_, lease) in self.leases.iter_mut().filter(|(id, _)| !changed.contains(id)) {
+                lease.is_provisional = true;
+                lease.deadline = lease.deadline.saturating_add(extension);
+            }
         }
         if self.planted.is(PlantedBug::LeaseRevokedEarlyAfterFailover) {
             self.leases.values_mut().for_each(|lease| lease.deadline = at);
@@ -252,7 +261,7 @@ mod tests {
     fn running() -> LeaseClock {
         let mut clock = LeaseClock::new(at(0), Planted::NONE);
         clock.set_term(Some(Term(1)));
-        clock.start([(ID, 2)].into_iter(), at(0));
+        clock.start([(ID, 2)].into_iter(), Duration::ZERO, at(0));
         clock
     }
 
@@ -268,6 +277,18 @@ mod tests {
         clock.renew(ID, at(1500));
         assert_eq!(clock.time(ID, at(1600)), Some(LeaseTime { granted: 2, remaining: 1 }));
         assert_eq!(expiry(&mut clock, 1600..9000), Some(3500));
+    }
+
+    #[test]
+    fn new_leader_extends_the_leases_of_earlier_terms_once() {
+        let (mut clock, new) = (LeaseClock::new(at(0), Planted::NONE), LeaseId(8));
+        clock.set_term(Some(Term(2)));
+        clock.applied(new, Some(2), Index(5), at(0));
+        clock.start([(ID, 2), (new, 2)].into_iter(), Duration::from_secs(1), at(0));
+        let remaining: Vec<_> = clock.remaining(at(0)).map(|(id, time)| (id, time.as_secs())).collect();
+        assert_eq!(remaining, [(new, 2), (ID, 3)]);
+        clock.renew(ID, at(0));
+        assert_eq!(clock.time(ID, at(0)), Some(LeaseTime { granted: 2, remaining: 2 }));
     }
 
     #[test]

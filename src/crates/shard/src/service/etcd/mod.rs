@@ -23,6 +23,8 @@ mod questions;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId, Term};
@@ -64,6 +66,8 @@ pub(crate) struct Etcd {
     reads: LocalReads,
     questions: Questions,
     leases: LeaseClock,
+    /// The time that a new leader adds to each lease, as in etcd.
+    election_timeout: Duration,
     transfer: LeaseTransfer,
     compactor: Compactor,
     deferral: Deferral,
@@ -86,6 +90,7 @@ impl Etcd {
             reads: LocalReads::new(config.limits.reads_pending_max),
             questions: Questions::new(config.limits.reads_pending_max),
             leases: LeaseClock::new(now, config.planted),
+            election_timeout: config.times.election(),
             transfer: LeaseTransfer::default(),
             compactor: Compactor::new(config.auto_compaction, now),
             counters: Counters::new(config.times.heartbeat()),
@@ -374,7 +379,7 @@ impl Etcd {
             raft.role() == Role::Leader && raft.term_at(self.state.applied()) == Some(raft.term());
         if is_current && !self.leases.is_running() && !self.is_staged && self.runs_leases() {
             self.leases.forget_revokes(self.state.applied());
-            self.leases.start(self.state.leases(), now);
+            self.leases.start(self.state.leases(), self.election_timeout, now);
         }
         if self.runs_leases() {
             self.transfer.take_over(&mut self.leases, raft, now);
