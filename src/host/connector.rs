@@ -103,5 +103,7 @@ async fn connect_to(address: SocketAddr, timeout: Duration) -> io::Result<TcpIo>
     stream.set_nodelay()?;
     // By default, the kernel takes minutes to detect that a peer has disappeared.
     os_net::set_user_timeout(stream.as_raw_fd(), timeout)?;
+    // That limit needs unanswered packets. On an idle link the kernel sends them, without waking the core.
+    os_net::set_keepalive(stream.as_raw_fd(), timeout / 3)?;
     Ok(TcpIo::new(stream))
 }

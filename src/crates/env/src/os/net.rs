@@ -145,7 +145,8 @@ pub fn round_trip_time(socket: RawFd) -> Option<Duration> {
     (result == 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
 }
 
-/// Lets the kernel probe a connection that is silent for this time, and close it if its peer is gone.
+/// Lets the kernel probe a connection that is silent for this time, and close it if its peer is gone. The
+/// kernel counts whole seconds, and at least one.
 ///
 /// # Errors
 ///
@@ -153,7 +154,8 @@ pub fn round_trip_time(socket: RawFd) -> Option<Duration> {
 pub fn set_keepalive(socket: RawFd, silence: Duration) -> io::Result<()> {
     // SAFETY: the caller keeps the descriptor open during the call.
     let socket = unsafe { BorrowedFd::borrow_raw(socket) };
-    let probes = TcpKeepalive::new().with_time(silence).with_interval(silence / 3).with_retries(3);
+    let [time, interval] = [silence, silence / 3].map(|time| time.max(Duration::from_secs(1)));
+    let probes = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(3);
     SockRef::from(&socket).set_tcp_keepalive(&probes)
 }
 
