@@ -150,7 +150,7 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
 
 /// The memory of the host, or the part of it that the settings give to the node.
 fn node_memory(host: &Host, settings: &Settings) -> u64 {
-    settings.memory_bytes(|| host.memory.limit()).min(host.memory.limit())
+    settings.memory_bytes(|| host.memory.limit())
 }
 
 /// Whether no host gets a recommendation with less memory for changes and caches than these settings have.

@@ -1,6 +1,6 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
-use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Settings};
+use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Node, Settings};
 
 use super::advice::is_memory_minimal;
 use super::disk::Disk;
@@ -226,6 +226,11 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
         "add memory, or lower snapshot_bytes_max and block_cache_bytes to the values that `kvserver tune` \
          recommends. --config overrides a profile"
     };
+    if most <= limit
+        && let Some(finding) = memory_setting(settings, limit, most)
+    {
+        return finding.logged_at_start();
+    }
     let state = if most > limit {
         State::Needed
     } else if most > limit - limit / 8 || most > memory.available {
@@ -236,6 +241,23 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
     let found = format!("{}{by}, {} available", bytes_text(limit), bytes_text(memory.available));
     let wanted = format!("{} for these settings", bytes_text(most));
     Finding::of("memory", state, found, &wanted).or_change(change).logged_at_start()
+}
+
+/// Reports a `memory_bytes` above the memory of the host, or too small for enlarged memtables.
+fn memory_setting(settings: &Settings, of_host: u64, needed: u64) -> Option<Finding> {
+    let set = settings.node.memory_bytes;
+    let has_large_memtables = settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max;
+    let (wanted, change) = if set > of_host {
+        let wanted = format!("at most the {} that this process has", bytes_text(of_host));
+        (wanted, "lower memory_bytes. Until then the node assumes that it has all of that memory")
+    } else if set > 0 && set < needed && has_large_memtables {
+        let wanted = format!("{} for these settings", bytes_text(needed));
+        (wanted, "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced")
+    } else {
+        return None;
+    };
+    let found = format!("memory_bytes is {}", bytes_text(set));
+    Some(Finding::of("memory", State::Better, found, &wanted).or_change(change))
 }
 
 fn swap(host: &Host) -> Finding {

@@ -39,6 +39,19 @@ async fn an_empty_node_with_eight_cores_is_small() {
 }
 
 #[tokio::test]
+async fn a_prefaulted_heap_leaves_most_of_a_small_node_free() {
+    let mut cluster = Cluster::with_small_files(1, "memory_bytes = \"512MiB\"\n", &[]);
+    let profile = cluster.dir().join("small.toml");
+    let settings = fs::read_to_string(&profile).expect("the cluster has written it");
+    fs::write(&profile, settings.replace("heap_ready_bytes = 0", "heap_ready_bytes = \"512MiB\""))
+        .expect("the test directory is writable");
+    cluster.start_all().await;
+    cluster.node(1).process().wait_for_line("heap prefaulted only in part").await;
+    let memory_bytes = status_of(cluster.node(1).process().id(), "RssAnon:") << 10;
+    assert!(memory_bytes <= 128 * MIB, "{memory_bytes} bytes are resident");
+}
+
+#[tokio::test]
 async fn a_growing_heap_gets_huge_pages() {
     let (cluster, _) = empty_node("1").await;
     let (mut kv, process) = (cluster.node(1).kv(), cluster.node(1).process().id());

@@ -132,6 +132,21 @@ fn a_suitable_host() {
 }
 
 #[test]
+fn a_start_reports_a_memory_setting_that_cannot_hold() {
+    let reported = |memory_bytes: u64, snapshot_bytes_max: u64| {
+        let mut settings = Settings::default();
+        (settings.node.memory_bytes, settings.node.snapshot_bytes_max) = (memory_bytes, snapshot_bytes_max);
+        assert!(settings.memory_bytes(|| 64 << 30) <= 64 << 30);
+        let found = matters_at_start(&good_host(), &settings).into_iter().find(|it| it.what == "memory");
+        found.map(|finding| finding.change)
+    };
+    assert!(reported(480 << 30, 32 << 20).is_some_and(|change| change.starts_with("lower memory_bytes")));
+    assert!(reported(512 << 20, 128 << 20).is_some_and(|change| change.starts_with("raise memory_bytes")));
+    assert_eq!(reported(512 << 20, 32 << 20), None);
+    assert_eq!(reported(32 << 30, 128 << 20), None);
+}
+
+#[test]
 fn a_container_without_io_uring() {
     let refused = |disabled| IoUring::Refused {
         error: "Operation not permitted (os error 1)".into(),

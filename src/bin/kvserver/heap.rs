@@ -18,6 +18,9 @@ use crate::tune::{executors, gather};
 /// machine see the memory that the others have prefaulted.
 const AVAILABLE_DIVISOR_MIN: u64 = 4;
 
+/// At most this fraction of the node's memory is prefaulted. The caches shrink to make room for it.
+const READY_DIVISOR_MIN: u64 = 8;
+
 /// The interval between two checks of the resident memory.
 const TRIM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -133,12 +136,13 @@ pub fn make_ready(settings: &Settings) {
     if !has_spare_memory(settings) {
         return;
     }
+    let bytes_max = settings.memory_bytes(cgroup::memory_bytes) / READY_DIVISOR_MIN;
     let prefault = move || {
         let has_room = || {
             let memory = gather::memory_now();
             memory.available > memory.limit() / AVAILABLE_DIVISOR_MIN
         };
-        match heap::make_ready(bytes, has_room) {
+        match heap::make_ready(bytes.min(bytes_max), has_room) {
             Ok(ready) if ready == bytes => tracing::debug!(bytes, "heap prefaulted"),
             Ok(ready) => {
                 tracing::info!(ready, wanted = bytes, "heap prefaulted only in part: memory is short");

@@ -127,10 +127,10 @@ fn invalid(setting: &str, reason: impl Into<String>) -> Invalid {
 }
 
 impl Settings {
-    /// The memory that the node may use: the setting, or else what its host or container allows.
+    /// The memory that the node may use: what its host or container allows, or the setting if that is lower.
     #[doc(hidden)]
     pub fn memory_bytes(&self, of_host: impl FnOnce() -> u64) -> u64 {
-        if self.node.memory_bytes == 0 { of_host() } else { self.node.memory_bytes }
+        if self.node.memory_bytes == 0 { of_host() } else { self.node.memory_bytes.min(of_host()) }
     }
 
     /// Reads settings from layers of TOML, each with its name for error messages. Later layers override
