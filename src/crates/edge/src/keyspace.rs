@@ -3,7 +3,9 @@
 //!
 //! Changes and lease times go to the leader. Reads go to this node's replica; see [`etcd`].
 //!
-//! Invariant: linearizable reads share a read index only if all of them began before it was requested.
+//! Invariants:
+//! - Linearizable reads share a read index only if all of them began before it was requested.
+//! - A client's change succeeds only when the local replica has applied it, or refuses all reads.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -85,16 +87,27 @@ struct Inner<E, S> {
     cost_max: Cell<u32>,
     /// The last change that this core has answered.
     changed: Cell<Index>,
+    /// The last change that another node has answered, unless the local replica is known to have applied it.
+    unapplied: Cell<Option<Index>>,
     /// The first revision of a restored keyspace, until the local replica is known to have reached it.
     start: Cell<Option<Revision>>,
-    /// The reads that wait for the next request of a read index. Each belongs to an open call.
-    readers: RefCell<Vec<Reader>>,
+    /// The calls that wait for the next request of each [`Shared`] kind.
+    waiters: [RefCell<Vec<Waiter>>; 2],
     /// The reads that got no read index, and those of them that ran out of time.
     failed_indexes: Cell<u64>,
     late_indexes: Cell<u64>,
 }
 
-struct Reader {
+/// A request that the calls of one round of the event loop share.
+#[derive(Clone, Copy)]
+enum Shared {
+    /// Gets a read index from the leader.
+    ReadIndex,
+    /// Waits until the local replica has applied the changes that other nodes have answered.
+    LocalApply,
+}
+
+struct Waiter {
     deadline: Instant,
     sender: AnswerSender<Result<Index, KeyspaceError>>,
 }
@@ -124,7 +137,8 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             cost_max: Cell::new(DELETE_COST_MAX as u32),
             changed: Cell::default(),
             start: Cell::default(),
-            readers: RefCell::default(),
+            unapplied: Cell::default(),
+            waiters: Default::default(),
             failed_indexes: Cell::default(),
             late_indexes: Cell::default(),
         }))
@@ -160,16 +174,6 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         Ok(Duration::ZERO)
     }
 
-    /// The last change that this core has answered.
-    pub(crate) fn last_change(&self) -> Index {
-        self.0.changed.get()
-    }
-
-    /// Makes stale reads wait for a change that was answered, so that a client reads its own writes.
-    pub(crate) fn note_change(&self, index: Index) {
-        self.0.changed.set(self.0.changed.get().max(index));
-    }
-
     /// Raises the limit of the memory that one command may take on each replica.
     pub(crate) fn set_delete_memory(&self, bytes: u32) {
         self.0.cost_max.set(bytes.max(DELETE_COST_MAX as u32));
@@ -202,15 +206,35 @@ impl<E: Env, S: Store> Keyspace<E, S> {
     /// such a refusal, but etcd clients do not, so a bulk load would abort. It is therefore retried here
     /// until shortly before the deadline. The edge's limits of streams and bytes bound the waiting calls.
     pub async fn change(&self, command: Command, deadline: Instant) -> Outcome<Answer> {
-        self.change_within(command, None, deadline).await
+        self.execute(command, None, deadline).await
     }
 
-    /// Like [`Self::change`], but refuses a command if one of its leases has a key outside of `writable`.
-    ///
-    /// The replicas check that, and the work of a Txn, when they apply the entry. While a member does not
-    /// know such limits, the keys are checked only before the proposal.
+    /// Like [`Self::change`], for a client. It refuses a command if one of its leases has a key outside of
+    /// `writable`. As in etcd, every later read on this node sees the change, also a serializable one.
     #[doc(hidden)]
     pub async fn change_within(
+        &self,
+        command: Command,
+        writable: Option<KeySet>,
+        deadline: Instant,
+    ) -> Outcome<Answer> {
+        let served = self.execute(command, writable, deadline).await?;
+        if self.0.unapplied.get().is_none() {
+            return Ok(served);
+        }
+        // Only a large delete is answered after its deadline.
+        let deadline = if self.0.env.now() < deadline { deadline } else { deadline + LARGE_DELETE_TIME };
+        match self.share(Shared::LocalApply, deadline).await {
+            // A damaged replica serves no read, and its repair may take minutes.
+            Ok(_) | Err(KeyspaceError::Failed(Failure { kind: FailureKind::Damaged, .. })) => Ok(served),
+            // The change was executed, so no error may claim the opposite.
+            Err(_) => Err(KeyspaceError::Failed(Failure::of(FailureKind::OutcomeUnknown))),
+        }
+    }
+
+    /// The replicas check `writable`, and the work of a Txn, when they apply the entry. While a member does
+    /// not know such limits, the keys are checked only before the proposal.
+    async fn execute(
         &self,
         mut command: Command,
         writable: Option<KeySet>,
@@ -250,8 +274,10 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     async fn propose(&self, command: &Command, deadline: Instant) -> Outcome<Answer> {
         loop {
-            let served = served(self.call(Request::Change(command.clone()), deadline).await);
-            let outcome = served.and_then(|served| served.try_map(|body| self.answer_of_change(body)));
+            let answered = self.call(Request::Change(command.clone()), deadline).await;
+            let is_remote = answered.as_ref().is_ok_and(|it| it.node != self.0.store.identity().node);
+            let outcome =
+                served(answered).and_then(|it| it.try_map(|body| self.answer_of_change(body, is_remote)));
             let is_temporary = match &outcome {
                 Err(KeyspaceError::Failed(failure)) => failure.kind == FailureKind::Overloaded,
                 Err(KeyspaceError::Refused(Refusal::Mirror)) => !command.is_for_mirrors(),
@@ -264,9 +290,12 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         }
     }
 
-    fn answer_of_change(&self, body: Body) -> Result<Answer, KeyspaceError> {
+    fn answer_of_change(&self, body: Body, is_remote: bool) -> Result<Answer, KeyspaceError> {
         let Body::Changed { index, outcome } = body else { return Err(unexpected()) };
-        self.note_change(index);
+        self.0.changed.update(|changed| changed.max(index));
+        if is_remote {
+            self.0.unapplied.update(|unapplied| unapplied.max(Some(index)));
+        }
         outcome.map_err(KeyspaceError::Refused)
     }
 
@@ -274,8 +303,8 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         self.0.env.now() + 4 * OVERLOAD_PAUSE < deadline
     }
 
-    /// Executes a query. A stale one waits briefly for the changes that this core has answered, so that a
-    /// client reads its own writes.
+    /// Executes a query. A stale one waits briefly for the changes that this core has answered, so that the
+    /// caller of [`Self::change`] reads its own writes.
     pub async fn read(&self, query: Query, consistency: Consistency, deadline: Instant) -> Outcome<Answer> {
         self.read_long(query, consistency, deadline, deadline).await
     }
@@ -338,7 +367,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         }
         let after = match consistency {
             Consistency::Linearizable => {
-                let index = self.read_index(wait_until).await;
+                let index = self.share(Shared::ReadIndex, wait_until).await;
                 if let Err(KeyspaceError::Failed(failure)) = &index {
                     let is_late = failure.kind != FailureKind::Overloaded;
                     self.0.failed_indexes.update(|count| count + 1);
@@ -393,12 +422,6 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         })
     }
 
-    /// Waits until the local replica has applied the changes that this core has answered.
-    pub(crate) async fn catch_up(&self, deadline: Instant) -> Outcome<Answer> {
-        let request = Request::Read { query: Query::Summary, after: After::Applied(self.0.changed.get()) };
-        served(self.call(request, deadline).await)?.try_map(read_answer)
-    }
-
     /// Keeps automatic compactions from passing a revision for some time, if the leader is reached.
     pub(crate) async fn keep_history(&self, revision: Revision, deadline: Instant) {
         if self.is_extended() {
@@ -420,34 +443,53 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         self.0.store.call(self.0.group, call::Request::Ordered(Box::new(request)), deadline)
     }
 
-    /// Gets a read index together with the other reads that arrive in this round of the event loop.
-    async fn read_index(&self, deadline: Instant) -> Result<Index, KeyspaceError> {
-        let (sender, receiver) = answer();
-        self.0.readers.borrow_mut().push(Reader { deadline, sender });
-        if self.0.readers.borrow().len() == 1 {
-            self.0.env.spawn(self.clone().request_read_index());
+    /// Makes a request together with the other calls that arrive in this round of the event loop.
+    async fn share(&self, request: Shared, deadline: Instant) -> Result<Index, KeyspaceError> {
+        let ((sender, receiver), waiters) = (answer(), &self.0.waiters[request as usize]);
+        waiters.borrow_mut().push(Waiter { deadline, sender });
+        if waiters.borrow().len() == 1 {
+            self.0.env.spawn(self.clone().request_for_waiters(request));
         }
         receiver.await.unwrap_or_else(|| Err(KeyspaceError::Failed(Failure::of(FailureKind::ShuttingDown))))
     }
 
-    async fn request_read_index(self) {
+    async fn request_for_waiters(self, request: Shared) {
         futures_lite::future::yield_now().await;
-        let mut readers = self.0.readers.take();
-        while let Some(deadline) = readers.iter().map(|reader| reader.deadline).min() {
-            // Readers with nearly the same deadline fail together. The others ask again.
+        let mut waiters = self.0.waiters[request as usize].take();
+        while let Some(deadline) = waiters.iter().map(|waiter| waiter.deadline).min() {
+            // Waiters with nearly the same deadline fail together. The others ask again.
             let near = deadline + deadline.since(self.0.env.now()) / 8;
-            let outcome = served(self.call(Request::Leader(Question::ReadIndex), deadline).await);
-            let result = outcome.and_then(|served| match served.value {
-                Body::ReadIndex(index) => Ok(index),
-                _ => Err(unexpected()),
-            });
-            let is_done = |reader: &mut Reader| {
-                result.is_ok() || reader.deadline <= near || !reader.sender.is_awaited()
+            let result = match request {
+                Shared::ReadIndex => self.read_index(deadline).await,
+                Shared::LocalApply => self.local_apply(deadline).await,
             };
-            for reader in readers.extract_if(.., is_done) {
-                reader.sender.send(result.clone());
+            let is_done = |waiter: &mut Waiter| {
+                result.is_ok() || waiter.deadline <= near || !waiter.sender.is_awaited()
+            };
+            for waiter in waiters.extract_if(.., is_done) {
+                waiter.sender.send(result.clone());
             }
         }
+    }
+
+    async fn read_index(&self, deadline: Instant) -> Result<Index, KeyspaceError> {
+        match served(self.call(Request::Leader(Question::ReadIndex), deadline).await)?.value {
+            Body::ReadIndex(index) => Ok(index),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn local_apply(&self, deadline: Instant) -> Result<Index, KeyspaceError> {
+        let Some(index) = self.0.unapplied.get() else { return Ok(Index(0)) };
+        let request = || Request::Read { query: Query::Summary, after: After::Applied(index) };
+        while let Err(failure) = self.call(request(), deadline).await {
+            if failure.kind != FailureKind::Overloaded || !self.has_time_to_repeat(deadline) {
+                return Err(KeyspaceError::Failed(failure));
+            }
+            self.0.env.sleep(OVERLOAD_PAUSE).await;
+        }
+        self.0.unapplied.update(|unapplied| unapplied.filter(|later| *later > index));
+        Ok(index)
     }
 }
 

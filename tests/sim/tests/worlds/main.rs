@@ -25,6 +25,7 @@ mod planted;
 mod repairs;
 #[cfg(debug_assertions)]
 mod scenarios;
+mod own_writes;
 mod seeds;
 mod sleep;
 mod snapshot_limits;

@@ -46,7 +46,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use distribkv_base::http2::frame::Code;
-use distribkv_base::ids::Index;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -78,8 +77,6 @@ pub(crate) struct Paused {
     session: PausedSession,
     /// The received bytes that the session has not seen.
     input: Vec<u8>,
-    /// No answered change of the connection is newer.
-    last_change: Index,
 }
 
 /// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
@@ -180,7 +177,6 @@ where
             transport.input = edge.inner.input_buffers.take(&limits);
             transport.received = paused.input.len();
             transport.input[..paused.input.len()].copy_from_slice(&paused.input);
-            edge.keyspace().note_change(paused.last_change);
             paused.session.resume(budget.clone())
         } else {
             Session::new(limits, budget.clone())
@@ -222,10 +218,9 @@ where
 
     fn pause(self) -> (IO, Box<Paused>) {
         let Buffered { io, input, received, .. } = self.transport;
-        let last_change = self.edge.keyspace().last_change();
         let session =
             self.channel.into_session().expect("`is_idle` has checked that no stream has it").pause();
-        (io, Box::new(Paused { session, input: input[..received].to_vec(), last_change }))
+        (io, Box::new(Paused { session, input: input[..received].to_vec() }))
     }
 
     /// Whether nothing of a call is left on this core.

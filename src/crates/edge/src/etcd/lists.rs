@@ -114,7 +114,6 @@ pub(super) async fn delete<E: Env, S: Store>(
     call.authorize(|rights| rights.range(Action::Read, &keys)).map_err(|_| outcome_unknown())?;
     if deleted > 0 {
         let before = Range { keys, revision: Some(Revision(revision.0 - 1)), ..Range::default() };
-        call.edge.keyspace().catch_up(call.due_late()).await.map_err(|_| outcome_unknown())?;
         let pages = Pages::new(before, Consistency::Stale, pin);
         list.measure(call, pages).await.map_err(|_| outcome_unknown())?;
     }
