@@ -100,7 +100,7 @@ async fn all_cores_and_both_protocols_share_the_limit_on_calls() {
 }
 
 #[tokio::test]
-async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
+async fn a_debt_of_bytes_delays_calls_but_no_events_renewals_health_checks_or_operators() {
     let cluster = Cluster::secure(1).await;
     let red = cluster.create("red").await;
     KvClient::new(red.channel()).put(put("big", vec![7; 1_000_000])).await.expect("a put");
@@ -122,17 +122,20 @@ async fn a_debt_of_bytes_delays_all_but_renewals_health_checks_and_operators() {
         red.ask(method, request).await;
     }
 
-    // A new limit ends the debt, and wakes a watch. Its event is the next debt. On a slow host the first debt
-    // may have ended by now, so only the second watch is sure to wait.
+    // A watch has a debt of its own, and a new limit ends all debts.
     let create = r#"{"create_request": {"key": 'big', "start_revision": 2}}"#;
-    for rate in [200, 300] {
-        let mut watch = red.open("Watch", create).await.expect("a stream is never refused");
+    for (rate, outcome) in [(200, Some(REFUSED)), (300, None)] {
         cluster.kvctl(&format!("keyspace update red --bytes-per-second {rate}")).await.assert_prints(&[]);
+        if outcome.is_some() {
+            wait_for_read(&red, "big", outcome).await;
+        }
+        let mut watch = red.open("Watch", create).await.expect("a stream is never refused");
         for response in ["the watcher is created", "its event follows"] {
             tokio::time::timeout(WAIT_MAX, watch.next::<()>()).await.expect(response).expect(response);
         }
+        wait_for_read(&red, "small", outcome).await;
     }
-    wait_for_read(&red, "small", Some(REFUSED)).await;
+    wait_for_read(&red, "big", Some(REFUSED)).await;
 
     for line in ["user add root --no-password", "auth enable"] {
         cluster.kvctl(line).await.assert_prints(&[]);

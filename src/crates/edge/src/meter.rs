@@ -9,7 +9,7 @@ use std::sync::Arc;
 use distribkv_env::metrics::keyspaces::{KeyspaceWork, RateLimits};
 use distribkv_env::{Env, Instant};
 
-use crate::rate_limit::{Cost, Queue, RateLimiter, RateLimiters};
+use crate::rate_limit::{Cost, RateLimiter, RateLimiters, Work};
 
 /// The longest answer to a health check that is exempt from waiting.
 const PROBE_BYTES_MAX: u64 = 1 << 10;
@@ -53,10 +53,10 @@ impl Meter {
     }
 
     /// Like [`Self::try_take`], but waits for the limits.
-    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, queue: Queue) -> u64 {
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
         let Some(limiter) = self.limiter.borrow().clone() else { return 0 };
         let _waiting = Waiting { meter: self, since: env.now() };
-        limiter.take(env, cost, queue).await
+        limiter.take(env, cost).await
     }
 
     /// Counts a call that names keys.
@@ -83,8 +83,8 @@ impl Drop for Waiting<'_> {
 /// The meter of one call.
 pub(crate) struct CallMeter {
     pub(crate) keyspace: Rc<Meter>,
-    /// Whether its answers count against the limit.
-    pub(crate) is_charged: bool,
+    /// The debt to which its answers add. `None`: they do not count against the limit.
+    pub(crate) charged_to: Option<Work>,
     /// Whether it reads the key of health checks.
     pub(crate) is_probe: bool,
     pub(crate) prepaid: Option<u64>,
@@ -97,7 +97,7 @@ impl CallMeter {
     pub(crate) fn new(keyspace: &Rc<Meter>) -> Self {
         Self {
             keyspace: Rc::clone(keyspace),
-            is_charged: false,
+            charged_to: None,
             is_probe: false,
             prepaid: None,
             has_succeeded: false,
@@ -109,11 +109,11 @@ impl CallMeter {
         let paid = self.sent.max(self.prepaid.unwrap_or(0));
         self.sent += bytes as u64;
         self.keyspace.work.borrow_mut().sent_bytes += bytes as u64;
-        if self.is_charged
+        if let Some(work) = self.charged_to
             && self.sent > paid
             && let Some(limiter) = &*self.keyspace.limiter.borrow()
         {
-            limiter.charge(self.sent - paid, (self.keyspace.clock)());
+            limiter.charge(work, self.sent - paid, (self.keyspace.clock)());
         }
     }
 }

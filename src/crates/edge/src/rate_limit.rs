@@ -2,13 +2,16 @@
 //!
 //! Each limit is a leaky bucket that holds the amount of one second. Work starts when the buckets have room,
 //! and is charged even if it overfills them. Later work then waits until that debt has drained. Many large
-//! answers can start together, so the debt is capped, and they block their keyspace for at most a minute.
+//! answers can start together, so a debt is capped at the amount of a minute.
 //!
 //! The size of an answer is unknown at the start of its call. So a call for keys prepays the average of the
 //! latest answers, or else all waiting lists would start at the same moment.
 //!
-//! Invariant: calls and streams each wait in order of arrival, and the two queues alternate. Only the work
-//! that is next has a timer.
+//! Calls, watches and snapshots each have their own debt of bytes. The rate pays these debts in equal parts,
+//! and a kind of work with almost no debt may start although the bucket is full. So a snapshot delays no
+//! small read, and a list no event.
+//!
+//! Invariant: each kind of work waits in order of arrival. Only the first of each has a timer.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -23,17 +26,31 @@ use tokio::sync::Notify;
 const MICROS_PER_SECOND: u128 = 1_000_000;
 /// The time in which a full bucket drains.
 const DEBT_SECONDS_MAX: u128 = 60;
+/// A kind of work may always start while its own debt is below this fraction of the amount of a second.
+const SMALL_DEBT_DIVISOR: u128 = 8;
 /// The health checks of a second that need not wait.
 const HEALTH_CHECKS_MAX: u64 = 10;
 /// The newest answer has this fraction of the weight in the average.
 const AVERAGED_ANSWERS: u64 = 4;
 
+/// A kind of work with its own debt of bytes, and its own queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Work {
+    #[default]
+    Calls,
+    /// Also the observers of elections.
+    Watches,
+    Snapshots,
+}
+
+const KINDS: usize = 3;
+
 #[derive(Default)]
 struct Bucket {
     /// The units that drain in a second. `None`: it never fills.
     rate: Option<NonZeroU64>,
-    /// In millionths of a unit, so that each microsecond drains a whole number.
-    level: u128,
+    /// By the kind of work. In millionths of a unit, so that each microsecond drains a whole number.
+    levels: [u128; KINDS],
     drained_at: Instant,
 }
 
@@ -48,34 +65,50 @@ impl Bucket {
     /// Another core may have read the clock later, and still have been here first.
     fn drain(&mut self, now: Instant) {
         let rate = u128::from(self.rate.map_or(0, NonZeroU64::get));
-        self.level = self.level.saturating_sub(rate * now.since(self.drained_at).as_micros());
+        let mut left = rate * now.since(self.drained_at).as_micros();
+        // The lowest level comes first, so that the others get the part that it does not need.
+        let mut levels = self.levels.each_mut();
+        levels.sort_unstable();
+        for (level, sharers) in levels.into_iter().zip((1..=KINDS as u128).rev()) {
+            let drained = (left / sharers).min(*level);
+            *level -= drained;
+            left -= drained;
+        }
         self.drained_at = self.drained_at.max(now);
     }
 
-    /// The time until it has room for one unit.
-    fn delay(&mut self, now: Instant) -> Duration {
+    /// The longest time until it has room for one unit of this work.
+    fn delay(&mut self, work: Work, now: Instant) -> Duration {
         let Some(rate) = self.rate.map(|rate| u128::from(rate.get())) else { return Duration::ZERO };
         self.drain(now);
-        let excess = self.level.saturating_sub((rate - 1) * MICROS_PER_SECOND);
-        Duration::from_micros(excess.div_ceil(rate).try_into().unwrap_or(u64::MAX))
+        let capacity = (rate - 1) * MICROS_PER_SECOND;
+        let excess = self.levels.iter().sum::<u128>().saturating_sub(capacity);
+        let own_excess = self.levels[work as usize].saturating_sub(capacity / SMALL_DEBT_DIVISOR);
+        // Until that is paid, each of the other debts gets as much, or ends.
+        let shared_excess = self.levels.iter().map(|level| own_excess.min(*level)).sum();
+        Duration::from_micros(excess.min(shared_excess).div_ceil(rate).try_into().unwrap_or(u64::MAX))
     }
 
-    fn add(&mut self, units: u64, now: Instant) {
+    fn add(&mut self, work: Work, units: u64, now: Instant) {
         if let Some(rate) = self.rate {
             self.drain(now);
             let level_max = u128::from(rate.get()) * DEBT_SECONDS_MAX * MICROS_PER_SECOND;
-            self.level = level_max.min(self.level + u128::from(units) * MICROS_PER_SECOND);
+            let level = &mut self.levels[work as usize];
+            *level = level_max.min(*level + u128::from(units) * MICROS_PER_SECOND);
         }
     }
 
+    /// Only calls prepay.
     fn refund(&mut self, units: u64) {
-        self.level = self.level.saturating_sub(u128::from(units) * MICROS_PER_SECOND);
+        let level = &mut self.levels[Work::Calls as usize];
+        *level = level.saturating_sub(u128::from(units) * MICROS_PER_SECOND);
     }
 }
 
 /// The charge at the start of some work. The default only waits for the end of a debt of bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cost {
+    pub(crate) work: Work,
     pub(crate) is_call: bool,
     pub(crate) request_bytes: usize,
     /// Whether it also pays for an average answer.
@@ -93,14 +126,14 @@ struct Buckets {
 impl Buckets {
     /// Returns the prepaid bytes, or else the time until there is room.
     fn try_take(&mut self, cost: Cost, now: Instant) -> Result<u64, Duration> {
-        let for_call = if cost.is_call { self.calls.delay(now) } else { Duration::ZERO };
-        let delay = for_call.max(self.bytes.delay(now));
+        let for_call = if cost.is_call { self.calls.delay(Work::Calls, now) } else { Duration::ZERO };
+        let delay = for_call.max(self.bytes.delay(cost.work, now));
         if !delay.is_zero() {
             return Err(delay);
         }
         let prepaid = if cost.prepays { self.average_answer } else { 0 };
-        self.calls.add(cost.is_call.into(), now);
-        self.bytes.add(cost.request_bytes as u64 + prepaid, now);
+        self.calls.add(Work::Calls, cost.is_call.into(), now);
+        self.bytes.add(cost.work, cost.request_bytes as u64 + prepaid, now);
         Ok(prepaid)
     }
 
@@ -112,22 +145,15 @@ impl Buckets {
     }
 }
 
-/// A stream waits before each response. In the queue of the calls, it would fall far behind.
-#[derive(Clone, Copy)]
-pub(crate) enum Queue {
-    Calls,
-    Streams,
-}
-
 /// The buckets of one keyspace, and the queues of its waiting work.
 #[derive(Default)]
 pub(crate) struct RateLimiter {
     buckets: Mutex<Buckets>,
-    /// One fair lock for each [`Queue`]. Each waiting task has a reference.
-    queues: [Arc<tokio::sync::Mutex<()>>; 2],
-    /// Only the first of each queue asks for this fair lock, so the queues alternate.
-    next: tokio::sync::Mutex<()>,
-    /// Wakes the next work after a refund or a change of the limits.
+    /// One fair lock for each kind of [`Work`]. Each waiting task has a reference.
+    queues: [Arc<tokio::sync::Mutex<()>>; KINDS],
+    /// Only the first of each queue asks for this fair lock, so calls and new watchers alternate.
+    next_call: tokio::sync::Mutex<()>,
+    /// Wakes the first of each queue after a refund or a change of the limits.
     changed: Notify,
 }
 
@@ -137,12 +163,13 @@ impl RateLimiter {
         buckets.calls.set_rate(limits.calls);
         buckets.bytes.set_rate(limits.bytes);
         buckets.health_checks.set_rate(NonZeroU64::new(HEALTH_CHECKS_MAX));
-        self.changed.notify_one();
+        self.changed.notify_waiters();
     }
 
-    /// Charges work that need not wait, and returns its prepaid bytes. No call overtakes a queue.
+    /// Charges work that need not wait, and returns its prepaid bytes. No call overtakes another.
     pub(crate) fn try_take(&self, cost: Cost, now: Instant) -> Option<u64> {
-        if cost.is_call && self.queues.iter().any(|queue| Arc::strong_count(queue) > 1) {
+        let has_queue = Arc::strong_count(&self.queues[cost.work as usize]) > 1;
+        if cost.is_call && (has_queue || self.next_call.try_lock().is_err()) {
             return None;
         }
         self.buckets().try_take(cost, now).ok()
@@ -151,38 +178,42 @@ impl RateLimiter {
     /// Whether a health check may pass the queues.
     pub(crate) fn exempts_health_check(&self, now: Instant) -> bool {
         let checks = &mut self.buckets().health_checks;
-        let has_room = checks.delay(now).is_zero();
-        checks.add(has_room.into(), now);
+        let has_room = checks.delay(Work::Calls, now).is_zero();
+        checks.add(Work::Calls, has_room.into(), now);
         has_room
     }
 
     /// Like [`Self::try_take`], but waits in a queue. Nothing is charged if the future is dropped.
-    pub(crate) async fn take(&self, env: &impl Env, cost: Cost, queue: Queue) -> u64 {
-        let _turn = self.turn(queue).await;
+    pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
+        let _first = Arc::clone(&self.queues[cost.work as usize]).lock_owned().await;
+        // A debt of bytes must not delay the other queues, so it is paid before the turn of the call.
+        self.wait_for_room(env, Cost { work: cost.work, ..Cost::default() }).await;
+        let _turn = if cost.is_call { Some(self.next_call.lock().await) } else { None };
+        self.wait_for_room(env, cost).await
+    }
+
+    async fn wait_for_room(&self, env: &impl Env, cost: Cost) -> u64 {
         loop {
+            // It sees every change from its creation on.
+            let changed = self.changed.notified();
             let taken = self.buckets().try_take(cost, env.now());
             match taken {
                 Ok(prepaid) => return prepaid,
-                Err(delay) => or(self.changed.notified(), env.sleep(delay)).await,
+                Err(delay) => or(changed, env.sleep(delay)).await,
             }
         }
     }
 
-    async fn turn(&self, queue: Queue) -> impl Sized + '_ {
-        let first = Arc::clone(&self.queues[queue as usize]).lock_owned().await;
-        (self.next.lock().await, first)
-    }
-
     /// Charges bytes that are sent.
-    pub(crate) fn charge(&self, bytes: u64, now: Instant) {
-        self.buckets().bytes.add(bytes, now);
+    pub(crate) fn charge(&self, work: Work, bytes: u64, now: Instant) {
+        self.buckets().bytes.add(work, bytes, now);
     }
 
     /// Ends a successful call that has prepaid.
     pub(crate) fn settle(&self, prepaid: u64, answer_bytes: u64) {
         self.buckets().settle(prepaid, answer_bytes);
         if prepaid > answer_bytes {
-            self.changed.notify_one();
+            self.changed.notify_waiters();
         }
     }
 
@@ -207,11 +238,9 @@ impl RateLimiters {
 
 #[cfg(test)]
 mod tests {
-    use futures_lite::future::{block_on, poll_once};
-
     use super::*;
 
-    const CALL: Cost = Cost { is_call: true, request_bytes: 0, prepays: false };
+    const CALL: Cost = Cost { work: Work::Calls, is_call: true, request_bytes: 0, prepays: false };
     const READ: Cost = Cost { prepays: true, ..CALL };
 
     fn at(millis: u64) -> Instant {
@@ -256,7 +285,7 @@ mod tests {
     fn a_large_answer_is_paid_off_afterwards() {
         let mut buckets = buckets(0, 1000);
         assert_eq!(buckets.try_take(Cost { request_bytes: 999, ..CALL }, at(0)), Ok(0));
-        buckets.bytes.add(5000, at(0));
+        buckets.bytes.add(Work::Calls, 5000, at(0));
         assert_eq!(buckets.try_take(CALL, at(1000)), Err(Duration::from_secs(4)));
         buckets.bytes.set_rate(NonZeroU64::new(1000));
         assert!(buckets.try_take(Cost::default(), at(4999)).is_err(), "the same limit keeps the debt");
@@ -277,26 +306,41 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_waits_for_only_one_call() {
+    fn a_call_overtakes_only_work_that_waits_for_its_own_bytes() {
         let limiter = RateLimiter::default();
-        let mut current = block_on(limiter.turn(Queue::Calls));
-        let queues = [Queue::Calls, Queue::Calls, Queue::Streams, Queue::Streams];
-        let mut waiting = queues.map(|queue| Box::pin(limiter.turn(queue)));
-        let mut left = vec![0, 1, 2, 3];
-        for expected in [2, 0, 3, 1] {
-            assert!(left.iter().all(|index| block_on(poll_once(&mut waiting[*index])).is_none()));
-            assert_eq!(limiter.try_take(CALL, at(0)), None, "no call overtakes them");
-            drop(current);
-            current = block_on(poll_once(&mut waiting[expected])).expect("it is next");
-            left.retain(|index| *index != expected);
+        let wait_in = |work: Work| Arc::clone(&limiter.queues[work as usize]).try_lock_owned();
+        let _snapshot = wait_in(Work::Snapshots);
+        assert_eq!(limiter.try_take(CALL, at(0)), Some(0));
+        let new_watcher = limiter.next_call.try_lock();
+        assert_eq!(limiter.try_take(CALL, at(0)), None);
+        drop(new_watcher);
+        let _call = wait_in(Work::Calls);
+        assert_eq!(limiter.try_take(CALL, at(0)), None);
+    }
+
+    #[test]
+    fn busy_kinds_of_work_share_the_bytes_equally_and_delay_no_light_one() {
+        const RATE: u64 = 1 << 20;
+        let mut buckets = buckets(0, RATE);
+        let mut sent = [0; KINDS];
+        for now in (0..200_000).map(at) {
+            for (work, bytes) in [(Work::Calls, 8 * RATE), (Work::Snapshots, RATE / 4), (Work::Watches, 10)] {
+                if buckets.try_take(Cost { work, ..Cost::default() }, now).is_ok() {
+                    buckets.bytes.add(work, bytes, now);
+                    sent[work as usize] += bytes;
+                }
+            }
         }
+        let [calls, watches, snapshots] = sent;
+        assert_eq!(watches, 200_000 * 10, "no event has waited");
+        assert!([calls, snapshots].iter().all(|sent| (95..=108).contains(&(sent / RATE))), "{sent:?}");
     }
 
     #[test]
     fn a_debt_ends_within_a_minute() {
         let mut buckets = buckets(0, 10 << 20);
         for _ in 0..200 {
-            buckets.bytes.add(50_000_000, at(0));
+            buckets.bytes.add(Work::Calls, 50_000_000, at(0));
         }
         assert!(buckets.try_take(CALL, at(58_000)).is_err());
         assert!(buckets.try_take(CALL, at(60_000)).is_ok());

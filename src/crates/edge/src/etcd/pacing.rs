@@ -28,7 +28,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::meter::Meter;
-use crate::rate_limit::{Cost, Queue};
+use crate::rate_limit::{Cost, Work};
 use crate::store::Store;
 
 /// The memory that a wait adds to the task and the request of a call.
@@ -57,12 +57,19 @@ fn is_exempt(method: EtcdMethod) -> bool {
     )
 }
 
+fn work_of(method: EtcdMethod) -> Work {
+    match method {
+        EtcdMethod::Watch | EtcdMethod::Election(ElectionCall::Observe) => Work::Watches,
+        EtcdMethod::Snapshot => Work::Snapshots,
+        _ => Work::Calls,
+    }
+}
+
 impl<E: Env, S: Store> Call<'_, E, S> {
     /// The meter of its keyspace, if the call needs [`Self::admit`]. A stream may outlast a change of limits.
     pub(super) fn limiting_meter(&self) -> Option<&Meter> {
-        use EtcdMethod::{Election, Snapshot, Watch};
         let meter = &self.edge.tenant()?.meter;
-        let is_stream = matches!(self.method, Watch | Snapshot | Election(ElectionCall::Observe));
+        let is_stream = !matches!(work_of(self.method), Work::Calls);
         ((meter.is_limited() || is_stream) && !is_exempt(self.method) && !self.is_operator()).then_some(meter)
     }
 
@@ -73,7 +80,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         messages: &mut Messages,
         reply: &mut Reply,
     ) -> Result<Admission, ReadError> {
-        let (mut is_probe, mut prepaid) = (false, None);
+        let (work, mut is_probe, mut prepaid) = (work_of(self.method), false, None);
         if self.method != EtcdMethod::Watch && meter.is_limited() {
             let mut message = self.request(messages).await?;
             is_probe = self.method == EtcdMethod::Kv(KvCall::Range) && message.bytes == HEALTH_REQUEST;
@@ -82,7 +89,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             let is_health_check = lists_alarms || (is_probe && !meter.is_probe_large.get());
             if !(is_health_check && meter.exempts_health_check()) {
                 let prepays = matches!(self.method, EtcdMethod::Kv(_) | EtcdMethod::RangeStream);
-                let cost = Cost { is_call: true, request_bytes: PREFIX_BYTES + message.bytes.len(), prepays };
+                let request_bytes = PREFIX_BYTES + message.bytes.len();
+                let cost = Cost { work, is_call: true, request_bytes, prepays };
                 let mut taken = meter.try_take(cost);
                 if taken.is_none() {
                     taken = self.wait_for_limits(meter, cost, &mut message, reply).await?;
@@ -95,7 +103,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             messages.put_back(message);
         }
         if let Some(own) = reply.meter() {
-            (own.is_charged, own.is_probe, own.prepaid) = (true, is_probe, prepaid);
+            (own.charged_to, own.is_probe, own.prepaid) = (Some(work), is_probe, prepaid);
         }
         Ok(Admission::Admitted)
     }
@@ -116,7 +124,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         message.reserved.keep_permit(None);
         reply.mark_long_lived();
         let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;
-        let taking = async { Ok(meter.take(env, cost, Queue::Calls).await) };
+        let taking = async { Ok(meter.take(env, cost).await) };
         let waiting = Box::pin(or(async { Err::<_, Status>(self.interrupted().await) }, taking));
         let waited = guard(env, Some(due), |context| reply.poll_gone(context), waiting).await;
         // The latency of the node does not include the delays that an operator has asked for.
@@ -140,12 +148,13 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Waits until a stream may continue, for any time.
     pub(super) async fn pace(&self, cost: Cost) {
+        let cost = Cost { work: work_of(self.method), ..cost };
         if let Some(tenant) = self.edge.tenant()
             && tenant.meter.is_limited()
             && !self.is_operator()
             && tenant.meter.try_take(cost).is_none()
         {
-            Box::pin(tenant.meter.take(self.edge.env(), cost, Queue::Streams)).await;
+            Box::pin(tenant.meter.take(self.edge.env(), cost)).await;
         }
     }
 }

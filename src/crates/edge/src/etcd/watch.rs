@@ -276,7 +276,7 @@ async fn submit<E: Env, S: Store>(
         // A request of a later version of the API.
         None => {}
     }
-    Ok(Cost { is_call, request_bytes, prepays: false })
+    Ok(Cost { is_call, request_bytes, ..Cost::default() })
 }
 
 fn create_of(request: pb::WatchCreateRequest) -> Create {
