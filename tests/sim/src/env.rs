@@ -8,13 +8,15 @@
 //!   sleeps do not end, and its file operations neither return nor change anything.
 //! - Its random numbers depend only on the seed, the node, the incarnation and the core.
 //!
-//! The executor does not distinguish cores: all cores of a node run, pause and crash together.
+//! All cores of a node pause and crash together. A single one can [stall](Machine::stall_core).
 
 use std::cell::RefCell;
-use std::future::Future;
+use std::collections::BTreeMap;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +33,11 @@ pub struct Machine {
     world: WorldHandle,
     node: NodeId,
     disk: Disk,
+    stalled: StalledCores,
 }
+
+/// The stalled cores of a process, each with the tasks that were woken meanwhile.
+type StalledCores = Rc<RefCell<BTreeMap<CoreId, Vec<Waker>>>>;
 
 impl Machine {
     /// Creates a machine with an empty disk. Its outcomes of crashes are drawn from the seed.
@@ -44,12 +50,29 @@ impl Machine {
     /// Creates a machine with an empty disk. `choices` decide what crashes leave.
     #[must_use]
     pub fn with_choices(world: &WorldHandle, node: NodeId, config: DiskConfig, choices: Choices) -> Self {
-        Self { world: world.clone(), node, disk: Disk::new(world, node, config, choices) }
+        Self {
+            world: world.clone(),
+            node,
+            disk: Disk::new(world, node, config, choices),
+            stalled: Rc::default(),
+        }
     }
 
     /// Starts a process of the node, without tasks.
     pub fn boot(&self) -> Process {
+        self.stalled.take();
         self.world.start(self.node)
+    }
+
+    /// Stops polling the tasks of one core of the current process.
+    pub fn stall_core(&self, core: CoreId) {
+        self.world.record("stall", &[u64::from(self.node.0), u64::from(core.0)]);
+        self.stalled.borrow_mut().entry(core).or_default();
+    }
+
+    /// Continues all stalled cores.
+    pub fn resume_cores(&self) {
+        self.stalled.take().into_values().flatten().for_each(Waker::wake);
     }
 
     /// The environment of a core in the current process. Panics if the node is not running.
@@ -62,7 +85,8 @@ impl Machine {
         let label = mix(process_hash ^ u64::from(core.0));
         let random = Rc::new(RefCell::new(self.world.random(label | 1 << 63)));
         let origin = Duration::from_micros(process_hash % 1_000_000);
-        SimEnv { world: self.world.clone(), disk: self.disk.clone(), process, core, random, origin }
+        let Self { world, disk, stalled, .. } = self.clone();
+        SimEnv { world, disk, stalled, process, core, random, origin }
     }
 
     /// Crashes the node.
@@ -87,6 +111,7 @@ impl Machine {
 pub struct SimEnv {
     world: WorldHandle,
     disk: Disk,
+    stalled: StalledCores,
     process: Process,
     core: CoreId,
     random: Rc<RefCell<Random>>,
@@ -131,7 +156,15 @@ impl Env for SimEnv {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.world.spawn(self.process, task);
+        let (stalled, core, mut task) = (Rc::clone(&self.stalled), self.core, Box::pin(task));
+        let unless_stalled = poll_fn(move |context| {
+            if let Some(woken) = stalled.borrow_mut().get_mut(&core) {
+                woken.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            task.as_mut().poll(context)
+        });
+        self.world.spawn(self.process, unless_stalled);
     }
 
     fn buf(&self, len: usize) -> SimBuf {

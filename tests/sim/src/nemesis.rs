@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{CoreId, NodeId};
 
 use crate::cluster::{Cluster, EXIT_UNTRUSTED_DISK, Ending};
 use crate::corruption::{Corruption, SilentLoss, corrupt};
@@ -182,7 +182,8 @@ impl Nemesis {
             FaultKind::Partition => self.partition(duration),
             FaultKind::CutOneWay => self.set_random_link(LinkState::Cut, duration),
             FaultKind::HoldLink => self.set_random_link(LinkState::Held, duration),
-            FaultKind::Pause => self.pause_node(node, duration),
+            FaultKind::Pause if duration.as_millis().is_multiple_of(2) => self.pause_node(node, duration),
+            FaultKind::Pause => self.stall_core(node, duration),
             FaultKind::StallDisk => self.stall_disk(node, duration),
             FaultKind::FailWrite => self.fail_disk(node, Kind::Write),
             FaultKind::FailRead => self.fail_disk(node, Kind::Read),
@@ -437,6 +438,12 @@ impl Nemesis {
                 world.resume(node);
             }
         });
+    }
+
+    fn stall_core(&self, node: NodeId, duration: Duration) {
+        let machine = self.cluster.machine(node).clone();
+        machine.stall_core(CoreId(duration.subsec_millis() / 2 % self.cluster.config().cores));
+        self.world.after(duration, move || machine.resume_cores());
     }
 
     fn stall_disk(&self, node: NodeId, duration: Duration) {
