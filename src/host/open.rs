@@ -36,7 +36,8 @@ use distribkv_shard::route::groups::{Group, Groups};
 use distribkv_shard::route::place::{Layout, Place, additional_groups};
 use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
-    AutoCompaction, Config, Limits, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times, initial_standing,
+    AutoCompaction, Config, Limits, NextTurns, ReplicaStart, RunEnd, Runner, Scrub, StartTable, Times,
+    initial_standing,
 };
 use distribkv_state::kv;
 
@@ -76,6 +77,7 @@ pub struct NodeConfig {
     pub spreads_groups: bool,
     /// Permits for work that only a limited number of cores may do at the same time.
     permits: NodePermits,
+    next_turns: NextTurns,
     #[doc(hidden)]
     pub budget: MemoryBudget,
     /// The stored catalog at the start. Core 0 sets it before the other cores get the identity.
@@ -104,6 +106,7 @@ impl NodeConfig {
             asks_for_instance: true,
             spreads_groups: true,
             permits,
+            next_turns: NextTurns::new(cores),
             budget,
             members,
             starts,
@@ -349,6 +352,7 @@ pub async fn open_core<E: Env>(
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
     runner.set_identity(identity.clone());
+    runner.watch_cores(node.next_turns.clone());
     runner.set_recorded(node.starts.clone());
     for peer in identity.peers.keys() {
         runner.note_peer_version(*peer, identity.upgraded.contains(peer));

@@ -79,6 +79,7 @@ pub use runner::backup::{Backup, BackupFacts, TableFailure};
 pub use runner::event::MeshItem;
 pub use runner::pipeline::Pipeline;
 pub use runner::questions::Questions;
+pub use runner::stalls::NextTurns;
 pub use runner_config::{AutoCompaction, Config, Limits, Scrub, Times};
 pub use status::{CoreStatus, Damages, LaneStatus, ReplicaStatus, Role};
 pub use storage::shared::StateDamage;

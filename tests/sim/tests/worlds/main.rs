@@ -30,6 +30,7 @@ mod seeds;
 mod sleep;
 mod snapshot_limits;
 mod spills;
+mod stalled_cores;
 mod storage;
 #[cfg(debug_assertions)]
 mod strangers;

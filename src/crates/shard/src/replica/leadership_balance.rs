@@ -4,8 +4,9 @@
 //! leadership if the preferred node is active, caught up and willing (its disk is healthy, and it is not
 //! draining), but not within `spread_rest` (30 s by default) after the last transfer, so that two nodes do
 //! not pass it back and forth. A leader whose disk is short of space transfers leadership at once to any node
-//! with free space, which has no reason to pass it back. A leader whose log is full transfers leadership to
-//! any node, unless its own vote is needed to elect a leader and does not fit into the log.
+//! with free space, which has no reason to pass it back. So does a leader on a node with a stalled core. A
+//! leader whose log is full transfers leadership to any node, unless its own vote is needed to elect a leader
+//! and does not fit into the log.
 
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub(crate) struct LeadershipBalance {
     /// The term and the time of the last transfer that this replica began for balance or for disk space.
     tried: Option<(Term, Instant)>,
     is_draining: bool,
+    /// Whether another core of this node is stalled.
+    pub(crate) is_node_stalled: bool,
     /// The follower that has asked this leader to stay, and whether it did so since the last tick.
     held_by: Option<NodeId>,
     is_hold_renewed: bool,
@@ -49,6 +52,7 @@ impl LeadershipBalance {
             moved_at: None,
             tried: None,
             is_draining: false,
+            is_node_stalled: false,
             held_by: None,
             is_hold_renewed: false,
             first_ticks,
@@ -81,7 +85,7 @@ impl LeadershipBalance {
 
     /// The time until which no transfer is due. `None`: one may be due now.
     pub(crate) fn idle_until(&self, shard: ShardId, raft: &Raft, config: &Config) -> Option<Instant> {
-        if self.is_draining {
+        if self.is_draining || self.is_node_stalled {
             None
         } else if raft.role() != Role::Leader || preferred_leader(shard, &config.members.get()) == raft.id() {
             Some(Instant::MAX)
@@ -142,7 +146,8 @@ impl LeadershipBalance {
             return;
         }
 
-        let is_due = if is_disk_short {
+        let must_leave = is_disk_short || self.is_node_stalled;
+        let is_due = if must_leave {
             // An attempt holds proposals back for up to T. After a failed one, deletes get their turn.
             let has_rested = |at| now.since(at) >= 2 * config.times.election();
             self.tried.is_none_or(|(term, at)| term != raft.term() || has_rested(at))
@@ -153,7 +158,7 @@ impl LeadershipBalance {
             return;
         }
         let preferred = preferred_leader(shard, &config.members.get());
-        let wanted = successors(raft).filter(|id| is_disk_short || *id == preferred);
+        let wanted = successors(raft).filter(|id| must_leave || *id == preferred);
         let Some(to) = wanted.max_by_key(|id| (Some(*id) != self.held_by, *id == preferred)) else { return };
         // A failed transfer counts as well, because proposals wait for it.
         self.moved(now);

@@ -14,6 +14,7 @@ use distribkv_state::engine::table::Block;
 
 use super::presence::{Presence, silence_at_absence};
 use super::routes::Routes;
+use super::stalls::{NextTurns, StallWatch};
 use crate::calls::Calls;
 use crate::calls::peer_versions::PeerVersions;
 use crate::feature::Feature;
@@ -57,6 +58,7 @@ pub(super) struct Core<E: Env> {
     pub(super) clock: Clock,
     /// Only on the core of the system group.
     presence: Option<Presence>,
+    pub(super) stalls: StallWatch,
     /// The next check for calls that a sleeping group may have to wake for.
     suspect_at: Instant,
     swept_at: Instant,
@@ -94,6 +96,7 @@ impl<E: Env> Core<E> {
             identity: None,
             clock: Clock::new(env.now(), &config.times),
             presence: has_system_group.then(|| Presence::new(&config.times)),
+            stalls: StallWatch::new(config.core(), NextTurns::default()),
             suspect_at: env.now(),
             swept_at: env.now(),
             wake: Signal::default(),
@@ -123,6 +126,7 @@ impl<E: Env> Core<E> {
         if self.count_ticks(now, idle_ticks, &mut turn) > 0 {
             self.routes.with_calls(now, Calls::tick);
             self.sweep(now);
+            self.check_other_cores(now);
             self.tick_presence(&mut turn);
             self.suspect_leaders(now);
             if self.is_short_of_space {
@@ -227,6 +231,22 @@ impl<E: Env> Core<E> {
         }
     }
 
+    /// Makes the replicas give way to other nodes while a core of this one is stalled.
+    fn check_other_cores(&mut self, now: Instant) {
+        let stalled = self.stalls.check(now, self.config.times.election());
+        if !self.shards.set_node_stalled(stalled.is_some()) {
+            return;
+        }
+        // One core reports it: the first, unless that is the stalled one.
+        if let Some(core) = stalled.filter(|core| self.config.core().0 == u32::from(core.0 == 0)) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                %core,
+                "an executor is stalled; this node transfers its leaderships until that executor continues"
+            );
+        }
+    }
+
     fn tick_presence(&mut self, turn: &mut Turn<'_>) {
         if self.presence.as_mut().is_some_and(|presence| presence.tick(turn.now, &mut turn.out.notices)) {
             for member in &self.config.members.get().members {
@@ -238,7 +258,8 @@ impl<E: Env> Core<E> {
     fn send_alive(&mut self, to: NodeId) {
         let Config { incarnation, layout, .. } = *self.config;
         let (shard, from) = (system_group(layout.shards), self.config.node());
-        if to != from && self.is_entitled && self.routes.directory().peers().knows(to, Feature::Scheduling) {
+        let is_alive = self.is_entitled && !self.stalls.suspects();
+        if to != from && is_alive && self.routes.directory().peers().knows(to, Feature::Scheduling) {
             self.routes
                 .try_link(to, Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } }));
         }
@@ -327,8 +348,12 @@ impl<E: Env> Core<E> {
         let is_short =
             level != Level::Enough || self.shards.lanes().any(|lane| lane.space() != Space::Enough);
         self.is_short_of_space = is_short;
-        let is_urgent = self.config.permits.snapshots.are_awaited() || self.is_draining || is_short;
+        let is_urgent = self.config.permits.snapshots.are_awaited()
+            || self.is_draining
+            || is_short
+            || self.stalls.suspects();
         self.clock.plan(if is_urgent { 1 } else { self.ticks_until_due(is_idle, now) }, now);
+        self.stalls.publish(if self.has_stopped { Instant::MAX } else { self.clock.due_at() });
     }
 
     fn ticks_until_due(&self, is_idle: bool, now: Instant) -> u32 {

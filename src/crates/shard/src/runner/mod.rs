@@ -17,6 +17,7 @@ pub(crate) mod questions;
 mod routes;
 mod shards;
 mod sleepers;
+pub(crate) mod stalls;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -437,6 +438,13 @@ impl<E: Env> Runner<E> {
         self.core.borrow().routes.calls().len()
     }
 
+    /// Lets this core watch the others of its node for stalls, and lets them watch this one.
+    #[doc(hidden)]
+    pub fn watch_cores(&self, next_turns: stalls::NextTurns) {
+        let mut core = self.core.borrow_mut();
+        core.stalls = stalls::StallWatch::new(core.config.core(), next_turns);
+    }
+
     /// Prepares the node's shutdown: its replicas transfer their leadership and accept none. Calls are
     /// still forwarded to the new leaders.
     pub fn drain(&self) {
@@ -472,6 +480,7 @@ impl<E: Env> Runner<E> {
     pub fn stop(&self) {
         let mut core = self.core.borrow_mut();
         core.has_stopped = true;
+        core.stalls.publish(Instant::MAX);
         core.shards.lanes().for_each(Lane::close);
         drop(core);
         self.wake.raise();

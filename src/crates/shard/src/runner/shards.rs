@@ -44,6 +44,8 @@ pub(super) struct Shards<E: Env> {
     sleepers: Sleepers,
     /// The peers that send signs of life.
     present: BTreeSet<NodeId>,
+    /// Whether another core of this node is stalled.
+    is_node_stalled: bool,
     /// The least that any replica has reported since the last tick.
     ticks_until_due: u32,
     /// Raised when a replica has the record of a mirror.
@@ -68,6 +70,7 @@ impl<E: Env> Shards<E> {
             fair_queue: FairQueue::default(),
             sleepers: Sleepers::default(),
             present: BTreeSet::new(),
+            is_node_stalled: false,
             ticks_until_due: 1,
             mirror_found: Signal::default(),
         };
@@ -105,6 +108,7 @@ impl<E: Env> Shards<E> {
             GroupKind::Etcd => Some(self.fair_queue.account(shard)),
             GroupKind::System => None,
         };
+        replica.set_node_stalled(self.is_node_stalled);
         assert!(self.replicas.insert(shard, replica).is_none(), "shard {shard} is started twice");
         self.sleepers.set_asleep(shard, Instant::MAX);
         self.changed.push(shard);
@@ -201,6 +205,16 @@ impl<E: Env> Shards<E> {
         } else {
             self.present.remove(&node)
         };
+    }
+
+    /// Records whether another core of this node is stalled. Returns whether that has changed.
+    pub(super) fn set_node_stalled(&mut self, is_stalled: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.is_node_stalled, is_stalled) != is_stalled;
+        if has_changed {
+            self.replicas.values_mut().for_each(|replica| replica.set_node_stalled(is_stalled));
+            self.change_all();
+        }
+        has_changed
     }
 
     /// Wakes the replicas that depend on a node, which has been silent for this time.

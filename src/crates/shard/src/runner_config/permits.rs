@@ -5,7 +5,7 @@
 //!     └──── else ──► none; the core joins the queue ── retries at its next check
 //! ```
 //!
-//! This is the only state that cores share besides messages. The cores share one disk, and a separate limit
+//! The cores share this state instead of sending messages. They share one disk, and a separate limit
 //! per core would grow with the number of cores. If permits were passed in messages, a permit could be in
 //! transit, or held by a core that has ended, while other cores wait for it. The shared state is a few
 //! counters that are accessed several times per second. No core blocks on them, and no other memory is read

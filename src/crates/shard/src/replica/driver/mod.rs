@@ -368,6 +368,11 @@ impl<E: Env> Replica<E> {
         self.update_willingness();
     }
 
+    /// Records whether another core of this node is stalled.
+    pub(crate) fn set_node_stalled(&mut self, is_stalled: bool) {
+        self.balance.is_node_stalled = is_stalled;
+    }
+
     /// Whether the node may stop without interrupting this shard's leader.
     pub(crate) fn is_drained(&self) -> bool {
         leadership_balance::is_drained(&self.raft)
@@ -375,10 +380,13 @@ impl<E: Env> Replica<E> {
 
     /// Updates whether this replica is willing to lead. It is not while the node drains, while its disk is
     /// stalled or its log full, before it has applied the entries that were committed at its start, or
-    /// while its state is damaged. In all these cases it could not serve requests.
+    /// while its state is damaged. In all these cases it could not serve requests. If another core is
+    /// stalled, it could serve only some, so it campaigns only when no other node has won for some time.
     fn update_willingness(&mut self) {
         let is_able = !self.is_replaying() && !self.repair.is_state_damaged();
-        let is_willing = !self.balance.is_draining() && !self.raft.disk_stalled() && is_able;
+        let gives_way =
+            self.balance.is_draining() || (self.balance.is_node_stalled && !self.leaderless.is_long());
+        let is_willing = !gives_way && !self.raft.disk_stalled() && is_able;
         self.raft.set_willing(match self.storage.disk.willingness(self.log.lane().is_exhausted()) {
             willing if is_willing => willing,
             willing if willing.has_room() => Willingness::Draining,

@@ -62,6 +62,11 @@ impl Leaderless {
         }
     }
 
+    /// Whether there was time for an ordinary election, and for one after a copy of entries.
+    pub(crate) fn is_long(&self) -> bool {
+        self.timeouts >= 2 * ASK_AFTER
+    }
+
     /// Postpones the report, because the replica got entries or the offer of a table.
     pub(crate) fn progressed(&mut self) {
         self.report_at = self.timeouts + REPORT_AFTER;
