@@ -225,6 +225,7 @@ impl Nemesis {
             let disk = self.cluster.machine(node).disk();
             disk.heal();
             disk.configure(|config| config.capacity_bytes = u64::MAX);
+            self.cluster.machine(node).resume_cores();
             if self.cluster.is_running(node) {
                 self.world.resume(node);
             }

@@ -118,7 +118,7 @@ fn runs_with_strays_are_correct() {
 
 #[test]
 fn runs_with_members_and_access_control_are_correct() {
-    run_seeds("--members --access", 0..3, &[JoinerPromoted, CallDenied]);
+    run_seeds("--members --access", 0..5, &[JoinerPromoted, CallDenied]);
 }
 
 #[test]
