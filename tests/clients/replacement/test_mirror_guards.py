@@ -281,6 +281,18 @@ def test_a_restored_source_with_higher_revisions_does_not_replace_the_keys(mirro
     assert (status["stage"], status["revision"], status["loads"]) == ("following", revision, 1)
 
 
+def test_keys_that_a_restore_with_higher_revisions_has_lost_are_kept(mirror, source):
+    snapshot = source.save()
+    mirror.reach([put(source, b"lost%d" % number) for number in range(20)][-1])
+    source.kill()
+    shutil.rmtree(source.data)
+    source.restore(snapshot, "--bump-revision=1000", "--mark-compacted")
+    source.start()
+    assert mirror.exit_status() == USAGE
+    assert "may have another history" in mirror.log.read_text()
+    assert mirror.status()["keys"] == 21
+
+
 def test_a_forced_promotion_after_the_source_is_lost(mirror, source, target):
     source.gateway.call("lease/grant", ID=1, TTL=600)
     source.gateway.call("kv/put", key=b"leased", lease=1)
@@ -309,7 +321,8 @@ def test_run_ends_after_a_forced_promotion(mirror, source):
 def test_a_new_load_after_a_compaction(mirror, source, target):
     source.gateway.call("lease/grant", ID=1, TTL=600)
     source.gateway.call("kv/put", key=b"leased", lease=1)
-    mirror.reach(put(source, b"deleted"))
+    put(source, b"deleted")
+    mirror.reach(put(source, b"kept"))
     mirror.stop()
     source.gateway.call("kv/deleterange", key=b"deleted")
     source.gateway.call("lease/revoke", ID=1)

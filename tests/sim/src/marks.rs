@@ -151,6 +151,8 @@ pub enum Mark {
     MirrorReturned,
     MirrorUnfenced,
     MirrorForced,
+    /// A source has lost puts of its mirror, as in a restore with higher revisions, and no load follows.
+    MirrorKeptLostPuts,
 
     // --storage. The jobs are inferred from new files, so short-lived ones may be missed.
     Flush,

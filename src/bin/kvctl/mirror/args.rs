@@ -22,7 +22,7 @@ pub enum MirrorCommand {
         /// Copies the keys although the source has access control and the target has none
         #[arg(long)]
         allow_public: bool,
-        /// Replaces the mirror's keys with those of a new snapshot, after the two have diverged
+        /// Replaces the mirror's keys with those of a new snapshot, even if the source has lost writes
         #[arg(long)]
         reload: bool,
     },

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use distribkv_archive::ArchiveError;
 use distribkv_archive::mirroring::Conflict;
 use distribkv_base::ids::Revision;
@@ -52,6 +53,14 @@ pub enum MirrorFault {
     Unprotected,
     #[error("the source has another history than the mirror: {0}. {RELOAD}")]
     OtherHistory(String),
+    #[error(
+        "the source may have another history than the mirror: it has compacted its events, and lacks the \
+         mirror's newest put, of the key {:.200} at revision {revision}. The mirror keeps its keys. If the \
+         source was restored or wiped, they may be the only copy: save them with `kvctl backup`. To \
+         replace them with the source's keys, repeat this command once with --reload",
+        escape(.key)
+    )]
+    UnknownHistory { key: Bytes, revision: Revision },
     #[error("{}", text_of(.0))]
     Conflict(Conflict),
     #[error(
@@ -105,7 +114,7 @@ impl From<Conflict> for MirrorFault {
                 Self::OtherHistory(format!("its revision {revision} does not fit the mirror's keys"))
             }
             Conflict::Diverged(key) => {
-                Self::OtherHistory(format!("its key {:.200} is older than the mirror's", escape(&key)))
+                Self::OtherHistory(format!("its key {:.200} does not fit the mirror's", escape(&key)))
             }
             other => Self::Conflict(other),
         }

@@ -21,6 +21,7 @@ use super::fault::MirrorFault;
 use super::log::{Retries, log, warn};
 use super::pair::{Pair, check_order};
 use super::remote::Remote;
+use crate::failure::is_compacted;
 use crate::progress::Progress;
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -28,7 +29,7 @@ const PAGE_BYTES: usize = 1 << 20;
 const SPOOL_BYTES_MAX: u64 = 8 << 30;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Unless `is_forced`, it does not replace the keys of a mirror with those of another history.
+/// Unless `is_forced`, it replaces the keys of a mirror only if the source has the mirror's history.
 pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Result<(), MirrorFault> {
     let (complete_ms, start) = (pair.target.now_ms(), pair.source.revision().await?);
     let is_new = matches!(before.mirror.stage, Stage::Serving | Stage::Loading);
@@ -54,7 +55,10 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
         } else {
             // The mirror can still be promoted, so everything that may fail comes first.
-            mirroring::check_reload(&session, &saved, (!is_forced).then_some(before.revision)).await?;
+            let revision = (!is_forced).then_some(before.revision);
+            if let Some(put) = mirroring::check_reload(&session, &saved, revision).await? {
+                find_in_history(pair, put, before.revision).await?;
+            }
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
             session.raise(begin).await?;
         }
@@ -64,6 +68,18 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
     };
     let (session, base) = or(loading, spool.fill(pair)).await?;
     spool.replay(&session, base).await
+}
+
+/// Fails unless the source had this version of the mirror at the mirror's revision.
+async fn find_in_history(pair: &Pair<'_>, put: KeyValue, revision: Revision) -> Result<(), MirrorFault> {
+    match pair.source.version_at(put.key.clone(), revision).await {
+        Ok(Some(found)) if found == put => Ok(()),
+        Ok(_) => Err(Conflict::Refused(Refusal::Mismatch { revision: put.mod_revision }).into()),
+        Err(MirrorFault::Source(error)) if is_compacted(&error) => {
+            Err(MirrorFault::UnknownHistory { key: put.key, revision: put.mod_revision })
+        }
+        Err(fault) => Err(fault),
+    }
 }
 
 /// A failure of the target does not cost the source another snapshot.

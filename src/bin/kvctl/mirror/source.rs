@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use bytes::Bytes;
 use distribkv_archive::follow::granted_ttls;
 use distribkv_archive::mirroring::Peer as _;
 use distribkv_archive::source::keys::Snapshot;
@@ -107,6 +108,11 @@ impl Source {
             Err(MirrorFault::Source(error)) if is_compacted(&error) => Ok(false),
             read => read.map(|_| true),
         }
+    }
+
+    pub async fn version_at(&self, key: Bytes, revision: Revision) -> Result<Option<KeyValue>, MirrorFault> {
+        let request = RangeRequest { key, range_end: Bytes::new(), ..self.all_keys(revision) };
+        Ok(self.range(request).await?.kvs.pop().map(version_of))
     }
 
     /// The number of keys at a revision. etcd visits each of them in its index.

@@ -39,21 +39,53 @@ impl<P: Peer> Pages for MirrorPages<'_, P> {
     }
 }
 
+/// Passes pages on, and finds their newest version up to a revision.
+struct Newest<'a, P> {
+    pages: P,
+    up_to: Option<Revision>,
+    found: &'a mut KeyValue,
+}
+
+impl<P: Pages> Pages for Newest<'_, P> {
+    type Error = P::Error;
+
+    async fn next_page(&mut self) -> Result<Vec<KeyValue>, P::Error> {
+        let keys = self.pages.next_page().await?;
+        for kv in &keys {
+            if self.found.mod_revision < kv.mod_revision && Some(kv.mod_revision) <= self.up_to {
+                *self.found = kv.clone();
+            }
+        }
+        Ok(keys)
+    }
+}
+
 /// Checks a snapshot before it replaces the keys of a mirror that has this revision, and changes nothing.
 ///
-/// In one history, the mirror has every version of the snapshot up to its own revision. `None` skips that
-/// check. A key that the mirror could not take fails here too.
+/// In one history, the mirror has every key and version that the snapshot dates up to that revision. A
+/// restored source can pass this test, because its lost writes look like overwritten or deleted keys. So
+/// the snapshot must also have a version of the mirror's newest put. Otherwise this returns that put, and
+/// the caller must not load unless it finds the put in the source's history.
+///
+/// `None` skips both tests. A key that the mirror could not take fails here too.
 pub async fn check_reload<P: Peer>(
     session: &Session<'_, P>,
     snapshot: &impl Snapshot<Error = P::Error>,
     revision: Option<Revision>,
-) -> Result<(), P::Error> {
+) -> Result<Option<KeyValue>, P::Error> {
     let mirror = MirrorPages { peer: session.peer, start: KeyRange::all().key };
-    let (mut differences, mut largest) =
-        (Differences::new(snapshot.pages(true), mirror), KeyValue::default());
+    let [mut newest_shared, mut newest_put, mut largest] = <[KeyValue; 3]>::default();
+    let mut differences = Differences::new(
+        Newest { pages: snapshot.pages(true), up_to: revision, found: &mut newest_shared },
+        Newest { pages: mirror, up_to: revision, found: &mut newest_put },
+    );
     while let Some(difference) = differences.find().await? {
-        let (Difference::Missing(kv) | Difference::Changed(kv)) = difference else { continue };
-        if Some(kv.mod_revision) <= revision {
+        let (differs_since, kv) = match difference {
+            Difference::Missing(kv) => (kv.create_revision, kv),
+            Difference::Changed(kv) => (kv.mod_revision, kv),
+            Difference::Extra(_) => continue,
+        };
+        if Some(differs_since) <= revision {
             // Another runner may have replayed a later version meanwhile.
             let has_moved = Some(session.peer.status(Some(Vec::new())).await?.revision) != revision;
             let conflict =
@@ -62,8 +94,10 @@ pub async fn check_reload<P: Peer>(
         }
         largest = std::cmp::max_by_key(largest, kv, KeyValue::weight);
     }
+    drop(differences);
     // The stage refuses it, unless its size fails first.
-    session.try_send(Step::Load(vec![largest])).await.map(drop)
+    session.try_send(Step::Load(vec![largest])).await?.ok();
+    Ok((newest_shared.mod_revision < newest_put.mod_revision).then_some(newest_put))
 }
 
 /// Sends and compares the keys, in the epoch of a [`Step::Begin`]. The caller then sends [`Step::Follow`].

@@ -17,6 +17,7 @@
 //! - A mirror is promoted without force only with the revision and the leases of a fenced source.
 //! - A forced promotion continues above all revisions of the source.
 //! - A mirror refuses the commands of an earlier epoch, and reports no mismatch and no other history.
+//! - A mirror does not load by itself while it has a put that its source has lost.
 //! - After healing, one side serves, and the other follows it at the same revision.
 
 mod actor;

@@ -81,10 +81,7 @@ impl Runner<'_> {
         let (base, leases) = (page.revision, self.source.status(None).await?.leases);
         let snapshot = Snapshot { leases: with_ended(&page.kvs, leases), keys: page.kvs };
         if before.mirror.stage == Stage::Following {
-            // The source of a forced promotion does have another history.
-            let has_same_history = before.revision >= actor.record().pair.jumped_to();
-            let revision = has_same_history.then_some(before.revision);
-            mirroring::check_reload(&self.session, &snapshot, revision).await?;
+            self.check_reload(&snapshot, before.revision).await?;
         }
         // A load discards the history, of which the mirror may have the last copy.
         while actor.record().archived < base {
@@ -106,6 +103,31 @@ impl Runner<'_> {
         mirroring::load(&self.session, &snapshot, planted).await?;
         self.session.send(Step::Follow { address: String::new() }).await?;
         actor.context.cluster.marks().set(Mark::MirrorLoaded);
+        Ok(())
+    }
+
+    /// The load continues after a justified refusal, as with `--reload`.
+    ///
+    /// For the former source, a forced promotion is a restore of its new source: that has older keys, higher
+    /// revisions and no history.
+    async fn check_reload(&self, snapshot: &Snapshot, revision: Revision) -> Result<(), Fault> {
+        let is_restored = revision < self.actor.record().pair.jumped_to();
+        let is_accepted = match mirroring::check_reload(&self.session, snapshot, Some(revision)).await {
+            Err(Fault::Conflict(Conflict::Diverged(_))) if is_restored => false,
+            unconfirmed => unconfirmed?.is_none(),
+        };
+        if !is_restored {
+            return Ok(());
+        }
+        let keys = self.session.peer.page(KeyRange::all().key, ALL_BYTES).await?.kvs;
+        let record = &mut *self.actor.record();
+        match keys.iter().find(|kv| record.pair.is_lost(kv.mod_revision)) {
+            Some(kv) if is_accepted => {
+                record.violations.push(format!("a load may replace the only copy of {kv:?}"));
+            }
+            Some(_) => self.actor.context.cluster.marks().set(Mark::MirrorKeptLostPuts),
+            None => {}
+        }
         Ok(())
     }
 

@@ -1,0 +1,115 @@
+"""`kvctl mirror` with an etcd that loses data, members or links, and with wrong clocks."""
+
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from conftest import control
+from fleet import NativeNode, set_initial_cluster
+from mirrors import USAGE, Mirror
+from processes import start_all, wait_for
+
+
+class Scene:
+    """Owns the processes of one case."""
+
+    def __init__(self, kvserver, directory, stack):
+        self.kvserver, self.directory, self.stack = kvserver, directory, stack
+
+    def etcd(self, name="etcd"):
+        return self.stack.enter_context(control(name, self.directory))
+
+    def node(self, name="node"):
+        node = NativeNode(name, self.kvserver, self.directory)
+        node.settings["bcrypt-cost"] = 4
+        return self.stack.enter_context(node)
+
+    def mirror(self, source, node, *flags):
+        """`source` has the members that the commands name."""
+        addresses = ",".join(f"127.0.0.1:{member.client_port}" for member in source)
+        target = [f"--endpoints={node.address}", *flags]
+        mirror = Mirror(self.kvserver.program, self.directory, target, [addresses])
+        mirror.log = self.directory / f"mirror-{mirror.port}.log"
+        return self.stack.enter_context(mirror)
+
+    def pair(self):
+        """Returns a running etcd and node, and their mirror, which is not started yet."""
+        etcd, node = self.etcd(), self.node()
+        set_initial_cluster([etcd])
+        start_all([etcd, node])
+        return etcd, node, self.mirror([etcd], node)
+
+
+@pytest.fixture
+def scene(kvserver, directory, request):
+    directory /= request.node.name
+    directory.mkdir()
+    with ExitStack() as stack:
+        yield Scene(kvserver, directory, stack)
+
+
+def put(member, key, **fields):
+    return int(member.gateway.call("kv/put", key=key, value=b"value", **fields)["header"]["revision"])
+
+
+def copied_keys(node):
+    return node.gateway.call("kv/range", key=b"\0", range_end=b"\0", serializable=True).get("kvs", [])
+
+
+def write_and_compact(etcd, key, count):
+    """Returns the last revision. Only that one can be read afterwards."""
+    revision = [put(etcd, key) for _ in range(count)][-1]
+    etcd.gateway.call("kv/compaction", revision=revision, physical=True)
+    return revision
+
+
+@pytest.mark.parametrize("loss", ["restored", "wiped"])
+def test_a_source_that_has_lost_keys_does_not_replace_the_mirror(scene, loss):
+    etcd, node, mirror = scene.pair()
+    put(etcd, b"old")
+    etcd.stop()
+    backup = shutil.copytree(etcd.data, scene.directory / "backup")
+    etcd.start()
+    mirror.start()
+    mirror.reach([put(etcd, b"lost%d" % number) for number in range(20)][-1])
+    keys = copied_keys(node)
+    mirror.stop()
+    etcd.stop()
+    shutil.rmtree(etcd.data)
+    if loss == "restored":
+        backup.rename(etcd.data)
+    etcd.start()
+    for _ in range(15):
+        put(etcd, b"temporary")
+        etcd.gateway.call("kv/deleterange", key=b"temporary")
+    revision = write_and_compact(etcd, b"new", 1)
+
+    mirror.launch()
+    mirror.wait_for_log("beginning load 2")
+    wait_for("a decision", lambda: not mirror.is_running() or mirror.status()["loads"] > 1, pause=0.05)
+    assert copied_keys(node) == keys
+    assert mirror.exit_status() == USAGE and "--reload" in mirror.output()
+    mirror.command.append("--reload")
+    mirror.start()
+    mirror.reach(revision)
+    assert copied_keys(node) == etcd.gateway.pairs()
+
+
+def test_a_source_with_the_newest_put_of_the_mirror_is_loaded_again(scene):
+    etcd, node, mirror = scene.pair()
+    put(etcd, b"deleted")
+    mirror.start()
+    mirror.reach(put(etcd, b"newest"))
+    mirror.stop()
+    etcd.gateway.call("kv/deleterange", key=b"deleted")
+    revision = write_and_compact(etcd, b"new", 3)
+    mirror.start()
+    assert mirror.reach(revision)["loads"] == 2
+
+    # This revision needs a load, and replaces the newest put. The source's history still has that.
+    nested = [{"request_txn": {"success": [{"request_delete_range": {"key": b"new"}}]}}]
+    nested.insert(0, {"request_txn": {"success": [{"request_put": {"key": b"new"}}]}})
+    revision = int(etcd.gateway.call("kv/txn", success=nested)["header"]["revision"])
+    assert mirror.reach(revision)["loads"] == 3
+    assert copied_keys(node) == etcd.gateway.pairs()
