@@ -6,9 +6,9 @@ from contextlib import ExitStack
 import pytest
 
 from conftest import control
-from fleet import NativeNode, set_initial_cluster
+from fleet import NativeNode, set_initial_cluster, start_added
 from mirrors import USAGE, Mirror
-from processes import start_all, wait_for
+from processes import run, start_all, wait_for
 
 
 class Scene:
@@ -39,6 +39,16 @@ class Scene:
         set_initial_cluster([etcd])
         start_all([etcd, node])
         return etcd, node, self.mirror([etcd], node)
+
+
+def protect(etcd, node, mirror):
+    """Turns access control on in both sides, and lets the mirror's commands log in."""
+    for server in [etcd, node]:
+        server.enable_access_control("secret")
+        server.etcdctl_flags = ["--user=root:secret"]
+    mirror.kvctl.append("--user=root:secret")
+    mirror.source.append("--source-user=root:secret")
+    mirror.command = mirror.command_line("run", *mirror.source)
 
 
 @pytest.fixture
@@ -113,3 +123,40 @@ def test_a_source_with_the_newest_put_of_the_mirror_is_loaded_again(scene):
     revision = int(etcd.gateway.call("kv/txn", success=nested)["header"]["revision"])
     assert mirror.reach(revision)["loads"] == 3
     assert copied_keys(node) == etcd.gateway.pairs()
+
+
+@pytest.mark.parametrize("access", ["open", "protected"])
+def test_a_learner_among_the_addresses(scene, access):
+    etcd, node, _ = scene.pair()
+    learner = scene.etcd("learner")
+    etcd.change_members("add", learner.name, f"--peer-urls={learner.peer_urls}", "--learner")
+    start_added(learner, [etcd])
+    learner.wait_until_ready()
+    revision = put(etcd, b"key")
+    mirror = scene.mirror([learner, etcd], node)
+    if access == "protected":
+        protect(etcd, node, mirror)
+    mirror.start()
+    assert mirror.fence() == revision
+    mirror.call("unfence", *mirror.source)
+    mirror.fence()
+    mirror.promote("--clients-moved")
+
+
+def test_a_new_role_outdates_the_tokens_of_the_source(scene):
+    etcd, node, mirror = scene.pair()
+    key = scene.directory / "jwt.key"
+    run("openssl", "rand", "-hex", "-out", key, "32")
+    etcd.settings["auth-token"] = f"jwt,priv-key={key},sign-method=HS256,ttl=1h"
+    etcd.restart()
+    protect(etcd, node, mirror)
+    mirror.start()
+    etcd.etcdctl("role", "add", "new")
+    etcd.etcdctl("user", "add", "new:password")
+    wait_for("the user", mirror.output, lambda log: "copied 2 users" in log or "is old" in log, pause=0.05)
+    revision = etcd.query("put", "key", "value")["header"]["revision"]
+    wait_for("the put", lambda: "is old" in mirror.output() or mirror.status()["revision"] == revision)
+    # `run` reads the revision twice a second, so it has met the new role by the end of the fence.
+    assert "is old" not in mirror.output()
+    assert mirror.fence() == revision
+    assert "is old" not in mirror.output()

@@ -19,6 +19,15 @@ use crate::replay::Recorder;
 use crate::wire::etcdserverpb::AuthenticateRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;
 
+/// A learner of etcd refuses nearly all calls with this text, logins too.
+pub(crate) const NOT_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
+
+/// Whether etcd has refused a call because its users or roles have changed since the login.
+pub(crate) fn is_outdated(status: &Status) -> bool {
+    ["etcdserver: revision of auth store is old", "auth: revision in header is old"]
+        .contains(&status.message())
+}
+
 /// A user name with its password. `Debug` shows only the name.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -44,6 +53,7 @@ impl Credentials {
         let request = AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
         match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => Ok(Some(response.into_inner().token)),
+            Err(status) if status.message() == NOT_FOR_LEARNER => Err(status),
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) => {
                 Ok(None)
             }
@@ -177,6 +187,7 @@ impl Login {
 fn needs_login(response: &Response<Body>, token: &Token) -> bool {
     Status::from_header_map(response.headers()).is_some_and(|status| match status.code() {
         Code::Unauthenticated => true,
+        _ if is_outdated(&status) => true,
         // Access control was enabled after the latest login. The node used the certificate, or found no user.
         Code::PermissionDenied => token.is_none(),
         Code::InvalidArgument => token.is_none() && status.message() == "etcdserver: user name is empty",

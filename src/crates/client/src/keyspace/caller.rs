@@ -13,7 +13,7 @@ use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::identity::Identity;
 use crate::keyspace_nodes::KeyspaceNodes;
-use crate::login::UserChannel;
+use crate::login::{NOT_FOR_LEARNER, UserChannel, is_outdated};
 use crate::nodes::invalid_endpoint;
 use crate::preamble::SelectionError;
 use crate::status::Verdict;
@@ -287,6 +287,7 @@ fn cause_of(status: &Status) -> Cause {
     }
     Cause::Refused(match (status.code(), status.message().trim_start_matches("etcdserver: ")) {
         (Code::Unavailable, "no leader") => Reason::NoLeader,
+        _ if status.message() == NOT_FOR_LEARNER || is_outdated(status) => Reason::Unavailable,
         (_, "too many requests") => Reason::Overloaded,
         (Code::ResourceExhausted, "mvcc: database space exceeded") => Reason::DiskFull,
         (Code::ResourceExhausted, _) => Reason::Limit,
@@ -337,6 +338,7 @@ mod tests {
         assert!(matches!(write(timed_out()).await, Err(Error::CheckOutcome { .. })));
         assert_eq!(write(Status::unavailable("etcdserver: no leader")).await, next);
         assert_eq!(write(Status::resource_exhausted("etcdserver: too many requests")).await, same);
+        assert_eq!(write(Status::failed_precondition(NOT_FOR_LEARNER)).await, next);
         let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");
         assert!(matches!(write(full).await, Err(Error::FreeSpace { .. })));
         assert!(matches!(write(Status::permission_denied("")).await, Err(Error::ChangeRequest { .. })));

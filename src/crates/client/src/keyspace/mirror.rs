@@ -7,6 +7,7 @@ use tonic::{Code, Response};
 use super::caller::{Access, Caller, kv_client};
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error};
+use crate::login::NOT_FOR_LEARNER;
 use crate::tls_connector::is_mismatch;
 use crate::wire::{etcdserverpb as pb, v1};
 use pb::auth_client::AuthClient;
@@ -73,7 +74,8 @@ impl MirrorCalls {
             .await
     }
 
-    /// The status of the server at an address, without retries. `None`: there is none that answers.
+    /// The status of the server at an address, without retries. `None`: there is none that answers, or it is
+    /// a learner of etcd, which cannot take the login.
     ///
     /// # Errors
     /// A server refuses the certificates, the login or the call.
@@ -84,7 +86,11 @@ impl MirrorCalls {
             let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
             client.status(pb::StatusRequest {}).await.inspect_err(|status| *found = is_mismatch(status))
         };
-        let is_refusal = |error: &Error| matches!(error.last().map(|it| it.cause), Some(Cause::Refused(_)));
+        let is_refusal = |error: &Error| {
+            error
+                .last()
+                .is_some_and(|it| matches!(it.cause, Cause::Refused(_)) && it.detail != NOT_FOR_LEARNER)
+        };
         match self.0.call_at(address, send).await {
             Err(error) if !has_other_settings && !is_refusal(&error) => Ok(None),
             answer => answer.map(Some),
