@@ -7,7 +7,7 @@ import pytest
 
 from conftest import control
 from fleet import NativeNode, set_initial_cluster, start_added
-from mirrors import USAGE, Mirror
+from mirrors import UNKNOWN, USAGE, Mirror
 from processes import run, start_all, wait_for
 
 
@@ -19,6 +19,13 @@ class Scene:
 
     def etcd(self, name="etcd"):
         return self.stack.enter_context(control(name, self.directory))
+
+    def three(self):
+        """The members of an etcd, not started yet. Their election timeout outlasts a busy host."""
+        members = [self.etcd(f"etcd{number}") for number in range(1, 4)]
+        for member in members:
+            member.flags = ["--heartbeat-interval=100", "--election-timeout=1000"]
+        return members
 
     def node(self, name="node"):
         node = NativeNode(name, self.kvserver, self.directory)
@@ -160,3 +167,45 @@ def test_a_new_role_outdates_the_tokens_of_the_source(scene):
     assert "is old" not in mirror.output()
     assert mirror.fence() == revision
     assert "is old" not in mirror.output()
+
+
+def alarms(etcd):
+    return etcd.gateway.call("maintenance/alarm", action="GET").get("alarms", [])
+
+
+def test_an_unfence_waits_for_a_member_that_may_hold_the_alarm(scene):
+    members, node = scene.three(), scene.node()
+    set_initial_cluster(members)
+    start_all([*members, node])
+    follower = next(it for it in members if it.status()["leader"] != it.status()["header"]["member_id"])
+    others = [member for member in members if member is not follower]
+    mirror = scene.mirror([*others, follower], node)
+    mirror.start()
+    mirror.fence()
+    with follower.paused():
+        message = mirror.refusal(UNKNOWN, "unfence", *mirror.source)
+        assert f"127.0.0.1:{follower.client_port} does not answer" in message
+        assert mirror.status()["stage"] == "fencing"
+        put(others[0], b"accepted meanwhile")
+    mirror.call("unfence", *mirror.source)
+    assert mirror.status()["stage"] == "following"
+
+    # A stopped member holds nothing.
+    mirror.fence()
+    follower.stop()
+    mirror.call("unfence", *mirror.source)
+    mirror.reach(put(others[0], b"unfenced"))
+
+
+def test_an_alarm_that_arrives_after_the_unfence_is_shown(scene):
+    etcd, _, mirror = scene.pair()
+    mirror.start()
+    mirror.fence()
+    (alarm,) = alarms(etcd)
+    mirror.call("unfence", *mirror.source)
+    etcd.gateway.call("maintenance/alarm", action="ACTIVATE", **alarm)
+    mirror.wait_for_log("THE SOURCE REFUSES WRITES")
+    status = mirror.status()
+    assert status["stage"] == "fencing" and "kvctl mirror unfence" in status["next"]
+    mirror.call("unfence", *mirror.source)
+    mirror.reach(put(etcd, b"unfenced"))

@@ -89,6 +89,11 @@ pub enum MirrorFault {
     NoFence(String),
     #[error("the mirror was not sealed within {0:?}: check that `kvctl mirror run` is running")]
     NotSealed(Duration),
+    #[error(
+        "the source takes writes now, but its member at {0} does not answer, and may still deliver the \
+         alarm. Repair or stop that member. If its host is off, leave its address out"
+    )]
+    MayHoldAlarm(String),
     #[error("interrupted")]
     Interrupted,
     #[error("{0}. The source takes writes again")]
@@ -167,7 +172,7 @@ impl MirrorFault {
         match self {
             Self::Source(Error::ChangeRequest { .. }) | Self::Target(Error::ChangeRequest { .. }) => USAGE,
             Self::OldVersion(_) | Self::SourceIsTarget => USAGE,
-            Self::StillFenced(..) | Self::MaybePromoted(_) => UNKNOWN,
+            Self::StillFenced(..) | Self::MaybePromoted(_) | Self::MayHoldAlarm(_) => UNKNOWN,
             Self::Unfenced(cause) => cause.code(),
             Self::NotReady(_) | Self::NotSealed(_) | Self::Interrupted => UNAVAILABLE,
             Self::Conflict(Conflict::UsersChanged | Conflict::NotFenced(_)) => UNAVAILABLE,

@@ -2,26 +2,34 @@
 //!
 //! An etcd gets a CORRUPT alarm with the mirror's cluster id in place of a member's. It then refuses puts,
 //! deletes, grants, revokes and compactions, also after a restart. NOSPACE lets deletes and expiries pass.
+//!
+//! An alarm has no epoch and cannot be cancelled. A member that has taken it may deliver it much later.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use distribkv_archive::mirroring::{End, Fence, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use distribkv_client::wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use distribkv_state::mvcc::{LeaseId, Stage};
+use tokio::time::{Instant, sleep};
 
 use super::args::quoted;
 use super::fault::MirrorFault;
 use super::pair::Pair;
+use super::ports::{Port, probe};
 use super::remote::Remote;
-use super::source::members_at;
+use super::source::{PROBE_TIMEOUT, members_at};
 
 /// The TTL of each lease costs etcd a call. With more leases, most calls are made before writes stop.
 const FENCED_TTLS_MAX: usize = 1000;
 /// The oldest version of etcd whose alarm is known to refuse all writes.
 const VERSION_MIN: [u64; 2] = [3, 4];
 const VERSION_WITH_CHECKS: [u64; 2] = [3, 6];
+/// The time for which an unfence waits for members that may still hold the alarm.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
+const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub struct SourceFence<'a> {
     pair: &'a Pair<'a>,
@@ -85,9 +93,7 @@ impl<'a> SourceFence<'a> {
 
     /// Clearing another alarm lifts the fence in some versions, although that stays listed.
     async fn check_alarms(&self) -> Result<(), MirrorFault> {
-        let is_own =
-            |it: &AlarmMember| (it.member_id, it.alarm()) == (self.pair.target.id, AlarmType::Corrupt);
-        match self.alarm(AlarmAction::Get).await?.iter().find(|alarm| !is_own(alarm)) {
+        match self.alarm(AlarmAction::Get).await?.iter().find(|alarm| !self.is_own(alarm)) {
             Some(other) => Err(MirrorFault::Alarm(format!(
                 "{} of member {:x}",
                 other.alarm().as_str_name(),
@@ -95,6 +101,42 @@ impl<'a> SourceFence<'a> {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Whether the source is an etcd that has the alarm of this mirror.
+    pub async fn has_alarm(&self) -> Result<bool, MirrorFault> {
+        if self.keyspace.is_some() {
+            return Ok(false);
+        }
+        // A member's status may be old, but unlike the list of alarms it costs no entry in the log.
+        let status = self.pair.source.keyspace.status().await.map_err(MirrorFault::Source)?;
+        if !status.errors.iter().any(|text| text.contains("CORRUPT")) {
+            return Ok(false);
+        }
+        Ok(self.alarm(AlarmAction::Get).await?.iter().any(|alarm| self.is_own(alarm)))
+    }
+
+    fn is_own(&self, alarm: &AlarmMember) -> bool {
+        (alarm.member_id, alarm.alarm()) == (self.pair.target.id, AlarmType::Corrupt)
+    }
+
+    /// Waits until each address has delivered its earlier proposals, or has no member that could hold one.
+    async fn flush_members(&self) -> Result<(), MirrorFault> {
+        let clerk = &self.pair.source.clerk;
+        let (calls, until) =
+            (clerk.with_timeout(PROBE_TIMEOUT).mirror_calls(), Instant::now() + FLUSH_TIME_MAX);
+        for address in clerk.endpoints() {
+            while let Err(error) = calls.alarms_at(address).await {
+                let is_learner = error.last().is_some_and(|last| last.detail.ends_with("for learner"));
+                if is_learner || probe(address).await == Port::Closed {
+                    break;
+                } else if Instant::now() > until {
+                    return Err(MirrorFault::MayHoldAlarm(address.clone()));
+                }
+                sleep(FLUSH_RETRY_DELAY).await;
+            }
+        }
+        Ok(())
     }
 
     async fn alarm(&self, action: AlarmAction) -> Result<Vec<AlarmMember>, MirrorFault> {
@@ -181,10 +223,11 @@ impl Fence for SourceFence<'_> {
             return keyspace.open(epoch).await;
         }
         self.alarm(AlarmAction::Deactivate).await?;
+        let flushed = self.flush_members().await;
         // An alarm whose call had no answer may have arrived only now.
         if self.is_closed().await? {
             return self.check_alarms().await.map(|()| false);
         }
-        Ok(true)
+        flushed.map(|()| true)
     }
 }

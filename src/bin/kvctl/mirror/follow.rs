@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::events::Events;
 use super::fault::MirrorFault;
+use super::fence::SourceFence;
 use super::log::warn;
 use super::pair::{Pair, check_order};
 
@@ -152,11 +153,24 @@ impl<'a> Follower<'a> {
             let status = self.pair.target.status(None).await?;
             // A fence sets the leases itself.
             if status.mirror.stage == Stage::Following {
+                tolerate(self.show_late_fence(&status).await)?;
                 tolerate(self.copy_leases(&status).await)?;
                 tolerate(self.compact(&status).await)?;
             }
             sleep(UPKEEP_INTERVAL).await;
         }
+    }
+
+    /// An alarm may arrive after its `unfence`. The stage `fencing` then makes `status` and an alert show it.
+    async fn show_late_fence(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        if SourceFence::new(self.pair, "").has_alarm().await? {
+            // This is refused if the alarm belongs to a fence that has begun since the status.
+            self.pair.target.session(&status.mirror).send(Step::Fence).await?;
+            warn(
+                "THE SOURCE REFUSES WRITES: it has the alarm of an earlier fence. Run `kvctl mirror unfence`",
+            );
+        }
+        Ok(())
     }
 
     /// Leases without keys have no events.

@@ -2,7 +2,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `context`, `remote`, `source`, `pair` | the connections to both sides, and their calls |
+//! | `context`, `remote`, `source`, `pair`, `ports` | the connections to both sides, and their calls |
 //! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
 //! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
 //! | `status`, `verify` | the commands that only read |
@@ -20,6 +20,7 @@ mod follow;
 mod load;
 mod log;
 mod pair;
+mod ports;
 mod promote;
 mod remote;
 mod run;

@@ -161,7 +161,13 @@ pub async fn unfence(context: &Context<'_>, pair: &Pair<'_>) -> Result<(), Failu
         return Err(MirrorFault::Refused(text.into()).into());
     }
     pair.following().await?;
-    open(context, pair, &SourceFence::new(pair, context.keyspace)).await?;
+    match open(context, pair, &SourceFence::new(pair, context.keyspace)).await {
+        Err(fault @ MirrorFault::MayHoldAlarm(_)) => {
+            let again = context.command("unfence", &pair.address);
+            return Err(MirrorFault::StillFenced(fault.into(), again).into());
+        }
+        opened => opened?,
+    }
     context.admin.report("the source takes writes, and the mirror follows it", &json!({"result": "unfenced"}))
 }
 

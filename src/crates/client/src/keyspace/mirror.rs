@@ -97,6 +97,15 @@ impl MirrorCalls {
         }
     }
 
+    /// Lists the alarms through the member of etcd at an address, without retries. etcd passes this call
+    /// through its log, behind the earlier proposals of that member.
+    pub async fn alarms_at(&self, address: &str) -> Result<pb::AlarmResponse, Error> {
+        let send = |channel| async move {
+            pb::maintenance_client::MaintenanceClient::new(channel).alarm(pb::AlarmRequest::default()).await
+        };
+        self.0.call_at(address, send).await
+    }
+
     /// Sends the next calls to this endpoint.
     pub fn prefer(&self, address: &str) {
         self.0.prefer(address);
