@@ -1,6 +1,7 @@
 """`kvctl mirror` with an etcd that loses data, members or links, and with wrong clocks."""
 
 import shutil
+import socket
 from contextlib import ExitStack
 
 import pytest
@@ -209,3 +210,34 @@ def test_an_alarm_that_arrives_after_the_unfence_is_shown(scene):
     assert status["stage"] == "fencing" and "kvctl mirror unfence" in status["next"]
     mirror.call("unfence", *mirror.source)
     mirror.reach(put(etcd, b"unfenced"))
+
+
+def test_a_promotion_checks_the_members_that_were_not_named(scene):
+    members, node = scene.three(), scene.node()
+    set_initial_cluster(members)
+    start_all([*members, node])
+    put(members[0], b"key")
+    mirror = scene.mirror(members[:1], node)
+    mirror.start()
+    mirror.fence()
+    assert "#" not in mirror.status()["next"]
+    for member in members[:2]:
+        member.kill()
+        assert "the source has a member at" in mirror.refusal(USAGE, "promote", *mirror.source)
+    members[2].kill()
+    mirror.promote()
+    mirror.launch()
+    assert mirror.exit_status() == 0, mirror.output()
+
+
+def test_a_timeout_is_no_closed_port(scene):
+    etcd, _, mirror = scene.pair()
+    mirror.start()
+    mirror.fence()
+    mirror.stop()
+    etcd.kill()
+    # The kernel drops connection requests while the queue of a listener is full.
+    address = ("127.0.0.1", etcd.client_port)
+    with socket.create_server(address, backlog=0), socket.create_connection(address):
+        assert "neither accepts nor refuses" in mirror.refusal(USAGE, "promote", *mirror.source)
+        assert mirror.call("promote", *mirror.source, "--clients-moved")["result"] == "promoted"

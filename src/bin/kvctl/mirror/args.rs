@@ -72,7 +72,7 @@ pub struct PromoteArgs {
     pub source: Option<String>,
     #[command(flatten)]
     pub access: SourceAccess,
-    /// Promotes although the fenced etcd still answers, because no client can reach it any more
+    /// Promotes although a member of the fenced etcd may still run, because no client can reach it any more
     #[arg(long, conflicts_with = "force")]
     pub clients_moved: bool,
     /// Promotes without a seal, after the source is lost. Its last writes may be missing, so the revisions

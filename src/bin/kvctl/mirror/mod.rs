@@ -6,6 +6,7 @@
 //! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
 //! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
 //! | `status`, `verify` | the commands that only read |
+//! | `recorded` | the source's addresses in the mirror's record |
 //! | `args`, `fault`, `log` | the command line; errors; the lines of `run` |
 //!
 //! kvctl is the only client of the source, so no node holds its credentials. The decisions that the
@@ -22,6 +23,7 @@ mod log;
 mod pair;
 mod ports;
 mod promote;
+mod recorded;
 mod remote;
 mod run;
 mod source;
@@ -37,6 +39,7 @@ use crate::signals::Signals;
 use args::MirrorCommand;
 use context::Context;
 use log::log;
+use recorded::Recorded;
 use run::Runner;
 
 pub async fn run(admin: &Admin, keyspace: &str, command: MirrorCommand) -> Result<(), Failure> {
@@ -46,7 +49,7 @@ pub async fn run(admin: &Admin, keyspace: &str, command: MirrorCommand) -> Resul
             // A service may start again after the promotion, when the source is gone.
             let status = context.target.summary().await?;
             let is_former = status.mirror.stage == Stage::Serving && !status.is_unused();
-            if is_former && status.mirror.address == source.access.text(&source.source) {
+            if is_former && Recorded::of(&status.mirror).arguments == source.access.text(&source.source) {
                 log("the keyspace serves clients, and no longer follows this source");
                 return Ok(());
             }

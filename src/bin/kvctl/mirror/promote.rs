@@ -7,16 +7,16 @@ use distribkv_base::input::address::parse_endpoints;
 use distribkv_client::wire::etcdserverpb::StatusResponse;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::args::PromoteArgs;
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
 use super::pair::Pair;
-use super::source::{PROBE_TIMEOUT, Source, members_at};
+use super::ports::{Port, probe};
+use super::recorded::Recorded;
+use super::source::{Source, members_at};
 use super::status::{age_ms, seconds};
 use crate::failure::Failure;
 use crate::import::revision_gap;
@@ -68,8 +68,8 @@ async fn check_source(
     let (target, wanted) = (&context.target, status.mirror.source);
     let given = parse_endpoints(&[source]).map_err(|fault| Failure::Address("SOURCE", fault))?.addresses;
     // A mistyped address must not pass for a stopped source, so those of `run` are asked too.
-    let recorded = status.mirror.address.split(' ').next().unwrap_or_default().trim_matches('\'');
-    let mut all = parse_endpoints(&[recorded]).map(|recorded| recorded.addresses).unwrap_or_default();
+    let recorded = Recorded::of(&status.mirror);
+    let mut all = recorded.endpoints();
     all.retain(|address| !given.contains(address));
     all.insert(0, source.into());
     let clerk = args.access.connect(&all.join(","), context.admin.timeout)?;
@@ -83,9 +83,9 @@ async fn check_source(
         members.extend(members_at(&clerk, &others, Some(wanted)).await?);
     }
     let Some((address, _)) = members.iter().find(|it| id_of(&it.1) == wanted).cloned() else {
-        let mut silent = clerk.endpoints().to_vec();
+        let mut silent = [clerk.endpoints(), &recorded.members()].concat();
         silent.retain(|address| members.iter().all(|it| it.0 != *address));
-        return Ok(check_stopped(silent).await?);
+        return Ok(check_stopped(silent, clerk.endpoints(), args.clients_moved).await?);
     };
     clerk.mirror_calls().prefer(&address);
     let source = Source::connect(clerk, target.id).await?;
@@ -109,20 +109,33 @@ async fn check_source(
     Err(MirrorFault::FenceLifted(reason.into()).into())
 }
 
-/// A member with TLS gives no status to a client without it, and may still take writes.
-async fn check_stopped(addresses: Vec<String>) -> Result<(), MirrorFault> {
-    let probes = addresses.into_iter().map(async |address| {
-        let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(&address)).await;
-        matches!(connected, Ok(Ok(_))).then_some(address)
-    });
-    match probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().next() {
-        Some(address) => Err(MirrorFault::Refused(format!(
-            "{address} accepts connections but reports no status, so the source may still serve. If it has \
-             TLS, pass the --source-cacert, --source-cert and --source-key of `run`. Otherwise stop the \
-             program at that address"
-        ))),
-        None => Ok(()),
+/// Fails unless these ports are closed. `asked` has the addresses that gave no status: a member with TLS
+/// gives none to a client without it. The others are only advertised, so they get no login.
+async fn check_stopped(
+    addresses: Vec<String>,
+    asked: &[String],
+    has_moved_clients: bool,
+) -> Result<(), MirrorFault> {
+    let probes = addresses.into_iter().map(async |address| (probe(&address).await, address));
+    for (port, address) in probes.collect::<JoinSet<_>>().join_all().await {
+        return Err(MirrorFault::Refused(match port {
+            Port::Open if asked.contains(&address) => format!(
+                "{address} accepts connections but reports no status, so the source may still serve. If it \
+                 has TLS, pass the --source-cacert, --source-cert and --source-key of `run`. Otherwise stop \
+                 the program at that address"
+            ),
+            Port::Open => format!(
+                "the source has a member at {address}, which accepts connections and may renew leases. Stop \
+                 it, or add its address to SOURCE, so that it is asked"
+            ),
+            Port::Silent if !has_moved_clients => format!(
+                "{address} neither accepts nor refuses a connection, so the source may still renew leases \
+                 there. If that host is off, or no client can reach it, pass --clients-moved"
+            ),
+            Port::Silent | Port::Closed => continue,
+        }));
     }
+    Ok(())
 }
 
 async fn force(context: &Context<'_>, mut status: MirrorStatus) -> Result<(), Failure> {

@@ -13,6 +13,7 @@ use super::follow::{End, Follower};
 use super::load::load;
 use super::log::{Retries, log, warn};
 use super::pair::Pair;
+use super::recorded::Recorded;
 use crate::source_args::SourceFlags;
 
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -140,7 +141,7 @@ impl<'a> Runner<'a> {
             Stage::Serving | Stage::Loading => self.load(status).await,
             Stage::Following if self.reload.is_some() => self.load(status).await,
             // `status` and `promote` use these addresses.
-            Stage::Following if status.mirror.address != pair.address => {
+            Stage::Following if Recorded::of(&status.mirror).arguments != pair.address => {
                 pair.target.session(&status.mirror).try_send(follow).await?.ok();
                 self.follow(status).await
             }

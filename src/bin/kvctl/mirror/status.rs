@@ -4,6 +4,7 @@ use distribkv_state::mvcc::{MirrorStatus, Stage};
 use serde_json::json;
 
 use super::context::Context;
+use super::recorded::Recorded;
 use crate::args::Format;
 use crate::failure::Failure;
 use crate::output::{print, print_json};
@@ -50,8 +51,11 @@ pub async fn status(context: &Context<'_>) -> Result<(), Failure> {
 }
 
 fn next_step(context: &Context<'_>, status: &MirrorStatus, lag_ms: Option<u64>) -> String {
-    let address: String =
-        status.mirror.address.chars().map(|it| if it.is_control() { '?' } else { it }).collect();
+    let address: String = Recorded::of(&status.mirror)
+        .arguments
+        .chars()
+        .map(|it| if it.is_control() { '?' } else { it })
+        .collect();
     let [run, fence, unfence, promote] =
         ["run", "fence", "unfence", "promote"].map(|it| context.command(it, &address));
     match status.mirror.stage {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use distribkv_archive::mirroring::{self, Conflict, Fence as _, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
-use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage};
+use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage, Step};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
@@ -13,6 +13,7 @@ use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
 use super::pair::{Pair, check_order};
+use super::recorded::Recorded;
 use super::status::seconds;
 use crate::failure::Failure;
 use crate::keyspaces::confirm_yes;
@@ -48,6 +49,7 @@ pub async fn fence(
     if pair.source.protection().await?.is_none() && before.mirror.stage == Stage::Following {
         pair.copy_users(before.mirror.epoch, None, None).await?;
     }
+    record_members(pair).await?;
     let status = check(pair, &fence).await?;
     note(format_args!("to undo the fence, run `{unfence}`"));
     if pair.source.remote.is_none() {
@@ -71,6 +73,16 @@ pub async fn fence(
             Err(MirrorFault::StillFenced(fault.into(), unfence).into())
         }
     }
+}
+
+/// Stores the members of an etcd for `promote`. A repeated fence keeps those of the first.
+async fn record_members(pair: &Pair<'_>) -> Result<(), MirrorFault> {
+    let mirror = pair.following().await?.mirror;
+    if pair.source.remote.is_some() || mirror.stage != Stage::Following {
+        return Ok(());
+    }
+    let address = Recorded::of(&mirror).with_members(&pair.source.member_addresses().await?);
+    pair.target.session(&mirror).send(Step::Follow { address }).await
 }
 
 async fn warn_of_effects(

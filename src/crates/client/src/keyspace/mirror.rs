@@ -61,6 +61,14 @@ impl MirrorCalls {
         self.0.call(Access::Read, pb::LeaseLeasesRequest {}, send).await
     }
 
+    /// The members, as one of them lists them.
+    pub async fn members(&self) -> Result<pb::MemberListResponse, Error> {
+        let send = |channel, request| async move {
+            pb::cluster_client::ClusterClient::new(channel).member_list(request).await
+        };
+        self.0.call(Access::Read, pb::MemberListRequest { linearizable: true }, send).await
+    }
+
     /// Whether a CORRUPT alarm of etcd refuses the delete of a key, which must not exist.
     pub async fn refuses_delete(&self, key: Vec<u8>) -> Result<bool, Error> {
         let send = |channel, request| async move {
