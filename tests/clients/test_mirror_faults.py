@@ -1,15 +1,18 @@
 """`kvctl mirror` with an etcd that loses data, members or links, and with wrong clocks."""
 
+import re
 import shutil
 import socket
+import struct
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from conftest import control
-from fleet import NativeNode, set_initial_cluster, start_added
+from fleet import NativeNode, set_initial_cluster, set_peers, start_added
 from mirrors import UNKNOWN, USAGE, Mirror
-from processes import run, start_all, wait_for
+from processes import get, run, start_all, wait_for
 
 
 class Scene:
@@ -241,3 +244,57 @@ def test_a_timeout_is_no_closed_port(scene):
     with socket.create_server(address, backlog=0), socket.create_connection(address):
         assert "neither accepts nor refuses" in mirror.refusal(USAGE, "promote", *mirror.source)
         assert mirror.call("promote", *mirror.source, "--clients-moved")["result"] == "promoted"
+
+
+def shifted_clock(scene, node):
+    """Returns a function that sets the node's clock ahead by some seconds. The node must start later."""
+    library, file = scene.directory / "clock.so", scene.directory / "shift"
+    run("cc", "-shared", "-fPIC", Path(__file__).parents[1] / "nodes/archive/clock.c", "-o", library)
+    file.write_bytes(bytes(8))
+    node.variables = {"LD_PRELOAD": str(library), "SHIFT_FILE": str(file)}
+
+    def shift(seconds):
+        with file.open("r+b") as mapped:
+            mapped.write(struct.pack("q", seconds))
+
+    return shift
+
+
+def lag_metric(node):
+    return float(re.search(r"\ndistribkv_mirror_lag_seconds\S* (\S+)", get(node.port, "/metrics"))[1])
+
+
+@pytest.mark.parametrize("moment", ["first", "later"])
+def test_a_clock_that_was_ahead_hides_no_lag(scene, moment):
+    etcd, node = scene.etcd(), scene.node()
+    shift = shifted_clock(scene, node)
+    start_all([etcd, node])
+    mirror = scene.mirror([etcd], node)
+    if moment == "later":
+        mirror.start()
+    shift(3600)
+    if moment == "first":
+        mirror.start()
+    # The refusal proves that `run` has reported meanwhile.
+    assert "still reaches the source" in mirror.refusal(USAGE, "promote", "--force")
+    shift(0)
+    assert "still reaches the source" in mirror.refusal(USAGE, "promote", "--force")
+    assert "to switch" in mirror.wait_for("a small lag", lambda it: it["lag_ms"] is not None)["next"]
+
+    etcd.kill()
+    wait_for("the lag in the metrics", lambda: lag_metric(node), lambda lag: 1 < lag < 600)
+    lag = mirror.status()["lag_ms"]
+    assert lag is None if moment == "first" else 1000 < lag < 600_000
+    assert mirror.call("promote", "--force")["result"] == "promoted"
+
+
+def test_nodes_whose_clocks_differ_agree_that_the_source_is_alive(scene):
+    etcd, behind, ahead = scene.etcd(), scene.node("behind"), scene.node("ahead")
+    set_peers([behind, ahead])
+    shifted_clock(scene, ahead)(6)
+    start_all([etcd, behind, ahead])
+    scene.mirror([etcd], behind).start()
+    operator = scene.mirror([etcd], ahead)
+    assert "still reaches the source" in operator.refusal(USAGE, "promote", "--force")
+    wait_for("a small lag", operator.status, lambda it: "to switch" in it["next"])
+    assert operator.fence() == 1

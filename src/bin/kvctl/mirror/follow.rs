@@ -127,7 +127,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn report(&self) -> Result<End, MirrorFault> {
-        let (mut samples, mut complete_ms) = (VecDeque::new(), 0);
+        let mut samples = VecDeque::new();
         loop {
             let (source_revision, time_ms) = self.sample().await?;
             if samples.len() < SAMPLES_MAX {
@@ -136,10 +136,15 @@ impl<'a> Follower<'a> {
             if self.applied.get() < source_revision {
                 sleep(REPORT_DELAY).await;
             }
+            let mut complete_ms = 0;
             while let Some((_, time_ms)) =
                 samples.pop_front_if(|(revision, _)| *revision <= self.applied.get())
             {
                 complete_ms = time_ms;
+            }
+            if complete_ms > 0 {
+                // The record keeps its highest time, which may be from a wrong clock. It must still change.
+                complete_ms = complete_ms.max(self.pair.target.summary().await?.mirror.complete_ms + 1);
             }
             if self.send(Step::Report { source_revision, complete_ms }).await?.is_err() {
                 return Ok(End::Resume);

@@ -5,7 +5,7 @@
 //! | `context`, `remote`, `source`, `pair`, `ports` | the connections to both sides, and their calls |
 //! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
 //! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
-//! | `status`, `verify` | the commands that only read |
+//! | `status`, `verify`, `lag` | the commands that only read; whether `run` is alive |
 //! | `recorded` | the source's addresses in the mirror's record |
 //! | `args`, `fault`, `log` | the command line; errors; the lines of `run` |
 //!
@@ -18,6 +18,7 @@ mod events;
 pub mod fault;
 mod fence;
 mod follow;
+mod lag;
 mod load;
 mod log;
 mod pair;

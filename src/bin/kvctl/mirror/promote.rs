@@ -13,16 +13,17 @@ use super::args::PromoteArgs;
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
+use super::lag::{REPORT_WAIT, age_ms, observe};
 use super::pair::Pair;
 use super::ports::{Port, probe};
 use super::recorded::Recorded;
 use super::source::{Source, members_at};
-use super::status::{age_ms, seconds};
+use super::status::{seconds, written_age_ms};
 use crate::failure::Failure;
 use crate::import::revision_gap;
 
-/// While `run` reaches the source, it reports several times within this time.
-const REPORT_WAIT: Duration = Duration::from_millis(1500);
+/// One report of `run` may be on its way from the time before the loss of the source.
+const LAST_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Failure> {
     let status = context.target.summary().await?;
@@ -49,7 +50,7 @@ pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Fa
         ))
         .into()),
         (stage @ Stage::Loading, _) | (stage, Some(_)) => Err(MirrorFault::WrongStage(stage).into()),
-        (_, None) => force(context, status).await,
+        (_, None) => force(context).await,
     }
 }
 
@@ -138,34 +139,34 @@ async fn check_stopped(
     Ok(())
 }
 
-async fn force(context: &Context<'_>, mut status: MirrorStatus) -> Result<(), Failure> {
+async fn force(context: &Context<'_>) -> Result<(), Failure> {
     let target = &context.target;
-    if target.now_ms().saturating_sub(status.mirror.complete_ms) < REPORT_WAIT.as_millis() as u64 {
-        // One report may be on its way from the time before the loss.
-        let called_at = target.now_ms();
-        tokio::time::sleep(REPORT_WAIT).await;
-        status = target.summary().await?;
-        if status.mirror.complete_ms > called_at {
-            let text = "`kvctl mirror run` still reaches the source, so two clusters would take writes. \
-                        Fence the source, or stop it first";
-            return Err(MirrorFault::Refused(text.into()).into());
-        }
+    tokio::time::sleep(LAST_REPORT_WAIT).await;
+    let status = target.summary().await?;
+    let progress = |it: &MirrorStatus| (it.mirror.complete_ms, it.mirror.source_revision, it.revision);
+    if observe(target, |later| progress(later) != progress(&status)).await? {
+        let text = "`kvctl mirror run` still reaches the source, so two clusters would take writes. Fence \
+                    the source, or stop it first";
+        return Err(MirrorFault::Refused(text.into()).into());
     }
     let (mirror, now_ms) = (&status.mirror, target.now_ms());
     let missing = mirror.source_revision.0.saturating_sub(status.revision.0);
     // It is less than the jump of a restore, so that an earlier backup continues above it.
     let skipped = missing + revision_gap().cast_unsigned();
     send(context, &status, skipped).await?;
-    let (written, complete) = (age_ms(mirror.written_ms, now_ms), age_ms(mirror.complete_ms, now_ms));
+    let written = written_age_ms(mirror, now_ms);
+    // An age below the wait comes from a wrong clock.
+    let complete = age_ms(mirror.complete_ms, now_ms).filter(|age| *age >= REPORT_WAIT.as_millis() as u64);
     let revision = target.summary().await.map_or(status.revision.0 + skipped, |status| status.revision.0);
     let mut text = format!("promoted by force: the keyspace serves clients from revision {revision}\n");
     text += &match written {
         Some(age) => format!("its last write, revision {}, is {} s old", status.revision, seconds(age)),
         None => format!("it has had no write since revision {}", status.revision),
     };
-    text.extend(
-        complete.map(|age| format!("; the source's writes of the last {} s may be lost", seconds(age))),
-    );
+    text += &match complete {
+        Some(age) => format!("; the source's writes of the last {} s may be lost", seconds(age)),
+        None => "; the source's later writes may be lost".into(),
+    };
     text.extend((missing > 0).then(|| format!(", and at least {missing} revisions are")));
     let json = json!({"result": "promoted", "revision": revision, "forced": true,
                       "last_revision": status.revision.0, "last_write_age_ms": written, "lag_ms": complete,

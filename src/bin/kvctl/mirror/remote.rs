@@ -19,6 +19,9 @@ use distribkv_state::mvcc::{
 use super::fault::MirrorFault;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A larger jump of the nodes' time is ignored, until it has lasted for a while.
+const CLOCK_STEP_MAX_MS: u64 = 1000;
+const CLOCK_STEP_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Side {
@@ -50,7 +53,7 @@ pub struct Remote {
     pub has_sent_seal: Cell<bool>,
     calls: MirrorCalls,
     side: Side,
-    /// The node's clock in its last response, and the arrival of that.
+    /// The node's clock in the last response that was not ignored, and the arrival of that.
     clock: Cell<(u64, Instant)>,
 }
 
@@ -107,7 +110,10 @@ impl Remote {
         let called = self.calls.mirror(MirrorRequest { cluster_id: self.id, call: Some(call) }).await;
         let response = called.map_err(|error| self.side.fault(error))?;
         let response = response.ok_or(MirrorFault::OldVersion(self.side.name()))?;
-        self.clock.set((response.time_ms, Instant::now()));
+        let is_steady = response.time_ms.abs_diff(self.now_ms()) <= CLOCK_STEP_MAX_MS;
+        if is_steady || self.clock.get().1.elapsed() > CLOCK_STEP_WAIT {
+            self.clock.set((response.time_ms, Instant::now()));
+        }
         match self.side {
             _ if response.cluster_id == self.id => Ok(response),
             Side::Source => Err(MirrorFault::WrongSource { found: response.cluster_id, wanted: self.id }),

@@ -1,20 +1,18 @@
 //! `kvctl mirror status`. It needs only the target, and names the next command in each stage.
 
-use distribkv_state::mvcc::{MirrorStatus, Stage};
+use distribkv_state::mvcc::{Mirror, MirrorStatus, Stage};
 use serde_json::json;
 
 use super::context::Context;
+use super::lag::{LAG_MAX_MS, lag_ms};
 use super::recorded::Recorded;
 use crate::args::Format;
 use crate::failure::Failure;
 use crate::output::{print, print_json};
 
-/// With a larger lag, `run` has stopped or cannot keep up.
-const LAG_MAX_MS: u64 = 5000;
-
-/// The age of a time in a mirror's record, which is 0 if it is unknown.
-pub fn age_ms(time_ms: u64, now_ms: u64) -> Option<u64> {
-    (time_ms > 0).then(|| now_ms.saturating_sub(time_ms))
+/// The age of the mirror's last write, unless that came with a load.
+pub fn written_age_ms(mirror: &Mirror, now_ms: u64) -> Option<u64> {
+    (mirror.written_ms > 0).then(|| now_ms.saturating_sub(mirror.written_ms))
 }
 
 pub fn seconds(milliseconds: u64) -> String {
@@ -25,8 +23,8 @@ pub async fn status(context: &Context<'_>) -> Result<(), Failure> {
     let (status, now_ms) = (context.target.summary().await?, context.target.now_ms());
     let MirrorStatus { mirror, revision, compacted, keys, lease_count, .. } = &status;
     let is_mirror = mirror.stage.follows() || mirror.stage == Stage::Loading;
-    let [lag, written] =
-        [mirror.complete_ms, mirror.written_ms].map(|it| age_ms(it, now_ms).filter(|_| is_mirror));
+    let lag = if is_mirror { lag_ms(&context.target, &status).await? } else { None };
+    let written = if is_mirror { written_age_ms(mirror, now_ms) } else { None };
     let behind = if is_mirror { mirror.source_revision.0.saturating_sub(revision.0) } else { 0 };
     let next = next_step(context, &status, lag);
     if context.admin.format == Format::Json {
@@ -43,7 +41,10 @@ pub async fn status(context: &Context<'_>) -> Result<(), Failure> {
     }
     lines.push(("revision", format!("{revision}, with history from {}", compacted.0.max(1))));
     lines.push(("contents", format!("{keys} keys, {lease_count} leases")));
-    lines.extend(lag.map(|lag| ("lag", format!("{} s, {behind} revisions", seconds(lag)))));
+    if is_mirror {
+        let time = lag.map_or_else(|| "unknown".into(), |lag| format!("{} s", seconds(lag)));
+        lines.push(("lag", format!("{time}, {behind} revisions")));
+    }
     lines.extend(written.map(|age| ("last write", format!("{} s ago", seconds(age)))));
     lines.extend(is_mirror.then(|| ("loads", mirror.loads.to_string())));
     lines.push(("next", next));

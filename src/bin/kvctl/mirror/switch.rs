@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
+use super::lag::{LAG_MAX_MS, lag_ms};
 use super::pair::{Pair, check_order};
 use super::recorded::Recorded;
 use super::status::seconds;
@@ -22,8 +23,6 @@ use crate::signals::Signals;
 
 /// A fence is refused if the mirror needs longer to reach the source's present revision.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
-/// It is also refused if `run` has not reported for this time.
-const LAG_MAX_MS: u64 = 5000;
 /// It waits this long for `run` to copy users that have just changed.
 const USERS_TIME_MAX: Duration = Duration::from_secs(3);
 /// An unfence may take this multiple of the timeout, because both sides may have an election.
@@ -115,16 +114,17 @@ async fn check(pair: &Pair<'_>, fence: &SourceFence<'_>) -> Result<MirrorStatus,
         let text = format!("the mirror's {} bytes exceed its quota: raise that first", size.db_size_in_use);
         return Err(MirrorFault::NotReady(text));
     }
+    let lag = lag_ms(pair.target, &pair.following().await?).await?;
     let (mut status, wanted) = (pair.following().await?, pair.source.revision().await?);
     check_order(wanted, status.revision)?;
     let until = Instant::now() + CATCH_UP_TIME_MAX;
-    let lag_ms = |status: &MirrorStatus| pair.target.now_ms().saturating_sub(status.mirror.complete_ms);
-    while status.revision < wanted || lag_ms(&status) > LAG_MAX_MS {
-        if Instant::now() > until {
+    let is_stalled = lag.is_none_or(|lag| lag > LAG_MAX_MS);
+    while status.revision < wanted || is_stalled {
+        if Instant::now() > until || is_stalled {
             return Err(MirrorFault::NotReady(format!(
                 "the mirror lags (revisions: {}, seconds: {}): check that `kvctl mirror run` is running",
                 wanted.0.saturating_sub(status.revision.0),
-                seconds(lag_ms(&status)),
+                lag.map_or_else(|| "unknown".into(), seconds),
             )));
         }
         pair.target.pause().await;

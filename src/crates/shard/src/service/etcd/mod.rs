@@ -23,6 +23,7 @@ mod questions;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -78,6 +79,8 @@ pub(crate) struct Etcd {
     is_created: bool,
     /// The last round of heartbeats that this replica has answered.
     answered_round: Option<(Term, u64)>,
+    /// A mirror's `complete_ms` at the last measurement, and this node's time when it was first measured.
+    measured_report: Cell<(u64, u64)>,
     planted: Planted,
 }
 
@@ -98,6 +101,7 @@ impl Etcd {
             is_staged: false,
             is_created: false,
             answered_round: None,
+            measured_report: Cell::default(),
             planted: config.planted,
         }
     }
@@ -210,11 +214,14 @@ impl Etcd {
         readings.mirror = self.measure_mirror();
     }
 
-    /// The lag depends on this node's clock, so it also grows while nothing updates the mirror.
+    /// The lag depends on this node's clock, so it also grows while nothing updates the mirror. The last
+    /// report may be dated by a clock that was ahead, but it is at least as old as its first measurement.
     fn measure_mirror(&self) -> MirrorReadings {
         let Some(mirror) = self.state.mirror() else { return MirrorReadings::default() };
-        let lag_ms =
-            if mirror.complete_ms > 0 { unix_time_ms().saturating_sub(mirror.complete_ms) } else { 0 };
+        let (now_ms, (report, measured_ms)) = (unix_time_ms(), self.measured_report.get());
+        let measured_ms = if report == mirror.complete_ms { measured_ms.min(now_ms) } else { now_ms };
+        self.measured_report.set((mirror.complete_ms, measured_ms));
+        let lag_ms = if mirror.complete_ms > 0 { now_ms - measured_ms.min(mirror.complete_ms) } else { 0 };
         MirrorReadings {
             stage: mirror.stage as u64,
             lag_micros: lag_ms * 1000,
