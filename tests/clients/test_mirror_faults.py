@@ -11,8 +11,8 @@ import pytest
 
 from conftest import control
 from fleet import NativeNode, set_initial_cluster, set_peers, start_added
-from mirrors import UNKNOWN, USAGE, Mirror
-from processes import get, run, start_all, wait_for
+from mirrors import UNAVAILABLE, UNKNOWN, USAGE, Mirror
+from processes import attempt, get, run, start_all, wait_for
 
 
 class Scene:
@@ -298,3 +298,82 @@ def test_nodes_whose_clocks_differ_agree_that_the_source_is_alive(scene):
     assert "still reaches the source" in operator.refusal(USAGE, "promote", "--force")
     wait_for("a small lag", operator.status, lambda it: "to switch" in it["next"])
     assert operator.fence() == 1
+
+
+def test_a_source_without_a_quorum_after_the_seal(scene):
+    members, node = scene.three(), scene.node()
+    set_initial_cluster(members)
+    start_all([*members, node])
+    mirror = scene.mirror(members, node)
+    mirror.start()
+    mirror.fence()
+    for member in members[:2]:
+        member.kill()
+    message = mirror.refusal(UNAVAILABLE, "promote", *mirror.source, "--clients-moved", "--timeout=3s")
+    assert "without a quorum" in message and "stop all of them" in message
+    members[2].kill()
+    mirror.promote("--clients-moved")
+
+
+def test_a_user_with_the_name_of_an_operator_costs_one_snapshot(scene):
+    etcd, node, mirror = scene.pair()
+    protect(etcd, node, mirror)
+    node.etcdctl("user", "add", "ann:operator")
+    node.etcdctl("user", "grant-role", "ann", "root")
+    mirror.start()
+    etcd.etcdctl("user", "add", "ann:client")
+    mirror.wait_for_log("retrying")
+    assert '"ann". Delete one of the two' in mirror.output()
+    snapshots = etcd.output().count("sending database snapshot to client")
+    # This takes 3 s, and `run` looks at the users every second.
+    assert "users have changed" in mirror.refusal(UNAVAILABLE, "fence", *mirror.source, "--yes")
+    node.etcdctl("user", "delete", "ann")
+    mirror.wait_for_log("copied 2 users")
+    assert etcd.output().count("sending database snapshot to client") == snapshots > 0
+    assert "kvctl user passwd root" in mirror.refusal(USAGE, "fence", *mirror.source)
+
+
+def test_the_fence_of_another_mirror_is_not_to_be_disarmed(scene):
+    etcd, node, first = scene.pair()
+    node.kvctl("keyspace", "create", "second")
+    second = scene.mirror([etcd], node, "--keyspace=second")
+    start_all([first, second])
+    first.fence()
+    message = second.refusal(USAGE, "fence", *second.source, "--yes")
+    assert "fenced for another mirror" in message and "alarm disarm" not in message
+    first.call("unfence", *first.source)
+    second.fence()
+
+
+def test_a_key_above_the_limit_stops_the_mirror_until_it_is_deleted(scene):
+    etcd, node, mirror = scene.pair()
+    put(etcd, b"kept")
+    mirror.start()
+    put(etcd, b"k" * 70_000)
+    assert mirror.exit_status() == USAGE and "delete that in the source" in mirror.output()
+    etcd.gateway.call("kv/deleterange", key=b"k" * 70_000)
+    mirror.start()
+    mirror.reach(put(etcd, b"later"))
+    assert copied_keys(node) == etcd.gateway.pairs()
+
+
+def test_a_stalled_run_does_not_log_that_it_follows(scene):
+    etcd, node, mirror = scene.pair()
+    mirror.start()
+    mirror.stop()
+    node.gateway.call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
+    revision = put(etcd, b"refused")
+    mirror.launch()
+    mirror.wait_for_log("NOSPACE")
+    assert "following" not in mirror.output()
+    node.etcdctl("alarm", "disarm")
+    mirror.wait_until_ready()
+    mirror.reach(revision)
+
+
+def test_the_script_of_the_manual_ends_at_an_error_of_haproxy():
+    manual = (Path(__file__).parents[2] / "proto/etcd/migration.md").read_text()
+    function = re.search(r"\$ (haproxy\(\) .*)", manual)[1]
+    for answer, output in [("", "promote\n"), ("No such server.", "No such server.\n")]:
+        script = f"set -e; socat() {{ echo '{answer}'; echo; }}; {function}; haproxy command; echo promote"
+        assert attempt("bash", "-c", script).stdout == output

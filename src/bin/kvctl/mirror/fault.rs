@@ -44,7 +44,7 @@ pub enum MirrorFault {
     WrongSource { found: u64, wanted: u64 },
     #[error("the address of the source leads to the target itself")]
     SourceIsTarget,
-    #[error("the source is itself {}: see `kvctl mirror status` there, and promote it first", .0.name())]
+    #[error("the source is itself {}: see `kvctl mirror status` there{}", .0.name(), advice_for_stage(.0))]
     SourceIsMirror(Stage),
     #[error(
         "the source has access control and the target has none, so every client could read and change the \
@@ -67,7 +67,7 @@ pub enum MirrorFault {
         "a key of the source exceeds the target's --max-request-bytes: raise that to the value of the source"
     )]
     TooLarge,
-    #[error("the snapshot of the source cannot be used: {0}")]
+    #[error("the snapshot of the source cannot be used: {0}{advice}", advice = advice_for_snapshot(.0))]
     Snapshot(SnapshotError),
     #[error("{0}")]
     NoSpool(ArchiveError),
@@ -82,6 +82,23 @@ pub enum MirrorFault {
     Refused(String),
     #[error("the source has the alarm {0}: solve its cause, and clear it with `etcdctl alarm disarm`")]
     Alarm(String),
+    #[error(
+        "the source is fenced for another mirror, whose cluster id is {0:x}. Do not disarm that alarm: run \
+         `kvctl mirror status` in that cluster, and `unfence` there unless that mirror is promoted"
+    )]
+    OtherFence(u64),
+    #[error(
+        "the source has a user without the role root that has the name of an operator of the target{name}. \
+         Delete one of the two: `etcdctl user delete NAME` in the source, or `kvctl user delete NAME` in the \
+         target. Until then, no users are copied",
+        name = .0.as_ref().map(|name| format!(": {name:?}")).unwrap_or_default()
+    )]
+    NameOfOperator(Option<String>),
+    #[error(
+        "{0}. Its member at {1} answers, but the fence cannot be tested without a quorum. Start the other \
+         members, or stop all of them, and repeat the command. Nothing was changed"
+    )]
+    NoQuorum(Box<Self>, String),
     #[error(
         "the source cannot be fenced safely: {0}. Stop its clients, and move it by snapshot or with `kvctl \
          import-etcd`"
@@ -132,6 +149,19 @@ fn failure_of_source(error: &Error) -> String {
     format!("{text}{tls}{}", advice_for_root(error).replace("--user", "--source-user"))
 }
 
+fn advice_for_stage(stage: &Stage) -> &'static str {
+    if *stage == Stage::Fenced {
+        ". Another mirror has fenced it: follow that one after its promotion, or run `unfence` for it"
+    } else {
+        ", and promote it first"
+    }
+}
+
+fn advice_for_snapshot(error: &SnapshotError) -> &'static str {
+    let is_limit = matches!(error, SnapshotError::Unsupported(_));
+    if is_limit { ". Change or delete that in the source, and repeat the command" } else { "" }
+}
+
 fn text_of(conflict: &Conflict) -> String {
     match conflict {
         Conflict::Refused(Refusal::Mirror) => {
@@ -149,7 +179,7 @@ fn text_of(conflict: &Conflict) -> String {
         Conflict::NotFenced(end) => format!("the source has taken a write after its final revision {end}"),
         Conflict::UsersChanged => {
             "the source's users have changed. `run` copies them while the mirror follows: \
-             check them, and repeat the command"
+             check them and its log, and repeat the command"
                 .into()
         }
     }
@@ -174,7 +204,7 @@ impl MirrorFault {
             Self::OldVersion(_) | Self::SourceIsTarget => USAGE,
             Self::StillFenced(..) | Self::MaybePromoted(_) | Self::MayHoldAlarm(_) => UNKNOWN,
             Self::Unfenced(cause) => cause.code(),
-            Self::NotReady(_) | Self::NotSealed(_) | Self::Interrupted => UNAVAILABLE,
+            Self::NotReady(_) | Self::NotSealed(_) | Self::Interrupted | Self::NoQuorum(..) => UNAVAILABLE,
             Self::Conflict(Conflict::UsersChanged | Conflict::NotFenced(_)) => UNAVAILABLE,
             other if other.is_temporary() => UNAVAILABLE,
             _ => USAGE,

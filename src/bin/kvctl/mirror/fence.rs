@@ -53,6 +53,7 @@ impl<'a> SourceFence<'a> {
     pub async fn check(&self) -> Result<(), MirrorFault> {
         if let Some(remote) = &self.pair.source.remote {
             remote.check_versions().await?;
+            self.pair.source.revision().await?;
             return self.epoch().await.map(drop);
         }
         let clerk = &self.pair.source.clerk;
@@ -93,14 +94,18 @@ impl<'a> SourceFence<'a> {
 
     /// Clearing another alarm lifts the fence in some versions, although that stays listed.
     async fn check_alarms(&self) -> Result<(), MirrorFault> {
-        match self.alarm(AlarmAction::Get).await?.iter().find(|alarm| !self.is_own(alarm)) {
-            Some(other) => Err(MirrorFault::Alarm(format!(
-                "{} of member {:x}",
-                other.alarm().as_str_name(),
-                other.member_id
-            ))),
-            None => Ok(()),
+        let mut others = self.alarm(AlarmAction::Get).await?;
+        others.retain(|alarm| !self.is_own(alarm));
+        let Some(first) = others.first() else { return Ok(()) };
+        // etcd raises its own alarms with the id of a member, or with 0.
+        let members = self.pair.source.calls.members().await.map_err(MirrorFault::Source)?.members;
+        let is_of_etcd = |id| id == 0 || members.iter().any(|member| member.id == id);
+        if let Some(fence) =
+            others.iter().find(|it| it.alarm() == AlarmType::Corrupt && !is_of_etcd(it.member_id))
+        {
+            return Err(MirrorFault::OtherFence(fence.member_id));
         }
+        Err(MirrorFault::Alarm(format!("{} of member {:x}", first.alarm().as_str_name(), first.member_id)))
     }
 
     /// Whether the source is an etcd that has the alarm of this mirror.

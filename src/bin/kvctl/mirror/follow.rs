@@ -9,6 +9,7 @@ use std::time::Duration;
 use distribkv_archive::follow::Round;
 use distribkv_archive::mirroring::{Conflict, Peer as _, Session};
 use distribkv_base::ids::Revision;
+use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{MirrorStatus, Refusal, Stage, Step};
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep};
@@ -16,8 +17,9 @@ use tokio::time::{Instant, sleep};
 use super::events::Events;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
-use super::log::warn;
+use super::log::{Retries, log, warn};
 use super::pair::{Pair, check_order};
+use super::source::Protection;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 /// The time that the events of a revision get before the lag is reported.
@@ -96,6 +98,8 @@ impl<'a> Follower<'a> {
                     Ok(Err(Refusal::DuplicateKey)) => {
                         return Ok(End::Reload("a key changes twice in one revision"));
                     }
+                    // If the source still has the key, the load fails with its name.
+                    Ok(Err(Refusal::KeyTooLong)) => return Ok(End::Reload("a key exceeds 64 KiB")),
                     Err(MirrorFault::TooLarge) => {
                         return Ok(End::Reload("a revision exceeds the size of a request"));
                     }
@@ -127,7 +131,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn report(&self) -> Result<End, MirrorFault> {
-        let mut samples = VecDeque::new();
+        let (mut samples, first, mut is_logged) = (VecDeque::new(), self.applied.get(), false);
         loop {
             let (source_revision, time_ms) = self.sample().await?;
             if samples.len() < SAMPLES_MAX {
@@ -148,6 +152,10 @@ impl<'a> Follower<'a> {
             }
             if self.send(Step::Report { source_revision, complete_ms }).await?.is_err() {
                 return Ok(End::Resume);
+            }
+            if !is_logged && (complete_ms > 0 || self.applied.get() > first) {
+                log(format_args!("following the source from revision {first}"));
+                is_logged = true;
             }
             sleep(REPORT_INTERVAL).await;
         }
@@ -225,8 +233,31 @@ impl<'a> Follower<'a> {
             if mirror.stage == Stage::Following
                 && protection.is_some_and(|it| it.revision != mirror.users_revision)
             {
-                tolerate(self.pair.copy_users(mirror.epoch, protection, None).await)?;
-                sleep(began.elapsed() * USERS_PAUSE_FACTOR).await;
+                let accounts = self.pair.source.users(None).await;
+                let pause = began.elapsed() * USERS_PAUSE_FACTOR;
+                tolerate(async { self.set_users(mirror.epoch, protection, &accounts?).await }.await)?;
+                sleep(pause).await;
+            }
+        }
+    }
+
+    /// Repeats a copy that the target refuses until the source's users change, without a further snapshot.
+    async fn set_users(
+        &self,
+        epoch: u64,
+        before: Option<Protection>,
+        accounts: &Policy,
+    ) -> Result<(), MirrorFault> {
+        let mut retries = Retries::default();
+        loop {
+            match self.pair.set_users(epoch, before, accounts).await {
+                Err(fault @ (MirrorFault::NameOfOperator(_) | MirrorFault::Target(_))) => {
+                    retries.after(&fault).await
+                }
+                result => return result,
+            }
+            if self.pair.source.protection().await? != before {
+                return Ok(());
             }
         }
     }

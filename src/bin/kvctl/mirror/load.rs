@@ -208,7 +208,8 @@ impl Spool {
                 Ok(Ok(())) => progress.show(|| {
                     format!("replayed {} % of the events of the load", 100 - left * 100 / self.commands)
                 }),
-                Ok(Err(Refusal::Mirror | Refusal::DuplicateKey)) | Err(MirrorFault::TooLarge) => break,
+                Ok(Err(Refusal::Mirror | Refusal::DuplicateKey | Refusal::KeyTooLong))
+                | Err(MirrorFault::TooLarge) => break,
                 Ok(Err(refusal)) => return Err(Conflict::Refused(refusal).into()),
                 Err(fault) => return Err(fault),
             }

@@ -4,13 +4,14 @@ use distribkv_archive::mirroring::Conflict;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::v1::mirror_request::Users;
-use distribkv_state::auth::ROOT;
+use distribkv_state::auth::{Policy, ROOT};
 use distribkv_state::mvcc::{MirrorStatus, Stage};
 
 use super::fault::MirrorFault;
 use super::log::log;
 use super::remote::Remote;
 use super::source::{Protection, Source};
+use crate::failure::last_attempt;
 
 pub struct Pair<'a> {
     pub target: &'a Remote,
@@ -75,10 +76,26 @@ impl Pair<'_> {
         before: Option<Protection>,
         snapshot: Option<&Snapshot>,
     ) -> Result<(), MirrorFault> {
-        let accounts = self.source.users(snapshot).await?;
+        self.set_users(epoch, before, &self.source.users(snapshot).await?).await
+    }
+
+    /// `before` was read before the accounts.
+    pub async fn set_users(
+        &self,
+        epoch: u64,
+        before: Option<Protection>,
+        accounts: &Policy,
+    ) -> Result<(), MirrorFault> {
         let revision = before.map_or(0, |before| before.revision);
         let users = Users { epoch, revision, accounts: accounts.encode().into() };
-        self.target.set_users(users).await?.map_err(Conflict::Refused)?;
+        match self.target.set_users(users).await {
+            Err(MirrorFault::Target(error)) if last_attempt(&error).contains("cannot share a name") => {
+                let own = self.target.users().await?;
+                let is_shared = |name: &&String| own.is_operator(name) && !accounts.is_operator(name);
+                return Err(MirrorFault::NameOfOperator(accounts.users.keys().find(is_shared).cloned()));
+            }
+            outcome => outcome?.map_err(Conflict::Refused)?,
+        }
         if !accounts.users.is_empty() {
             let has_root = accounts.users.contains_key(ROOT) && self.is_target_protected().await?;
             let root = if has_root {

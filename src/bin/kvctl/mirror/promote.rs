@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distribkv_archive::mirroring::{Conflict, Fence as _};
 use distribkv_base::input::address::parse_endpoints;
+use distribkv_client::Error;
 use distribkv_client::wire::etcdserverpb::StatusResponse;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
@@ -89,7 +90,12 @@ async fn check_source(
         return Ok(check_stopped(silent, clerk.endpoints(), args.clients_moved).await?);
     };
     clerk.mirror_calls().prefer(&address);
-    let source = Source::connect(clerk, target.id).await?;
+    let source = match Source::connect(clerk, target.id).await {
+        Err(fault @ MirrorFault::Source(Error::TryAgain { .. })) => {
+            return Err(MirrorFault::NoQuorum(fault.into(), address).into());
+        }
+        source => source?,
+    };
     if source.remote.is_none() && !args.clients_moved {
         return Err(MirrorFault::SourceAnswers(address).into());
     }

@@ -178,7 +178,6 @@ impl<'a> Runner<'a> {
                 Err(MirrorFault::Unprotected)
             }
         };
-        log(format_args!("following the source from revision {}", status.revision));
         match Follower::new(pair, status).run(&mut self.patience, check).await? {
             End::Resume => Ok(()),
             End::Reload(reason) if pair.target.summary().await?.mirror.stage == Stage::Following => {

@@ -44,7 +44,7 @@ pub struct Source {
 }
 
 /// The access control of a source.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Protection {
     pub is_enabled: bool,
     /// The revision of its users.

@@ -56,6 +56,7 @@ pub async fn fence(
             "if the target is lost for good, `etcdctl alarm disarm` undoes it too. Until the promotion, \
              pause all jobs that disarm alarms",
         );
+        note("a fenced etcd fails /health and /readyz, and its snapshots contain the alarm");
     }
     let (mut signals, source_epoch, began) = (Signals::catch(), fence.epoch().await?, Instant::now());
     let sealing = mirroring::fence(pair.target.session(&status.mirror), &fence, Planted::NONE);
@@ -98,6 +99,12 @@ async fn warn_of_effects(
         ));
     }
     let is_protected = pair.source.protection().await?.map_or(has_credentials, |it| it.is_enabled);
+    if is_protected && pair.is_target_protected().await? {
+        note(
+            "warning: root keeps the target's password. If that differs, clients that log in as root fail \
+             after the switch. `kvctl user passwd root` sets it",
+        );
+    }
     if is_protected && fence.exposes_users().await? {
         note("warning: while it is fenced, etcd before 3.6 may let any client change its users and roles");
     }
