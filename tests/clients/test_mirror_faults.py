@@ -11,8 +11,8 @@ import pytest
 
 from conftest import control
 from fleet import NativeNode, set_initial_cluster, set_peers, start_added
-from mirrors import UNAVAILABLE, UNKNOWN, USAGE, Mirror
-from processes import attempt, get, run, start_all, wait_for
+from mirrors import UNAVAILABLE, UNKNOWN, USAGE, Mirror, SwitchingProxy
+from processes import Process, attempt, get, run, start_all, wait_for
 
 
 class Scene:
@@ -377,3 +377,30 @@ def test_the_script_of_the_manual_ends_at_an_error_of_haproxy():
     for answer, output in [("", "promote\n"), ("No such server.", "No such server.\n")]:
         script = f"set -e; socat() {{ echo '{answer}'; echo; }}; {function}; haproxy command; echo promote"
         assert attempt("bash", "-c", script).stdout == output
+
+
+def test_the_fence_warns_of_waiting_locks_until_the_switch_is_safe(scene):
+    etcd, node, mirror = scene.pair()
+    proxy = scene.stack.enter_context(SwitchingProxy(scene.directory, [etcd.client_port], [node.port]))
+    proxy.start()
+
+    def lock(name, keys):
+        client = scene.stack.enter_context(Process(name, scene.directory))
+        client.command = ["etcdctl", f"--endpoints={proxy.address}", "lock", "jobs", "--ttl=60"]
+        client.launch()
+        wait_for("its key", lambda: len(etcd.gateway.pairs()) == keys, pause=0.02, process=client)
+        return client
+
+    holder, early = lock("holder", 1), lock("early", 2)
+    mirror.start()
+    assert "(clients: 1, first name: jobs)" in mirror.refusal(USAGE, "fence", *mirror.source)
+    early.stop()
+    wait_for("the end of its wait", lambda: len(etcd.gateway.pairs()) == 1, pause=0.02)
+    waiter = lock("waiter", 2)
+    mirror.reach(etcd.gateway.revision())
+    assert "for a lock" not in mirror.refusal(USAGE, "fence", *mirror.source)
+    mirror.fence()
+    proxy.switch()
+    mirror.promote("--clients-moved")
+    holder.stop()
+    waiter.wait_for_log("jobs/")

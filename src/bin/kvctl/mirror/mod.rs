@@ -6,6 +6,7 @@
 //! | `run`, `load`, `follow`, `events` | the stages of `run`; a load; the loops of a mirror; its watch |
 //! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
 //! | `status`, `verify`, `lag` | the commands that only read; whether `run` is alive |
+//! | `waiters` | the clients of locks that a switch may cancel |
 //! | `recorded` | the source's addresses in the mirror's record |
 //! | `args`, `fault`, `log` | the command line; errors; the lines of `run` |
 //!
@@ -31,6 +32,7 @@ mod source;
 mod status;
 mod switch;
 mod verify;
+mod waiters;
 
 use distribkv_state::mvcc::Stage;
 

@@ -16,6 +16,8 @@ use super::lag::{LAG_MAX_MS, lag_ms};
 use super::pair::{Pair, check_order};
 use super::recorded::Recorded;
 use super::status::seconds;
+use super::waiters::old_waiters;
+use crate::escape::escape;
 use crate::failure::Failure;
 use crate::keyspaces::confirm_yes;
 use crate::output::note;
@@ -96,6 +98,17 @@ async fn warn_of_effects(
         note(format_args!(
             "warning: the mirror has no events up to revision {base}. A watcher that has had no event or \
              progress notification since then will be cancelled as compacted, and read again"
+        ));
+    }
+    let waiters = old_waiters(pair.target).await?;
+    if let Some(name) = waiters.keys().next() {
+        note(format_args!(
+            "warning: clients that have waited for a lock or an election since revision {} or earlier may \
+             fail as compacted at the switch (clients: {}, first name: {:.200}). Restart them, or wait for \
+             their turn. The switch is safe for them when this warning is gone",
+            status.compacted,
+            waiters.values().sum::<usize>(),
+            escape(name),
         ));
     }
     let is_protected = pair.source.protection().await?.map_or(has_credentials, |it| it.is_enabled);
