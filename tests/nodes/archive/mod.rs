@@ -1,6 +1,7 @@
 //! Archives in a directory or a mock of S3. `tests/clients` has the tests with a real server.
 
 mod accounts;
+mod ambiguity;
 mod clocks;
 mod encryption;
 mod losses;

@@ -9,7 +9,7 @@ use super::source::{QUICK, SNAPSHOT, Source};
 use crate::processes::Process;
 use crate::processes::wait::WAIT;
 
-fn with_bucket(keyspaces: &[&str]) -> (Source, S3Mock) {
+pub fn with_bucket(keyspaces: &[&str]) -> (Source, S3Mock) {
     let (mut source, mock) = (Source::start(1, "etcd"), S3Mock::start());
     source.cluster.variables.extend(mock.variables().into_iter().map(|(name, value)| (name.into(), value)));
     for name in keyspaces {
@@ -18,7 +18,7 @@ fn with_bucket(keyspaces: &[&str]) -> (Source, S3Mock) {
     (source, mock)
 }
 
-fn writer(source: &Source, text: &str) -> Process {
+pub fn writer(source: &Source, text: &str) -> Process {
     let writer = source.cluster.start_kvctl(&format!("archive run {URL} --all-keyspaces {QUICK}"));
     source.wait_for(&writer, text);
     writer

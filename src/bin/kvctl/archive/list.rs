@@ -4,6 +4,7 @@ use std::path::Path;
 
 use distribkv::tune::page::bytes_text;
 use distribkv_archive::ArchiveError;
+use distribkv_archive::ambiguity::selected_object;
 use distribkv_archive::cluster_objects::ClusterObjects;
 use distribkv_archive::history::History;
 use distribkv_archive::marker::Markers;
@@ -54,6 +55,8 @@ pub async fn contents_of(
 
 pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), Failure> {
     let store = Store::open(url)?.with_retries(note);
+    // A URL that a restore would refuse must not look healthy here.
+    selected_object(&store).await?;
     let (keyspaces, backups) = contents_of(&store, only).await?;
     let (markers, retentions) = (Markers::read(&store).await?, Retentions::read(&store).await?);
     let mut objects = Vec::new();

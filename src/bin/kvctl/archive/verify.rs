@@ -7,6 +7,7 @@ use std::path::Path;
 
 use distribkv::host::restore::{self, BackupFile, RestoreError};
 use distribkv_archive::ArchiveError;
+use distribkv_archive::ambiguity::selected_object;
 use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
 use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
 use distribkv_archive::encryption::{Key, KeyArgs, decrypt, is_encrypted};
@@ -72,7 +73,7 @@ pub async fn verify(
 impl Verifier {
     async fn store(&mut self, url: &Path, only: Option<&str>) -> Result<(), Failure> {
         let store = Store::open(url)?.with_key(self.key.clone()).with_retries(note);
-        if let Some(length) = store.length_as_object().await? {
+        if let Some(length) = selected_object(&store).await? {
             return self.backup(&store, "", length).await;
         }
         let (keyspaces, backups) = contents_of(&store, only).await?;

@@ -10,6 +10,7 @@
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
+//! | [`ambiguity`] | a URL that names both an object and an archive |
 //! | [`follow`] | receives the whole revisions of a keyspace, also for mirrors |
 //! | [`stage`], [`mirroring`] | whether a keyspace is a mirror; its loads and switches |
 //! | [`archiver`], [`snapshot_upload`] | copies a cluster to a store |
@@ -19,6 +20,7 @@
 //! - It never crosses a gap, a damaged object or two timelines.
 //! - Objects are immutable, and are the only state of a writer. Those of several writers may overlap.
 
+pub mod ambiguity;
 pub mod archiver;
 mod backend;
 pub mod cluster;

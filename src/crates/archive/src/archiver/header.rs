@@ -8,19 +8,20 @@
 use std::time::Duration;
 
 use super::shared::Archiver;
+use crate::ambiguity::{HEADER, object_at_url};
 use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker;
 use crate::retention::Retentions;
 use crate::timeline::keyspaces_in;
 
-const HEADER: &str = "_archive/header";
 const KEY_CHECK: &str = "_archive/encrypted";
 const KEY_CHECK_BYTES_MAX: u64 = 1 << 20;
 const TEXT: &str = "This is an archive of distribKV. `kvctl archive list` shows its content.\n";
 const RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
-/// Checks the key, the login and the store, and sets the clock. A bucket with an archive is not listed.
+/// Checks the key, the URL, the login and the store, and sets the clock. A bucket with an archive is not
+/// listed.
 pub async fn open(archiver: &Archiver) -> Result<(), Fault> {
     let store = &archiver.store;
     if store.key().is_some_and(|key| !key.can_decrypt()) {
@@ -28,6 +29,9 @@ pub async fn open(archiver: &Archiver) -> Result<(), Fault> {
         return Err(ArchiveError::Settings(text.into()).into());
     }
     let is_encrypted = exists(store.get(KEY_CHECK, KEY_CHECK_BYTES_MAX).await)?;
+    if store.length_as_object().await?.is_some() {
+        return Err(object_at_url(store).into());
+    }
     archiver.read_settings().await?;
     store.probe(&format!("_archive/probe-{:016x}", archiver.id)).await?;
     if !create_if_missing(archiver).await? && store.key().is_some() {

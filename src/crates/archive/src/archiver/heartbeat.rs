@@ -1,4 +1,5 @@
-//! Replaces the marker of this run in every interval, and checks that the archive still exists.
+//! Replaces the marker of this run in every interval. Checks that the archive still exists, and that no
+//! object has taken its URL.
 
 use std::time::Duration;
 
@@ -6,18 +7,27 @@ use tokio::time::sleep;
 
 use super::header::{check_key, create_if_missing};
 use super::shared::Archiver;
+use crate::ambiguity::object_at_url;
 use crate::fault::Fault;
 use crate::marker;
 
 /// Returns when the archive has a key that this run lacks.
 pub async fn keep_beating(archiver: &Archiver) {
     let mut retries = archiver.retries("writing the marker".into(), Duration::ZERO);
+    let mut url_checks = archiver.retries("checking the URL".into(), Duration::ZERO);
     loop {
         sleep(archiver.config.interval).await;
         match beat(archiver).await {
             Ok(()) => retries.succeeded(),
             Err(Fault::KeyAdded) => return,
             Err(fault) => retries.report(&fault),
+        }
+        // A backup that may only upload cannot see the archive, and writes to the URL itself.
+        match archiver.store.length_as_object().await {
+            Ok(None) => url_checks.succeeded(),
+            Ok(Some(_)) => url_checks.report(&object_at_url(&archiver.store).into()),
+            // The marker reports an outage of the store.
+            Err(_) => {}
         }
     }
 }

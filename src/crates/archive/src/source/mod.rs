@@ -26,6 +26,7 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
 
+use crate::ambiguity::selected_object;
 use crate::cluster::{ClusterPoint, Omissions};
 use crate::encryption::Key;
 use crate::error::ArchiveError;
@@ -216,7 +217,7 @@ impl Source {
                 input.plain(self.options.key.as_ref(), dir).map(Found::File)
             }
             Place::Store(store) => {
-                let Some(length) = store.length_as_object().await? else { return Ok(Found::Archive(store)) };
+                let Some(length) = selected_object(store).await? else { return Ok(Found::Archive(store)) };
                 refuse_flags()?;
                 let file = spool::create(dir)?;
                 store.download("", length, &file, on_progress).await?;

@@ -48,6 +48,7 @@ pub struct Store {
     backend: Backend,
     requests: Requests,
     key: Option<Key>,
+    has_final_slash: bool,
     /// Each unfinished upload holds it for reading.
     uploads: Arc<RwLock<()>>,
 }
@@ -89,7 +90,14 @@ impl Store {
             bucket.map(|it| Backend::S3(it.into())).map_err(|it| format!("{name}: {it}"))
         };
         let backend = backend.map_err(ArchiveError::Settings)?;
-        Ok(Self { backend, requests: Requests::new(&name), key: None, uploads: Arc::default() })
+        let has_final_slash = url.to_string_lossy().ends_with('/');
+        Ok(Self {
+            backend,
+            requests: Requests::new(&name),
+            key: None,
+            has_final_slash,
+            uploads: Arc::default(),
+        })
     }
 
     /// Like [`Self::open`], but creates a missing directory.
@@ -124,6 +132,10 @@ impl Store {
         matches!(self.backend, Backend::Directory(_))
     }
 
+    pub(crate) fn has_final_slash(&self) -> bool {
+        self.has_final_slash
+    }
+
     /// The URL of a path, for messages.
     #[must_use]
     pub fn url_of(&self, path: &str) -> String {
@@ -136,7 +148,7 @@ impl Store {
     }
 
     /// The length of the object that the URL itself names. `None`: it is a prefix or a directory.
-    pub async fn length_as_object(&self) -> Result<Option<u64>, ArchiveError> {
+    pub(crate) async fn length_as_object(&self) -> Result<Option<u64>, ArchiveError> {
         if !matches!(&self.backend, Backend::S3(bucket) if bucket.has_prefix()) {
             return Ok(None);
         }
