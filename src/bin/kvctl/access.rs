@@ -190,7 +190,9 @@ fn with_new_password(name: String) -> Result<(String, String), Failure> {
     }
     let unreadable = |error| Failure::Password(format!("cannot read the new password: {error}"));
     if !io::stdin().is_terminal() {
-        return Ok((name, password::first_line(io::stdin()).map_err(unreadable)?));
+        let line = password::first_line(io::stdin()).map_err(unreadable)?;
+        // The input may be a file with a byte-order mark.
+        return Ok((name, line.trim_start_matches('\u{feff}').into()));
     }
     let password = password::prompt(&format!("New password of {name}: ")).map_err(unreadable)?;
     match password == password::prompt("Repeat it: ").map_err(unreadable)? {

@@ -65,7 +65,7 @@ fn format_of(args: &NodeArgs) -> LogFormat {
 /// regular file is read: reading a pipe would consume it.
 pub fn format_of_file(file: &Path) -> Option<LogFormat> {
     std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file)?;
-    let settings: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
+    let settings: toml::Table = distribkv_base::input::text::read(file).ok()?.parse().ok()?;
     match settings.get("node")?.get("log_format")?.as_str()? {
         "json" => Some(LogFormat::Json),
         "text" => Some(LogFormat::Text),

@@ -53,16 +53,16 @@ pub struct Options {
 impl Options {
     pub fn of(sources: &Sources) -> Result<Self, String> {
         let checked = |it: &str| distribkv_state::auth::check_password(it).map(|()| it.to_owned());
-        let new_root_password = sources.parsed("reset-root-password", |file| {
+        let of_file = |file: &OsStr| {
             let failed = |reason| format!("{}: {reason}", file.display());
             let text = path::expand(file.into()).and_then(|file| text::read(&file)).map_err(failed)?;
             checked(text.lines().next().unwrap_or_default()).map_err(failed)
-        })?;
+        };
+        let new_root_password = sources.parsed("reset-root-password", of_file)?;
         let planted = sources.parsed("planted-bug", |name| {
             Planted::named(&name.to_string_lossy()).ok_or_else(|| format!("unknown bug {name:?}"))
         })?;
         // Some images of etcd turn on access control with these.
-        let of_file = |file: &OsStr| checked(text::read(file.as_ref())?.trim_end_matches(['\r', '\n']));
         let first_root_password = match sources.parsed("root-password-file", of_file)? {
             None => sources.parsed("root-password", |it| checked(it.to_str().ok_or("it is not UTF-8")?))?,
             password => password,

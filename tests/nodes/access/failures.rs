@@ -243,3 +243,19 @@ async fn a_restore_keeps_the_policy_and_the_operator_can_reset_root() {
         assert_eq!(cluster.kvctl(&format!("--user {user} get app/k")).await.code, Some(code), "{user}");
     }
 }
+
+#[tokio::test]
+async fn a_password_is_the_first_line_of_its_file() {
+    for content in ["secret\n# set by the installer\n", "\u{feff}secret\r\n\r\nrest"] {
+        let mut cluster = Cluster::new_quick(1);
+        let file = cluster.dir().join("password");
+        fs::write(&file, content).expect("a writable directory");
+        cluster.start_all_with(|_, command| _ = command.env("ETCD_ROOT_PASSWORD_FILE", &file)).await;
+        cluster.kvctl("--user root:secret put k v").await.assert_prints(&[]);
+
+        let mut change = cluster.kvctl_command("--user root:secret user passwd root");
+        let output = change.stdin(fs::File::open(&file).expect("it was written")).output();
+        assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
+        cluster.kvctl("--user root:secret get k").await.assert_prints(&["v"]);
+    }
+}

@@ -180,3 +180,27 @@ fn an_archiver_without_a_key_ends_when_its_archive_gets_one() {
     source.kvctl("archive verify archive --encryption-key-file key", 0, "ok");
     source.restore("--encryption-key-file key", 0, &revision.to_string());
 }
+
+#[test]
+fn files_of_keys_and_certificates_may_have_byte_order_marks() {
+    let (mut source, s3) = (Source::start(1, "etcd"), S3Mock::start());
+    let (first, second) = (new_key_file().0, new_key_file().0);
+    let windows = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(windows(&first).encode_utf16().flat_map(u16::to_le_bytes));
+    let authority = rcgen::generate_simple_self_signed([]).expect("a certificate").cert.pem();
+    for (name, content) in [
+        ("both", (windows(&first) + &windows(&second)).into_bytes()),
+        ("second", second.into_bytes()),
+        ("utf16", utf16),
+        ("ca.crt", windows(&authority).into_bytes()),
+    ] {
+        fs::write(source.path(name), content).expect("a file");
+    }
+    source.kvctl("backup file --encryption-key-file both", 0, "ok");
+    source.kvctl("archive verify file --encryption-key-file second", 0, "ok");
+    source.kvctl("archive verify file --encryption-key-file utf16", 2, "save it as UTF-8");
+
+    let variables = s3.variables().into_iter().chain([("AWS_CA_BUNDLE", "ca.crt".into())]);
+    source.cluster.variables.extend(variables.map(|(name, value)| (name.into(), value)));
+    source.kvctl(&format!("backup {URL}"), 0, "ok");
+}

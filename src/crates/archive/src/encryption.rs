@@ -2,7 +2,6 @@
 //!
 //! No error contains any part of a key file.
 
-use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,10 +10,10 @@ use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Identity, Recipient, pq, x25519};
 
 use crate::error::{ArchiveError, Damage};
+use crate::key_file::read_keys;
 
 pub const KEY_VARIABLE: &str = "DISTRIBKV_ENCRYPTION_KEY_FILE";
 const MAGIC: &[u8] = b"age-encryption.org/";
-const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
 const KEYS_MAX: usize = 32;
 /// The library parses a header again after each of its lines. These limits suffice for `KEYS_MAX` keys.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
@@ -54,14 +53,7 @@ impl Key {
                 "--encryption-key-file and {KEY_VARIABLE} take the name of a file, not the key itself"
             )));
         }
-        let mut text = String::new();
-        let read = File::open(path).and_then(|it| it.take(KEY_FILE_BYTES_MAX + 1).read_to_string(&mut text));
-        let key = match read {
-            Ok(length) if length as u64 > KEY_FILE_BYTES_MAX => Err("it is too long".into()),
-            Ok(_) => Self::parse(&text),
-            Err(error) => Err(error.to_string()),
-        };
-        key.map_err(|cause| {
+        read_keys(path).and_then(|text| Self::parse(&text)).map_err(|cause| {
             ArchiveError::Settings(format!("cannot use the encryption key file {}: {cause}", path.display()))
         })
     }

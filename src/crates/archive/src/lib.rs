@@ -32,6 +32,7 @@ pub mod events;
 mod fault;
 pub mod follow;
 pub mod history;
+mod key_file;
 pub mod marker;
 pub mod mirroring;
 pub mod name;

@@ -6,6 +6,7 @@ use object_store::{ClientConfigKey as Key, ClientOptions};
 use reqwest::{Certificate, Client, NoProxy, Proxy};
 
 use super::variables::is_true;
+use crate::key_file::read_keys;
 
 /// Applies the options that `AWS_*` variables can set. `Transport` has the timeout of reads.
 pub(super) fn client_of(options: &ClientOptions, ca_bundle: Option<&str>) -> Result<Client, Box<dyn Error>> {
@@ -36,8 +37,8 @@ pub(super) fn client_of(options: &ClientOptions, ca_bundle: Option<&str>) -> Res
     } else if is_set(Key::Http1Only) {
         builder = builder.http1_only();
     }
-    let mut roots =
-        Certificate::from_pem_bundle(&ca_bundle.map(std::fs::read).transpose()?.unwrap_or_default())?;
+    let pem = ca_bundle.map(|path| read_keys(path.as_ref())).transpose()?.unwrap_or_default();
+    let mut roots = Certificate::from_pem_bundle(pem.as_bytes())?;
     if let Some(url) = text(Key::ProxyUrl) {
         let excluded = text(Key::ProxyExcludes).and_then(|it| NoProxy::from_string(&it));
         builder = builder.proxy(Proxy::all(url)?.no_proxy(excluded));

@@ -8,6 +8,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 
 use super::listing::element;
+use crate::key_file::read_keys;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRETS: [&str; 5] =
@@ -125,8 +126,8 @@ impl Variables {
             options = options.with_allow_http(is_plain).with_no_system_certificates(needs_no_tls);
         }
         if let Some(path) = self.ca_bundle() {
-            let pem = std::fs::read(path).map_err(|error| format!("AWS_CA_BUNDLE {path}: {error}"))?;
-            let certificates = Certificate::from_pem_bundle(&pem).ok().filter(|it| !it.is_empty());
+            let pem = read_keys(path.as_ref()).map_err(|error| format!("AWS_CA_BUNDLE {path}: {error}"))?;
+            let certificates = Certificate::from_pem_bundle(pem.as_bytes()).ok().filter(|it| !it.is_empty());
             for certificate in
                 certificates.ok_or_else(|| format!("AWS_CA_BUNDLE {path} has no certificate"))?
             {
