@@ -1,5 +1,6 @@
 //! The requests of the archiver and of `verify` to a bucket.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 
 use distribkv_archive::time::Time;
@@ -85,4 +86,23 @@ fn a_listed_object_that_cannot_be_found_fails_the_verification() {
         });
         source.kvctl(&format!("archive verify {URL}"), 1, "the store does not find it");
     }
+}
+
+/// The library puts the answers of STS and of the bucket into the same kind of error.
+#[test]
+fn a_temporary_error_of_sts_is_retried() {
+    let (source, mock) = with_bucket(&[]);
+    let fail_once = |code| {
+        let has_failed = AtomicBool::new(false);
+        mock.on_request(move |_| match has_failed.swap(true, Ordering::SeqCst) {
+            true => Action::Serve,
+            false => Action::Fail(400, code),
+        });
+    };
+    for code in ["IDPCommunicationError", "InvalidIdentityToken", "Throttling", "RequestLimitExceeded"] {
+        fail_once(code);
+        source.kvctl(&format!("backup {URL}/"), 0, &format!("{code}: refused; retrying"));
+    }
+    fail_once("MalformedPolicyDocument");
+    source.kvctl(&format!("backup {URL}/"), 3, "MalformedPolicyDocument");
 }

@@ -1,12 +1,14 @@
 //! `kvctl archive run`: when it continues and when it stops, its keyspaces, its retention and its metrics.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use distribkv_archive::name::Mark;
 
 use super::source::{CONTINUES, QUICK, SLOW, SNAPSHOT, Source, assert_exit};
+use crate::processes::skip::or_skip;
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::web::{sum, wait_for};
 use crate::processes::{Node, free_port};
@@ -152,4 +154,22 @@ fn the_metrics_show_a_gap_and_the_age_during_an_outage() {
     source.start_nodes();
     // It falls without a write.
     expect(&source, "restorable_age_seconds", |it| it < 1.0);
+}
+
+#[test]
+fn the_wildcard_address_of_the_metrics_includes_ipv6() {
+    let Some(_) = or_skip("IPv6", TcpListener::bind("[::1]:0").map_err(|it| it.to_string())) else { return };
+    let source = Source::start(1, "etcd");
+    for wildcard in ["0.0.0.0", ""] {
+        let port = free_port();
+        let process =
+            Some(source.writer(&format!("{QUICK} --listen-metrics={wildcard}:{port}"), "archiving to"));
+        let mut writer = Node { process, ..Node::default() };
+        for host in ["127.0.0.1", "[::1]"] {
+            writer.address = format!("{host}:{port}");
+            source
+                .runtime
+                .block_on(wait_for(&writer, "/metrics", 200, |it| it.contains("distribkv_archive_")));
+        }
+    }
 }

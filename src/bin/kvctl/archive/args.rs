@@ -69,7 +69,7 @@ pub struct RunArgs {
     /// Starts with snapshots and a backup of the native keys, even if none is due
     #[arg(long)]
     pub snapshot_now: bool,
-    /// Serves /metrics over HTTP on this address
+    /// Serves /metrics over HTTP on this address. 0.0.0.0 and an empty host include IPv6
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_metrics: Option<String>,
     #[command(flatten)]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io;
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use distribkv_archive::Fault;
@@ -14,7 +16,7 @@ use distribkv_client::wire::v1::ListKeyspacesRequest;
 use distribkv_client::{Error, Options, Security};
 use distribkv_env::journal::Priority;
 use distribkv_env::os::process::raise_open_files;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::LocalSet;
 use tokio::time::timeout;
 
@@ -26,6 +28,7 @@ use crate::signals::Signals;
 
 /// The time for the last uploads. Kubernetes kills a container after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const BACKLOG: u32 = 128;
 
 /// How to connect to the keyspaces.
 pub struct Cluster {
@@ -86,14 +89,29 @@ pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
     result
 }
 
-/// As in etcd and Prometheus, the address may have a scheme, and may lack the host.
+/// As in etcd and Prometheus, the address may have a scheme, and may lack the host. `0.0.0.0` includes
+/// IPv6.
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
     let plain = address.trim_start_matches("http://").trim_end_matches('/');
     let plain = if plain.starts_with(':') { format!("0.0.0.0{plain}") } else { plain.into() };
     let failed = |error| Failure::Listen(address.into(), error);
-    let listener = TcpListener::bind(plain).await.map_err(failed)?;
+    let listener = match plain.strip_prefix("0.0.0.0:").and_then(|port| port.parse().ok()).map(listen_on_all)
+    {
+        Some(Ok(listener)) => listener,
+        // The host may lack IPv6.
+        _ => TcpListener::bind(plain).await.map_err(failed)?,
+    };
     log(format_args!("serving http://{}/metrics", listener.local_addr().map_err(failed)?));
     Ok(listener)
+}
+
+fn listen_on_all(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    // The default is a setting of the host.
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG)
 }
 
 impl Cluster {

@@ -29,12 +29,16 @@ use self::variables::{Variables, status_in};
 use crate::backend::{Fault, FaultKind, Listed, Page, blocking};
 use crate::time::Time;
 
-/// Errors that pass, whatever their status is. The clock of a host is often wrong just after its boot.
-const TRANSIENT_CODES: [&str; 9] = [
+/// Errors that pass, whatever their status is. The clock of a host is often wrong just after its boot. STS
+/// reports `InvalidIdentityToken` also if it cannot fetch the keys of the identity provider.
+const TRANSIENT_CODES: [&str; 12] = [
     "BadDigest",
+    "IDPCommunicationError",
     "IncompleteBody",
     "InternalError",
+    "InvalidIdentityToken",
     "OperationAborted",
+    "RequestLimitExceeded",
     "RequestTimeTooSkewed",
     "RequestTimeout",
     "ServiceUnavailable",
@@ -225,9 +229,7 @@ impl Bucket {
             .find_map(|it| it.downcast_ref::<HttpError>())
             .is_some_and(|it| it.kind() != HttpErrorKind::InvalidRequest);
         let kind = match status_in(&text).and_then(|it| it.get(..3)?.parse::<u16>().ok()) {
-            _ if element(&text, "Code").is_some_and(|it| TRANSIENT_CODES.contains(&it)) => {
-                FaultKind::Transient
-            }
+            _ if element(&text, "Code").is_some_and(is_transient) => FaultKind::Transient,
             _ if REFUSALS.iter().any(|it| text.contains(it)) => FaultKind::Refused,
             Some(401 | 403) => FaultKind::Refused,
             // The status alone could come from the source of the credentials.
@@ -239,6 +241,11 @@ impl Bucket {
         };
         Fault { kind, cause: self.variables.cause_of(error) }
     }
+}
+
+/// STS and KMS have several codes for their rate limits, such as `KMS.ThrottlingException`.
+fn is_transient(code: &str) -> bool {
+    TRANSIENT_CODES.contains(&code) || code.contains("Throttl")
 }
 
 fn listed_of(object: &ObjectMeta) -> Listed {
