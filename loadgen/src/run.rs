@@ -72,7 +72,7 @@ pub enum RunError {
     /// No engine could connect to any node.
     NoConnection,
     /// This many keys could not be written before the run.
-    Unwritten(u64),
+    Unwritten { missing: u64, cause: Option<&'static str> },
     /// The watchers or the compaction failed, for this reason.
     Activity(String),
     /// A signal arrived before the measurement began.
@@ -96,7 +96,10 @@ impl RunError {
                     .to_owned()
             }
             Self::Login(message) => message.clone(),
-            Self::Unwritten(missing) => format!("--preload: {missing} keys could not be written"),
+            Self::Unwritten { missing, cause } => {
+                let cause = cause.map(|it| format!(": {it}")).unwrap_or_default();
+                format!("--preload: {missing} keys could not be written{cause}")
+            }
             Self::Activity(reason) => reason.clone(),
             Self::Interrupted => "interrupted before the measurement began".to_owned(),
             Self::Io(error) => error.to_string(),
@@ -107,7 +110,7 @@ impl RunError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Unreachable(_) | Self::Login(_) | Self::NoConnection => EXIT_UNREACHABLE,
-            Self::Unwritten(_) | Self::Activity(_) | Self::Interrupted | Self::Io(_) => EXIT_FAILED,
+            Self::Unwritten { .. } | Self::Activity(_) | Self::Interrupted | Self::Io(_) => EXIT_FAILED,
         }
     }
 }
@@ -256,7 +259,7 @@ pub async fn preload(settings: &Settings, routing: Routing) -> Result<bool, RunE
     match load.keys - written.min(load.keys) {
         _ if total.is_interrupted => Err(RunError::Interrupted),
         0 => Ok(total.errors.keys().any(|kind| !audit::is_not_executed(method, Failure::of(*kind)))),
-        missing => Err(RunError::Unwritten(missing)),
+        missing => Err(RunError::Unwritten { missing, cause: warnings::of_missing_batch(&load, &total) }),
     }
 }
 

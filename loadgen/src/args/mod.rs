@@ -191,7 +191,7 @@ pub struct Args {
     #[arg(long, requires = "trace", help_heading = "Workload")]
     pub trace_once: bool,
 
-    /// Random seed for keys, values and arrivals
+    /// Random seed for keys, values and arrivals. Each further run of --compare or --find-max adds 1
     #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Workload")]
     pub seed: u64,
 

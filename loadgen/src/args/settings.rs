@@ -125,6 +125,8 @@ pub struct Settings {
     pub key_time_max: Duration,
     /// Random seed for keys, values and arrivals.
     pub seed: u64,
+    /// The position of a run in a comparison or a search, from 0.
+    pub run_index: usize,
     /// Percentage of calls that may fail in a successful run.
     pub errors_max_percent: f64,
 }
@@ -213,6 +215,7 @@ impl Settings {
             kubernetes,
             key_time_max: KEY_TIME_MAX,
             seed: args.seed,
+            run_index: 0,
             errors_max_percent: args.errors_max_percent,
         })
     }
@@ -224,6 +227,11 @@ impl Settings {
         let (preload, audit, rate, workload) = (false, false, None, Workload::Load);
         let plain = Self { watchers: 0, compact: None, ..self.without_files() };
         Self { workload, preload, audit, rate, in_flight, warmup: Duration::ZERO, ..plain }
+    }
+
+    /// The settings of one of several runs. With the keys of an earlier run, it would measure the cache.
+    pub fn for_run(&self, run_index: usize) -> Self {
+        Self { seed: self.seed.wrapping_add(run_index as u64), run_index, ..self.clone() }
     }
 
     /// The same settings without output files.

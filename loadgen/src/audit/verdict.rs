@@ -96,7 +96,9 @@ impl Verdict {
     /// Whether the audit passed; the error says why not.
     pub fn verdict(&self) -> Result<(), String> {
         match (self.violations_total, self.operations) {
-            (0, 0) => Err("the audit had nothing to check: no operation was on a key of its sample".into()),
+            (0, 0) => {
+                Err("the audit had nothing to check: no operation on its sample has a known outcome".into())
+            }
             (0, _) => Ok(()),
             (count, _) => Err(format!("the audit failed: {count} wrong answers")),
         }

@@ -171,7 +171,7 @@ async fn rounds(
             }
             is_first = false;
             progress(comparison, Progress::Running { side, round });
-            match one_run(&comparison.sides[side].settings, side, round, &mut stopped).await {
+            match one_run(&Arc::new(comparison.next_settings(side)), side, round, &mut stopped).await {
                 Ok(run) => measurements[side] = Some(run),
                 Err(ended) => return ended,
             }

@@ -71,7 +71,7 @@ pub struct Run {
 /// One side of a comparison.
 #[derive(Debug)]
 pub struct Side {
-    /// The settings of each run.
+    /// The settings from which those of each run are derived.
     pub settings: Arc<Settings>,
     /// A short name that differs from the other side's.
     pub label: String,
@@ -115,14 +115,15 @@ impl Side {
     }
 
     fn add(&mut self, measurement: &Measurement) {
-        let report = Report { settings: &self.settings, measurement };
+        let (settings, total) = (&*self.settings, &measurement.total);
+        let report = Report { settings, measurement };
         self.runs.push(Run {
             values: values(measurement),
-            errors: measurement.total.failures(),
-            warnings: warnings::of_run(&self.settings, &measurement.total),
+            errors: total.failures(),
+            warnings: [warnings::of_run(settings, total), warnings::of_no_effect(total)].concat(),
             json: (self.settings.output == Output::Json).then(|| json::of(&report)),
         });
-        self.sum.total.merge(&measurement.total);
+        self.sum.total.merge(total);
         append_measured(&mut self.sum.series, self.sum.duration_s, &measurement.series);
         self.sum.duration_s += measurement.duration_s;
     }
@@ -154,6 +155,13 @@ impl Comparison {
             (settings, server_infos, labels);
         let sides = [Side::new(one, info_one, label_one), Side::new(other, info_other, label_other)];
         Self { sides, rounds_wanted }
+    }
+
+    /// The settings of a side's run in the next round. The sides draw different keys too, because they may
+    /// be the same cluster.
+    pub fn next_settings(&self, side: usize) -> Settings {
+        let Side { settings, runs, .. } = &self.sides[side];
+        settings.for_run(2 * runs.len() + side)
     }
 
     /// Adds a round.

@@ -21,6 +21,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 const UNAVAILABLE: u16 = 14;
 /// gRPC status DEADLINE_EXCEEDED.
 const DEADLINE_EXCEEDED: u16 = 4;
+/// gRPC status UNIMPLEMENTED.
+const UNIMPLEMENTED: u16 = 12;
 /// Names of the gRPC status codes.
 const CODES: [&str; 17] = [
     "OK",
@@ -100,6 +102,10 @@ impl ClerkError {
 }
 
 impl ErrorKind {
+    pub fn is_unimplemented(self) -> bool {
+        matches!(self, Self::Status { code: UNIMPLEMENTED, .. })
+    }
+
     /// Whether the call timed out: on the server, here, or before it could be sent.
     pub fn is_timeout(self) -> bool {
         match self {

@@ -164,12 +164,12 @@ impl Report<'_> {
 
     /// Returns an error with the reason if the run counts as failed.
     pub fn verdict(&self) -> Result<(), String> {
-        if let Some(audit) = &self.measurement.total.audit {
-            audit.verdict()?;
-        }
         let operations = self.measurement.total.operations();
         if operations == 0 {
             return Err("no measured operation succeeded".into());
+        }
+        if let Some(audit) = &self.measurement.total.audit {
+            audit.verdict()?;
         }
         if self.settings.workload == Workload::Load {
             let missing = self.settings.keys - operations.min(self.settings.keys);
@@ -299,7 +299,7 @@ pub mod tests {
     fn conflicts_and_rows_are_reported() {
         let notes = |line: &str| {
             let (settings, mut measurement) = (parsed(line), measurement(10, 1.0));
-            measurement.total.outcomes = OutcomeCounts { conflicts: 3, rows: 50 };
+            measurement.total.outcomes = OutcomeCounts { conflicts: 3, rows: 50, empty_scans: 0 };
             Report { settings: &settings, measurement: &measurement }.notes()
         };
         assert!(notes("--workload cas").contains("conflicts    3\n"));

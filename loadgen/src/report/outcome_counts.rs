@@ -9,6 +9,8 @@ pub struct OutcomeCounts {
     pub conflicts: u64,
     /// Rows that scans returned.
     pub rows: u64,
+    /// Scans that returned no row.
+    pub empty_scans: u64,
 }
 
 impl OutcomeCounts {
@@ -16,6 +18,7 @@ impl OutcomeCounts {
     pub fn count(&mut self, reply: Reply) {
         match reply {
             Reply::Conflict(_) => self.conflicts += 1,
+            Reply::Rows(0) => self.empty_scans += 1,
             Reply::Rows(rows) => self.rows += u64::from(rows),
             Reply::Done | Reply::Absent | Reply::Swapped(_) | Reply::Malformed => {}
         }
@@ -25,6 +28,7 @@ impl OutcomeCounts {
     pub fn merge(&mut self, other: &Self) {
         self.conflicts += other.conflicts;
         self.rows += other.rows;
+        self.empty_scans += other.empty_scans;
     }
 }
 
@@ -46,7 +50,8 @@ mod tests {
             one.count(reply);
         }
         other.count(Reply::Rows(2));
+        other.count(Reply::Rows(0));
         one.merge(&other);
-        assert_eq!(one, OutcomeCounts { conflicts: 2, rows: 7 });
+        assert_eq!(one, OutcomeCounts { conflicts: 2, rows: 7, empty_scans: 1 });
     }
 }

@@ -318,7 +318,8 @@ impl Total {
 
     /// Shares of the successful operations that found no key, and whose comparison failed, in percent.
     pub fn no_effect_percent(&self) -> [f64; 2] {
-        [self.not_found, self.outcomes.conflicts].map(|count| percent(count, self.operations()))
+        let without_keys = self.not_found + self.outcomes.empty_scans;
+        [without_keys, self.outcomes.conflicts].map(|count| percent(count, self.operations()))
     }
 
     /// Share of the operations that were sent late, in percent.

@@ -3,7 +3,7 @@
 //! They appear in every report, and in the live view as they happen, so that it is visible when loadgen
 //! itself is the bottleneck.
 
-use crate::args::Settings;
+use crate::args::{Settings, Target};
 use crate::report::record::Total;
 use crate::report::series::Point;
 use crate::report::usage::{BUSY_PERCENT_MAX, Usage, busiest};
@@ -36,6 +36,23 @@ pub fn of_report(settings: &Settings, total: &Total) -> Vec<String> {
              up are too low"
         ));
     }
+    warnings.extend(of_no_effect(total));
+    warnings.extend(of_missing_batch(settings, total).map(str::to_owned));
+    warnings
+}
+
+/// The cause of the failures, if a server lacks the call of `--target batch`.
+pub fn of_missing_batch(settings: &Settings, total: &Total) -> Option<&'static str> {
+    let is_missing = settings.target == Target::Batch && total.errors.keys().any(|it| it.is_unimplemented());
+    is_missing.then_some(
+        "a server does not implement Batch: --target batch needs distribKV 0.4.0 or later; use --target \
+         pipeline with earlier nodes",
+    )
+}
+
+/// Warnings for calls that succeeded with less work than the workload intends.
+pub fn of_no_effect(total: &Total) -> Vec<String> {
+    let mut warnings = Vec::new();
     let [not_found, conflicts] = total.no_effect_percent();
     if not_found > NO_EFFECT_PERCENT_MAX {
         warnings.push(format!("{not_found:.0} % of the calls found no key, which is less work (--preload)"));

@@ -236,7 +236,7 @@ async fn run_trial(
     stopped: &mut watch::Receiver<bool>,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<(f64, bool), Stop> {
-    let settings = Arc::new(trial_settings(&findings.settings, kind, rate));
+    let settings = Arc::new(trial_settings(&findings.settings, kind, rate).for_run(findings.trials.len()));
     let measurement = multi_run::measure(&settings, stopped).await?;
     let trial = evaluate(&findings.limits, kind, rate, &settings, &measurement);
     let outcome = (trial.throughput_per_s, trial.verdict.is_ok());

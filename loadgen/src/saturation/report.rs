@@ -22,6 +22,7 @@ use super::{Findings, Kind, Trial};
 use crate::report::Report;
 use crate::report::json;
 use crate::report::units;
+use crate::report::warnings::of_no_effect;
 
 /// Column widths of a rate and of a latency.
 const RATE_CHARS: usize = 11;
@@ -57,7 +58,8 @@ pub fn outcome(trial: &Trial) -> String {
     }
 }
 
-/// Reasons to distrust the result: an interruption, and failed trials with a shortage in loadgen itself.
+/// Reasons to distrust the result: an interruption, failed trials with a shortage in loadgen itself, and
+/// calls without an effect.
 pub fn warnings(findings: &Findings) -> Vec<String> {
     let failed = findings.trials.iter().filter(|trial| trial.verdict.is_err());
     let lacking: Vec<&str> = failed.filter_map(|trial| trial.warning.as_deref()).collect();
@@ -68,7 +70,8 @@ pub fn warnings(findings: &Findings) -> Vec<String> {
         )
     });
     let interruption = findings.is_interrupted.then(|| "the search was interrupted".to_owned());
-    interruption.into_iter().chain(shortage).collect()
+    let no_effect = findings.reported.iter().flat_map(|run| of_no_effect(&run.measurement.total));
+    interruption.into_iter().chain(shortage).chain(no_effect).collect()
 }
 
 /// The result in one sentence.

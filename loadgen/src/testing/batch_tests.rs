@@ -1,8 +1,12 @@
 //! Complete runs with `--target batch`. The tests of all targets are in `engine_tests`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::testing::engine_tests::{run, tempfile};
+use crate::args::Settings;
+use crate::report::Report;
+use crate::run::supervise;
+use crate::testing::engine_tests::{run, settings, tempfile};
 use crate::testing::server::{Fault, TestServer, shard_of};
 use crate::workload::keys::format_key;
 
@@ -58,4 +62,21 @@ async fn the_operations_of_an_unanswered_call_time_out() {
     let line = "--target batch --rate 1000 --duration 50ms --warmup 0s --timeout 500ms";
     let total = run(&server, line).await.total;
     assert_eq!((total.operations(), total.timeouts()), (0, 50), "{:?}", total.errors);
+}
+
+#[tokio::test]
+async fn a_server_without_batch_is_named_as_the_cause() {
+    const HINT: &str = "--target batch needs distribKV 0.4.0";
+    let server = TestServer::faulty(Fault::NoBatch).await;
+    let line = "--target batch --audit --keys 10 --rate 500 --duration 100ms --warmup 0s";
+    let (settings, measurement) = (settings(&server.address, line), run(&server, line).await);
+    let report = Report { settings: &settings, measurement: &measurement };
+    assert!(report.notes().contains(HINT), "{}", report.notes());
+    assert_eq!(report.verdict(), Err("no measured operation succeeded".into()));
+    let audit = measurement.total.audit.as_ref().expect("--audit was given").verdict();
+    assert!(audit.as_ref().is_err_and(|why| why.contains("has a known outcome")), "{audit:?}");
+
+    let settings = Arc::new(Settings { preload: true, key_time_max: Duration::from_millis(50), ..settings });
+    let message = supervise(&settings).await.expect_err("nothing is written").message(&settings);
+    assert!(message.contains(HINT), "{message}");
 }

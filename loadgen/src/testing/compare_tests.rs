@@ -1,5 +1,6 @@
 //! Complete comparisons of servers in the same process.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::args::{Args, CompareSettings, Settings};
 use crate::compare::{Comparison, Ended, Progress, compare, json, page};
+use crate::testing::engine_tests;
 use crate::testing::server::{Fault, TestServer};
 
 /// The arguments of a comparison.
@@ -174,4 +176,33 @@ async fn an_unreachable_side_fails_the_comparison() {
     assert_eq!((failed.side, failed.round, failed.exit_code()), (1, None, 3));
     assert!(failed.description(&comparison).contains("none of 127.0.0.1:1 could be reached"));
     assert!(steps.is_empty());
+}
+
+#[tokio::test]
+async fn each_run_draws_other_keys() {
+    for distribution in ["uniform", "sequential"] {
+        let server = TestServer::start().await;
+        let line = format!(
+            "--target batch --workload get --keys 1000000000 --key-distribution {distribution} --rate 100 \
+             --duration 100ms --warmup 0s --rounds 2"
+        );
+        let (_, ended, _) = run(sides(&server.address, &server.address, &line), None).await;
+        assert!(matches!(ended, Ended::Completed), "{ended:?}");
+        let keys = server.inspect(|inner| inner.batches.concat());
+        assert_eq!((keys.len(), BTreeSet::from_iter(&keys).len()), (40, 40), "{distribution}");
+    }
+}
+
+#[tokio::test]
+async fn an_empty_side_causes_the_warning_about_missing_keys() {
+    let [full, empty] = [TestServer::start().await, TestServer::start().await];
+    engine_tests::run(&full, "--load --keys 50").await;
+    for workload in ["get", "scan"] {
+        let line = format!("{SHORT} --workload {workload} --rounds 1");
+        let (comparison, ..) = run(sides(&full.address, &empty.address, &line), None).await;
+        let warnings =
+            Vec::from_iter(comparison.warnings().into_iter().filter(|it| it.contains("--preload")));
+        let expected = format!("kv {}, 1 of 1 rounds: 100 % of the calls found no key", empty.address);
+        assert!(warnings.len() == 1 && warnings[0].starts_with(&expected), "{workload}: {warnings:?}");
+    }
 }

@@ -38,7 +38,7 @@ async fn outcome(address: &str, line: &str) -> Result<Measurement, RunError> {
     supervise(&Arc::new(settings(address, line))).await
 }
 
-fn settings(address: &str, line: &str) -> Settings {
+pub(super) fn settings(address: &str, line: &str) -> Settings {
     let words = ["loadgen", "--endpoints", address].into_iter().chain(line.split_whitespace());
     Settings::check(Args::parse_from(words)).expect("good settings")
 }

@@ -107,3 +107,14 @@ async fn an_unreachable_server_fails_the_search() {
     let Ended::Failed(error) = ended else { panic!("{ended:?}") };
     assert_eq!((error.exit_code(), findings.trials.len()), (3, 0));
 }
+
+#[tokio::test]
+async fn trials_draw_other_keys_and_missing_ones_are_reported() {
+    let server = TestServer::start().await;
+    let (findings, _) = search(settings(&server, "--find-max p99<1m --workload scan --seed 7"), 2).await;
+    let json = report::json(&findings);
+    for text in [page::of(&findings), json["find_max"]["warnings"].to_string()] {
+        assert_eq!(text.matches("100 % of the calls found no key").count(), 1);
+    }
+    assert_eq!(json["run"]["settings"]["seed"], 8);
+}

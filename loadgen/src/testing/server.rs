@@ -81,6 +81,8 @@ pub enum Fault {
     StaleEvery(u64),
     /// Acknowledges and loses a put at every n-th call.
     LoseEvery(u64),
+    /// Does not implement Batch, like a node of version 0.3.
+    NoBatch,
     /// Executes an append twice at every n-th call.
     DoubleEvery(u64),
     /// Executes every n-th call, but reports its outcome as unknown.
@@ -268,6 +270,9 @@ fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineRes
 fn batch(message: Bytes, state: &State) -> (Reply, Option<Instant>) {
     use v1::batch_outcome::Outcome;
     use v1::operation::Operation;
+    if matches!(state.inner.lock().expect("no test panics with the lock").fault, Some(Fault::NoBatch)) {
+        return (Err((12, v1::Reason::Unspecified)), None);
+    }
     if message.len() > MESSAGE_BYTES_MAX {
         return (Err((3, v1::Reason::Limit)), None);
     }
@@ -486,7 +491,11 @@ impl Inner {
         match self.fault.filter(is_kind) {
             Some(Fault::LoseEvery(every) | Fault::DoubleEvery(every)) => self.calls.is_multiple_of(every),
             Some(
-                Fault::RefuseEvery(_) | Fault::StaleEvery(_) | Fault::UnknownEvery(_) | Fault::Stall { .. },
+                Fault::RefuseEvery(_)
+                | Fault::StaleEvery(_)
+                | Fault::UnknownEvery(_)
+                | Fault::NoBatch
+                | Fault::Stall { .. },
             )
             | None => false,
         }

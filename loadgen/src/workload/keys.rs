@@ -73,6 +73,13 @@ impl Keys {
         }
     }
 
+    /// Moves the start of a sequential distribution. The others have no position.
+    pub fn skip(&mut self, keys: u64) {
+        if let Self::Sequential { next, count, .. } = self {
+            *next = (*next + keys) % *count;
+        }
+    }
+
     /// Chooses the next key.
     pub fn choose(&mut self, random: &mut Random, inserts: &InsertedKeys) -> u64 {
         match self {

@@ -130,11 +130,15 @@ impl Source {
             }),
         };
         let compares = settings.workload.has(Kind::Cas);
+        let mut keys = Keys::new(settings.key_distribution, settings.keys, thread);
+        if settings.run_index > 0 {
+            keys.skip(random::mix(settings.seed) % settings.keys);
+        }
         Self {
             feed,
             target: settings.target,
             random,
-            keys: Keys::new(settings.key_distribution, settings.keys, thread),
+            keys,
             sizes: Sizes::new(&settings.value_sizes),
             scan_length: settings.scan_length,
             inserts: InsertedKeys::new(settings.keys, thread),
