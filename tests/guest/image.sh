@@ -55,6 +55,13 @@ as_nobody umoci unpack --rootless --image "$dir/image:$(as_nobody umoci list --l
 cp "$dir/bundle/config.json" "$dir/image-config.json"
 [[ $(jq -c .process.args "$dir/image-config.json") == '["kvserver"]' ]]
 
+echo "the image has a name for containerd and for Docker, and an os-release for scanners"
+name=docker.io/library/distribkv:$(umoci list --layout "$dir/image")
+[[ $(jq -r '.manifests[0].annotations["io.containerd.image.name"]' "$dir/image/index.json") == "$name" ]] ||
+  fail "index.json lacks the name $name"
+skopeo --insecure-policy copy --quiet "docker-archive:$image:$name" "dir:$dir/copy"
+grep -q '^ID=' "$dir/bundle/rootfs/etc/os-release"
+
 echo "a write survives SIGKILL, and a change from io_uring to epoll"
 start kvserver --data-dir /data/node --profile dev --io io_uring
 wait_until kvctl put greeting hello

@@ -124,3 +124,14 @@ def test_another_installation_keeps_an_edited_unit_and_programs_that_work(guest:
     guest.run("mkdir /tmp/broken; for name in kvserver kvctl; do install /bin/false /tmp/broken/$name; done")
     assert guest.attempt(f"{INSTALL} /tmp/broken").code == 2
     assert guest.run("kvserver -V").startswith("distribkv ")
+
+
+@pytest.mark.parametrize("existing", ["groupadd --system", "useradd --system --no-user-group"])
+@pytest.mark.parametrize("install", ["dpkg --install /mnt/distribkv_*.deb", f"{INSTALL} bin"])
+def test_an_installation_adds_the_missing_user_or_group(guest: Guest, install: str, existing: str) -> None:
+    guest.run("systemctl stop 'distribkv*'; tar -xf /mnt/distribkv-*64.tar.gz -C /tmp")
+    guest.attempt("userdel distribkv")
+    guest.attempt("groupdel distribkv")
+    guest.run(f"{existing} distribkv")
+    guest.run(install)
+    assert guest.run("systemd-run --quiet --pipe --uid distribkv --gid distribkv id -gn") == "distribkv"

@@ -45,6 +45,7 @@ install -D -m 644 -t "$root/usr/share/distribkv" "$host"/*.conf "$host"/*.env "$
 "$host/install-manual.sh" "$root/usr/share/doc/distribkv"
 
 [ -z "$root" ] || exit 0
+getent group distribkv >/dev/null || groupadd --system distribkv
 getent passwd distribkv >/dev/null ||
-  useradd --system --user-group --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
+  useradd --system --gid distribkv --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
 [ ! -d /run/systemd/system ] || systemctl daemon-reload

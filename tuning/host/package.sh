@@ -47,6 +47,7 @@ select_tools() {
   need "${cross}objcopy" binutils
   need apt-get apt
   need dpkg-deb dpkg
+  need jq jq
   need umoci umoci
 }
 
@@ -100,6 +101,7 @@ make_deb() {
   local glibc kib script
   glibc=$(readelf --version-info "$root"/usr/bin/* | grep -oP 'GLIBC_\K[\d.]+' | sort -V | tail -1)
   cp LICENSE "$doc/copyright"
+  install -D -m 644 tuning/host/debian/lintian-overrides "$root/usr/share/lintian/overrides/distribkv"
   kib=$(du -sk --apparent-size "$root" | cut -f 1)
   mkdir -p "$root/DEBIAN" "$root/etc/needrestart/conf.d"
   # After an upgrade, Ubuntu would restart the nodes of all hosts without waiting for a quorum.
@@ -115,8 +117,9 @@ make_deb() {
   dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$files/distribkv_${version}_$architecture.deb" >/dev/null
 }
 
-# unpack_base DIRECTORY: unpacks the C library, the CAs of S3 servers, and a shell for the Helm chart's restore. They
-# come from this host's distribution, so they match the programs. apt gets lists of its own, which needs no root.
+# unpack_base DIRECTORY: unpacks the C library, the CAs of S3 servers, a shell for the Helm chart's restore, and the
+# os-release that scanners need. They come from this host's distribution, so they match the programs. apt gets lists of
+# its own, which needs no root.
 unpack_base() {
   local state=$target/apt-$architecture deb package applet apt
   apt=(apt-get -qq -o "APT::Architecture=$architecture" -o "APT::Architectures=$architecture"
@@ -124,7 +127,7 @@ unpack_base() {
     -o "APT::Sandbox::User=$(id -un)")
   mkdir -p "$state"/{lists/partial,cache} "$work/debs" "$1"/{usr/{bin,lib,lib64},var/lib/dpkg/status.d,etc/ssl/certs}
   "${apt[@]}" update
-  (cd "$work/debs" && "${apt[@]}" download libc6 libgcc-s1 busybox ca-certificates)
+  (cd "$work/debs" && "${apt[@]}" download base-files libc6 libgcc-s1 busybox ca-certificates)
   ln -s usr/bin usr/lib usr/lib64 "$1/"
   for deb in "$work"/debs/*.deb; do
     dpkg-deb --fsys-tarfile "$deb" | tar --extract --keep-directory-symlink -C "$1"
@@ -137,6 +140,17 @@ unpack_base() {
   for applet in $($RUNNER "$1/usr/bin/busybox" --list); do
     [[ -e $1/usr/bin/$applet ]] || ln -s busybox "$1/usr/bin/$applet"
   done
+}
+
+# name_image LAYOUT: containerd reads the name from an annotation, and Docker's own store from manifest.json.
+name_image() {
+  local index manifest
+  index=$(<"$1/index.json")
+  manifest=$(jq -r '.manifests[0].digest | sub(":"; "/")' <<<"$index")
+  jq -c --arg name "docker.io/library/distribkv:$version" \
+    '.manifests[0].annotations["io.containerd.image.name"] = $name' <<<"$index" >"$1/index.json"
+  jq -c --arg name "distribkv:$version" 'def blob: "blobs/" + (.digest | sub(":"; "/"));
+    [{Config: (.config | blob), RepoTags: [$name], Layers: [.layers[] | blob]}]' "$1/blobs/$manifest" >"$1/manifest.json"
 }
 
 # Like etcd's image, this one sets no user, because kubeadm's pod mounts directories that only root may read.
@@ -161,8 +175,9 @@ make_image() {
     --config.env PATH=/usr/local/bin:/usr/bin --config.cmd kvserver --config.exposedports={2379,2380,2381}/tcp \
     --config.label "org.opencontainers.image.version=$version"
   umoci gc --layout "$work/image"
+  name_image "$work/image"
   chmod -R a+rX "$work/image"
-  pack --file "$files/$name.oci.tar" -C "$work/image" blobs index.json oci-layout
+  pack --file "$files/$name.oci.tar" -C "$work/image" blobs index.json manifest.json oci-layout
 }
 
 triple=$HOSTTYPE-unknown-linux-gnu programs='' output=''
@@ -199,7 +214,7 @@ strip_programs
 version=$($RUNNER "$work/bin/kvserver" -V | cut -d ' ' -f 2)
 name=distribkv-$version-$architecture
 tuning/host/install.sh "$work/bin" "$root"
-gzip --no-name "$root"/usr/share/man/man1/*
+gzip --best --no-name "$root"/usr/share/man/man1/*
 third_party_licenses | gzip --no-name >"$doc/THIRD-PARTY-LICENSES.gz"
 make_tarball
 make_deb

@@ -3,8 +3,9 @@
 set -eu
 [ "$1" = configure ] || exit 0
 
+getent group distribkv >/dev/null || groupadd --system distribkv
 getent passwd distribkv >/dev/null ||
-  useradd --system --user-group --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
+  useradd --system --gid distribkv --home-dir /var/lib/distribkv --shell /usr/sbin/nologin distribkv
 
 for file in /usr/local/bin/kvserver /usr/local/bin/kvctl /etc/systemd/system/distribkv*.service; do
   [ ! -f "$file" ] ||
