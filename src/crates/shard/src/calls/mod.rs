@@ -618,7 +618,7 @@ impl Calls {
             }
             let is_lost = pending.lost_at <= moment.now
                 || pending.may_be_sent_again(&self.config)
-                || pending.member.is_some();
+                || (pending.member.is_some() && pending.lost_at == Instant::MAX);
             if pending.deadline > moment.now && is_lost {
                 self.lost(pending, moment, out);
             } else if pending.deadline > moment.now {
