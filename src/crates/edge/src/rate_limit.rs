@@ -89,6 +89,12 @@ impl Bucket {
         Duration::from_micros(excess.min(shared_excess).div_ceil(rate).try_into().unwrap_or(u64::MAX))
     }
 
+    /// The error is the time to wait.
+    fn check_room(&mut self, work: Work, now: Instant) -> Result<(), Duration> {
+        let delay = self.delay(work, now);
+        if delay.is_zero() { Ok(()) } else { Err(delay) }
+    }
+
     fn add(&mut self, work: Work, units: u64, now: Instant) {
         if let Some(rate) = self.rate {
             self.drain(now);
@@ -126,10 +132,14 @@ struct Buckets {
 impl Buckets {
     /// Returns the prepaid bytes, or else the time until there is room.
     fn try_take(&mut self, cost: Cost, now: Instant) -> Result<u64, Duration> {
-        let for_call = if cost.is_call { self.calls.delay(Work::Calls, now) } else { Duration::ZERO };
-        let delay = for_call.max(self.bytes.delay(cost.work, now));
-        if !delay.is_zero() {
-            return Err(delay);
+        self.bytes.check_room(cost.work, now)?;
+        self.try_take_call(cost, now)
+    }
+
+    /// Like [`Self::try_take`], whatever the debt of bytes.
+    fn try_take_call(&mut self, cost: Cost, now: Instant) -> Result<u64, Duration> {
+        if cost.is_call {
+            self.calls.check_room(Work::Calls, now)?;
         }
         let prepaid = if cost.prepays { self.average_answer } else { 0 };
         self.calls.add(Work::Calls, cost.is_call.into(), now);
@@ -187,18 +197,18 @@ impl RateLimiter {
     pub(crate) async fn take(&self, env: &impl Env, cost: Cost) -> u64 {
         let _first = Arc::clone(&self.queues[cost.work as usize]).lock_owned().await;
         // A debt of bytes must not delay the other queues, so it is paid before the turn of the call.
-        self.wait_for_room(env, Cost { work: cost.work, ..Cost::default() }).await;
+        self.wait_for(env, |buckets| buckets.bytes.check_room(cost.work, env.now())).await;
         let _turn = if cost.is_call { Some(self.next_call.lock().await) } else { None };
-        self.wait_for_room(env, cost).await
+        self.wait_for(env, |buckets| buckets.try_take_call(cost, env.now())).await
     }
 
-    async fn wait_for_room(&self, env: &impl Env, cost: Cost) -> u64 {
+    async fn wait_for<T>(&self, env: &impl Env, attempt: impl Fn(&mut Buckets) -> Result<T, Duration>) -> T {
         loop {
             // It sees every change from its creation on.
             let changed = self.changed.notified();
-            let taken = self.buckets().try_take(cost, env.now());
-            match taken {
-                Ok(prepaid) => return prepaid,
+            let result = attempt(&mut self.buckets());
+            match result {
+                Ok(value) => return value,
                 Err(delay) => or(changed, env.sleep(delay)).await,
             }
         }
