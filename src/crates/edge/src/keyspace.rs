@@ -218,12 +218,14 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         writable: Option<KeySet>,
         deadline: Instant,
     ) -> Outcome<Answer> {
+        let began = self.0.env.now();
         let served = self.execute(command, writable, deadline).await?;
         if self.0.unapplied.get().is_none() {
             return Ok(served);
         }
-        // Only a large delete is answered after its deadline.
-        let deadline = if self.0.env.now() < deadline { deadline } else { deadline + LARGE_DELETE_TIME };
+        // A large delete may have used up its time on the leader, and takes about as long here.
+        let now = self.0.env.now();
+        let deadline = deadline.max(now + 2 * now.since(began));
         match self.share(Shared::LocalApply, deadline).await {
             // A damaged replica serves no read, and its repair may take minutes.
             Ok(_) | Err(KeyspaceError::Failed(Failure { kind: FailureKind::Damaged, .. })) => Ok(served),
@@ -232,9 +234,11 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         }
     }
 
+    /// Like [`Self::change_within`], but does not wait for the local replica.
+    ///
     /// The replicas check `writable`, and the work of a Txn, when they apply the entry. While a member does
     /// not know such limits, the keys are checked only before the proposal.
-    async fn execute(
+    pub(crate) async fn execute(
         &self,
         mut command: Command,
         writable: Option<KeySet>,

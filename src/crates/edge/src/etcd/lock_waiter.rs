@@ -207,7 +207,8 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         command.check().map_err(error::of_refusal)?;
         let writable = auth_leases::authorize(self.call, &command)?;
         self.call.check_quota(&command).await?;
-        self.writing = Some(Box::pin(self.call.edge.keyspace().change_within(command, writable, self.due())));
+        // The waiter needs the revision of its key to withdraw it, even if the local replica lags.
+        self.writing = Some(Box::pin(self.call.edge.keyspace().execute(command, writable, self.due())));
         let outcome = self.complete_write().await.expect("a write was started above");
         outcome.map_err(|error| queue::status_of(self.call, &error))
     }
