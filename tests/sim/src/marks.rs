@@ -151,8 +151,11 @@ pub enum Mark {
     MirrorReturned,
     MirrorUnfenced,
     MirrorForced,
-    /// A source has lost puts of its mirror, as in a restore with higher revisions, and no load follows.
+    MirrorSourceRestored,
+    /// A source has lost puts of its mirror, and no load follows.
     MirrorKeptLostPuts,
+    /// The same for a mirror whose load was interrupted.
+    LoadingMirrorKeptLostPuts,
 
     // --storage. The jobs are inferred from new files, so short-lived ones may be missed.
     Flush,

@@ -56,11 +56,12 @@ pub enum MirrorFault {
     #[error(
         "the source may have another history than the mirror: it has compacted its events, and lacks the \
          mirror's newest put, of the key {:.200} at revision {revision}. The mirror keeps its keys. If the \
-         source was restored or wiped, they may be the only copy: save them with `kvctl backup`. To \
-         replace them with the source's keys, repeat this command once with --reload",
-        escape(.key)
+         source was restored or wiped, they may be the only copy: save them with {}. To replace them with \
+         the source's keys, repeat this command once with --reload",
+        escape(.key),
+        if *.is_loading { "`kvctl mirror promote --force --incomplete`" } else { "`kvctl backup`" }
     )]
-    UnknownHistory { key: Bytes, revision: Revision },
+    UnknownHistory { key: Bytes, revision: Revision, is_loading: bool },
     #[error("{}", text_of(.0))]
     Conflict(Conflict),
     #[error(

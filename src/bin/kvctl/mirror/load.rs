@@ -32,9 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Unless `is_forced`, it replaces the keys of a mirror only if the source has the mirror's history.
 pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Result<(), MirrorFault> {
     let (complete_ms, start) = (pair.target.now_ms(), pair.source.revision().await?);
-    let is_new = matches!(before.mirror.stage, Stage::Serving | Stage::Loading);
+    let is_complete = !matches!(before.mirror.stage, Stage::Serving | Stage::Loading);
     check_order(start, before.revision)?;
-    if start == before.revision && !is_new {
+    if start == before.revision && is_complete {
         return Err(MirrorFault::Later(format!("a new load waits for a revision above {start}")));
     }
     let mut spool = Spool::create(start)?;
@@ -50,14 +50,14 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
         let mut session = Session { source: pair.source.id, ..pair.target.session(&before.mirror) };
         let saved = Saved { snapshot: &snapshot, progress: RefCell::new(Progress::start()) };
         let begin = Step::Begin { base, address: pair.address.clone(), complete_ms };
-        if is_new {
+        if !is_complete && before.keys == 0 {
             session.raise(begin).await?;
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
         } else {
-            // The mirror can still be promoted, so everything that may fail comes first.
-            let revision = (!is_forced).then_some(before.revision);
-            if let Some(put) = mirroring::check_reload(&session, &saved, revision).await? {
-                find_in_history(pair, put, before.revision).await?;
+            // The mirror may have the only copy of its keys, so everything that may fail comes first.
+            let checked = (!is_forced).then_some(before);
+            if let Some(put) = mirroring::check_reload(&session, &saved, checked).await? {
+                find_in_history(pair, put, before).await?;
             }
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
             session.raise(begin).await?;
@@ -70,13 +70,20 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
     spool.replay(&session, base).await
 }
 
-/// Fails unless the source had this version of the mirror at the mirror's revision.
-async fn find_in_history(pair: &Pair<'_>, put: KeyValue, revision: Revision) -> Result<(), MirrorFault> {
-    match pair.source.version_at(put.key.clone(), revision).await {
+/// Fails unless the source's history has this version of the mirror.
+async fn find_in_history(pair: &Pair<'_>, put: KeyValue, mirror: &MirrorStatus) -> Result<(), MirrorFault> {
+    // The mirror's revision is the later one, so it is compacted last.
+    let mut found = pair.source.version_at(put.key.clone(), mirror.revision).await;
+    let is_loading = mirror.mirror.stage == Stage::Loading;
+    if is_loading && found.as_ref().is_ok_and(|found| found.as_ref() != Some(&put)) {
+        // The interrupted load may not have reached this key.
+        found = pair.source.version_at(put.key.clone(), put.mod_revision).await;
+    }
+    match found {
         Ok(Some(found)) if found == put => Ok(()),
         Ok(_) => Err(Conflict::Refused(Refusal::Mismatch { revision: put.mod_revision }).into()),
         Err(MirrorFault::Source(error)) if is_compacted(&error) => {
-            Err(MirrorFault::UnknownHistory { key: put.key, revision: put.mod_revision })
+            Err(MirrorFault::UnknownHistory { key: put.key, revision: put.mod_revision, is_loading })
         }
         Err(fault) => Err(fault),
     }

@@ -163,7 +163,8 @@ impl<'a> Runner<'a> {
         let result = load(self.pair, status, self.reload == Some(true)).await;
         self.next_load_at = Instant::now() + LOAD_PAUSE_MAX.min(began.elapsed() * LOAD_PAUSE_FACTOR);
         // The failure may have come after the load, in its events.
-        if self.pair.target.summary().await?.mirror.loads > status.mirror.loads {
+        let after = self.pair.target.summary().await?.mirror;
+        if after.loads > status.mirror.loads && after.stage != Stage::Loading {
             self.reload = None;
         }
         result

@@ -22,13 +22,19 @@ impl Side {
     }
 }
 
-/// A forced promotion. The keys at `to` are those at `kept`.
+/// A forced promotion, or a restore of the source. The keys at `to` are those at `kept`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Jump {
-    /// The last revision of the mirror, and that of the source.
+    /// The last revision of the mirror or the backup, and that of the source.
     pub(super) kept: Revision,
     pub(super) lost: Revision,
     pub(super) to: Revision,
+}
+
+impl Jump {
+    pub(super) fn discards(self, revision: Revision) -> bool {
+        self.kept < revision && revision <= self.lost
+    }
 }
 
 #[derive(Default)]
@@ -43,7 +49,7 @@ pub(super) struct Pair {
     pub(super) base: Revision,
     /// The highest epoch that was read from each side.
     pub(super) epochs: [u64; 2],
-    /// Whether a forced promotion is in progress. Runners and other operators then reach neither side.
+    /// Whether a jump is in progress. Runners and other operators then reach neither side.
     pub(super) is_forcing: bool,
     /// Whether one has ever begun. It closes the source without a fence.
     pub(super) has_forced: bool,
@@ -53,9 +59,9 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Whether a forced promotion has discarded the changes of this revision.
+    /// Whether a jump has discarded the changes of this revision.
     pub(super) fn is_lost(&self, revision: Revision) -> bool {
-        self.jumps.iter().any(|jump| jump.kept < revision && revision <= jump.lost)
+        self.jumps.iter().any(|jump| jump.discards(revision))
     }
 
     /// Whether a range of revisions has one that neither side has ever had.
@@ -63,7 +69,7 @@ impl Pair {
         self.jumps.iter().any(|jump| first < jump.to && jump.lost < last)
     }
 
-    /// The revision after the last forced promotion, or 0.
+    /// The revision after the last jump, or 0.
     pub(super) fn jumped_to(&self) -> Revision {
         self.jumps.last().map_or(Revision(0), |jump| jump.to)
     }

@@ -132,7 +132,7 @@ fn runs_with_tenants_are_correct() {
 #[test]
 fn runs_with_mirrors_are_correct() {
     let marks = [MirrorPromotedThrice, MirrorReturned, MirrorReloaded, MirrorUnfenced, MirrorForced];
-    run_seeds("--mirrors", 0..30, &[&marks[..], &[MirrorKeptLostPuts]].concat());
+    run_seeds("--mirrors", 0..30, &[&marks[..], &[MirrorSourceRestored, MirrorKeptLostPuts]].concat());
     run_seeds("--mirrors --full-disks", 0..4, &[MirrorPromoted, DiskFull]);
     run_seeds("--mirrors --members", 0..2, &[MirrorLoaded, JoinerPromoted]);
 }

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
+use distribkv_base::ids::Revision;
 use distribkv_state::mvcc::KeyValue;
 
 /// Keys in ascending order.
@@ -48,11 +49,17 @@ impl<P: Pages> Side<P> {
 pub struct Differences<S, M> {
     source: Side<S>,
     mirror: Side<M>,
+    newest_equal: Revision,
 }
 
 impl<S: Pages, M: Pages<Error = S::Error>> Differences<S, M> {
     pub fn new(source: S, mirror: M) -> Self {
-        Self { source: Side::new(source), mirror: Side::new(mirror) }
+        Self { source: Side::new(source), mirror: Side::new(mirror), newest_equal: Revision(0) }
+    }
+
+    /// The highest revision of the versions so far that both sides have.
+    pub fn newest_equal(&self) -> Revision {
+        self.newest_equal
     }
 
     /// The next difference in the order of the keys.
@@ -70,10 +77,11 @@ impl<S: Pages, M: Pages<Error = S::Error>> Differences<S, M> {
                 Ordering::Less => return Ok(source.pop_front().map(Difference::Missing)),
                 Ordering::Greater => return Ok(mirror.pop_front().map(Difference::Extra)),
                 Ordering::Equal => {
-                    let (wanted, found) = (source.pop_front(), mirror.pop_front());
-                    if wanted != found {
-                        return Ok(wanted.map(Difference::Changed));
+                    let wanted = source.pop_front().expect("both sides have a key");
+                    if mirror.pop_front().as_ref() != Some(&wanted) {
+                        return Ok(Some(Difference::Changed(wanted)));
                     }
+                    self.newest_equal = self.newest_equal.max(wanted.mod_revision);
                 }
             }
         }

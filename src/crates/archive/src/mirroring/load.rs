@@ -6,7 +6,7 @@ use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::differences::{Difference, Differences, Pages};
 use super::peer::{Conflict, Peer, Session};
-use distribkv_state::mvcc::{KeyRange, KeyValue, LeaseId, MirrorCommand, Refusal, Step};
+use distribkv_state::mvcc::{KeyRange, KeyValue, LeaseId, MirrorCommand, MirrorStatus, Refusal, Stage, Step};
 
 /// Other keyspaces share the log, and wait behind these bytes. A larger key is sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;
@@ -60,32 +60,34 @@ impl<P: Pages> Pages for Newest<'_, P> {
     }
 }
 
-/// Checks a snapshot before it replaces the keys of a mirror that has this revision, and changes nothing.
+/// Checks a snapshot before it replaces the keys of a mirror that has this status, and changes nothing.
 ///
 /// In one history, the mirror has every key and version that the snapshot dates up to that revision. A
 /// restored source can pass this test, because its lost writes look like overwritten or deleted keys. So
 /// the snapshot must also have a version of the mirror's newest put. Otherwise this returns that put, and
 /// the caller must not load unless it finds the put in the source's history.
 ///
+/// An interrupted load has left some keys out or old, so only the second test applies to its mirror.
+///
 /// `None` skips both tests. A key that the mirror could not take fails here too.
 pub async fn check_reload<P: Peer>(
     session: &Session<'_, P>,
     snapshot: &impl Snapshot<Error = P::Error>,
-    revision: Option<Revision>,
+    before: Option<&MirrorStatus>,
 ) -> Result<Option<KeyValue>, P::Error> {
+    let revision = before.map(|status| status.revision);
+    let is_complete = before.is_some_and(|status| status.mirror.stage != Stage::Loading);
     let mirror = MirrorPages { peer: session.peer, start: KeyRange::all().key };
-    let [mut newest_shared, mut newest_put, mut largest] = <[KeyValue; 3]>::default();
-    let mut differences = Differences::new(
-        Newest { pages: snapshot.pages(true), up_to: revision, found: &mut newest_shared },
-        Newest { pages: mirror, up_to: revision, found: &mut newest_put },
-    );
+    let [mut newest_put, mut largest] = <[KeyValue; 2]>::default();
+    let mirror = Newest { pages: mirror, up_to: revision, found: &mut newest_put };
+    let mut differences = Differences::new(snapshot.pages(true), mirror);
     while let Some(difference) = differences.find().await? {
         let (differs_since, kv) = match difference {
             Difference::Missing(kv) => (kv.create_revision, kv),
             Difference::Changed(kv) => (kv.mod_revision, kv),
             Difference::Extra(_) => continue,
         };
-        if Some(differs_since) <= revision {
+        if is_complete && Some(differs_since) <= revision {
             // Another runner may have replayed a later version meanwhile.
             let has_moved = Some(session.peer.status(Some(Vec::new())).await?.revision) != revision;
             let conflict =
@@ -94,10 +96,11 @@ pub async fn check_reload<P: Peer>(
         }
         largest = std::cmp::max_by_key(largest, kv, KeyValue::weight);
     }
+    let newest_shared = differences.newest_equal();
     drop(differences);
-    // The stage refuses it, unless its size fails first.
-    session.try_send(Step::Load(vec![largest])).await?.ok();
-    Ok((newest_shared.mod_revision < newest_put.mod_revision).then_some(newest_put))
+    // No mirror has this epoch, so the command is refused, unless its size fails first.
+    Session { epoch: u64::MAX, ..*session }.try_send(Step::Load(vec![largest])).await?.ok();
+    Ok((newest_shared < newest_put.mod_revision).then_some(newest_put))
 }
 
 /// Sends and compares the keys, in the epoch of a [`Step::Begin`]. The caller then sends [`Step::Follow`].

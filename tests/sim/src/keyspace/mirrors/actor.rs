@@ -44,8 +44,8 @@ pub(super) struct Actor {
     at: Cell<Option<EdgeCore>>,
     /// The calls after which the current attempt is killed.
     calls_left: Cell<Option<u64>>,
-    /// Whether it is the one that forces a promotion.
-    pub(super) is_forcing: Cell<bool>,
+    /// Whether it is the one that causes a jump.
+    is_forcing: Cell<bool>,
 }
 
 /// Both sides. The mirror's status was read first.
@@ -104,6 +104,17 @@ impl Actor {
         let result = or(work, late).await;
         self.calls_left.set(None);
         self.has_succeeded(result)
+    }
+
+    /// Runs a procedure while the other actors reach neither side.
+    pub(super) async fn alone<T>(&self, work: impl Future<Output = T>) -> T {
+        self.record().pair.is_forcing = true;
+        self.record().pair.has_forced = true;
+        self.is_forcing.set(true);
+        let result = work.await;
+        self.record().pair.is_forcing = false;
+        self.is_forcing.set(false);
+        result
     }
 
     /// Only another actor's command may stop a procedure.

@@ -3,13 +3,15 @@
 //! The clients of [`keyspace`](crate::keyspace) use both sides, and their checks see one history. So the
 //! mirror equals the source at each revision that is read, a switch loses no acknowledged write, no
 //! linearizable read is stale, no lease ends early, and a watcher that moves misses and repeats no event.
-//! A forced promotion is a jump in that history, back to the keys of the mirror's last revision.
+//! A forced promotion is a jump in that history, back to the keys of the mirror's last revision. A restore
+//! of the source is a jump back to the keys of its backup.
 //!
 //! | module | content |
 //! |---|---|
 //! | `actor` | the calls of a procedure: interrupted at any point, delayed and repeated |
 //! | `runner` | loads and follows, as `kvctl mirror run` does; two run at once |
 //! | `operator` | fences, unfences and promotes; two run at once |
+//! | `restore` | takes the source back to a backup |
 //! | `users` | clients that read the mirror, and that reuse the id of a lease |
 //!
 //! Further checks:
@@ -22,6 +24,7 @@
 
 mod actor;
 mod operator;
+mod restore;
 mod runner;
 mod users;
 

@@ -7,6 +7,7 @@ use distribkv_state::mvcc::{Stage, Step};
 use futures_lite::future::zip;
 
 use super::actor::{Actor, Fault, Remote, View};
+use super::restore::restore_source;
 use crate::cluster::AdminStep;
 use crate::keyspace::context::Client;
 use crate::keyspace::pair::{Jump, Side};
@@ -15,7 +16,7 @@ use crate::marks::Mark;
 const NAME: &str = "mirror";
 const ATTEMPT_MS_MAX: u64 = 900;
 
-/// Switches often. In every third run, it also forces promotions.
+/// Switches often. In every third run, it also forces promotions and restores the source.
 pub(super) async fn operate(client: Client) {
     let actor = Actor::new(client);
     actor.record().writers += 1;
@@ -23,11 +24,15 @@ pub(super) async fn operate(client: Client) {
     let may_force = actor.below(3) == 0;
     while !actor.record().is_stopping {
         actor.pause(900).await;
-        if may_force && actor.below(4) == 0 {
-            force(&actor).await;
-        } else {
-            switch(&actor).await;
-        }
+        let result = match actor.below(5) {
+            0 if may_force => actor.alone(stop_source_and_promote(&actor)).await,
+            1 if may_force => restore_source(&actor).await,
+            _ => {
+                switch(&actor).await;
+                continue;
+            }
+        };
+        actor.has_succeeded(result);
     }
     settle(&actor).await;
 }
@@ -139,20 +144,10 @@ async fn promote(actor: &Actor) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Cuts the runners off, stops the source a little later, and promotes the mirror without its last writes.
-async fn force(actor: &Actor) {
-    actor.record().pair.is_forcing = true;
-    actor.record().pair.has_forced = true;
-    actor.is_forcing.set(true);
-    let result = stop_source_and_promote(actor).await;
-    actor.has_succeeded(result);
-    actor.record().pair.is_forcing = false;
-    actor.is_forcing.set(false);
-}
-
+/// Stops the source a little after its runners, and promotes the mirror without its last writes.
 async fn stop_source_and_promote(actor: &Actor) -> Result<(), Fault> {
     let View { side, mirror, source: before } = look_at_follower(actor).await?;
-    // The source of the previous forced promotion has lost writes until its next load.
+    // After a jump, the mirror has discarded writes until its next load.
     if mirror.revision < actor.record().pair.jumped_to() {
         return Err(Fault::Ended);
     }

@@ -77,11 +77,10 @@ struct Runner<'a> {
 impl Runner<'_> {
     async fn load(mut self, before: &MirrorStatus) -> Result<(), Fault> {
         let actor = self.actor;
-        let page = self.source.page(KeyRange::all().key, ALL_BYTES).await?;
-        let (base, leases) = (page.revision, self.source.status(None).await?.leases);
-        let snapshot = Snapshot { leases: with_ended(&page.kvs, leases), keys: page.kvs };
-        if before.mirror.stage == Stage::Following {
-            self.check_reload(&snapshot, before.revision).await?;
+        let snapshot = Snapshot::take(&self.source).await?;
+        let base = snapshot.revision;
+        if before.mirror.stage != Stage::Serving {
+            self.check_reload(&snapshot, before).await?;
         }
         // A load discards the history, of which the mirror may have the last copy.
         while actor.record().archived < base {
@@ -110,9 +109,11 @@ impl Runner<'_> {
     ///
     /// For the former source, a forced promotion is a restore of its new source: that has older keys, higher
     /// revisions and no history.
-    async fn check_reload(&self, snapshot: &Snapshot, revision: Revision) -> Result<(), Fault> {
-        let is_restored = revision < self.actor.record().pair.jumped_to();
-        let is_accepted = match mirroring::check_reload(&self.session, snapshot, Some(revision)).await {
+    async fn check_reload(&self, snapshot: &Snapshot, before: &MirrorStatus) -> Result<(), Fault> {
+        let mut jumps = self.actor.record().pair.jumps.clone();
+        jumps.retain(|jump| before.revision < jump.to && jump.to <= snapshot.revision);
+        let is_restored = !jumps.is_empty();
+        let is_accepted = match mirroring::check_reload(&self.session, snapshot, Some(before)).await {
             Err(Fault::Conflict(Conflict::Diverged(_))) if is_restored => false,
             unconfirmed => unconfirmed?.is_none(),
         };
@@ -120,12 +121,15 @@ impl Runner<'_> {
             return Ok(());
         }
         let keys = self.session.peer.page(KeyRange::all().key, ALL_BYTES).await?.kvs;
-        let record = &mut *self.actor.record();
-        match keys.iter().find(|kv| record.pair.is_lost(kv.mod_revision)) {
+        // The other runner may have loaded or replayed more since the check.
+        let is_lost = |revision| revision <= before.revision && jumps.iter().any(|it| it.discards(revision));
+        let (record, marks) = (&mut *self.actor.record(), self.actor.context.cluster.marks());
+        match keys.iter().find(|kv| is_lost(kv.mod_revision)) {
             Some(kv) if is_accepted => {
                 record.violations.push(format!("a load may replace the only copy of {kv:?}"));
             }
-            Some(_) => self.actor.context.cluster.marks().set(Mark::MirrorKeptLostPuts),
+            Some(_) if before.mirror.stage == Stage::Loading => marks.set(Mark::LoadingMirrorKeptLostPuts),
+            Some(_) => marks.set(Mark::MirrorKeptLostPuts),
             None => {}
         }
         Ok(())
@@ -209,9 +213,18 @@ fn with_ended(keys: &[KeyValue], live: Vec<(LeaseId, u64)>) -> Vec<(LeaseId, u64
     leases.into_iter().collect()
 }
 
-struct Snapshot {
+pub(super) struct Snapshot {
+    pub(super) revision: Revision,
     keys: Vec<KeyValue>,
     leases: Vec<(LeaseId, u64)>,
+}
+
+impl Snapshot {
+    pub(super) async fn take(of: &Remote<'_>) -> Result<Self, Fault> {
+        let page = of.page(KeyRange::all().key, ALL_BYTES).await?;
+        let leases = with_ended(&page.kvs, of.status(None).await?.leases);
+        Ok(Self { revision: page.revision, keys: page.kvs, leases })
+    }
 }
 
 impl mirroring::Snapshot for Snapshot {
