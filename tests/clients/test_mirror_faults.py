@@ -117,6 +117,45 @@ def test_a_source_that_has_lost_keys_does_not_replace_the_mirror(scene, loss):
     assert copied_keys(node) == etcd.gateway.pairs()
 
 
+@pytest.mark.parametrize("source", ["restored", "intact"])
+def test_an_interrupted_load_keeps_its_keys_from_a_restored_source(scene, source):
+    etcd, node, mirror = scene.pair()
+    put(etcd, b"old")
+    etcd.stop()
+    backup = shutil.copytree(etcd.data, scene.directory / "backup")
+    etcd.start()
+    mirror.start()
+    mirror.reach(put(etcd, b"lost"))
+    keys = copied_keys(node)
+    mirror.stop()
+    write_and_compact(etcd, b"unsent", 3)
+    # The alarm stops the load at its first key.
+    node.gateway.call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
+    mirror.launch()
+    mirror.wait_for("the second load", lambda it: it["stage"] == "loading")
+    mirror.stop()
+    node.etcdctl("alarm", "disarm")
+    if source == "restored":
+        etcd.stop()
+        shutil.rmtree(etcd.data)
+        backup.rename(etcd.data)
+        etcd.start()
+    revision = write_and_compact(etcd, b"new", 10)
+
+    mirror.launch()
+    if source == "intact":
+        mirror.reach(revision)
+        assert copied_keys(node) == etcd.gateway.pairs()
+        return
+    wait_for("a decision", lambda: not mirror.is_running() or mirror.status()["loads"] > 2, pause=0.05)
+    assert mirror.status()["loads"] == 2
+    assert mirror.exit_status() == USAGE and "promote --force --incomplete" in mirror.output()
+    assert "add --incomplete" in mirror.refusal(USAGE, "promote", "--force")
+    promoted = mirror.call("promote", "--force", "--incomplete")
+    assert promoted["incomplete"] and node.gateway.pairs() == keys
+    assert put(node, b"later") == promoted["revision"] + 1 > revision
+
+
 def test_a_source_with_the_newest_put_of_the_mirror_is_loaded_again(scene):
     etcd, node, mirror = scene.pair()
     put(etcd, b"deleted")

@@ -79,6 +79,9 @@ pub struct PromoteArgs {
     /// jump, and watchers read again
     #[arg(long)]
     pub force: bool,
+    /// With --force: also promotes a mirror whose load was interrupted. Some keys are then missing or old
+    #[arg(long, requires = "force", conflicts_with = "source")]
+    pub incomplete: bool,
 }
 
 impl SourceAccess {
