@@ -9,6 +9,7 @@ mod identity;
 mod idle_log;
 #[cfg(debug_assertions)]
 mod instances;
+mod large_copies;
 mod leases;
 mod links;
 mod long_reads;

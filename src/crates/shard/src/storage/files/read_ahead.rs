@@ -45,16 +45,17 @@ impl<'a, E: Env> ReadAhead<'a, E> {
     }
 }
 
-/// Reads and verifies all blocks of a table, and calls `pause` after each read.
+/// Reads and verifies the blocks of a table that end after an offset. `on_read` gets the offset of each read.
 pub(crate) async fn check_blocks<E: Env>(
     table: &SharedTable<E>,
-    pause: impl AsyncFn(),
+    from: u64,
+    mut on_read: impl AsyncFnMut(u64),
 ) -> Result<(), TableReadError> {
     let mut reader = ReadAhead::new(table);
     for handle in (0..table.index.blocks()).map(|number| table.index.handle(number)) {
-        if reader.buffered(handle).transpose()?.is_none() {
+        if handle.offset + u64::from(handle.length) > from && reader.buffered(handle).transpose()?.is_none() {
             reader.read(handle).await?;
-            pause().await;
+            on_read(handle.offset).await;
         }
     }
     Ok(())

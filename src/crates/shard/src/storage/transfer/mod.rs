@@ -10,6 +10,7 @@
 pub(crate) mod join_pace;
 pub mod listing;
 pub(crate) mod progress;
+mod read_back;
 pub(crate) mod receiver;
 pub(crate) mod served;
 pub(crate) mod server;

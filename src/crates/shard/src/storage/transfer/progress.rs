@@ -19,7 +19,7 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 /// The progress of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchProgress {
-    /// Bytes fetched so far.
+    /// Bytes fetched so far. Seven eighths of them count on arrival, and the rest once they are verified.
     pub bytes_done: u64,
     /// The length of the table.
     pub bytes_total: u64,

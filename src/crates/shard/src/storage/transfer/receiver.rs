@@ -7,7 +7,8 @@
 //! ```text
 //!   request (salt, offset) ───────► the peer reads and verifies a part of the file
 //!        ◄── part ──────────────────┘
-//!        ─► written to table-….part ─► the next … ─► the next file … ─► all verified, block by block
+//!        ─► written to table-….part, read back and verified ─► the next … ─► the next file …
+//!        ─► the rest of each file verified with its index
 //!        ─► all renamed to tables, durable ─► manifest ─► installed; raft continues after it
 //! ```
 //!
@@ -52,6 +53,7 @@ use crate::storage::files::group_files::{GroupFiles, OpenSnapshot};
 use crate::storage::files::read_ahead::check_blocks;
 use crate::storage::transfer::join_pace::JoinPace;
 use crate::storage::transfer::progress::{FetchProgress, Milestones, SharedProgress};
+use crate::storage::transfer::read_back::ReadBack;
 
 const LOG_TARGET: &str = "distribkv::tables::fetch";
 
@@ -162,7 +164,12 @@ pub(crate) struct Receiver<'a, E: Env> {
     own: BTreeMap<u64, TableRef>,
     /// The open part file and its salt.
     open: Option<(u64, E::File)>,
-    progress: FetchProgress,
+    /// The verified start of each part file, by salt.
+    read_backs: BTreeMap<u64, ReadBack>,
+    /// The bytes of the snapshot that this node has, and those of them that are verified.
+    received: u64,
+    verified: u64,
+    bytes_total: u64,
     milestones: Milestones,
 }
 
@@ -199,8 +206,7 @@ impl<'a, E: Env> Receiver<'a, E> {
             let length = file.len().await.map_err(failed(&path))?;
             parts.insert(salt, length / BLOCK_BYTES as u64 * BLOCK_BYTES as u64);
         }
-        let progress = FetchProgress { bytes_done: 0, bytes_total: 0 };
-        let milestones = Milestones::new(progress, env.now());
+        let milestones = Milestones::new(FetchProgress { bytes_done: 0, bytes_total: 0 }, env.now());
         Ok(Self {
             env,
             fetch,
@@ -208,7 +214,10 @@ impl<'a, E: Env> Receiver<'a, E> {
             files: TableSet::default(),
             own: BTreeMap::new(),
             open: None,
-            progress,
+            read_backs: BTreeMap::new(),
+            received: 0,
+            verified: 0,
+            bytes_total: 0,
             milestones,
         })
     }
@@ -249,7 +258,8 @@ impl<'a, E: Env> Receiver<'a, E> {
             env.remove(&path).await.map_err(failed(&path))?;
         }
         let bytes = files.bytes();
-        let from = own.values().map(|file| file.bytes).chain(self.parts.values().copied()).sum();
+        let own_bytes: u64 = own.values().map(|file| file.bytes).sum();
+        let from = own_bytes + self.parts.values().sum::<u64>();
         let free = env.free_bytes(fetch.lane.dir()).await.map_err(failed(fetch.lane.dir()))?;
         let needed = bytes.saturating_sub(from).saturating_add(fetch.lane.segment_bytes().saturating_mul(2));
         if free < needed {
@@ -257,9 +267,12 @@ impl<'a, E: Env> Receiver<'a, E> {
         }
         let (shard, group, index) = (fetch.shard, &fetch.group, files.runs[0].index);
         tracing::info!(target: LOG_TARGET, %shard, %group, %index, bytes, from, "fetching a table");
-        self.progress = FetchProgress { bytes_done: from, bytes_total: bytes };
-        fetch.progress.set(Some(self.progress));
-        (self.files, self.own, self.milestones) = (files, own, Milestones::new(self.progress, env.now()));
+        (self.files, self.own) = (files, own);
+        (self.received, self.verified) = (from, own_bytes);
+        self.bytes_total = bytes;
+        self.read_backs.clear();
+        self.milestones = Milestones::new(self.progress(), env.now());
+        fetch.progress.set(Some(self.progress()));
         Ok(())
     }
 
@@ -285,19 +298,43 @@ impl<'a, E: Env> Receiver<'a, E> {
         let mut buf = env.dirty_buf(bytes);
         buf.as_mut().copy_from_slice(&part.data);
         file.write_at(Rc::new(buf), part.offset).await.map_err(failed(&path))?;
+        let length = part.offset + bytes as u64;
+        self.parts.insert(salt, length);
+        self.received += bytes as u64;
+        if length < named.bytes {
+            self.read_back(&file, salt, length).await;
+        }
         self.open = Some((salt, file));
-        self.parts.insert(salt, part.offset + bytes as u64);
-        self.report_progress(bytes as u64);
+        self.report_progress();
         Ok(())
     }
 
+    /// Verifies further blocks of a part file of this length. [`Self::finish`] reports a failure.
+    async fn read_back(&mut self, file: &E::File, salt: u64, length: u64) {
+        let is_packed = || self.files.runs.iter().all(|run| run.generation != salt);
+        let walk = self.read_backs.entry(salt).or_insert_with(|| {
+            self.verified += PAGE_BYTES as u64;
+            ReadBack::new(salt, is_packed())
+        });
+        let (offset, Some(wanted)) = (walk.verified(), walk.wanted(length)) else { return };
+        if let Ok(bytes) = file.read_at(offset, wanted).await {
+            walk.take(bytes.into());
+            self.verified += walk.verified() - offset;
+        }
+    }
+
+    fn progress(&self) -> FetchProgress {
+        let bytes_done = self.received - (self.received - self.verified).div_ceil(8);
+        FetchProgress { bytes_done, bytes_total: self.bytes_total }
+    }
+
     /// Publishes the progress, and logs it from time to time.
-    fn report_progress(&mut self, bytes: u64) {
-        self.progress.bytes_done += bytes;
-        self.fetch.progress.set(Some(self.progress));
-        if self.milestones.is_due(self.progress, self.env.now()) {
+    fn report_progress(&mut self) {
+        let progress = self.progress();
+        self.fetch.progress.set(Some(progress));
+        if self.milestones.is_due(progress, self.env.now()) {
             let Fetch { shard, group, from, .. } = self.fetch;
-            let FetchProgress { bytes_done, bytes_total } = self.progress;
+            let FetchProgress { bytes_done, bytes_total } = progress;
             tracing::info!(
                 target: LOG_TARGET,
                 %shard, %group, %from, bytes_done, bytes_total, "fetching a table: progress"
@@ -305,13 +342,14 @@ impl<'a, E: Env> Receiver<'a, E> {
         }
     }
 
-    /// Syncs and verifies all received files. The next attempt receives the damaged ones again.
+    /// Syncs all received files, and verifies their rest. The next attempt receives the damaged ones again.
     pub(crate) async fn finish(&mut self) -> Result<(), FetchError> {
         if let Some((salt, file)) = self.open.take() {
             file.close().await.map_err(failed(&self.part_path(salt)))?;
         }
         let mut result = Ok(());
-        for named in self.files.iter().filter(|named| !self.own.contains_key(&named.generation)) {
+        let received = self.files.iter().filter(|named| !self.own.contains_key(&named.generation));
+        for named in &received.copied().collect::<Vec<_>>() {
             let path = self.part_path(named.generation);
             let file = self.env.open(&path, OpenMode::Durable).await.map_err(failed(&path))?;
             file.sync().await.map_err(failed(&path))?;
@@ -326,7 +364,7 @@ impl<'a, E: Env> Receiver<'a, E> {
         result
     }
 
-    async fn verify(&self, path: PathBuf, named: &TableRef) -> Result<(), TableReadError> {
+    async fn verify(&mut self, path: PathBuf, named: &TableRef) -> Result<(), TableReadError> {
         let OpenTable { file, index, .. } = open_table_at(self.env, path, self.fetch.shard, named).await?;
         // A later attempt requests the rest of this table by the salt in the file name, so both must match.
         if file.salt() != named.generation {
@@ -341,7 +379,17 @@ impl<'a, E: Env> Receiver<'a, E> {
             .get()
             .map(|pace| pace.part_time())
             .map_or(self.fetch.settings.rest, |time| time / 2);
-        check_blocks(&table, async || self.env.sleep(pause).await).await
+        let from = self.read_backs.get(&named.generation).map_or(0, ReadBack::verified);
+        let of_other_files = self.verified - from;
+        let on_read = async |offset: u64| {
+            self.verified = of_other_files + offset.max(from);
+            self.report_progress();
+            self.env.sleep(pause).await;
+        };
+        check_blocks(&table, from, on_read).await?;
+        self.verified = of_other_files + named.bytes;
+        self.report_progress();
+        Ok(())
     }
 
     /// Renames the part files to tables with names that are new on this node, opens the snapshot, and puts it

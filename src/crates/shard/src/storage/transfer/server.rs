@@ -6,7 +6,7 @@
 //!                 corrupt, or two failed reads in a row ◄──────────────────────┴─► sections: as they are
 //! ```
 //!
-//! A receiver verifies the whole table at the end, and starts again if that fails. If the damage were in the
+//! A receiver verifies the whole table too, and starts again if that fails. If the damage were in the
 //! served file, every attempt would fail, and no other node would learn the cause: a table that is rarely
 //! read stays in use until it is replaced. So the server verifies what it sends.
 //!

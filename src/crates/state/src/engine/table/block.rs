@@ -18,8 +18,8 @@ use distribkv_base::ids::Revision;
 
 use super::error::{Part, TableError, TableErrorKind};
 use super::layout::{
-    BLOCK_HEADER_BYTES, ENTRY_BYTES_MAX, ENTRY_HEADER_BYTES, PAGE_BYTES, check_length, checksum, key_hash,
-    u32_at, u64_at, verify_leading_checksum,
+    BLOCK_BYTES_MAX, BLOCK_HEADER_BYTES, ENTRY_BYTES_MAX, ENTRY_HEADER_BYTES, PAGE_BYTES, check_length,
+    checksum, key_hash, padded, u32_at, u64_at, verify_leading_checksum,
 };
 use super::row::{Data, REFERENCE_BYTES, Row, RowValue, VALUE_ID_LIMIT, ValueRef};
 use crate::engine::prefetch::prefetch;
@@ -104,6 +104,15 @@ impl Row<'_> {
 }
 
 impl Block {
+    /// The length of the block that starts with these bytes, for a reader without the index. It is wrong for
+    /// the last block of a value file, and means nothing until the block is decoded.
+    #[must_use]
+    pub fn stated_length(start: &[u8], is_packed: bool) -> Option<u32> {
+        let used = u64::from(u32_at(start.get(..BLOCK_HEADER_BYTES)?, 12));
+        let length = if is_packed { used } else { padded(used) };
+        u32::try_from(length.min(BLOCK_BYTES_MAX)).ok()
+    }
+
     /// Verifies and decodes a block.
     pub fn decode(handle: BlockHandle, bytes: Bytes) -> Result<Self, TableError> {
         let wrong = |kind| Part::Block.wrong(handle.offset, kind);
