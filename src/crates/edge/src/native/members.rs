@@ -72,8 +72,10 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
         let lost_votes = counts.into_iter().flatten().max().unwrap_or(0);
         let is_recovering = member.state == State::Voter && lost_votes > 0;
         let has_data = member.state.may_vote() && !is_recovering;
-        let bytes_total = if has_data { 0 } else { bytes_total };
         let held = [Metric::TableBytes, Metric::FetchedBytes].map(|metric| total(member.id, metric));
+        let bytes_done = if has_data { 0 } else { held.into_iter().flatten().sum() };
+        // Merges may shrink the files of the voters during a copy. Its progress must still show.
+        let bytes_total = if has_data { 0 } else { bytes_total.max(bytes_done) };
         let behind =
             if is_recovering { lost_votes } else { total(member.id, Metric::ReplicasFilling).unwrap_or(1) };
         let state = match member.state {
@@ -94,7 +96,7 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
             started: catalog.has_started(member),
             replaces: member.replaces.unwrap_or(0),
             link_error: view(member.id).and_then(|node| node.link_error.clone()).unwrap_or_default(),
-            bytes_done: held.into_iter().flatten().sum::<u64>().min(bytes_total),
+            bytes_done,
             bytes_total,
             replicas_behind: if has_data || nodes.is_empty() {
                 0
