@@ -42,6 +42,8 @@ const STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
 const SERVE_AFTER_REMOVAL: Duration = Duration::from_secs(2);
 /// How often a start checks whether replicas have caught up, and a drain whether they are drained.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a long replay of the log reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The catalog is resent one election timeout later for each multiple of this number of keyspaces.
 const KEYSPACES_PER_INTERVAL: u32 = 20;
@@ -116,11 +118,16 @@ impl<E: Env> NodeCore<E> {
         let node = self.clone();
         self.env.spawn(async move {
             let began = node.env.now();
-            let is_behind = |replica: &ReplicaStatus| {
+            let entries_behind = |replica: &ReplicaStatus| {
                 let wanted = report.committed.get(&replica.shard).copied().unwrap_or_default();
-                replica.applied_index < wanted
+                wanted.0.saturating_sub(replica.applied_index.0)
             };
-            while node.runner.report().replicas.iter().any(is_behind) {
+            let (mut logged_at, mut logged_left) = (began, report.entries_to_replay);
+            while let left @ 1.. = node.runner.report().replicas.iter().map(entries_behind).sum::<u64>() {
+                if left != logged_left && node.env.now().since(logged_at) >= PROGRESS_INTERVAL {
+                    tracing::info!(core = %node.core, entries_left = left, "replaying the log");
+                    (logged_at, logged_left) = (node.env.now(), left);
+                }
                 node.env.sleep(CHECK_INTERVAL).await;
             }
             report.log_replayed(node.core, node.env.now().since(began));
