@@ -48,6 +48,8 @@ pub mod etcd;
 mod import;
 mod new_lane;
 mod plan;
+#[doc(hidden)]
+pub mod progress;
 mod replay;
 mod salvage;
 pub mod report;
@@ -66,6 +68,7 @@ pub use error::RestoreError;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
 #[doc(hidden)]
 pub use plan::Plan;
+use progress::WorkCounter;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +93,7 @@ pub async fn restore<E: Env>(
 ) -> Result<Restored, RestoreError> {
     let backup = Backup::verify(from, &mut |_| {})?;
     let plan = Plan::of_backup(&backup, from, settings, attempt)?;
-    plan.write(env, cores, &drop).await?;
+    plan.write(env, cores, &drop, &WorkCounter::new(&drop)).await?;
     Ok(Restored { cluster: plan.cluster(), backup: backup.summary.clone() })
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
 use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
+use distribkv::host::restore::progress::WorkCounter;
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{Plan, RestoreError};
 use distribkv::host::start::directory::{Directory, LOCK_FILE, Lock, refuse_etcd, refuse_two_stores};
@@ -168,8 +169,8 @@ pub fn store_image(
     let result = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
         let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
         let plan = plan(&image, settings, attempt, without_ports)?;
-        plan.write(env, cores, &|stored| progress.report(|| format!("stored {stored} of {keys} keys")))
-            .await?;
+        let on_keys = |stored| progress.report(|| format!("stored {stored} of {keys} keys"));
+        plan.write(env, cores, &on_keys, &WorkCounter::new(&|work| progress.report_work(work))).await?;
         Ok(restore_text::result(&image, revision, settings, plan.cluster()))
     })?;
     output::stdout().last_line(Event::info("restored", &format!("kvserver restore: {result}")));
@@ -207,7 +208,10 @@ pub fn store_survivor(
 ) -> Result<DirectoryReport, Exit> {
     let from = format!("--from-data-dir {}", source.path.display());
     restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        restore_survivor(env, settings, cores, &source, attempt, without_ports).await
+        let progress = Progress::start();
+        let report = |work| progress.report_work(work);
+        restore_survivor(env, settings, cores, &source, attempt, without_ports, &WorkCounter::new(&report))
+            .await
     })
 }
 

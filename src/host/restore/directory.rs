@@ -31,6 +31,7 @@ use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
 use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_identity, create_lane};
+use super::progress::WorkCounter;
 use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
 use super::survivor::Survivor;
@@ -58,10 +59,10 @@ pub async fn restore_directory<E: Env>(
     from: &SourceDirectory,
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
-    restore_survivor(env, settings, cores, from, attempt, false).await
+    restore_survivor(env, settings, cores, from, attempt, false, &WorkCounter::new(&drop)).await
 }
 
-/// Like [`restore_directory`], and can leave out the ports of keyspaces.
+/// Like [`restore_directory`], and can leave out the ports of keyspaces, and report its progress.
 #[doc(hidden)]
 pub async fn restore_survivor<E: Env>(
     env: &E,
@@ -70,8 +71,9 @@ pub async fn restore_survivor<E: Env>(
     from: &SourceDirectory,
     attempt: u64,
     without_ports: bool,
+    counter: &WorkCounter<'_>,
 ) -> Result<DirectoryReport, RestoreError> {
-    let mut survivor = read_survivor(env, settings, &from.path, from.skip_damaged).await?;
+    let mut survivor = read_survivor(env, settings, &from.path, from.skip_damaged, counter).await?;
     if without_ports {
         survivor.keyspaces.remove_ports();
     }
@@ -83,7 +85,7 @@ pub async fn restore_survivor<E: Env>(
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
             let keyspace = created.get(&shard).copied();
-            let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards));
+            let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards), counter);
             let report = replay.run(source).await?;
             let stage = replay.mirror_stage();
             warnings.extend(mirror_warning(keyspace.map_or(DEFAULT_NAME, |it| &it.name), stage));

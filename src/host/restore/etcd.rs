@@ -10,6 +10,7 @@ use distribkv_state::etcd_snapshot::{Contents, ReadAt};
 
 use super::error::RestoreError;
 use super::plan::Plan;
+use super::progress::WorkCounter;
 
 /// A verified snapshot.
 pub struct EtcdSnapshot<'a> {
@@ -33,7 +34,7 @@ pub async fn restore_etcd<E: Env>(
     attempt: u64,
 ) -> Result<ClusterId, RestoreError> {
     let plan = Plan::of_snapshot(from.contents, from, settings, attempt)?;
-    plan.write(env, cores, from.on_progress).await.map(|()| plan.cluster())
+    plan.write(env, cores, from.on_progress, &WorkCounter::new(&drop)).await.map(|()| plan.cluster())
 }
 
 impl BackupFile for EtcdSnapshot<'_> {

@@ -24,6 +24,7 @@ use super::import::{Import, TERM, policy_entries};
 use super::new_lane::{
     AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
 };
+use super::progress::WorkCounter;
 use super::replay::Replay;
 use crate::host::open::{fresh_layout, snapshots, stable_hash};
 
@@ -177,6 +178,7 @@ impl<'a> Plan<'a> {
         env: &E,
         cores: u32,
         on_progress: &dyn Fn(u64),
+        counter: &WorkCounter<'_>,
     ) -> Result<(), RestoreError> {
         let layout = fresh_layout(self.settings, cores);
         let (mut starts, mut stored) = (BTreeMap::new(), 0);
@@ -189,7 +191,7 @@ impl<'a> Plan<'a> {
                 let Some((old, _)) = self.groups.get(&group) else { return Ok(None) };
                 let at = old.ahead(self.attempt, &layout);
                 starts.insert(group, at.revision);
-                self.write_group(env, dir, group, at, &mut on_keys).await.map(Some)
+                self.write_group(env, dir, group, at, &mut on_keys, counter).await.map(Some)
             };
             create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
         }
@@ -203,14 +205,18 @@ impl<'a> Plan<'a> {
         group: ShardId,
         at: RestoredAt,
         on_keys: &mut dyn FnMut(u64),
+        counter: &WorkCounter<'_>,
     ) -> Result<TableSet, RestoreError> {
         let import = || Import::new(env, dir, group, snapshots(&self.settings.node));
-        let empty = || Replay::new(env, self.settings, dir, group, Kind::Kv);
+        let empty = || Replay::new(env, self.settings, dir, group, Kind::Kv, counter);
         match self.groups[&group].1 {
             Data::Tables(backup, file) => {
                 let mut part = backup.open(file, group)?;
                 let frozen = part.freeze().restored_at(at);
-                let read_block = async |handle| Ok(Some(part.block(handle)?));
+                let read_block = async |handle| {
+                    counter.copied(handle);
+                    Ok(Some(part.block(handle)?))
+                };
                 let runs = vec![write_run(env, dir, frozen, &[], &read_block).await?];
                 let values = copy_values(env, dir, part.values().iter(), &read_block).await?;
                 on_keys(part.key_count());

@@ -32,6 +32,7 @@ use distribkv_state::mvcc::{self, Progress, Refusal};
 
 use super::error::RestoreError;
 use super::new_lane::{copy_values, write_run};
+use super::progress::WorkCounter;
 use super::report::{Loss, ShardReport};
 use super::salvage::{self, Salvage};
 use super::survivor::{Base, ShardSource};
@@ -66,11 +67,19 @@ pub(super) struct Replay<'a, E: Env> {
     intermediate: Option<PathBuf>,
     cache: SharedCache,
     memtable_bytes_max: u64,
+    counter: &'a WorkCounter<'a>,
 }
 
 impl<'a, E: Env> Replay<'a, E> {
     /// An empty shard whose tables are written to `dir`.
-    pub(super) fn new(env: &'a E, settings: &Settings, dir: &'a Path, shard: ShardId, kind: Kind) -> Self {
+    pub(super) fn new(
+        env: &'a E,
+        settings: &Settings,
+        dir: &'a Path,
+        shard: ShardId,
+        kind: Kind,
+        counter: &'a WorkCounter<'a>,
+    ) -> Self {
         let node = &settings.node;
         Self {
             env,
@@ -89,6 +98,7 @@ impl<'a, E: Env> Replay<'a, E> {
                 usize::try_from(node.nominal_cache_bytes()).expect("validated to fit memory"),
             ),
             memtable_bytes_max: node.snapshot_bytes_max,
+            counter,
         }
     }
 
@@ -222,6 +232,7 @@ impl<'a, E: Env> Replay<'a, E> {
         while let Some(entries) = reader.read(self.state.applied().next()).await? {
             for entry in entries {
                 self.apply(entry).await?;
+                self.counter.applied();
             }
         }
         Ok(())
@@ -360,6 +371,7 @@ impl<'a, E: Env> Replay<'a, E> {
 
     /// A block of a run or a value file; `None` if it is damaged.
     async fn block(&self, handle: BlockHandle) -> Result<Option<Block>, RestoreError> {
+        self.counter.copied(handle);
         if self.damaged.contains(&handle) {
             return Ok(None);
         }

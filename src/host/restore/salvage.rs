@@ -15,6 +15,7 @@ use distribkv_state::engine::table::{Block, BlockHandle, RowValue, TableIndex, V
 use distribkv_state::machine::{Kind, State};
 use distribkv_state::{kv, mvcc};
 
+use super::progress::WorkCounter;
 use super::report::Loss;
 
 /// The most ranges of lost keys that are reported for a table. Further keys are only counted.
@@ -41,10 +42,11 @@ impl Salvage {
         kind: Kind,
         shard: ShardId,
         all: &TableSet,
+        counter: &WorkCounter<'_>,
     ) -> Self {
         let (files, damaged, lost_ids, losses) = Default::default();
         let mut salvage = Self { newest: all.runs[0], files, damaged, lost_ids, losses, first_damage: None };
-        salvage.read_values(env, dir, shard, &all.values).await;
+        salvage.read_values(env, dir, shard, &all.values, counter).await;
         let mut below = Index(0);
         for named in all.runs.iter().rev() {
             let loss = if below == Index(0) {
@@ -55,7 +57,7 @@ impl Salvage {
             match open(env, dir, kind, shard, &TableSet::of_run(*named)).await {
                 Ok((state, files)) => {
                     salvage.files.runs.insert(0, *named);
-                    salvage.read_run(kind, &state, &files, loss).await;
+                    salvage.read_run(kind, &state, &files, loss, counter).await;
                 }
                 Err(error) => {
                     salvage.losses.push(loss);
@@ -68,11 +70,19 @@ impl Salvage {
     }
 
     /// Reads the only run of a state. `loss` describes it as a whole.
-    async fn read_run<E: Env>(&mut self, kind: Kind, state: &State, files: &GroupFiles<E>, loss: Loss) {
+    async fn read_run<E: Env>(
+        &mut self,
+        kind: Kind,
+        state: &State,
+        files: &GroupFiles<E>,
+        loss: Loss,
+        counter: &WorkCounter<'_>,
+    ) {
         let index = state.table().expect("the state was opened from a run");
         let file = files.run(index.salt()).expect("each run has its file");
         let (mut gaps, mut has_lost_keys) = (KeyGaps::default(), false);
         for at in 0..index.blocks() {
+            counter.verified(index.handle(at));
             let Some(block) = self.block(file, index, at).await else {
                 has_lost_keys |= at == 0 || live_key(kind, index.first_key(at)).is_some();
                 gaps.add_lost();
@@ -105,7 +115,14 @@ impl Salvage {
             .is_some_and(|ids| ids.start <= id)
     }
 
-    async fn read_values<E: Env>(&mut self, env: &E, dir: &Path, shard: ShardId, all: &[TableRef]) {
+    async fn read_values<E: Env>(
+        &mut self,
+        env: &E,
+        dir: &Path,
+        shard: ShardId,
+        all: &[TableRef],
+        counter: &WorkCounter<'_>,
+    ) {
         let (mut intact, damaged) = (Vec::<Range<u64>>::new(), self.damaged.len());
         for named in all {
             let opened = open_table(env, dir, shard, named).await.and_then(ValueFile::open);
@@ -113,6 +130,7 @@ impl Salvage {
             let Ok(ValueFile { file, table }) = opened else { continue };
             self.files.values.push(*named);
             for at in 0..table.index().blocks() {
+                counter.verified(table.index().handle(at));
                 intact.extend(self.block(&file, table.index(), at).await.map(|_| table.ids_of_block(at)));
             }
         }

@@ -29,6 +29,7 @@ use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::new_lane::groups_in;
+use super::progress::WorkCounter;
 use super::report::Loss;
 use super::salvage::Salvage;
 use crate::host::open::{lane_config, lane_dir, stored_layout};
@@ -84,6 +85,7 @@ impl Survivor {
         settings: &Settings,
         dir: &Path,
         skip_damaged: bool,
+        counter: &WorkCounter<'_>,
     ) -> Result<Self, RestoreError> {
         let identity = &self.identity;
         if identity.shards != settings.cluster.shards {
@@ -102,7 +104,7 @@ impl Survivor {
             shards.retain(|shard| has_groups || shard.0 < layout.shards);
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
             match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
-                Ok((lane, logs)) => self.add_lane(env, Rc::new(lane), logs, skip_damaged).await?,
+                Ok((lane, logs)) => self.add_lane(env, Rc::new(lane), logs, skip_damaged, counter).await?,
                 Err(OpenError::Damaged(damage)) if skip_damaged || shards.is_empty() => {
                     self.damages.push(damage.to_string());
                     let lost = || ShardSource { losses: vec![Loss::Lane], ..ShardSource::default() };
@@ -121,13 +123,14 @@ impl Survivor {
         lane: Rc<ReadOnlyLane>,
         logs: BTreeMap<ShardId, ShardLog>,
         skip_damaged: bool,
+        counter: &WorkCounter<'_>,
     ) -> Result<(), RestoreError> {
         self.damages.extend(lane.damages.iter().map(ToString::to_string));
         for (shard, log) in logs {
             let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
             let kind = Kind::of(shard, self.identity.shards);
             if let Some(named) = lane.manifest.tables.get(&shard)
-                && let Err(damage) = source.check_tables(env, &lane, kind, shard).await
+                && let Err(damage) = source.check_tables(env, &lane, kind, shard, counter).await
             {
                 if let TableReadError::Io { source, .. } = &damage
                     && source.kind() == ErrorKind::PermissionDenied
@@ -166,8 +169,10 @@ impl ShardSource {
         lane: &ReadOnlyLane,
         kind: Kind,
         shard: ShardId,
+        counter: &WorkCounter<'_>,
     ) -> Result<(), TableReadError> {
-        let mut salvage = Salvage::read(env, &lane.dir, kind, shard, &lane.manifest.snapshot(shard)).await;
+        let mut salvage =
+            Salvage::read(env, &lane.dir, kind, shard, &lane.manifest.snapshot(shard), counter).await;
         let (newest, damage) = (salvage.newest, salvage.first_damage.clone());
         self.losses.append(&mut salvage.losses);
         self.base =

@@ -16,6 +16,7 @@ use distribkv_shard::route::place::system_group;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
+use super::progress::WorkCounter;
 use super::replay::Replay;
 use super::survivor::Survivor;
 
@@ -25,6 +26,7 @@ pub(super) async fn read_survivor<E: Env>(
     settings: &Settings,
     dir: &Path,
     skip_damaged: bool,
+    counter: &WorkCounter<'_>,
 ) -> Result<Survivor, RestoreError> {
     let identity = read_identity(env, dir).await.map_err(|error| RestoreError::Source(error.into()))?;
     let identity = identity.ok_or(RestoreError::NoIdentity)?;
@@ -39,10 +41,10 @@ pub(super) async fn read_survivor<E: Env>(
     }
     let read = async |catalog: Option<&Catalog>| {
         let keyspaces = catalog.map(|it| it.keyspaces().clone()).unwrap_or_default();
-        Survivor::new(identity.clone(), keyspaces).read(env, settings, dir, skip_damaged).await
+        Survivor::new(identity.clone(), keyspaces).read(env, settings, dir, skip_damaged, counter).await
     };
     let mut survivor = read(stored.as_ref()).await?;
-    if let Some(logged) = logged_catalog(env, settings, &survivor).await?
+    if let Some(logged) = logged_catalog(env, settings, &survivor, counter).await?
         && stored.is_none_or(|stored| stored.is_replaced_by(&logged))
         && *logged.keyspaces() != survivor.keyspaces
     {
@@ -66,11 +68,12 @@ async fn logged_catalog<E: Env>(
     env: &E,
     settings: &Settings,
     survivor: &Survivor,
+    counter: &WorkCounter<'_>,
 ) -> Result<Option<Catalog>, RestoreError> {
     let (group, dir) = (system_group(survivor.identity.shards), settings.data_dir());
     let Some(source) = survivor.shards.get(&group) else { return Ok(None) };
     env.create_dir(&dir).await.map_err(|source| RestoreError::Write { path: dir.clone(), source })?;
-    let mut replay = Replay::new(env, settings, &dir, group, Kind::Kv);
+    let mut replay = Replay::new(env, settings, &dir, group, Kind::Kv, counter);
     replay.run(source).await?;
     let value = replay.get(Catalog::key(survivor.identity.cluster).into()).await?;
     replay.remove_intermediate().await?;

@@ -1,9 +1,11 @@
 //! Deletes that exceed the memory of their nodes, with crashes, failing disks and restores.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
-use distribkv::host::restore::directory::{SourceDirectory, restore_directory};
+use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
+use distribkv::host::restore::progress::WorkCounter;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_shard::ReplicaStatus;
@@ -145,7 +147,16 @@ fn a_restore_of_a_directory_replays_a_delete_with_spills() {
     (settings.node.data_dir, settings.node.snapshot_bytes_max) = (Some("/restored".into()), 64 << 10);
     machine.disk().prepare_dir("/restored".as_ref());
     let (process, env) = (machine.boot(), machine.env(CoreId(0)));
-    let restoring = async move { restore_directory(&env, &settings, 1, &from, 1).await };
-    let report = story.world.run(process, LONG, restoring).expect("it ends").expect("the files are intact");
+    let restoring = async move {
+        let work = Cell::default();
+        let on_work = |done| work.set(done);
+        let report = restore_survivor(&env, &settings, 1, &from, 1, false, &WorkCounter::new(&on_work)).await;
+        (report.expect("the files are intact"), work.get())
+    };
+    let (report, work) = story.world.run(process, LONG, restoring).expect("it ends");
+    assert!(
+        work.verified_bytes > 0 && work.entries > 0 && work.copied_bytes > 0,
+        "a step is silent: {work:?}"
+    );
     assert_eq!((report.groups[0].keys, report.groups[0].digest), (0, status(&story, leader).state_digest));
 }
