@@ -1,9 +1,14 @@
 //! The audit lines of a real node.
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use distribkv::client::Credentials;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::Code;
 
 use crate::http2::Client;
 use crate::processes::kvctl::Kvctl;
@@ -107,9 +112,34 @@ async fn changes_snapshots_and_refused_logins_have_one_line_each() {
     }
     assert_one(node, json!({"call": "PageLogin", "user": "root", "result": "refused"})).await;
     // On a slow host, kvctl gives up a login and repeats it.
-    let abandoned = lines(node, &json!({"topic": "logins", "error": "ended without an answer"})).len();
+    let abandoned = lines(node, &json!({"topic": "logins", "result": "abandoned"})).len();
     assert_eq!(lines(node, &json!({"topic": "logins"})).len() - abandoned, 3);
     assert!(!node.process().output_lines().concat().contains("hush"), "the log has a password");
+}
+
+#[tokio::test]
+async fn an_abandoned_login_is_no_refusal_but_its_guess_counts() {
+    /// Much shorter than a hash.
+    const PATIENCE: Duration = Duration::from_millis(15);
+    let cluster = with_json_log().await;
+    let node = cluster.node(1);
+    for command in ["user add root:hush", "auth enable"] {
+        kvctl(node, command).await.assert_prints(&[]);
+    }
+    let (channel, mut guesses) = (node.channel(), 0);
+    let is_throttled = async || {
+        guesses += 1;
+        let guess = Credentials::new("root", format!("guess-{guesses}"));
+        let answer = timeout(PATIENCE, guess.log_in(channel.clone())).await;
+        matches!(answer, Ok(Err(status)) if status.code() == Code::ResourceExhausted)
+    };
+    wait_until("the guesser is throttled", is_throttled).await;
+    node.process().wait_for_line("login failed: wrong password").await;
+    let unanswered = json!({"call": "Authenticate", "user": "root", "error": "ended without an answer"});
+    let found = async || observe(lines(node, &unanswered), |found| !found.is_empty());
+    for line in wait_until("an unanswered login", found).await {
+        assert_eq!(line["result"], "abandoned", "{line}");
+    }
 }
 
 #[tokio::test]
@@ -160,5 +190,5 @@ async fn the_text_format_quotes_names_and_has_abandoned_calls() {
     let start = b"POST /v3/auth/user/add HTTP/1.0\r\nContent-Length: 9\r\n\r\n{";
     socket.write_all(start).await.expect("it is open");
     drop(socket);
-    node.process().wait_for_line(r#"call="UserAdd" result="refused""#).await;
+    node.process().wait_for_line(r#"call="UserAdd" result="abandoned""#).await;
 }

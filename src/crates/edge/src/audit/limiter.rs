@@ -34,7 +34,8 @@ impl Rate {
     fn of(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Ok | Outcome::Unknown => Self { burst_max: 1000, per_second: 100 },
-            Outcome::Refused => Self { burst_max: 50, per_second: 2 },
+            // A client needs no login for these.
+            Outcome::Abandoned | Outcome::Refused => Self { burst_max: 50, per_second: 2 },
         }
     }
 }

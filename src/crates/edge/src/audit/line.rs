@@ -17,6 +17,8 @@ pub(super) enum Outcome {
     Ok,
     /// The call may have had its effect.
     Unknown,
+    /// The client left or its time ran out, and the call had no effect.
+    Abandoned,
     Refused,
 }
 
@@ -25,6 +27,7 @@ impl Outcome {
         match self {
             Self::Ok => "ok",
             Self::Unknown => "unknown",
+            Self::Abandoned => "abandoned",
             Self::Refused => "refused",
         }
     }

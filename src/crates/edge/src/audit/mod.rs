@@ -1,4 +1,4 @@
-//! The audit log: changes of users, roles, members, keyspaces and alarms, snapshots, and refused logins.
+//! The audit log: changes of users, roles, members, keyspaces and alarms, snapshots, and failed logins.
 //!
 //! ```text
 //! grpc::stream::accept ─► Entry ◄─ its request, from `Messages`
@@ -9,7 +9,8 @@
 //!
 //! Invariants:
 //! - An entry ends exactly once. Its line is written or counted before the client gets the status.
-//! - A call that timed out or lost its client after its request was read is `unknown`, not `refused`.
+//! - A call that timed out or lost its client is not `refused`. It is `unknown` if it may have had an effect,
+//!   and otherwise `abandoned`.
 //! - Lines suppress only those with the same topic and outcome, from connections to the same keyspace.
 
 use std::cell::{Cell, OnceCell};
@@ -143,7 +144,11 @@ impl Entry {
         let is_open = self.topic == Topic::Snapshots
             || status.error().reason() == Reason::OutcomeUnknown
             || matches!(status.code(), Cancelled | DeadlineExceeded | Internal | Unavailable | Unknown);
-        if has_begun && is_open { Outcome::Unknown } else { Outcome::Refused }
+        match status.code() {
+            _ if has_begun && is_open => Outcome::Unknown,
+            Cancelled | DeadlineExceeded => Outcome::Abandoned,
+            _ => Outcome::Refused,
+        }
     }
 
     fn line<'a>(&'a self, failure: Option<&'a Status>) -> Line<'a> {
