@@ -192,6 +192,10 @@ impl<E: Env> Store for NodeStore<E> {
         self.runner.awaits_instance() && !self.planted().is(PlantedBug::HeaderBeforeInstance)
     }
 
+    fn awaits_first_leader(&self, group: ShardId) -> bool {
+        self.runner.awaits_first_leader(group)
+    }
+
     fn core_of(&self, group: ShardId) -> Option<CoreId> {
         Some(self.runner.core_of(group))
     }

@@ -13,7 +13,7 @@ use super::methods::request_of;
 use super::support::{GET, Stream, add_users, as_root, code_of, token_of};
 use crate::processes::wait::{observe, wait_until};
 use crate::processes::web::wait_for;
-use crate::processes::{Cluster, KVSERVER, Node, Process, get, put, within};
+use crate::processes::{Cluster, KVSERVER, Node, Process, free_port, get, put, within};
 
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -159,6 +159,52 @@ fn requiring_leader<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
     request
+}
+
+/// Go clients end their watches after any other code, and after the texts that they know from etcd.
+async fn assert_go_client_resumes(node: &Node, requires_leader: bool) {
+    const FINAL: [&str; 4] = ["no leader", "request timed out", "leader changed", "server stopped"];
+    let login = async {
+        let request = etcd::AuthenticateRequest { name: "root".into(), password: "root-secret".into() };
+        etcd::auth_client::AuthClient::new(node.channel()).authenticate(request).await.err()
+    };
+    let watch = async {
+        let requests = futures_lite::stream::pending::<etcd::WatchRequest>();
+        let request =
+            if requires_leader { requiring_leader(requests) } else { tonic::Request::new(requests) };
+        etcd::watch_client::WatchClient::new(node.channel()).watch(request).await.expect_err("no leader")
+    };
+    let (login, watch) = tokio::join!(login, watch);
+    let ends_watch = |status: &tonic::Status| {
+        status.code() != Code::Unavailable || FINAL.iter().any(|text| status.message().ends_with(text))
+    };
+    let fatal: Vec<_> = login.into_iter().chain([watch]).filter(ends_watch).collect();
+    assert!(fatal.is_empty(), "{fatal:#?}");
+}
+
+#[tokio::test]
+async fn a_slow_first_start_ends_no_watch() {
+    let mut cluster = Cluster::new_quick(3);
+    start_with(&mut cluster, 1, &[]).await;
+    wait_for(cluster.node(1), "/livez", 200, |_| true).await;
+    assert_go_client_resumes(cluster.node(1), false).await;
+}
+
+#[tokio::test]
+async fn a_slow_restart_ends_no_watch() {
+    let mut cluster = Cluster::new_quick(3);
+    for node in &mut cluster.nodes {
+        node.flags = format!("--keyspace-port-offset={}", node.id - 1);
+    }
+    cluster.start_all().await;
+    let [port, ..] = [(); 3].map(|()| free_port());
+    let create = format!("keyspace create blue --port {port}");
+    as_root(&cluster, &[&create, "user add root:root-secret", "auth enable"]).await;
+    (1..=3).for_each(|id| cluster.kill(id));
+    start_with(&mut cluster, 1, &[]).await;
+    let blue = Node { address: format!("127.0.0.1:{port}"), ..Node::default() };
+    wait_until("the port is open", async || tokio::net::TcpStream::connect(&blue.address).await).await;
+    tokio::join!(assert_go_client_resumes(cluster.node(1), true), assert_go_client_resumes(&blue, true));
 }
 
 /// The leader of the keyspace stays, so the lease would expire during the wait.

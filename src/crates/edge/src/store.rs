@@ -84,6 +84,12 @@ pub trait Store: Clone + 'static {
         false
     }
 
+    /// Whether the node has known no leader of a group since its start.
+    #[doc(hidden)]
+    fn awaits_first_leader(&self, _group: ShardId) -> bool {
+        false
+    }
+
     /// The core that the replica of a group belongs on. `None`: the store has no cores.
     #[doc(hidden)]
     fn core_of(&self, _group: ShardId) -> Option<CoreId> {

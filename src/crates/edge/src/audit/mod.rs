@@ -114,6 +114,10 @@ pub(crate) fn log_own_change(call: &str, name: Option<&str>) {
 }
 
 impl Entry {
+    pub(crate) fn is_login(&self) -> bool {
+        self.topic == Topic::Logins
+    }
+
     #[cold]
     pub(crate) fn set_request(&self, message: &RawMessage) {
         let request = self.method.and_then(|method| Request::of(method, message));

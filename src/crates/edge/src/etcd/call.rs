@@ -114,8 +114,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Waits until the node knows the cluster id of its headers.
     pub(super) async fn wait_for_id(&self) -> Result<(), Status> {
         let known = wait_for_client_ids(self.edge.env(), self.edge.store(), self.due());
-        or(async { known.await.map_err(|_| error::no_leader()) }, async { Err(self.interrupted().await) })
-            .await
+        let known = async { known.await.map_err(|_| error::starting(self.method)) };
+        or(known, async { Err(self.interrupted().await) }).await
     }
 
     pub(super) fn header<T>(&self, served: &Served<T>) -> Option<ResponseHeader> {

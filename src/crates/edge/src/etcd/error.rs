@@ -7,6 +7,7 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_state::mvcc::Refusal;
 
+use super::method::EtcdMethod;
 use crate::grpc::status::{Code, Status};
 
 /// A status whose message is `etcdserver: ` and the text.
@@ -20,6 +21,33 @@ fn with_reason(code: Code, reason: Reason, text: &str) -> Status {
 
 pub(crate) fn no_leader() -> Status {
     with_reason(Code::Unavailable, Reason::NoLeader, "no leader")
+}
+
+/// The node has had no leader since its start. etcd accepts no calls in that state, so its clients resume
+/// their streams later. After the text of [`no_leader`], they would end them.
+pub(crate) fn starting(method: EtcdMethod) -> Status {
+    match method {
+        EtcdMethod::Watch | EtcdMethod::LeaseKeepAlive => {
+            with_reason(Code::Unavailable, Reason::NoLeader, "the node is starting: resume the stream")
+        }
+        _ => no_leader(),
+    }
+}
+
+/// The replacement for a temporary failure of a login. `None`: the failure is sent as it is.
+///
+/// A Go client logs in before it resumes a watch, and repeats that only after UNAVAILABLE with a text that it
+/// does not know. It converts etcd's texts to errors without a gRPC code, which end the watch.
+pub(crate) fn of_login(failure: &Status) -> Option<Status> {
+    let reason = failure.error().reason();
+    let is_temporary = match failure.code() {
+        Code::Unavailable => !matches!(reason, Reason::Unspecified | Reason::Damaged),
+        // A throttled client must not repeat its login at once.
+        Code::ResourceExhausted => reason == Reason::Overloaded && *failure != too_many_requests(),
+        _ => false,
+    };
+    let text = || format!("{}: repeat the login", failure.error().message);
+    is_temporary.then(|| Status::new(Code::Unavailable, reason, text()))
 }
 
 /// The node is shutting down.

@@ -29,6 +29,7 @@ use super::status::Status;
 use crate::Edge;
 use crate::audit;
 use crate::counters::{CallTimer, TimerStop};
+use crate::etcd::error::of_login;
 use crate::http2::{Gone, Library, Sender};
 use crate::meter::CallMeter;
 use crate::store::Store;
@@ -136,6 +137,9 @@ impl Reply {
 
     /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
     pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Edge<E, S>, status: &Status) {
+        let is_login = self.timer.audit.as_ref().is_some_and(|entry| entry.is_login());
+        let replacement = if is_login { of_login(status) } else { None };
+        let status = replacement.as_ref().unwrap_or(status);
         self.timer.end(Some(status));
         edge.log_if_overloaded(status);
         self.stream.fail(status);

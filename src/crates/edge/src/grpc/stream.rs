@@ -260,7 +260,9 @@ fn check<E: Env, S: Store>(
         // A Go client logs in with the metadata of the watch that it resumes, and gives up if that fails.
         let is_login = matches!(call, EtcdMethod::Auth(AuthCall::Authenticate));
         if fields.requires_leader && !is_login && edge.keyspace().leader().leader.is_none() {
-            return Err(HeaderError::Grpc(etcd::error::no_leader()));
+            let is_starting = edge.store().awaits_first_leader(edge.keyspace().group());
+            let status = if is_starting { etcd::error::starting(call) } else { etcd::error::no_leader() };
+            return Err(HeaderError::Grpc(status));
         }
         // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.
         timeout = timeout.filter(|timeout| *timeout <= limits.deadline_max);

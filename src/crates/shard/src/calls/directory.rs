@@ -36,6 +36,8 @@ pub struct Directory {
     /// The groups of created keyspaces. An update may arrive before the catalog that lists its group.
     created: BTreeMap<ShardId, ShardLeader>,
     lagging: BTreeSet<ShardId>,
+    /// The groups that have had a known leader since the start of the node.
+    led: BTreeSet<ShardId>,
     peers: PeerVersions,
     version: u64,
     watchers: Vec<AnswerSender<u64>>,
@@ -50,6 +52,7 @@ impl Directory {
             shards,
             created: BTreeMap::new(),
             lagging: BTreeSet::new(),
+            led: BTreeSet::new(),
             peers: PeerVersions::default(),
             version: 1,
             watchers: Vec::new(),
@@ -74,6 +77,9 @@ impl Directory {
             return false;
         }
         *known = update.known;
+        if update.known.leader.is_some() {
+            self.led.insert(update.shard);
+        }
         self.touch();
         true
     }
@@ -96,9 +102,14 @@ impl Directory {
         self.shards.get(shard.0 as usize).or_else(|| self.created.get(&shard)).copied().unwrap_or_default()
     }
 
+    pub(crate) fn awaits_first_leader(&self, shard: ShardId) -> bool {
+        !self.led.contains(&shard)
+    }
+
     pub(crate) fn forget(&mut self, is_deleted: impl Fn(ShardId) -> bool) {
         self.created.retain(|group, _| !is_deleted(*group));
         self.lagging.retain(|group| !is_deleted(*group));
+        self.led.retain(|group| !is_deleted(*group));
     }
 
     /// All shards in order, without the groups of created keyspaces.

@@ -297,6 +297,13 @@ impl<E: Env> Runner<E> {
         self.core.borrow().routes.directory().known(shard)
     }
 
+    /// Whether the node has known no leader of a group since its start.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_first_leader(&self, group: ShardId) -> bool {
+        self.core.borrow().routes.directory().awaits_first_leader(group)
+    }
+
     /// The known leaders of all shards.
     #[must_use]
     pub fn directory(&self) -> Vec<(ShardId, ShardLeader)> {
