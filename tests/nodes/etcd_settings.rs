@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::process::Command;
 
-use distribkv::wire::etcdserverpb as pb;
+use distribkv::wire::{etcdserverpb as pb, v1};
 
 use crate::processes::etcd::{kv, put};
 use crate::processes::web::{samples, sum, wait_for};
@@ -65,6 +65,28 @@ async fn members_start_with_the_settings_of_etcd_and_have_its_metrics() {
         kv(&port(address)).put(put("k", "v")).await.expect_err("this port serves no clients");
     }
     check_metrics(&mut cluster, &port(&metrics[0])).await;
+}
+
+#[tokio::test]
+async fn a_founder_is_reachable_as_soon_as_it_is_ready() {
+    let mut cluster = Cluster::new_quick(3);
+    let peers = [(); 3].map(|()| format!("http://{}", new_address()));
+    let initial = format!("n1={},n2={},n3={}", peers[0], peers[1], peers[2]);
+    for (node, peer) in cluster.nodes.iter_mut().zip(&peers) {
+        let (id, url) = (node.id, format!("http://{}", node.address));
+        node.membership = Some(format!("--name n{id} --initial-cluster {initial} --listen-peer-urls {peer}"));
+        node.flags = format!("--listen-client-urls {url} --advertise-client-urls {url}");
+    }
+    cluster.start_all().await;
+    let check = async |id| {
+        let table = async { cluster.node(id).cluster().shards(v1::ShardsRequest {}).await };
+        let (status, table) = tokio::join!(cluster.kvctl_at(id, "status"), table);
+        status.assert_prints(&[]);
+        assert!(!status.output.contains("unreachable"), "{}", status.output);
+        let nodes = table.expect("it is served").into_inner().nodes;
+        assert_eq!(Vec::from_iter(nodes.into_iter().map(|node| node.address)), cluster.addresses());
+    };
+    tokio::join!(check(1), check(2), check(3));
 }
 
 async fn check_members(cluster: &Cluster, peers: &[String; 3]) {

@@ -45,7 +45,8 @@ const INPUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The maximum time for closing sessions before the exit. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-/// The time for which `status` asks again while a leader is missing, and its pause between two rounds.
+/// The time for which `status` asks again while a leader or a client URL is missing, and its pause between
+/// two rounds.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -438,6 +439,18 @@ impl Run {
         }
     }
 
+    /// Whether a node was asked at a port that serves only peers. The routing table has that address until a
+    /// founder has published its client URLs.
+    async fn has_dialed_peer_port(&self, nodes: &[NodeStatus]) -> bool {
+        let (answered, failed): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.is_ok());
+        let Some(first) = answered.first().filter(|_| !failed.is_empty()) else { return false };
+        let client = self.clerk.with_timeout(self.timeout / 10).keyspaces();
+        let Ok(list) = client.members_at(&first.address).await else { return false };
+        let has_failed =
+            |urls: &[String]| urls.iter().any(|url| failed.iter().any(|node| url.ends_with(&node.address)));
+        list.members.iter().any(|member| has_failed(&member.peer_urls) && !has_failed(&member.client_urls))
+    }
+
     /// Prints the status of every node. Unreachable nodes are an error only if no node answers. The result is
     /// negative if a missing leader or port outlasts an ordinary election.
     async fn status(&self, detail: Detail) -> Result<(), Failure> {
@@ -445,7 +458,8 @@ impl Run {
         let (nodes, problems) = loop {
             let nodes = self.nodes().await?;
             let problems = Problems::read(&self.clerk, &nodes).await;
-            if !problems.has_outage() || Instant::now() + STATUS_INTERVAL >= until {
+            let may_improve = problems.has_outage() || self.has_dialed_peer_port(&nodes).await;
+            if !may_improve || Instant::now() + STATUS_INTERVAL >= until {
                 break (nodes, problems);
             }
             tokio::time::sleep(STATUS_INTERVAL).await;

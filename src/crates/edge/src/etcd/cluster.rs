@@ -19,7 +19,7 @@ use crate::access::Freshness;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::KeyspaceError;
-use crate::members::{CatalogStore, MemberError, described, urls_of};
+use crate::members::{CatalogStore, MemberError, described, read_missing_urls, urls_of};
 use crate::store::Store;
 
 pub(super) async fn member_list<E: Env, S: Store>(
@@ -39,15 +39,8 @@ pub(super) async fn member_list<E: Env, S: Store>(
         let current = CatalogStore::new(call.edge.env(), store, call.due()).current().await;
         catalog = current.map_err(|error| status_of(call, error))?;
     }
-    let is_unpublished = |member: &Member| member.client_urls.as_ref().is_some_and(Vec::is_empty);
-    if !catalog.is_activated()
-        && described(store, catalog.clone()).listed().any(is_unpublished)
-        && store.leader(store.identity().system_group()).is_serving
-    {
-        // The member may have started since the last poll. If the read fails, the list has no URL for it.
-        let due = call.due().min(call.edge.env().now() + call.options().election_timeout);
-        let _ = store.members().refresh(store, Consistency::Linearizable, due).await;
-    }
+    let due = call.due().min(call.edge.env().now() + call.options().election_timeout);
+    read_missing_urls(store, due).await;
     let members = members_of(call, &described(store, catalog));
     Response::of(&pb::MemberListResponse { header: header(call), members })
 }

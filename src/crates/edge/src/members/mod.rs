@@ -16,7 +16,9 @@ mod published;
 
 use std::sync::Arc;
 
+use distribkv_env::Instant;
 use distribkv_shard::members::{self, Catalog};
+use distribkv_shard::route::call::Consistency;
 
 pub use catalog_store::{CatalogStore, MemberError};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
@@ -42,6 +44,19 @@ pub fn described(store: &impl Store, catalog: Arc<Catalog>) -> Arc<Catalog> {
         }
     }
     Arc::new(catalog)
+}
+
+/// Reads the published URLs again if those of a founder are missing: it may have started since the last poll.
+/// If the read fails, the founder stays without them.
+pub(crate) async fn read_missing_urls(store: &impl Store, deadline: Instant) {
+    let catalog = store.catalog();
+    let is_unpublished = |member: &members::Member| member.client_urls.as_ref().is_some_and(Vec::is_empty);
+    if !catalog.is_activated()
+        && described(store, catalog).listed().any(is_unpublished)
+        && store.leader(store.identity().system_group()).is_serving
+    {
+        _ = store.members().refresh(store, Consistency::Linearizable, deadline).await;
+    }
 }
 
 /// The peer URLs and the client URLs of a member. An address without a scheme gets the one that the client

@@ -1,16 +1,21 @@
 //! `Cluster`: the state of a node, and the routing table.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use distribkv_client::wire::v1;
-use distribkv_env::Env;
+use distribkv_env::{Env, Instant};
 use distribkv_shard::route::place::GROUP_NAMES;
 
 use super::{Edge, encode};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::members::base_id;
+use crate::members::{base_id, read_missing_urls};
 use crate::native::convert::answer;
 use crate::store::Store;
+
+/// How long a list of nodes waits for the client URLs of a founder.
+const URLS_WAIT_MAX: Duration = Duration::from_millis(250);
 
 pub(crate) async fn status<E: Env, S: Store>(
     edge: &Edge<E, S>,
@@ -65,8 +70,19 @@ pub(crate) async fn problems<E: Env, S: Store>(
     encode(edge, &v1::ProblemsResponse { problems, peers_unprotected, io })
 }
 
-pub(crate) fn shards<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+/// Reads the client URLs that the node lacks. The call that follows needs no quorum, so the wait is short.
+pub(super) async fn complete_urls<E: Env, S: Store>(edge: &Edge<E, S>, deadline: Instant) {
+    let now = edge.env().now();
+    Box::pin(read_missing_urls(edge.store(), now + URLS_WAIT_MAX.min(deadline.since(now) / 2))).await;
+}
+
+pub(crate) async fn shards<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
     let (v1::ShardsRequest {}, _reserved) = message.decode()?;
+    complete_urls(edge, deadline).await;
     let shards = edge.store().identity().shards;
     let routing = edge.store().routing();
     let nodes = routing.nodes.into_iter();

@@ -8,6 +8,7 @@ use distribkv_env::metrics::Metric;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
 
+use super::cluster::complete_urls;
 use super::{Edge, encode};
 use crate::access::{Caller, Freshness, wait_for_policy};
 use crate::grpc::message::RawMessage;
@@ -29,6 +30,7 @@ pub(super) async fn list<E: Env, S: Store>(
         true => CatalogStore::new(edge.env(), store, deadline).current().await.map_err(status_of)?,
         false => store.catalog(),
     };
+    complete_urls(edge, deadline).await;
     let members = members_of(&described(store, catalog), caller, &nodes);
     encode(edge, &v1::MembersResponse { members, node_id: store.identity().node.0 })
 }

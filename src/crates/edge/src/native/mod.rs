@@ -73,7 +73,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
         Unary::ClusterGroups => cluster::groups(edge, message).await,
         Unary::ClusterIdentify => cluster::identify(edge, message),
-        Unary::ClusterShards => cluster::shards(edge, message),
+        Unary::ClusterShards => cluster::shards(edge, message, deadline).await,
         Unary::ClusterProblems => Box::pin(cluster::problems(edge, message)).await,
         Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
         Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
