@@ -29,6 +29,15 @@ impl<'a> Recorded<'a> {
         addresses_in(self.members)
     }
 
+    /// The text with these arguments, and the same members.
+    pub fn with_arguments(&self, arguments: &str) -> String {
+        if self.members.is_empty() {
+            arguments.into()
+        } else {
+            format!("{arguments}{SEPARATOR}{}", self.members)
+        }
+    }
+
     /// The text with the same arguments, and these members.
     pub fn with_members(&self, addresses: &[String]) -> String {
         format!("{}{SEPARATOR}{}", self.arguments, addresses.join(","))

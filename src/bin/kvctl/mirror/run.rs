@@ -131,18 +131,19 @@ impl<'a> Runner<'a> {
         } else if !status.is_unused() || status.mirror.epoch > self.first_epoch {
             return Err(MirrorFault::Used(status.revision));
         }
-        let follow = Step::Follow { address: pair.address.clone() };
         match stage {
             Stage::Fenced => {
                 // This fails unless the successor is promoted.
                 pair.source.revision().await?;
-                pair.target.session(&status.mirror).send(follow).await
+                pair.target.session(&status.mirror).send(Step::Follow { address: pair.address.clone() }).await
             }
             Stage::Serving | Stage::Loading => self.load(status).await,
             Stage::Following if self.reload.is_some() => self.load(status).await,
             // `status` and `promote` use these addresses.
             Stage::Following if Recorded::of(&status.mirror).arguments != pair.address => {
-                pair.target.session(&status.mirror).try_send(follow).await?.ok();
+                // After a late alarm, `fence` relies on the members that an earlier fence has recorded.
+                let address = Recorded::of(&status.mirror).with_arguments(&pair.address);
+                pair.target.session(&status.mirror).try_send(Step::Follow { address }).await?.ok();
                 self.follow(status).await
             }
             Stage::Following | Stage::Fencing | Stage::Sealed => self.follow(status).await,
