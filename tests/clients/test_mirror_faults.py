@@ -151,6 +151,8 @@ def test_an_interrupted_load_keeps_its_keys_from_a_restored_source(scene, source
     assert mirror.status()["loads"] == 2
     assert mirror.exit_status() == USAGE and "promote --force --incomplete" in mirror.output()
     assert "add --incomplete" in mirror.refusal(USAGE, "promote", "--force")
+    assert "accepts connections" in mirror.refusal(USAGE, "promote", "--force", "--incomplete")
+    etcd.stop()
     promoted = mirror.call("promote", "--force", "--incomplete")
     assert promoted["incomplete"] and node.gateway.pairs() == keys
     assert put(node, b"later") == promoted["revision"] + 1 > revision

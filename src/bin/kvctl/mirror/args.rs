@@ -72,8 +72,8 @@ pub struct PromoteArgs {
     pub source: Option<String>,
     #[command(flatten)]
     pub access: SourceAccess,
-    /// Promotes although a member of the fenced etcd may still run, because no client can reach it any more
-    #[arg(long, conflicts_with = "force")]
+    /// Promotes although a member of the source may still run, because no client can reach it any more
+    #[arg(long)]
     pub clients_moved: bool,
     /// Promotes without a seal, after the source is lost. Its last writes may be missing, so the revisions
     /// jump, and watchers read again

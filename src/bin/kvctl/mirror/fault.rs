@@ -16,6 +16,7 @@ use crate::failure::{UNAVAILABLE, UNKNOWN, USAGE, advice_for_root, last_attempt}
 
 const RELOAD: &str = "The mirror keeps its keys. If the source is right, `kvctl mirror run --reload` takes \
                       its keys once it has a higher revision; otherwise use a new keyspace";
+const SERVE_INCOMPLETE: &str = "stop it, and serve them with `kvctl mirror promote --force --incomplete`";
 
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorFault {
@@ -56,10 +57,10 @@ pub enum MirrorFault {
     #[error(
         "the source may have another history than the mirror: it has compacted its events, and lacks the \
          mirror's newest put, of the key {:.200} at revision {revision}. The mirror keeps its keys. If the \
-         source was restored or wiped, they may be the only copy: save them with {}. To replace them with \
+         source was restored or wiped, they may be the only copy: {}. To replace them with \
          the source's keys, repeat this command once with --reload",
         escape(.key),
-        if *.is_loading { "`kvctl mirror promote --force --incomplete`" } else { "`kvctl backup`" }
+        if *.is_loading { SERVE_INCOMPLETE } else { "save them with `kvctl backup`" }
     )]
     UnknownHistory { key: Bytes, revision: Revision, is_loading: bool },
     #[error("{}", text_of(.0))]

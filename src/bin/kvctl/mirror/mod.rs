@@ -19,6 +19,7 @@ mod events;
 pub mod fault;
 mod fence;
 mod follow;
+mod force;
 mod lag;
 mod load;
 mod log;

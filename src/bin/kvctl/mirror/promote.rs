@@ -1,13 +1,10 @@
 //! `kvctl mirror promote`.
 
-use std::time::Duration;
-
-use distribkv_archive::mirroring::{Conflict, Fence as _};
-use distribkv_base::ids::Revision;
+use distribkv_archive::mirroring::Fence as _;
 use distribkv_base::input::address::parse_endpoints;
 use distribkv_client::Error;
 use distribkv_client::wire::etcdserverpb::StatusResponse;
-use distribkv_state::mvcc::{Mirror, MirrorStatus, Stage, Step};
+use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -15,17 +12,12 @@ use super::args::PromoteArgs;
 use super::context::Context;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
-use super::lag::{REPORT_WAIT, age_ms, observe};
+use super::force::{force, send_promotion};
 use super::pair::Pair;
 use super::ports::{Port, probe};
 use super::recorded::Recorded;
 use super::source::{Source, members_at};
-use super::status::{seconds, written_age_ms};
 use crate::failure::Failure;
-use crate::import::revision_gap;
-
-/// One report of `run` may be on its way from the time before the loss of the source.
-const LAST_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Failure> {
     let status = context.target.summary().await?;
@@ -39,7 +31,7 @@ pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Fa
         ),
         (Stage::Sealed, Some(source)) => {
             check_source(context, args, source, &status).await?;
-            send(context, &status, 0).await?;
+            send_promotion(&context.target.session(&status.mirror), 0).await?;
             context.admin.report(
                 &format!("promoted: the keyspace serves clients from revision {}", status.revision),
                 &json!({"result": "promoted", "revision": status.revision.0, "forced": false}),
@@ -52,33 +44,8 @@ pub async fn promote(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Fa
         ))
         .into()),
         (stage, Some(_)) => Err(MirrorFault::WrongStage(stage).into()),
-        (Stage::Loading, None) if !args.incomplete => {
-            let text = "the mirror is loading, so some keys are missing or old. If the source has lost its \
-                        keys for good, add --incomplete to serve those of the mirror";
-            Err(MirrorFault::Refused(text.into()).into())
-        }
-        (_, None) => force(context).await,
+        (_, None) => force(context, args).await,
     }
-}
-
-async fn send(context: &Context<'_>, status: &MirrorStatus, skipped: u64) -> Result<(), MirrorFault> {
-    let sent = context.target.session(&status.mirror).try_send(Step::Promote { skipped }).await;
-    Ok(sent.map_err(|fault| MirrorFault::MaybePromoted(fault.into()))?.map_err(Conflict::Refused)?)
-}
-
-/// Only a mirror that follows can be promoted. The jump comes first, so that an interruption leaves one that
-/// is ahead of its source, and that `run` and `fence` therefore refuse.
-async fn promote_incomplete(
-    context: &Context<'_>,
-    status: &MirrorStatus,
-    skipped: u64,
-) -> Result<(), MirrorFault> {
-    let (mut session, address) = (context.target.session(&status.mirror), status.mirror.address.clone());
-    let base = Revision(status.revision.0 + skipped - 1);
-    session.raise(Step::Begin { base, address: address.clone(), complete_ms: 0 }).await?;
-    session.send(Step::Follow { address }).await?;
-    let mirror = Mirror { epoch: session.epoch, ..status.mirror.clone() };
-    send(context, &MirrorStatus { mirror, ..status.clone() }, 1).await
 }
 
 /// Passes if the source is gone, or if it is still fenced and has no clients.
@@ -164,46 +131,4 @@ async fn check_stopped(
         }));
     }
     Ok(())
-}
-
-async fn force(context: &Context<'_>) -> Result<(), Failure> {
-    let target = &context.target;
-    tokio::time::sleep(LAST_REPORT_WAIT).await;
-    let status = target.summary().await?;
-    let progress =
-        |it: &MirrorStatus| (it.mirror.complete_ms, it.mirror.source_revision, it.revision, it.keys);
-    if observe(target, |later| progress(later) != progress(&status)).await? {
-        let text = "`kvctl mirror run` still reaches the source, so two clusters would take writes. Fence \
-                    the source, or stop it first";
-        return Err(MirrorFault::Refused(text.into()).into());
-    }
-    let (mirror, now_ms) = (&status.mirror, target.now_ms());
-    let missing = mirror.source_revision.0.saturating_sub(status.revision.0);
-    // It is less than the jump of a restore, so that an earlier backup continues above it.
-    let skipped = missing + revision_gap().cast_unsigned();
-    let is_incomplete = mirror.stage == Stage::Loading;
-    if is_incomplete {
-        promote_incomplete(context, &status, skipped).await?;
-    } else {
-        send(context, &status, skipped).await?;
-    }
-    let written = written_age_ms(mirror, now_ms);
-    // An age below the wait comes from a wrong clock.
-    let complete = age_ms(mirror.complete_ms, now_ms).filter(|age| *age >= REPORT_WAIT.as_millis() as u64);
-    let revision = target.summary().await.map_or(status.revision.0 + skipped, |status| status.revision.0);
-    let mut text = format!("promoted by force: the keyspace serves clients from revision {revision}\n");
-    text += &match written {
-        None if is_incomplete => "its load was interrupted, so some keys are missing, old or deleted".into(),
-        Some(age) => format!("its last write, revision {}, is {} s old", status.revision, seconds(age)),
-        None => format!("it has had no write since revision {}", status.revision),
-    };
-    text += &match complete {
-        Some(age) => format!("; the source's writes of the last {} s may be lost", seconds(age)),
-        None => "; the source's later writes may be lost".into(),
-    };
-    text.extend((missing > 0).then(|| format!(", and at least {missing} revisions are")));
-    let json = json!({"result": "promoted", "revision": revision, "forced": true,
-                      "last_revision": status.revision.0, "last_write_age_ms": written, "lag_ms": complete,
-                      "missing_revisions": missing, "incomplete": is_incomplete});
-    context.admin.report(&format!("{text}\nkeep all clients away from the source if it returns"), &json)
 }
