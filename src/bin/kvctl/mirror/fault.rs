@@ -16,6 +16,8 @@ use crate::failure::{UNAVAILABLE, UNKNOWN, USAGE, advice_for_root, last_attempt}
 
 const RELOAD: &str = "The mirror keeps its keys. If the source is right, `kvctl mirror run --reload` takes \
                       its keys once it has a higher revision; otherwise use a new keyspace";
+const SAVE_OR_SERVE: &str =
+    "save them with `kvctl backup`, or stop it and serve them with `kvctl mirror promote --force`";
 const SERVE_INCOMPLETE: &str = "stop it, and serve them with `kvctl mirror promote --force --incomplete`";
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +62,7 @@ pub enum MirrorFault {
          source was restored or wiped, they may be the only copy: {}. To replace them with \
          the source's keys, repeat this command once with --reload",
         escape(.key),
-        if *.is_loading { SERVE_INCOMPLETE } else { "save them with `kvctl backup`" }
+        if *.is_loading { SERVE_INCOMPLETE } else { SAVE_OR_SERVE }
     )]
     UnknownHistory { key: Bytes, revision: Revision, is_loading: bool },
     #[error("{}", text_of(.0))]

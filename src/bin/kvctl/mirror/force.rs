@@ -61,7 +61,7 @@ pub async fn force(context: &Context<'_>, args: &PromoteArgs) -> Result<(), Fail
         Some(age) => format!("; the source's writes of the last {} s may be lost", seconds(age)),
         None => "; the source's later writes may be lost".into(),
     };
-    text.extend((missing > 0).then(|| format!(", and at least {missing} revisions are")));
+    text.extend((missing > 0).then(|| format!(", and it was at least {missing} revisions ahead")));
     let json = json!({"result": "promoted", "revision": revision, "forced": true,
                       "last_revision": status.revision.0, "last_write_age_ms": written, "lag_ms": complete,
                       "missing_revisions": missing, "incomplete": is_incomplete});

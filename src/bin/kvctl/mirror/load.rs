@@ -46,7 +46,6 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
             return Err(MirrorFault::Later("the snapshot came from a member that is behind".into()));
         }
         let (keys, leases) = (snapshot.contents.key_count(), snapshot.contents.leases.len());
-        log(format_args!("loading {keys} keys and {leases} leases at revision {base}"));
         let mut session = Session { source: pair.source.id, ..pair.target.session(&before.mirror) };
         let saved = Saved { snapshot: &snapshot, progress: RefCell::new(Progress::start()) };
         let begin = Step::Begin { base, address: pair.address.clone(), complete_ms };
@@ -62,6 +61,7 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
             session.raise(begin).await?;
         }
+        log(format_args!("loading {keys} keys and {leases} leases at revision {base}"));
         send_keys(&session, &saved).await?;
         session.send(Step::Follow { address: pair.address.clone() }).await?;
         Ok((session, base))

@@ -183,7 +183,10 @@ impl<'a> Runner<'a> {
         match Follower::new(pair, status).run(&mut self.patience, check).await? {
             End::Resume => Ok(()),
             End::Reload(reason) if pair.target.summary().await?.mirror.stage == Stage::Following => {
-                warn(format_args!("{reason}: beginning load {}", status.mirror.loads + 1));
+                warn(format_args!(
+                    "{reason}: beginning load {}, if the source passes its checks",
+                    status.mirror.loads + 1
+                ));
                 self.reload = Some(false);
                 Ok(())
             }

@@ -33,7 +33,7 @@ impl Pages for Scan {
         let page = match self.pages.next().await {
             Err(error) if is_compacted(&error) => {
                 return Err(MirrorFault::Later(
-                    "the revision was compacted meanwhile: repeat the command".into(),
+                    "the mirror's revision is compacted: repeat the command once `run` has caught up".into(),
                 ));
             }
             page => page.map_err(self.fault)?.unwrap_or_default(),
