@@ -22,6 +22,10 @@ impl Rates {
     pub fn sample(&mut self, members: &[MemberInfo], now: Instant) {
         for member in members.iter().filter(|member| member.started) {
             let samples = self.0.entry(member.node_id).or_default();
+            // A restarted node reports nothing until its copy resumes, and that step is no transfer.
+            if samples.back().is_some_and(|(_, last)| *last == 0 || *last > member.bytes_done) {
+                samples.clear();
+            }
             samples.push_back((now, member.bytes_done));
             samples.drain(..samples.len().saturating_sub(SAMPLES_MAX));
         }
