@@ -59,6 +59,7 @@ pub(super) struct Core<E: Env> {
     /// Only on the core of the system group.
     presence: Option<Presence>,
     pub(super) stalls: StallWatch,
+    has_reported_stall: bool,
     /// The next check for calls that a sleeping group may have to wake for.
     suspect_at: Instant,
     swept_at: Instant,
@@ -97,6 +98,7 @@ impl<E: Env> Core<E> {
             clock: Clock::new(env.now(), &config.times),
             presence: has_system_group.then(|| Presence::new(&config.times)),
             stalls: StallWatch::new(config.core(), NextTurns::default()),
+            has_reported_stall: false,
             suspect_at: env.now(),
             swept_at: env.now(),
             wake: Signal::default(),
@@ -244,6 +246,9 @@ impl<E: Env> Core<E> {
                 %core,
                 "an executor is stalled; this node transfers its leaderships until that executor continues"
             );
+            self.has_reported_stall = true;
+        } else if std::mem::take(&mut self.has_reported_stall) {
+            tracing::info!(target: LOG_TARGET, "the stalled executor continues; this node may lead again");
         }
     }
 
