@@ -13,9 +13,7 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::keyspace::{KeyRange, Keyspace};
 use distribkv_client::wire::health::health_check_response::ServingStatus;
 use distribkv_client::wire::v1;
-use distribkv_client::{
-    Cause, Clerk, Error, FailedAttempt, NodeHealth, NodeStatus, Options, Security, range_of_prefix,
-};
+use distribkv_client::{Cause, Clerk, Error, FailedAttempt, NodeHealth, Options, Security, range_of_prefix};
 use serde_json::{Value, json};
 
 use crate::archive::args::ArchiveCommand;
@@ -30,13 +28,14 @@ use crate::keyspaces::Admin;
 use crate::keyspaces::args::KeyspaceCommand;
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
-use crate::problems::Problems;
 use crate::selection::{KEYSPACE_VARIABLE, select};
+use crate::status::Detail;
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
 use crate::{
-    access, archive, backup, hint, keyspace, keyspaces, members, mirror, space, stages, txn_file, watch,
+    access, archive, backup, hint, keyspace, keyspaces, members, mirror, space, stages, status, txn_file,
+    watch,
 };
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
@@ -45,10 +44,6 @@ const INPUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The maximum time for closing sessions before the exit. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-/// The time for which `status` asks again while a leader or a client URL is missing, and its pause between
-/// two rounds.
-const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
-const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(args: Args) -> Result<(), Failure> {
     let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
@@ -109,13 +104,6 @@ struct Run {
     data_timeout: Duration,
 }
 
-/// The level of detail of a status in text format. In JSON it always contains everything.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Detail {
-    Nodes,
-    Everything,
-}
-
 fn consistency_of(stale: bool) -> v1::Consistency {
     if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable }
 }
@@ -163,8 +151,8 @@ impl Run {
             Command::Alarm(AlarmCommand::List) => self.alarms().await,
             Command::Alarm(AlarmCommand::Disarm) => self.disarm().await,
             Command::Compact { revision, keep } => self.compact(revision, keep.unwrap_or(0)).await,
-            Command::Status { all: true } => self.status(Detail::Everything).await,
-            Command::Status { all: false } => self.status(Detail::Nodes).await,
+            Command::Status { all: true } => status::status(&self.admin(), Detail::Everything).await,
+            Command::Status { all: false } => status::status(&self.admin(), Detail::Nodes).await,
             Command::Stages { interval } => self.stages(interval).await,
             Command::Access(command) => access::run(&self.admin(), command).await,
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
@@ -426,76 +414,14 @@ impl Run {
         self.report(Ok(()), || format!("ok compacted={revision}\n"), || json!({"compacted": revision}))
     }
 
-    /// Requests the status of every node. The client first asks the endpoints, then one of them for the
-    /// routing table, and then the other nodes in it. Two of these steps may have to wait for unresponsive
-    /// nodes, so each gets less than half of the timeout.
-    /// Fails if no node answers and one of them denies access.
-    async fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
-        let nodes = self.clerk.with_timeout(self.timeout * 2 / 5).status().await;
-        let mut errors = nodes.iter().filter_map(|node| node.status.as_ref().err());
-        match errors.find(|error| matches!(error, Error::ChangeRequest { .. })) {
-            Some(denied) if nodes.iter().all(|node| node.status.is_err()) => Err(denied.clone().into()),
-            _ => Ok(nodes),
-        }
-    }
-
-    /// Whether a node was asked at a port that serves only peers. The routing table has that address until a
-    /// founder has published its client URLs.
-    async fn has_dialed_peer_port(&self, nodes: &[NodeStatus]) -> bool {
-        let (answered, failed): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.is_ok());
-        let Some(first) = answered.first().filter(|_| !failed.is_empty()) else { return false };
-        let client = self.clerk.with_timeout(self.timeout / 10).keyspaces();
-        let Ok(list) = client.members_at(&first.address).await else { return false };
-        let has_failed =
-            |urls: &[String]| urls.iter().any(|url| failed.iter().any(|node| url.ends_with(&node.address)));
-        list.members.iter().any(|member| has_failed(&member.peer_urls) && !has_failed(&member.client_urls))
-    }
-
-    /// Prints the status of every node. Unreachable nodes are an error only if no node answers. The result is
-    /// negative if a missing leader or port outlasts an ordinary election.
-    async fn status(&self, detail: Detail) -> Result<(), Failure> {
-        let until = Instant::now() + ELECTION_WAIT_MAX.min(self.timeout / 5);
-        let (nodes, problems) = loop {
-            let nodes = self.nodes().await?;
-            let problems = Problems::read(&self.clerk, &nodes).await;
-            let may_improve = problems.has_outage() || self.has_dialed_peer_port(&nodes).await;
-            if !may_improve || Instant::now() + STATUS_INTERVAL >= until {
-                break (nodes, problems);
-            }
-            tokio::time::sleep(STATUS_INTERVAL).await;
-        };
-        let groups = Groups::read(&self.clerk, &nodes).await;
-        match self.format {
-            Format::Json => nodes
-                .iter()
-                .try_for_each(|node| print_json(&output::json_of_status(node, &groups, &problems)))?,
-            Format::Text => print(&output::table_of_nodes(&nodes, &groups, &problems))?,
-        }
-        // Scripts count the rows of the table.
-        if let Some(text) = problems.epoll_note().filter(|_| self.format == Format::Text) {
-            note(text);
-        }
-        if nodes.iter().all(|node| node.status.is_err()) {
-            return Err(Failure::Unreachable);
-        }
-        if detail == Detail::Everything && self.format == Format::Text {
-            let replicas = output::table_of_replicas(&nodes, &groups);
-            print(&format!("\n{replicas}\n{}", output::table_of_lanes(&nodes)))?;
-            for text in problems.instance_notes() {
-                note(text);
-            }
-        }
-        if problems.has_outage() { Err(Failure::Negative) } else { Ok(()) }
-    }
-
     /// Prints how long requests spent in each stage between two samples.
     async fn stages(&self, interval: Duration) -> Result<(), Failure> {
-        let before = self.nodes().await?;
+        let before = status::nodes(&self.admin()).await?;
         if before.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }
         tokio::time::sleep(interval).await;
-        let after = self.nodes().await?;
+        let after = status::nodes(&self.admin()).await?;
         if after.iter().all(|node| node.status.is_err()) {
             return Err(Failure::Unreachable);
         }
@@ -573,7 +499,7 @@ impl Run {
         let leader = match node {
             Some(node) => node,
             None => {
-                let groups = Groups::read(&self.clerk, &self.nodes().await?).await;
+                let groups = Groups::read(&self.clerk, &status::nodes(&self.admin()).await?).await;
                 groups.best_etcd_follower().ok_or(Failure::NoFollower)?
             }
         };

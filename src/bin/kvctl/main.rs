@@ -31,6 +31,7 @@ mod source_args;
 mod space;
 mod spool;
 mod stages;
+mod status;
 mod tables;
 mod txn_file;
 mod usage;
