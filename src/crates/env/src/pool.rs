@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::os::cpu;
+use crate::os::{cpu, heap};
 
 /// The most calls of a pool that run at a time. Further ones wait. A core has only a few, such as the name
 /// resolution of each peer.
@@ -65,5 +65,10 @@ impl Pool {
 
 /// Runs a blocking call on a separate thread, which may use every CPU of the process.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    Pool::General.run(work).await
+    let work_and_collect = || {
+        let result = work();
+        heap::collect_if_due();
+        result
+    };
+    Pool::General.run(work_and_collect).await
 }

@@ -22,7 +22,10 @@ pub fn encode(readings: Arc<Readings>) -> String {
     registry.register_collector(Box::new(Scrape(readings)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a String succeeds");
     for name in Metric::ALL.iter().filter(|it| it.kind() != encoded_kind(**it)).map(|it| it.name()) {
-        text = text.replacen(&format!("# TYPE {name} gauge"), &format!("# TYPE {name} counter"), 1);
+        let line = format!("# TYPE {name} gauge");
+        if let Some(start) = text.find(&line) {
+            text.replace_range(start..start + line.len(), &format!("# TYPE {name} counter"));
+        }
     }
     text
 }

@@ -12,11 +12,13 @@
 //! of twelve alternating runs of 10 s in fresh clusters). The highest rate rose by 13 %, with half the p99.
 //! TigerBeetle and Seastar allocate all their memory at the start.
 //!
-//! Only a program that has mimalloc as its allocator calls this module.
+//! Only a program that has mimalloc as its allocator calls the public functions of this module.
 
+use std::cell::Cell;
 use std::ffi::{c_long, c_ulong};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
 
@@ -35,6 +37,9 @@ const LOOK_BYTES: usize = 32 << 20;
 
 /// The nice value of the prefaulting thread.
 const NICE: i32 = 19;
+
+/// The least time between two collections of a thread's pages.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether [`defer_huge_pages`] has disabled huge pages.
 static ARE_HUGE_PAGES_DEFERRED: AtomicBool = AtomicBool::new(false);
@@ -84,10 +89,28 @@ pub fn keep_nothing() {
     unsafe { mi_option_set_default(PURGE_DELAY, 0) };
 }
 
-/// Returns the freed memory of all threads to the kernel. The calling thread must have allocated before.
+/// Returns freed memory to the kernel, except the pages that other threads own. The calling thread must have
+/// allocated before.
 pub fn trim() {
     // SAFETY: any thread may call it. It collects the pages of this thread, and purges unused ones of all.
     unsafe { mi_collect(true) };
+}
+
+/// Releases the empty pages of this thread, at most once in [`COLLECT_INTERVAL`]. With another allocator it
+/// does nothing.
+///
+/// Only its owner can release a page, and mimalloc does that after 10,000 slow allocations. A thread that
+/// rarely allocates would keep up to 4 MiB for each size of the buffers that other threads have freed.
+pub(crate) fn collect_if_due() {
+    thread_local! {
+        static COLLECTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    if COLLECTED_AT.get().is_some_and(|at| at.elapsed() < COLLECT_INTERVAL) {
+        return;
+    }
+    COLLECTED_AT.set(Some(Instant::now()));
+    // SAFETY: any thread may call it. Without `force`, it respects the delay that `keep` sets.
+    unsafe { mi_collect(false) };
 }
 
 /// Prefaults the heap up to this number of bytes, but not beyond the mapping that contains the heap
@@ -139,7 +162,10 @@ fn end_of_area(maps: &str, address: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::block_on;
+
     use super::*;
+    use crate::pool::blocking;
 
     #[global_allocator]
     static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -192,6 +218,25 @@ mod tests {
         assert!(resident() > before + (200 << 20), "{} bytes after {before}", resident());
         trim();
         assert!(resident() < before + (50 << 20), "{} bytes after {before}", resident());
+    }
+
+    #[test]
+    fn a_blocking_thread_releases_the_buffers_that_others_have_freed() {
+        run_alone("free_the_buffers_of_a_blocking_call");
+    }
+
+    #[test]
+    #[ignore = "started by the previous test"]
+    fn free_the_buffers_of_a_blocking_call() {
+        keep_nothing();
+        // No size fills a page, because a thread gives up its full pages.
+        let allocate = || [256, 320, 384, 448, 512].map(|kib| vec![vec![1_u8; kib << 10]; 6]);
+        let buffers = block_on(blocking(allocate));
+        let before = resident();
+        drop(buffers);
+        std::thread::sleep(COLLECT_INTERVAL);
+        block_on(blocking(|| ()));
+        assert!(resident() + (8 << 20) < before, "{} bytes after {before}", resident());
     }
 
     #[test]
