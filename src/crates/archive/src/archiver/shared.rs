@@ -64,6 +64,8 @@ pub struct Archiver {
     /// Whether the last node that was asked exports its settings.
     pub has_settings: Cell<bool>,
     pub for_backups: Clerk,
+    /// The archive can restore all native writes up to this time. `None`: it has no backup of them.
+    pub native_restorable: Cell<Option<Time>>,
     /// Since when the keyspaces cannot be listed, so that a new one may be missing.
     pub unlisted_since: Cell<Option<Time>>,
     /// The path of this run's marker, and its time.
@@ -142,6 +144,7 @@ impl Archiver {
             has_settings: true.into(),
             for_backups: config.connect(config.keyspace())?,
             config,
+            native_restorable: Cell::default(),
             unlisted_since: Cell::default(),
             marker: Mutex::default(),
             confirmed: Cell::default(),
