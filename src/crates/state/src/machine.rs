@@ -133,6 +133,11 @@ pub trait Machine {
         self.runs().iter().chain(self.spills()).any(|run| run.index().is_lost())
     }
 
+    /// The entries that reads have skipped since the last call, and that a full merge would drop.
+    fn take_skipped(&self) -> u64 {
+        0
+    }
+
     /// The temporary runs above [`Self::runs`], newest first. The next flush merges them.
     fn spills(&self) -> &[Rc<Run>] {
         &[]
@@ -191,6 +196,10 @@ pub trait Machine {
 
 impl Machine for kv::State {
     shared_methods!(forward);
+
+    fn take_skipped(&self) -> u64 {
+        Self::take_skipped(self)
+    }
 
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
         self.freeze_with(0, applied_term, membership)

@@ -27,6 +27,7 @@ mod repairs;
 #[cfg(debug_assertions)]
 mod scenarios;
 mod own_writes;
+mod queues;
 mod seeds;
 mod sleep;
 mod snapshot_limits;

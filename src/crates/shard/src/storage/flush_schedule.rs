@@ -52,7 +52,7 @@ pub(crate) struct FlushSchedule {
     is_requested: bool,
     /// The lane waits for a flush to release a segment.
     pins_segment: bool,
-    /// A peer or a backup waits for a full run that includes this index.
+    /// A peer, a backup or the scans wait for a full run that includes this index.
     wanted_full: Option<Index>,
     /// The table that is being written was requested.
     is_awaited: bool,

@@ -26,6 +26,7 @@ use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::merges::Merges;
 use crate::storage::shares::{Memtables, Rate};
+use crate::storage::skipped_keys::SkippedKeys;
 use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
 use crate::storage::stored::Stored;
@@ -48,6 +49,7 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) files: GroupFiles<E>,
     pub(super) views: ViewFiles<E>,
     pub(super) merges: Merges,
+    pub(super) skipped: SkippedKeys,
     pub(super) requests: SnapshotRequests,
     pub(super) served: Served<E>,
     /// Whether a fetch may have left part files.
@@ -95,6 +97,7 @@ impl<E: Env> GroupStorage<E> {
             files,
             views,
             merges,
+            skipped: SkippedKeys::default(),
             requests,
             served,
             may_have_parts: true,

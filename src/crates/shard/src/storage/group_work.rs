@@ -27,6 +27,7 @@ use crate::storage::files::{OpenSnapshot, ValueFile, membership_of};
 use crate::storage::flush_schedule::{Conditions, Urgency};
 use crate::storage::group::GroupStorage;
 use crate::storage::merges::{self, Due, JobKind, Merges};
+use crate::storage::skipped_keys::Runs;
 use crate::storage::snapshot_requests::{SnapshotAsk, SnapshotConditions, SnapshotReply, WriteFault};
 use crate::storage::space::CheckedSpace;
 use crate::storage::stored::Stored;
@@ -137,6 +138,18 @@ impl<E: Env> GroupWork<'_, E> {
         // If the lane's queue is full, the log is released after the next table instead.
         if self.storage.lane.release(self.storage.shard, index, term).is_ok() {
             raft.compact(index);
+        }
+    }
+
+    /// Requests a full run if scans keep skipping deleted keys.
+    pub(super) fn count_skipped_keys(&mut self, now: Instant) {
+        let (skipped @ 1.., Some(full)) = (self.state.take_skipped(), self.state.runs().last()) else {
+            return;
+        };
+        let sizes = self.storage.merges.sizes(&self.stored());
+        let runs = Runs { full: full.index().salt(), entries: sizes.entries, bytes: sizes.runs };
+        if self.storage.skipped.add(skipped, runs, now) {
+            self.storage.flushes.request_full(self.state.applied());
         }
     }
 

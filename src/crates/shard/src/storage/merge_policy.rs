@@ -3,7 +3,7 @@
 //! - **A run is merged with all newer ones** when these are three times its size, so an entry is rewritten
 //!   once for each factor of four. A tall stack is merged sooner.
 //! - **A full merge** is the only one that drops tombstones and finds dead values. It is due when the
-//!   obsolete data are worth a rewrite of all runs.
+//!   obsolete data are worth a rewrite of all runs, or when scans keep skipping them (see `skipped_keys`).
 //! - **A collection** takes the deadest files until the value files are at most 1.25 times the uncompressed
 //!   live values, and any file that is three quarters dead. It also joins small files.
 

@@ -71,7 +71,7 @@ pub(crate) struct Conditions<'a> {
     pub(crate) log_bytes: u64,
     /// Whether the core may start another job of a kind.
     pub(crate) has_place: &'a dyn Fn(JobKind) -> bool,
-    /// A peer or a backup waits for a snapshot that consists of one run.
+    /// A peer or a backup waits for a snapshot that consists of one run, or scans skip many deleted keys.
     pub(crate) wants_full: bool,
     /// The time since the last flush.
     pub(crate) idle: Duration,

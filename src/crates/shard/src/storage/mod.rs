@@ -31,6 +31,7 @@ pub(crate) mod shared;
 pub(crate) mod snapshot_requests;
 pub(crate) mod space;
 pub(crate) mod shares;
+mod skipped_keys;
 mod stored;
 
 use std::cell::{Cell, RefCell};

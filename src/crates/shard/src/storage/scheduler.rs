@@ -41,6 +41,9 @@ impl<'a, E: Env> Scheduler<'a, E> {
     /// Begins a round of flushes, or else the most urgent merge or collection.
     pub(super) fn next_jobs(mut self, context: &JobContext<'_>) -> Vec<Job<E>> {
         self.set_pace();
+        for group in &mut self.groups {
+            group.count_skipped_keys(self.now);
+        }
         let mut jobs = self.begin_flushes(context);
         if jobs.is_empty() {
             jobs.extend(self.begin_merge(context));

@@ -41,6 +41,8 @@ pub(super) struct Span {
     entries: Vec<TableEntry>,
     /// The exclusive end of the range if it is shorter than the scan's range.
     until: Option<Bytes>,
+    /// The entries in the range that were left out, because they are deleted or hidden.
+    pub(super) skipped: usize,
 }
 
 /// An entry copied from its block.
@@ -99,6 +101,11 @@ impl Base {
     /// The exclusive upper bound of the page if the run ended before the scan's end.
     pub(super) fn run_until(&self) -> Option<&Bytes> {
         self.run.until.as_ref()
+    }
+
+    /// The number of the table's entries that a scan has left out.
+    pub(super) fn run_skipped(&self) -> usize {
+        self.run.skipped
     }
 
     /// The entries collected for a scan, between two bounds.

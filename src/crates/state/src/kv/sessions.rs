@@ -112,6 +112,10 @@ impl Sessions {
         self.table.iter().map(|(id, session)| (*id, session.ttl_ms, session.last_active))
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.table.len()
+    }
+
     /// The wrapping sum of the hashes of all sessions and their answers.
     pub(super) fn digest(&self) -> u64 {
         self.digest

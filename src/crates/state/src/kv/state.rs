@@ -12,6 +12,7 @@
 //!
 //! The state has no access to clocks, randomness or files. The driver ensures that a read is fresh enough.
 
+use std::cell::Cell;
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -38,6 +39,8 @@ use crate::limits::ANSWER_ENTRY_OVERHEAD_BYTES;
 
 /// The most keys in memory, deleted ones included, that one page of a scan visits. They take about 1 ms.
 const SCAN_VISITED_MAX: usize = 16_384;
+/// Skipping this many entries costs about as much as returning one key, and is not worth a merge.
+const SKIPS_PER_KEY: usize = 16;
 
 /// The state of one shard.
 pub struct State {
@@ -47,6 +50,8 @@ pub struct State {
     revision: Revision,
     applied: Index,
     released: Released,
+    /// See [`Self::take_skipped`]. It depends on the files and the reads of this replica, so no digest has it.
+    skipped: Cell<u64>,
 }
 
 impl State {
@@ -61,6 +66,7 @@ impl State {
             revision: Revision(1),
             applied: Index(0),
             released: Released::default(),
+            skipped: Cell::new(0),
         }
     }
 
@@ -166,11 +172,19 @@ impl State {
             Query::Get { key } => QueryAnswer::Get(stored.get(key)),
             Query::Scan { start, end, limit, bytes_max, keys } => {
                 let (keys_max, bytes_max) = self.config.limits.page_bounds(*limit, *bytes_max);
-                scan(stored, base, start, end, keys_max, bytes_max, *keys)
+                let (answer, skipped) = scan(stored, base, start, end, keys_max, bytes_max, *keys);
+                self.skipped.update(|sum| sum + skipped as u64);
+                answer
             }
             Query::Txn(txn) => txn::read(stored, &self.config.limits, txn)?,
         };
         Ok((self.revision, answer))
+    }
+
+    /// The deleted or replaced entries that scans have skipped since the last call, beyond a few for each
+    /// returned key. A full merge would spare that work.
+    pub(crate) fn take_skipped(&self) -> u64 {
+        self.skipped.take()
     }
 
     /// Freezes the current state, so that a [`Merge`](crate::engine::Merge) can write it to a full run, and
@@ -339,6 +353,13 @@ impl State {
         self.sessions.iter()
     }
 
+    /// The number of live sessions, and whether it has reached the limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn session_count(&self) -> (usize, bool) {
+        (self.sessions.len(), self.sessions.len() >= self.config.limits.sessions_max)
+    }
+
     /// Triggers [`PlantedBug::SessionsLostOnRestart`], and has no
     /// effect without that bug. The driver calls it after a restarted replica has replayed its log.
     pub fn restarted(&mut self) {
@@ -427,20 +448,23 @@ fn scan(
     keys_max: usize,
     bytes_max: usize,
     keys: ScanKeys,
-) -> QueryAnswer {
+) -> (QueryAnswer, usize) {
     let asked = (!end.is_empty()).then_some(end);
     // The table's entries are resolved only up to the end of the run.
     let until = base.run_until().map(|until| &until[..]);
     let bound = until.or(asked).map_or(Bound::Unbounded, Bound::Excluded);
     let mut page: Vec<(&[u8], EntryView<'_>)> = Vec::new();
     let mut more = base.run_until().map(|until| &until[..]);
-    let mut bytes = 0;
+    let (mut bytes, mut skipped) = (0, base.run_skipped());
     for (visited, (key, view)) in stored.walk(Bound::Included(start), bound).enumerate() {
         if visited >= SCAN_VISITED_MAX {
             more = Some(key);
             break;
         }
-        let Some(view) = view else { continue };
+        let Some(view) = view else {
+            skipped += 1;
+            continue;
+        };
         let value_bytes = match keys {
             ScanKeys::KeysOnly => 0,
             ScanKeys::Whole => view.value_bytes,
@@ -453,10 +477,11 @@ fn scan(
         }
         page.push((key, view));
     }
+    let excess = skipped.saturating_sub(SKIPS_PER_KEY * (page.len() + 1));
     // A separate pass clones the values: a reference count in another cache line would stall the walk above.
     let answered = page.into_iter().map(|(key, view)| match keys {
         ScanKeys::KeysOnly => view.key_alone(key),
         ScanKeys::Whole => view.key_value(key),
     });
-    QueryAnswer::Scan { kvs: answered.collect(), more: more.map(Bytes::copy_from_slice) }
+    (QueryAnswer::Scan { kvs: answered.collect(), more: more.map(Bytes::copy_from_slice) }, excess)
 }
