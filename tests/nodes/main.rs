@@ -59,6 +59,7 @@ mod old_copy;
 mod open_files;
 mod power_failure;
 mod restore_cli;
+mod session_limit;
 mod silent_links;
 mod start_failures;
 mod start_plans;

@@ -183,6 +183,10 @@ catalog! {
     Keys: Gauge distribkv_store_keys(group);
     /// Size of the keys and values that tables have to keep.
     LiveBytes: Gauge distribkv_store_size_bytes(group);
+    /// Live sessions of the native API.
+    Sessions: Gauge distribkv_sessions(group);
+    /// The most sessions in one shard.
+    ShardSessions: Max distribkv_shard_sessions_max(group);
     /// Size of the table files in use.
     TableBytes: Gauge distribkv_table_size_bytes(group);
     /// Time to merge and write a table.

@@ -31,10 +31,12 @@ pub enum Problem {
     RefusedLink,
     /// A created keyspace has no leader, or this node cannot listen on its port.
     Unavailable,
+    /// A shard refuses new sessions, and so the writes of new clients.
+    SessionsFull,
 }
 
 impl Problem {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NoLeader,
         Self::DiskFull,
         Self::Alarm,
@@ -45,6 +47,7 @@ impl Problem {
         Self::Lagging,
         Self::RefusedLink,
         Self::Unavailable,
+        Self::SessionsFull,
     ];
 
     /// The value of the label `problem`.
@@ -66,6 +69,7 @@ impl Problem {
             Self::Lagging => ("lagging", "lagging"),
             Self::RefusedLink => ("refused_link", "refused"),
             Self::Unavailable => ("keyspace_unavailable", "without a leader or a port"),
+            Self::SessionsFull => ("sessions_full", "at the limit of sessions"),
         }
     }
 
@@ -73,7 +77,10 @@ impl Problem {
     /// delete keys, so a load balancer has to keep the node.
     #[must_use]
     pub const fn prevents_readiness(self) -> bool {
-        !matches!(self, Self::DiskFull | Self::Alarm | Self::RefusedLink | Self::Unavailable)
+        !matches!(
+            self,
+            Self::DiskFull | Self::Alarm | Self::RefusedLink | Self::Unavailable | Self::SessionsFull
+        )
     }
 
     /// The number of affected objects in the totals of a summary. Version 0.1 has only some other metrics.
@@ -86,6 +93,7 @@ impl Problem {
             Self::Recovering => Some(Metric::ReplicasRecovering),
             Self::Lagging => Some(Metric::ReplicasLagging),
             Self::Alarm | Self::NoVote | Self::Fetching | Self::RefusedLink | Self::Unavailable => None,
+            Self::SessionsFull => None,
         };
         totals.get(&self.series()).or_else(|| totals.get(earlier?.name())).copied().unwrap_or(0)
     }

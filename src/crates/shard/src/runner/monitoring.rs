@@ -108,6 +108,9 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
                 readings.add_problem(problem, KEYSPACES, 1);
             }
         }
+        if let Some((_, is_full)) = replica.service.session_count() {
+            readings.add_problem(Problem::SessionsFull, kind.name(), is_full.into());
+        }
         if let Some(has_alarm) = replica.service.has_alarm()
             && !is_created
         {
@@ -144,7 +147,10 @@ fn measure_replicas<E: Env>(
         totals.add(Metric::ReplicasRecovering, !status.is_whole);
         totals.add(Metric::ReplicasLearning, status.is_learner);
         totals.add(Metric::FetchedBytes, status.fetch.map_or(0, |fetch| fetch.bytes_done));
-
+        if let Some((sessions, _)) = replica.service.session_count() {
+            totals.add(Metric::Sessions, sessions as u64);
+            totals.add(Metric::ShardSessions, sessions as u64);
+        }
         for follower in replica.measure(totals) {
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);
             peers.entry(follower.id).or_default().add(Metric::FollowerLag, lag);

@@ -287,6 +287,14 @@ impl Service {
         if let Self::Etcd(etcd) = self { Some(etcd.state.has_alarm()) } else { None }
     }
 
+    /// The number of sessions, and whether it has reached the limit. `None`: its clients open none.
+    pub(crate) fn session_count(&self) -> Option<(usize, bool)> {
+        match self {
+            Self::Native(native) if !native.is_system => Some(native.state.session_count()),
+            _ => None,
+        }
+    }
+
     /// Whether it is or was a mirror or a fenced source.
     pub(crate) fn has_mirror_record(&self) -> bool {
         matches!(self, Self::Etcd(etcd) if etcd.state.has_mirror_record())

@@ -17,6 +17,7 @@ const PROBLEMS = {
   lagging: ["warn", "lagging", n => `has ${plural(n, "lagging replica")}`],
   refused_link: ["warn", "link refused", n => `has ${plural(n, "refused link")}: see its log`],
   keyspace_unavailable: ["warn", "keyspaces", n => `has ${plural(n, "keyspace")} without a leader or a port`],
+  sessions_full: ["bad", "sessions", n => `refuses new sessions in ${plural(n, "shard")}`],
 };
 // A change of members implies these.
 const PART_OF_CHANGE = ["no_vote", "fetching", "lagging"];
