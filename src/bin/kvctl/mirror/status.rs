@@ -66,7 +66,8 @@ fn next_step(context: &Context<'_>, status: &MirrorStatus, lag_ms: Option<u64>) 
         Stage::Serving => "nothing: the keyspace serves clients".into(),
         Stage::Loading => format!("wait for the load. If it has stopped: {run}"),
         Stage::Following if lag_ms.is_none_or(|lag| lag > LAG_MAX_MS) => format!(
-            "the mirror lags: see the log of `run`. If it has stopped: {run}\n            if the source is lost: {}",
+            "the mirror lags: see the log of `run`. If it has stopped: {run}\n            if the source \
+             is lost: {}",
             context.command("promote", "--force")
         ),
         Stage::Following => format!("to switch: {fence}"),
