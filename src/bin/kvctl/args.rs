@@ -11,6 +11,7 @@ use distribkv_client::tls::TlsArgs;
 
 use crate::access_args::AccessCommand;
 use crate::archive::args::{ArchiveCommand, URL_HELP};
+use crate::bulk::args::BulkArgs;
 use crate::failure::Failure;
 use crate::keyspaces::args::{ClusterCommand, KeyspaceCommand};
 use crate::member_args::MemberCommand;
@@ -23,12 +24,14 @@ use crate::values::{ShardName, created_name, duration};
 const GLOBAL_HEADING: &str = "Global options";
 
 /// The commands that work in more than one keyspace.
-const COMMANDS_WITH_KEYSPACE: [&str; 14] = [
+const COMMANDS_WITH_KEYSPACE: [&str; 16] = [
     "mirror",
     "put",
     "get",
     "delete",
     "scan",
+    "export",
+    "import",
     "watch",
     "usage",
     "import-etcd",
@@ -45,9 +48,9 @@ const AFTER_HELP: &str = "\
 Keys and values are arbitrary bytes and are used exactly as given. The value `-` is read from standard \
 input. `--` ends the flags, so that a key or value can start with a dash: kvctl put -- -k -v
 
-`kvctl scan` escapes a backslash as \\\\, a tab as \\t, a newline as \\n, and bytes that are not printable \
-UTF-8 as \\xNN. The other commands accept this form with --escaped, so every printed key can be used as an \
-argument.
+`kvctl scan` escapes a backslash as \\\\, a tab as \\t, a newline as \\n, and a lone - and bytes that are \
+not printable UTF-8 as \\xNN. The other commands accept this form with --escaped, so every printed key and \
+value can be used as an argument.
 
 With --output json, each result is one JSON object per line. Bytes that are valid UTF-8 are in the fields \
 `key` and `value`; other bytes are base64-encoded, in `key_base64` and `value_base64`.
@@ -69,7 +72,9 @@ Examples:
   tar c . | kvctl put backup -
   kvctl scan --prefix user/ --limit 10
   kvctl scan --keys-only | while IFS= read -r key; do kvctl get --escaped -- \"$key\"; done
+  kvctl export users.jsonl --prefix user/
   kvctl delete --prefix user/
+  kvctl import users.jsonl
   kvctl --keyspace etcd put config/mode fast
   kvctl keyspace create team-a --port 2381 --quota 2GiB
   kvctl watch --prefix config/
@@ -134,6 +139,8 @@ pub struct Args {
     /// Output format: text, or json with one object per line
     #[arg(
         long,
+        alias = "write-out",
+        short_alias = 'w',
         value_enum,
         default_value_t = Format::Text,
         value_name = "FORMAT",
@@ -142,15 +149,16 @@ pub struct Args {
     )]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub output: Format,
-    /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, delete --prefix,
-    /// usage, import-etcd, backup, member and keyspace, the maximum time without progress; for watch, without
-    /// a node [default: 10s]
+    /// Timeout of the command: 500ms, 5s, 1m30s, or a number of seconds. For scan, export, import, delete
+    /// --prefix, usage, import-etcd, backup, member and keyspace, the maximum time without progress; for
+    /// watch, without a node [default: 10s]
     // An option, because backup has another default.
     #[arg(long, value_parser = duration, value_name = "TIME", global = true)]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub timeout: Option<Duration>,
     /// The keyspace: native, whose keys are spread over all shards, etcd, which etcd clients see by default,
-    /// or a created one [env: KVCTL_KEYSPACE] [default: native for get, put, delete and scan, otherwise etcd]
+    /// or a created one [env: KVCTL_KEYSPACE] [default: native for get, put, delete, scan, export and import,
+    /// otherwise etcd]
     #[arg(long, value_parser = KeyspaceName::parse, value_name = "NAME", global = true)]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub keyspace: Option<KeyspaceName>,
@@ -198,6 +206,7 @@ impl KeyspaceName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// For people and pipes.
+    #[value(aliases = ["simple", "table"])]
     Text,
     /// One JSON object per line.
     Json,
@@ -215,23 +224,14 @@ pub enum Command {
         #[arg(long, value_name = "REVISION")]
         if_mod_revision: Option<u64>,
         /// Also prints the previous value
-        #[arg(long)]
+        #[arg(long, alias = "prev-kv")]
         previous: bool,
         /// KEY and VALUE are escaped as in the output of `kvctl scan`; - as VALUE still reads standard input
         #[arg(long)]
         escaped: bool,
     },
     /// Prints the value of a key, byte for byte; a newline is added only on a terminal
-    Get {
-        /// The key
-        key: OsString,
-        /// Reads from a single node, which may return an outdated value
-        #[arg(long)]
-        stale: bool,
-        /// KEY is escaped as in the output of `kvctl scan`
-        #[arg(long)]
-        escaped: bool,
-    },
+    Get(GetArgs),
     /// Appends to the value of a key, and creates the key if it does not exist
     Append {
         /// The key
@@ -253,18 +253,19 @@ pub enum Command {
     /// deleted so far stay deleted, and the exit status is 4: repeat the command.
     ///
     /// In an etcd keyspace, all keys with the prefix are deleted atomically.
+    #[command(alias = "del")]
     Delete {
         /// The key
         #[arg(required_unless_present = "prefix")]
         key: Option<OsString>,
         /// Deletes all keys with this prefix, which must not be empty
-        #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_mod_revision", "previous"])]
-        prefix: Option<OsString>,
+        #[arg(long, value_name = "KEY", num_args = 0..=1, conflicts_with_all = ["if_mod_revision", "previous"])]
+        prefix: Option<Vec<OsString>>,
         /// Only if the key has this mod revision
         #[arg(long, value_name = "REVISION")]
         if_mod_revision: Option<u64>,
         /// Also prints the deleted value
-        #[arg(long)]
+        #[arg(long, alias = "prev-kv")]
         previous: bool,
         /// KEY is escaped as in the output of `kvctl scan`
         #[arg(long)]
@@ -272,34 +273,30 @@ pub enum Command {
     },
     /// Prints keys and their values in key order, separated by a tab
     ///
-    /// In both, a backslash is printed as \\, a tab as \t, a newline as \n, and bytes that are not printable
-    /// UTF-8 as \xNN. The flag --escaped of get, put, append and delete accepts this form. The keys are read
-    /// in several requests, so the output is a consistent snapshot only in an etcd keyspace. If a
-    /// later request fails, the output is incomplete: the exit status is then not 0, and 3 after a
+    /// In both, a backslash is printed as \\, a tab as \t, a newline as \n, and a lone - and bytes that are
+    /// not printable UTF-8 as \xNN. The flag --escaped of get, put, append and delete accepts this form. The
+    /// keys are read in several requests, so the output is a consistent snapshot only in an etcd keyspace. If
+    /// a later request fails, the output is incomplete: the exit status is then not 0, and 3 after a
     /// compaction.
-    Scan {
-        /// Only keys with this prefix
-        #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
-        prefix: Option<OsString>,
-        /// First key of the range, inclusive
-        #[arg(long, value_name = "KEY")]
-        start: Option<OsString>,
-        /// End of the range, exclusive
-        #[arg(long, value_name = "KEY")]
-        end: Option<OsString>,
-        /// Maximum number of results; 0: no limit
-        #[arg(long, value_name = "COUNT", default_value_t = 0)]
-        limit: u64,
-        /// Prints only the keys
-        #[arg(long)]
-        keys_only: bool,
-        /// Reads without a quorum from any node that answers, which may return outdated keys and values
-        #[arg(long)]
-        stale: bool,
-        /// The keys of --prefix, --start and --end are escaped as in the output of this command
-        #[arg(long)]
-        escaped: bool,
-    },
+    Scan(ScanArgs),
+    /// Writes keys and values to a file or to standard output, as JSON lines for `kvctl import`
+    ///
+    /// The lines are those of `kvctl scan --output json`. They are a consistent snapshot only in an etcd
+    /// keyspace. Progress goes to standard error, and so does the summary if the lines go to standard output.
+    ///
+    /// The lines are written to FILE.partial. FILE is created or replaced when the export is complete and
+    /// durable, with permissions for the owner only. An error or Ctrl-C leaves FILE unchanged.
+    Export(BulkArgs),
+    /// Writes the keys of the JSON lines that `kvctl export` or `kvctl scan --output json` has printed
+    ///
+    /// Each line is an object with `key` or `key_base64`, and `value` or `value_base64`. Existing keys are
+    /// overwritten, and the later line of a key wins. Revisions, versions and leases are not imported.
+    /// Progress goes to standard error.
+    ///
+    /// The import is not atomic, and can be repeated. An error names the lines that were written. The exit
+    /// status is 2 for a bad or refused line. After another failure it is 3 if nothing was written, and
+    /// otherwise 4. To copy a running etcd, use `kvctl import-etcd`.
+    Import(BulkArgs),
     /// Prints the changes of keys in an etcd keyspace as they happen
     ///
     /// Each line has the revision, `put` or `delete`, the key and the value, separated by tabs and escaped as
@@ -344,6 +341,7 @@ pub enum Command {
     /// Discards the history of an etcd keyspace, which frees its quota
     ///
     /// The current keys stay. Reads and watches of the discarded revisions fail afterwards.
+    #[command(alias = "compaction")]
     Compact {
         /// The oldest revision that stays readable
         #[arg(required_unless_present = "keep", value_parser = clap::value_parser!(i64).range(1..))]
@@ -441,6 +439,80 @@ pub enum Command {
     Cluster(ClusterCommand),
     #[command(flatten)]
     Access(AccessCommand),
+    /// etcdctl's names for `kvctl status` and `kvctl health`
+    #[command(subcommand, hide = true)]
+    Endpoint(EndpointCommand),
+    /// Prints the version of kvctl; `kvctl status` prints those of the nodes
+    #[command(hide = true)]
+    Version,
+}
+
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum EndpointCommand {
+    /// Runs `kvctl status`
+    Status {
+        /// Has no effect: the status always covers all nodes
+        #[arg(long = "cluster")]
+        _cluster: bool,
+    },
+    /// Runs `kvctl health`
+    Health,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct GetArgs {
+    /// The key
+    #[arg(required_unless_present = "prefix")]
+    pub key: Option<OsString>,
+    /// The end of a range in etcdctl. The error names `kvctl scan`
+    #[arg(hide = true)]
+    pub end: Option<OsString>,
+    /// Prints all keys with this prefix, as `kvctl scan` does
+    #[arg(long, value_name = "KEY", num_args = 0..=1)]
+    pub prefix: Option<Vec<OsString>>,
+    /// With --prefix: maximum number of results; 0: no limit
+    #[arg(long, value_name = "COUNT", requires = "prefix")]
+    pub limit: Option<u64>,
+    /// With --prefix: prints only the keys
+    #[arg(long, requires = "prefix")]
+    pub keys_only: bool,
+    /// Reads an etcd keyspace as it was at this revision; 0: the current one
+    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
+    pub revision: i64,
+    /// Reads from a single node, which may return an outdated value
+    #[arg(long)]
+    pub stale: bool,
+    /// KEY is escaped as in the output of `kvctl scan`
+    #[arg(long)]
+    pub escaped: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ScanArgs {
+    /// Only keys with this prefix
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
+    pub prefix: Option<OsString>,
+    /// First key of the range, inclusive
+    #[arg(long, value_name = "KEY")]
+    pub start: Option<OsString>,
+    /// End of the range, exclusive
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<OsString>,
+    /// Maximum number of results; 0: no limit
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    pub limit: u64,
+    /// Prints only the keys
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Reads an etcd keyspace as it was at this revision; 0: the current one
+    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
+    pub revision: i64,
+    /// Reads without a quorum from any node that answers, which may return outdated keys and values
+    #[arg(long)]
+    pub stale: bool,
+    /// The keys of --prefix, --start and --end are escaped as in the output of this command
+    #[arg(long)]
+    pub escaped: bool,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
@@ -459,13 +531,13 @@ pub struct WatchArgs {
     /// The key [default: all keys]
     pub key: Option<OsString>,
     /// All keys with this prefix
-    #[arg(long, value_name = "KEY", conflicts_with = "key")]
-    pub prefix: Option<OsString>,
+    #[arg(long, value_name = "KEY", num_args = 0..=1)]
+    pub prefix: Option<Vec<OsString>>,
     /// Starts with the changes of this revision [default: the next one]
-    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    #[arg(long, alias = "rev", value_parser = clap::value_parser!(i64).range(1..))]
     pub revision: Option<i64>,
     /// Also prints the previous values
-    #[arg(long)]
+    #[arg(long, alias = "prev-kv")]
     pub previous: bool,
     /// Ends after this number of events; 0: no limit
     #[arg(long, value_name = "COUNT", default_value_t = 0)]

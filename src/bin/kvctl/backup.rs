@@ -182,7 +182,10 @@ fn create_alone(partial: &Path) -> io::Result<File> {
         match out.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another backup is written there"));
+                return Err(io::Error::new(
+                    io::ErrorKind::ResourceBusy,
+                    "another export or another backup is written there",
+                ));
             }
             // Some network file systems have no locks.
             Err(TryLockError::Error(error)) => {

@@ -18,24 +18,28 @@ use serde_json::{Value, json};
 
 use crate::archive::args::ArchiveCommand;
 use crate::args::{
-    AlarmCommand, Args, Command, ENDPOINTS_VARIABLE, Format, ImportArgs, KeyspaceName, WatchArgs, endpoints,
+    AlarmCommand, Args, Command, ENDPOINTS_VARIABLE, Format, GetArgs, ImportArgs, KeyspaceName, ScanArgs,
+    WatchArgs, endpoints,
 };
+use crate::bulk::args::BulkArgs;
 use crate::escape::{escape, unescape};
 use crate::failure::Failure;
 use crate::groups::Groups;
+use crate::hint::Hints;
 use crate::import::Import;
 use crate::keyspaces::Admin;
 use crate::keyspaces::args::KeyspaceCommand;
 use crate::output::{self, json_of_optional, note, print, print_json, revision_of};
 use crate::prefix::{Deleted, delete_prefix};
-use crate::selection::{KEYSPACE_VARIABLE, select};
+use crate::scan::{Scan, Totals};
+use crate::selection::{KEYSPACE_VARIABLE, is_named, select};
 use crate::status::Detail;
 use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
 use crate::{
-    access, archive, backup, hint, keyspace, keyspaces, members, mirror, space, stages, status, txn_file,
-    watch,
+    access, archive, backup, bulk, etcdctl, keyspace, keyspaces, members, mirror, space, stages, status,
+    txn_file, watch,
 };
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
@@ -45,7 +49,9 @@ const INPUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
-pub async fn run(args: Args) -> Result<(), Failure> {
+pub async fn run(mut args: Args) -> Result<(), Failure> {
+    args.command = etcdctl::translate(args.command)?;
+    let is_named = is_named(args.keyspace.as_ref(), std::env::var_os(KEYSPACE_VARIABLE));
     let selected = select(&args.command, args.keyspace, std::env::var_os(KEYSPACE_VARIABLE))?;
     let only = selected.as_ref().map(KeyspaceName::name);
     // These need no cluster, and so no password or certificate.
@@ -53,6 +59,12 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         Command::Archive(ArchiveCommand::List { url }) => return archive::list(url, only, args.output).await,
         Command::Archive(ArchiveCommand::Verify { url, key, without_keyspace }) => {
             return archive::verify(url, key, only, without_keyspace.clone(), args.output).await;
+        }
+        Command::Version => return print_version(args.output),
+        Command::Get(GetArgs { revision: 1.., .. }) | Command::Scan(ScanArgs { revision: 1.., .. })
+            if selected == Some(KeyspaceName::Native) =>
+        {
+            return Err(Failure::Usage("native keys have no history; a revision needs --keyspace etcd"));
         }
         _ => {}
     }
@@ -76,8 +88,16 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         .map_err(Failure::Endpoint)?;
     let data_timeout = args.timeout.unwrap_or(backup::DATA_TIMEOUT_DEFAULT);
     let keyspace = (selected != KeyspaceName::Native).then(|| clerk.keyspace());
-    let run =
-        Run { clerk: clerk.clone(), selected, keyspace, has_tls, format: args.output, timeout, data_timeout };
+    let run = Run {
+        clerk: clerk.clone(),
+        selected,
+        is_named,
+        keyspace,
+        has_tls,
+        format: args.output,
+        timeout,
+        data_timeout,
+    };
     let result = match args.command {
         Command::Archive(ArchiveCommand::Run(args)) => {
             archive::run(archive::Cluster { admin: run.admin(), options, security, data_timeout }, args).await
@@ -90,10 +110,19 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     result
 }
 
+fn print_version(format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Text => print(&crate::args::parser().render_long_version()),
+        Format::Json => print_json(&json!({"version": env!("CARGO_PKG_VERSION")})),
+    }
+}
+
 /// The client and the options of one run of kvctl.
 struct Run {
     clerk: Clerk,
     selected: KeyspaceName,
+    /// Whether the user has chosen the keyspace.
+    is_named: bool,
     /// The etcd keyspace, if the command uses one.
     keyspace: Option<Keyspace>,
     has_tls: bool,
@@ -117,33 +146,25 @@ impl Run {
                     v1::PutRequest { id: None, key, value, if_mod_revision, return_previous: previous };
                 self.put(request).await
             }
-            Command::Get { key, stale, escaped } => {
-                self.get(bytes_of(key, escaped)?, consistency_of(stale)).await
-            }
+            Command::Get(args) => self.get(args).await,
             Command::Append { key, value, if_mod_revision, escaped } => {
                 let (key, value) = (bytes_of(key, escaped)?, input(value, escaped)?);
                 self.append(v1::AppendRequest { id: None, key, value, if_mod_revision }).await
             }
             Command::Delete { prefix: Some(prefix), escaped, .. } => {
-                self.delete_prefix(&bytes_of(prefix, escaped)?).await
+                self.delete_prefix(&bytes_of(prefix.into_iter().collect(), escaped)?).await
             }
             Command::Delete { key, prefix: None, if_mod_revision, previous, escaped } => {
                 let key = bytes_of(key.unwrap_or_default(), escaped)?;
                 self.delete(v1::DeleteRequest { id: None, key, if_mod_revision, return_previous: previous })
                     .await
             }
-            Command::Scan { prefix, start, end, limit, keys_only, stale, escaped } => {
-                let bytes = |key: Option<OsString>| bytes_of(key.unwrap_or_default(), escaped);
-                let (start, end) = match prefix {
-                    Some(prefix) => range_of_prefix(&bytes(Some(prefix))?),
-                    None => (bytes(start)?, bytes(end)?),
-                };
-                let consistency = consistency_of(stale).into();
-                self.scan(v1::ScanRequest { start, end, limit, keys_only, consistency }).await
-            }
+            Command::Scan(args) => self.scan(args).await,
+            Command::Export(args) => self.export(&args).await,
+            Command::Import(args) => self.import(&args).await,
             Command::Watch(args) => self.watch_keys(args).await,
             Command::Usage(args) => self.usage(&args).await,
-            Command::ImportEtcd(args) => self.import(args).await,
+            Command::ImportEtcd(args) => self.import_etcd(args).await,
             Command::Mirror(command) => {
                 Box::pin(mirror::run(&self.admin(), self.selected.name(), command)).await
             }
@@ -158,7 +179,9 @@ impl Run {
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
             Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,
-            Command::Archive(_) => unreachable!("the caller runs it"),
+            Command::Archive(_) | Command::Endpoint(_) | Command::Version => {
+                unreachable!("the caller runs it")
+            }
             Command::Shards => self.shards().await,
             Command::Health { service, watch: true } => self.watch(health_service(&service)).await,
             Command::Health { service, watch: false } => self.health(health_service(&service)).await,
@@ -207,23 +230,33 @@ impl Run {
         )
     }
 
-    async fn get(&self, key: Bytes, consistency: v1::Consistency) -> Result<(), Failure> {
-        let request = v1::GetRequest { key, consistency: consistency.into() };
+    async fn get(&self, args: GetArgs) -> Result<(), Failure> {
+        let key = bytes_of(args.key.unwrap_or_default(), args.escaped)?;
+        let request = v1::GetRequest { key, consistency: consistency_of(args.stale).into() };
         let result = match &self.keyspace {
-            Some(etcd) => keyspace::get(etcd, request, self.format).await,
+            Some(etcd) => keyspace::get(etcd, request, args.revision, self.format).await,
             None => self.get_native(request).await,
         };
+        self.with_hint(result).await
+    }
+
+    fn hints(&self) -> Hints<'_> {
+        Hints { clerk: &self.clerk, used: &self.selected, is_named: self.is_named, timeout: self.timeout }
+    }
+
+    /// Adds the hint to the failure for a missing key.
+    async fn with_hint(&self, result: Result<(), Failure>) -> Result<(), Failure> {
         if let Err(Failure::NotFound(key)) = &result
-            && let Some(hint) = self.hint().await
+            && let Some(hint) = self.hints().for_key(key).await
         {
             return Err(Failure::NotFoundWithHint(key.clone(), hint));
         }
         result
     }
 
-    /// The hint for a read that found nothing.
-    async fn hint(&self) -> Option<String> {
-        hint::other_keyspace(&self.clerk, &self.selected, self.timeout).await
+    /// Prints the hint for a range without keys.
+    async fn note_hint(&self, range: (Bytes, Bytes)) {
+        self.hints().for_range(range).await.into_iter().for_each(note);
     }
 
     async fn get_native(&self, request: v1::GetRequest) -> Result<(), Failure> {
@@ -268,6 +301,7 @@ impl Run {
             (true, false) => Err(Failure::NotFound(key.to_vec())),
             (false, _) => Err(Failure::ComparisonFailed(key.to_vec(), previous.map(|kv| kv.mod_revision))),
         };
+        let verdict = if self.is_named { verdict } else { self.with_hint(verdict).await };
         self.report(
             verdict,
             || match (done, wants_previous) {
@@ -292,6 +326,9 @@ impl Run {
             None => delete_prefix(&self.clerk, prefix).await,
         };
         let is_done = failure.is_none();
+        if is_done && keys == 0 && !self.is_named {
+            self.note_hint(range_of_prefix(prefix)).await;
+        }
         self.report(
             failure.map_or(Ok(()), |error| Err(Failure::PartlyDeleted(keys, error))),
             || if is_done { format!("ok deleted={keys}\n") } else { String::new() },
@@ -299,49 +336,76 @@ impl Run {
         )
     }
 
-    async fn scan(&self, request: v1::ScanRequest) -> Result<(), Failure> {
-        let keys = match &self.keyspace {
-            Some(etcd) => keyspace::scan(etcd, request, self.format).await?,
-            None => self.scan_native(request).await?,
+    async fn scan(&self, args: ScanArgs) -> Result<(), Failure> {
+        let ScanArgs { prefix, start, end, limit, keys_only, revision, stale, escaped } = args;
+        let bytes = |key: Option<OsString>| bytes_of(key.unwrap_or_default(), escaped);
+        let range = match prefix {
+            Some(prefix) => range_of_prefix(&bytes(Some(prefix))?),
+            None => (bytes(start)?, bytes(end)?),
         };
-        if keys == 0
-            && let Some(hint) = self.hint().await
-        {
-            note(hint);
+        let (start, end) = range.clone();
+        let request =
+            v1::ScanRequest { start, end, limit, keys_only, consistency: consistency_of(stale).into() };
+        let scan =
+            Scan { clerk: &self.clerk, etcd: self.keyspace.as_ref(), request, revision, format: self.format };
+        let totals = scan.run(|lines, _| print(lines)).await.map_err(|failure| match failure {
+            // Unlike the current revision, a named one is still compacted at the next attempt.
+            Failure::Scan(0, error) if revision > 0 => Failure::Client(error),
+            other => other,
+        })?;
+        if totals.keys == 0 {
+            self.note_hint(range).await;
         }
         Ok(())
     }
 
-    /// Prints the keys page by page, as they arrive. Returns their number.
-    async fn scan_native(&self, request: v1::ScanRequest) -> Result<usize, Failure> {
-        let keys_only = request.keys_only;
-        let mut scan = self.clerk.scan(request);
-        let mut printed = 0;
-        while let Some(kvs) = scan.next().await.map_err(|error| Failure::Scan(printed, error))? {
-            printed += kvs.len();
-            let lines = kvs.iter().map(|kv| match (self.format, keys_only) {
-                (Format::Text, true) => format!("{}\n", escape(&kv.key)),
-                (Format::Text, false) => format!("{}\t{}\n", escape(&kv.key), escape(&kv.value)),
-                (Format::Json, true) => format!("{}\n", output::json_of_kv_without_value(kv)),
-                (Format::Json, false) => format!("{}\n", output::json_of_kv(kv)),
-            });
-            print(&lines.collect::<String>())?;
+    /// Exports keys, and prints the summary: on standard error if the keys are on standard output.
+    async fn export(&self, args: &BulkArgs) -> Result<(), Failure> {
+        let range = range_of_prefix(&bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?);
+        let (start, end) = range.clone();
+        let request = v1::ScanRequest { start, end, ..Default::default() };
+        let scan = Scan {
+            clerk: &self.clerk,
+            etcd: self.keyspace.as_ref(),
+            request,
+            revision: 0,
+            format: Format::Json,
+        };
+        let Totals { keys, bytes } = bulk::export::export(&scan, args.path()).await?;
+        if keys == 0 {
+            self.note_hint(range).await;
         }
-        Ok(printed)
+        let text = match self.format {
+            Format::Text => format!("ok keys={keys} bytes={bytes}\n"),
+            Format::Json => format!("{}\n", json!({"keys": keys, "bytes": bytes})),
+        };
+        if args.path().is_some() {
+            return print(&text);
+        }
+        output::print_to_stderr(&text);
+        Ok(())
+    }
+
+    async fn import(&self, args: &BulkArgs) -> Result<(), Failure> {
+        let prefix = bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?;
+        let summary = bulk::import::import(&self.clerk, self.keyspace.as_ref(), args.path(), prefix).await?;
+        self.report(
+            Ok(()),
+            || format!("ok keys={} bytes={} skipped={}\n", summary.keys, summary.bytes, summary.skipped),
+            || json!(summary),
+        )
     }
 
     async fn usage(&self, args: &UsageArgs) -> Result<(), Failure> {
         let prefix = bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?;
         let usage = Usage { prefix: &prefix, args, format: self.format };
         let keys = match &self.keyspace {
-            Some(etcd) if args.watch => return usage.watch(etcd).await,
+            Some(etcd) if args.watch => return self.hints().during_watch(usage.watch(etcd)).await,
             Some(etcd) => usage.of_etcd(etcd, self.selected.clone()).await?,
             None => usage.of_native(&self.clerk).await?,
         };
-        if keys == 0
-            && let Some(hint) = self.hint().await
-        {
-            note(hint);
+        if keys == 0 {
+            self.note_hint(range_of_prefix(&prefix)).await;
         }
         Ok(())
     }
@@ -350,13 +414,15 @@ impl Run {
         let range = match args.key.clone() {
             Some(key) if key.is_empty() => return Err(Failure::EmptyWatchKey),
             Some(key) => KeyRange { key: bytes_of(key, args.escaped)?, range_end: Bytes::new() },
-            None => KeyRange::of_prefix(&bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?),
+            None => {
+                KeyRange::of_prefix(&bytes_of(args.prefix.iter().flatten().cloned().collect(), args.escaped)?)
+            }
         };
-        watch::watch(&self.clerk.keyspace(), range, &args, self.format).await
+        self.hints().during_watch(watch::watch(&self.clerk.keyspace(), range, &args, self.format)).await
     }
 
     /// Copies an etcd cluster, and prints the summary.
-    async fn import(&self, args: ImportArgs) -> Result<(), Failure> {
+    async fn import_etcd(&self, args: ImportArgs) -> Result<(), Failure> {
         let source = args.flags.connect(&args.source, None, self.timeout)?;
         let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(&args).await?;
         self.report(Ok(()), || summary.text(), || json!(summary))

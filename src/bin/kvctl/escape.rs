@@ -25,6 +25,11 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
+/// Like [`escape`], but also escapes a lone `-`, for which `put` would read standard input.
+pub fn escape_argument(bytes: &[u8]) -> String {
+    if bytes == b"-" { "\\x2d".to_owned() } else { escape(bytes) }
+}
+
 fn escape_char(c: char, text: &mut String) {
     match c {
         '\\' => text.push_str("\\\\"),

@@ -13,6 +13,7 @@ use distribkv_client::{EndpointFault, Error};
 use distribkv_state::engine::backup::BackupError;
 use distribkv_state::mvcc::LeaseId;
 
+use crate::bulk::fault::{Stop, Stopped};
 use crate::escape::{EscapeFault, escape};
 use crate::keyspaces::fault::KeyspaceFault;
 use crate::mirror::fault::MirrorFault;
@@ -82,6 +83,9 @@ pub enum Failure {
     /// A password cannot be read, for this reason.
     #[error("{0}")]
     Password(String),
+    /// The command line is invalid, for this reason.
+    #[error("{0}")]
+    Usage(&'static str),
     #[error("--prefix is empty: this would delete every key")]
     EmptyPrefix,
     #[error("the key is empty; without a key, watch prints all changes")]
@@ -89,6 +93,10 @@ pub enum Failure {
     /// A scan failed after it printed this number of keys.
     #[error("{}", end_of_scan(*.0, .1))]
     Scan(usize, Error),
+    #[error("the export failed, and {} is unchanged: {}", .0.display(), last_attempt(.1))]
+    NotExported(PathBuf, Error),
+    #[error(transparent)]
+    ImportStopped(Box<Stopped>),
     /// This number of keys was deleted before a call failed.
     #[error("{}", end_of_deletion(*.0, .1))]
     PartlyDeleted(u64, Error),
@@ -235,6 +243,15 @@ fn end_of_deletion(keys: u64, error: &Error) -> String {
     }
 }
 
+fn code_of_import(stopped: &Stopped) -> u8 {
+    match stopped.stop {
+        // A repetition would stop at the same line.
+        Stop::Line(..) | Stop::Write(_, Error::ChangeRequest { .. }) => USAGE,
+        _ if stopped.written.is_nothing() => UNAVAILABLE,
+        _ => UNKNOWN,
+    }
+}
+
 impl Failure {
     /// The exit status.
     pub fn code(&self) -> u8 {
@@ -248,7 +265,12 @@ impl Failure {
             Self::Tls(_) | Self::Create(..) | Self::Escaped(..) | Self::EmptyPrefix => USAGE,
             Self::Password(_) | Self::NoKeyspace(..) | Self::EmptyWatchKey | Self::Unprotected => USAGE,
             // The request was valid, and can be repeated.
-            Self::Scan(_, error) | Self::Count(error) if is_compacted(error) => UNAVAILABLE,
+            Self::Scan(_, error) | Self::Count(error) | Self::NotExported(_, error)
+                if is_compacted(error) =>
+            {
+                UNAVAILABLE
+            }
+            Self::ImportStopped(stopped) => code_of_import(stopped),
             Self::PartlyDeleted(1.., _) | Self::PartlyImported(..) => UNKNOWN,
             Self::OnlyInKeyspace(_)
             | Self::NotEmpty(_)
@@ -256,7 +278,7 @@ impl Failure {
             | Self::NoMemberCalls
             | Self::TwoMembers(..)
             | Self::MemberRefused(_) => USAGE,
-            Self::NoChoice | Self::WholeCluster(..) => USAGE,
+            Self::NoChoice | Self::WholeCluster(..) | Self::Usage(_) => USAGE,
             Self::Keyspace(fault) => fault.code(),
             Self::Mirror(fault) => fault.code(),
             Self::Archive(ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_)) => {
@@ -285,6 +307,7 @@ impl Failure {
             | Self::Transfer(error)
             | Self::Count(error)
             | Self::Scan(_, error)
+            | Self::NotExported(_, error)
             | Self::NotAdvanced(error)
             | Self::Watch(_, WatchError::Failed(error))
             | Self::PartlyDeleted(0, error) => match error {

@@ -1,4 +1,4 @@
-//! `--keyspace etcd`: get, put, delete and scan in the etcd keyspace.
+//! `--keyspace etcd`: get, put and delete in the etcd keyspace.
 //!
 //! Changes take the requests of the native API and return its responses, so that both keyspaces have the same
 //! output and exit status.
@@ -11,42 +11,26 @@ use distribkv_state::mvcc::LeaseId;
 use serde_json::Value;
 
 use crate::args::Format;
-use crate::escape::escape;
 use crate::failure::Failure;
-use crate::output::{self, print, print_json};
+use crate::output::{self, print_json};
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-pub async fn get(keyspace: &Keyspace, request: v1::GetRequest, format: Format) -> Result<(), Failure> {
+/// Prints a key as it was at a revision; 0: the current one.
+pub async fn get(
+    keyspace: &Keyspace,
+    request: v1::GetRequest,
+    revision: i64,
+    format: Format,
+) -> Result<(), Failure> {
     let serializable = request.consistency() == v1::Consistency::Stale;
-    let range = pb::RangeRequest { key: request.key.clone(), serializable, ..Default::default() };
+    let range = pb::RangeRequest { key: request.key.clone(), revision, serializable, ..Default::default() };
     match (keyspace.range(range).await?.kvs.first(), format) {
         (Some(kv), Format::Text) => output::print_value(&kv.value),
         (Some(kv), Format::Json) => print_json(&json_of_kv(kv, output::json_of_kv)),
         (None, _) => Err(Failure::NotFound(request.key.to_vec())),
     }
-}
-
-/// Prints the keys of one revision page by page, as they arrive. Returns their number.
-pub async fn scan(keyspace: &Keyspace, request: v1::ScanRequest, format: Format) -> Result<usize, Failure> {
-    let (serializable, keys_only) = (request.consistency() == v1::Consistency::Stale, request.keys_only);
-    let KeyRange { key, range_end } = KeyRange::between(request.start, request.end);
-    let limit = i64::try_from(request.limit).unwrap_or(i64::MAX);
-    let range = pb::RangeRequest { key, range_end, limit, serializable, keys_only, ..Default::default() };
-    let mut pages = keyspace.scan(range);
-    let mut printed = 0;
-    while let Some(kvs) = pages.next().await.map_err(|error| Failure::Scan(printed, error))? {
-        printed += kvs.len();
-        let lines = kvs.iter().map(|kv| match (format, keys_only) {
-            (Format::Text, true) => format!("{}\n", escape(&kv.key)),
-            (Format::Text, false) => format!("{}\t{}\n", escape(&kv.key), escape(&kv.value)),
-            (Format::Json, true) => format!("{}\n", json_of_kv(kv, output::json_of_kv_without_value)),
-            (Format::Json, false) => format!("{}\n", json_of_kv(kv, output::json_of_kv)),
-        });
-        print(&lines.collect::<String>())?;
-    }
-    Ok(printed)
 }
 
 pub async fn put(keyspace: &Keyspace, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {

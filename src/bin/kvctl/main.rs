@@ -9,8 +9,10 @@ mod archive;
 mod args;
 mod backup;
 mod backup_target;
+mod bulk;
 mod commands;
 mod escape;
+mod etcdctl;
 mod failure;
 mod import;
 mod keyspace;
@@ -25,6 +27,7 @@ mod output;
 mod prefix;
 mod problems;
 mod progress;
+mod scan;
 mod selection;
 mod signals;
 mod source_args;
@@ -49,7 +52,8 @@ use crate::output::note_with;
 
 fn main() -> ExitCode {
     distribkv_help::generate_if_requested("kvctl", args::parser);
-    let args = Args::from_arg_matches(&args::parser().get_matches()).unwrap_or_else(|error| error.exit());
+    let args = args::parser().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches));
+    let args = args.unwrap_or_else(|error| etcdctl::with_advice(error).exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

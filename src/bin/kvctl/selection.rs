@@ -33,9 +33,12 @@ enum Scope {
 
 fn scope_of(command: &Command) -> Scope {
     match command {
-        Command::Put { .. } | Command::Get { .. } | Command::Delete { .. } | Command::Scan { .. } => {
-            Scope::Any { default: Native }
-        }
+        Command::Put { .. }
+        | Command::Get(_)
+        | Command::Delete { .. }
+        | Command::Scan(_)
+        | Command::Export(_)
+        | Command::Import(_) => Scope::Any { default: Native },
         Command::Usage(args) if !args.watch => Scope::Any { default: Etcd },
         Command::Append { .. } | Command::Txn { .. } => Scope::Native,
         Command::Watch(_)
@@ -85,6 +88,11 @@ pub fn select(
         (Scope::Guarded { advice }, Ok(Some(Created(name)))) => Err(Failure::WholeCluster(name, advice)),
         (Scope::Optional | Scope::All | Scope::Cluster | Scope::Guarded { .. }, _) => Ok(None),
     }
+}
+
+/// Whether the user has chosen a keyspace.
+pub fn is_named(flag: Option<&KeyspaceName>, variable: Option<OsString>) -> bool {
+    flag.is_some() || !matches!(parse(variable), Ok(None))
 }
 
 /// An empty variable counts as unset.

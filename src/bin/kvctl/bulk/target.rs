@@ -1,0 +1,95 @@
+//! The keyspace of an import: its limits, and the transactions that write to it.
+//!
+//! A transaction of many puts is one call for the client and one entry for the shard, so it costs less than
+//! the same puts in a Batch. It also exists in etcd keyspaces.
+
+use distribkv_client::keyspace::Keyspace;
+use distribkv_client::wire::{etcdserverpb as pb, v1};
+use distribkv_client::{Clerk, Error, slot_of};
+use distribkv_state::kv::Limits;
+use distribkv_state::mvcc;
+
+use super::fault::LineFault;
+use super::lines::Record;
+
+/// The largest `max_request_bytes`. A node refuses a value above its own setting.
+const ETCD_VALUE_BYTES_MAX: usize = 10 << 20;
+
+#[derive(Clone)]
+pub enum Target {
+    /// With the last slot of each shard, in ascending order.
+    Native(Clerk, Vec<u32>),
+    Etcd(Keyspace),
+}
+
+impl Target {
+    pub async fn open(clerk: &Clerk, etcd: Option<&Keyspace>) -> Result<Self, Error> {
+        if let Some(etcd) = etcd {
+            return Ok(Self::Etcd(etcd.clone()));
+        }
+        let mut last_slots = Vec::from_iter(clerk.shards().await?.shards.iter().map(|shard| shard.last_slot));
+        last_slots.sort_unstable();
+        Ok(Self::Native(clerk.clone(), last_slots))
+    }
+
+    /// The most transactions in flight.
+    pub fn calls_max(&self) -> usize {
+        match self {
+            Self::Native(..) => 64,
+            Self::Etcd(_) => 16,
+        }
+    }
+
+    /// Keys with the same result can share a transaction.
+    pub fn shard_of(&self, key: &[u8]) -> usize {
+        let Self::Native(_, last_slots) = self else { return 0 };
+        let slot = u32::from(slot_of(key).0);
+        last_slots.partition_point(|last| *last < slot)
+    }
+
+    /// Finds an oversized record before later lines are sent.
+    pub fn check(&self, record: &Record) -> Result<(), LineFault> {
+        let (key_bytes_max, value_bytes_max) = match self {
+            Self::Native(..) => (Limits::DEFAULT.key_bytes_max, Limits::DEFAULT.value_bytes_max),
+            Self::Etcd(_) => (mvcc::KEY_BYTES_MAX, ETCD_VALUE_BYTES_MAX),
+        };
+        for (field, bytes, bytes_max) in
+            [("key", record.key.len(), key_bytes_max), ("value", record.value.len(), value_bytes_max)]
+        {
+            if bytes > bytes_max {
+                return Err(LineFault::TooLarge { field, bytes, bytes_max });
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes different keys of one shard atomically.
+    ///
+    /// A write to an etcd keyspace is not repeated after a lost answer. It has no session, so the first
+    /// attempt could still overwrite the value of a later line.
+    pub async fn write(&self, records: &[&Record]) -> Result<(), Error> {
+        let pairs = records.iter().map(|record| (record.key.clone(), record.value.clone()));
+        match self {
+            Self::Native(clerk, _) => {
+                let puts = pairs.map(|(key, value)| v1::PutRequest { key, value, ..Default::default() });
+                let then =
+                    puts.map(|put| v1::Operation { operation: Some(v1::operation::Operation::Put(put)) });
+                clerk.txn(v1::TxnRequest { then: then.collect(), ..Default::default() }).await.map(drop)
+            }
+            Self::Etcd(etcd) => {
+                let puts = pairs.map(|(key, value)| pb::PutRequest { key, value, ..Default::default() });
+                write_etcd(etcd, puts.collect()).await
+            }
+        }
+    }
+}
+
+async fn write_etcd(etcd: &Keyspace, puts: Vec<pb::PutRequest>) -> Result<(), Error> {
+    // The largest value fits into a Put, but not into a transaction.
+    if let [put] = &puts[..] {
+        return etcd.put_with(put.clone()).await.map(drop);
+    }
+    let operation = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let success = puts.into_iter().map(operation).collect();
+    etcd.txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
+}
