@@ -51,7 +51,8 @@ fn kvctl_lists_own_flags_first_and_the_keyspace_only_with_a_choice() {
     commands.dedup();
     assert_eq!(
         commands.join(" "),
-        "put get delete scan export import watch usage import-etcd mirror alarm compact health archive user role"
+        "put get delete scan export import watch usage import-etcd mirror alarm compact health \
+         archive user role"
     );
 }
 

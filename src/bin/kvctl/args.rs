@@ -259,7 +259,8 @@ pub enum Command {
         #[arg(required_unless_present = "prefix")]
         key: Option<OsString>,
         /// Deletes all keys with this prefix, which must not be empty
-        #[arg(long, value_name = "KEY", num_args = 0..=1, conflicts_with_all = ["if_mod_revision", "previous"])]
+        #[arg(long, value_name = "KEY", num_args = 0..=1)]
+        #[arg(conflicts_with_all = ["if_mod_revision", "previous"])]
         prefix: Option<Vec<OsString>>,
         /// Only if the key has this mod revision
         #[arg(long, value_name = "REVISION")]

@@ -249,7 +249,8 @@ mod tests {
             let (found, fault) = read(&text[..]);
             prop_assert!(found.starts_with(&records[..intact]));
             if let Some((line, message)) = fault {
-                prop_assert!(line > intact as u64 && !message.contains(char::is_control), "{line}: {message}");
+                prop_assert!(line > intact as u64, "{line}: {message}");
+                prop_assert!(!message.contains(char::is_control), "{message:?}");
             }
         }
     }
