@@ -192,6 +192,12 @@ impl Routing {
         self.table = Some(table);
     }
 
+    /// Whether a table divides the slots differently than the current one.
+    pub(crate) fn has_other_shards_than(&self, table: &Table) -> bool {
+        let slots = |place: &ShardPlace| (place.shard, place.last_slot);
+        self.table.as_ref().is_some_and(|own| own.shards.iter().map(slots).ne(table.shards.iter().map(slots)))
+    }
+
     /// Whether there is a table.
     #[must_use]
     pub fn has_table(&self) -> bool {

@@ -25,7 +25,8 @@ impl<P: Clone, A> Policy<P, A> {
             return self.fail(id);
         }
         let Some(call) = self.calls.get_mut(&id) else { return };
-        if call.shard.is_none() {
+        // A restore may have moved the key. Only a stamp binds the call to the shard of its session.
+        if call.stamp.is_none() {
             call.shard = match &call.spec.route {
                 Route::Key(key) => self.routing.shard_of(key),
                 Route::Shard(shard) => Some(*shard),

@@ -97,6 +97,29 @@ impl<P: Clone, A> Policy<P, A> {
         }
     }
 
+    /// Queues the waiting writes again, because the cluster was restored with another number of shards. An
+    /// Open in progress is given up: its key may belong to another shard now. An open session stays until a
+    /// node reports its end.
+    pub(super) fn requeue_writes(&mut self) {
+        let (mut waiting, mut given_up) = (BTreeSet::new(), Vec::new());
+        for (shard, session) in &mut self.sessions {
+            waiting.append(&mut session.waiting);
+            if let State::Opening(in_flight, _) = session.state {
+                session.state = State::Closed;
+                given_up.push((*shard, in_flight));
+            }
+        }
+        for (shard, in_flight) in given_up {
+            self.set_session_timer(shard, None);
+            if let Some(attempt) = in_flight {
+                self.attempts.remove(&attempt);
+            }
+        }
+        for id in waiting {
+            self.advance(id);
+        }
+    }
+
     /// Sends queued writes as long as the window has room.
     fn send_waiting(&mut self, shard: ShardId) {
         let window_max = self.config.window_max;

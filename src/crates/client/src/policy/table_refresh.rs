@@ -1,5 +1,6 @@
 //! Fetches the routing table: with the first call, when a node names a leader that the table does not
-//! contain, when an address stops answering, and with a call if the table is old.
+//! contain, when an address stops answering, when a session is opened on another shard than the table
+//! predicts, and with a call if the table is old.
 //!
 //! The client learns leaders from the answers to its calls, so it rarely needs a new table. There is at most
 //! one request at a time, with a minimum interval between two. If there is no table yet, the request is
@@ -75,7 +76,11 @@ impl<P: Clone, A> Policy<P, A> {
         let (refusal, failed) = match outcome {
             Outcome::Answered(Answer::Table(table)) => {
                 self.refresh.retry = RetryState::default();
+                let is_redistributed = self.routing.has_other_shards_than(&table);
                 self.routing.install(table);
+                if is_redistributed {
+                    self.requeue_writes();
+                }
                 return self.resume_calls_without_table();
             }
             Outcome::Answered(

@@ -681,3 +681,27 @@ fn closing_ends_even_if_no_node_answers() {
     assert!(rig.policy.is_closed());
     assert_eq!(rig.policy.wake_at(), None);
 }
+
+#[test]
+fn a_write_follows_its_key_to_another_shard() {
+    let mut rig = Rig::opened(Config::default());
+    rig.now += 2 * SECOND;
+    rig.start(Kind::Write);
+    let write = rig.one();
+    rig.refuse(&write, Reason::SessionExpired);
+    let opened = |id| Answer::Opened { session: SessionId(id), ttl: 60 * SECOND, shard: ShardId(1) };
+    let open = rig.one();
+    rig.answer(&open, opened(8));
+    let place = |shard, first_slot, last_slot| ShardPlace {
+        shard: ShardId(shard),
+        first_slot,
+        last_slot,
+        leader: None,
+    };
+    let asked = rig.one();
+    let table = Table::new(vec![place(0, 0, 0), place(1, 1, 16383)], Vec::new()).expect("two shards");
+    rig.answer(&asked, Answer::Table(table));
+    let open = rig.one();
+    rig.answer(&open, opened(9));
+    assert_eq!(rig.one().stamp().session, SessionId(9));
+}
