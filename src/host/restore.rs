@@ -22,6 +22,9 @@
 //! resumes learns that it has to read again. A backup of format 1 leaves both additional groups empty.
 //! Created keyspaces are restored in the same way. They keep their ids, and so their users.
 //!
+//! With another number of shards, a key's new shard may have had any old one's numbers. So all new shards start
+//! ahead of the highest of them. The ids of the other groups follow the shards, so they move as well.
+//!
 //! # Why only nodes of the same restore form a cluster
 //!
 //! The initial state of a shard (entry, term, revision, keys, digest) depends only on the file and the
@@ -50,6 +53,7 @@ mod new_lane;
 mod plan;
 #[doc(hidden)]
 pub mod progress;
+mod redistribute;
 mod replay;
 mod salvage;
 pub mod report;
@@ -92,7 +96,7 @@ pub async fn restore<E: Env>(
     attempt: u64,
 ) -> Result<Restored, RestoreError> {
     let backup = Backup::verify(from, &mut |_| {})?;
-    let plan = Plan::of_backup(&backup, from, settings, attempt)?;
+    let plan = Plan::of_backup(&backup, from, settings, attempt, false)?;
     plan.write(env, cores, &drop, &WorkCounter::new(&drop)).await?;
     Ok(Restored { cluster: plan.cluster(), backup: backup.summary.clone() })
 }
@@ -109,6 +113,13 @@ pub fn verify(from: &impl BackupFile) -> Result<BackupSummary, RestoreError> {
 /// Describes a restored node in one line.
 #[must_use]
 pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
+    restored_text_with(restored, node, nodes, restored.backup.header.shards)
+}
+
+/// Like [`restored_text`], for a node with this number of shards.
+#[doc(hidden)]
+#[must_use]
+pub fn restored_text_with(restored: &Restored, node: NodeId, nodes: u32, shards: u32) -> String {
     let Restored { backup, cluster } = restored;
     // The first group is the etcd keyspace. The entries of the system group are no keys of a client.
     let keys: u64 =
@@ -121,8 +132,8 @@ pub fn restored_text(restored: &Restored, node: NodeId, nodes: u32) -> String {
         groups += &format!("; {count} further keyspaces: {keys} keys");
     }
     format!(
-        "node {node} of {nodes} restored: cluster {:016x}, {} shards, {keys} keys, of backup {} of cluster \
-         {:016x}{groups}",
-        cluster.0, backup.header.shards, backup.hash, backup.header.cluster.0
+        "node {node} of {nodes} restored: cluster {:016x}, {shards} shards, {keys} keys, of backup {} of \
+         cluster {:016x}{groups}",
+        cluster.0, backup.hash, backup.header.cluster.0
     )
 }

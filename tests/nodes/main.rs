@@ -60,6 +60,7 @@ mod monitoring;
 mod old_copy;
 mod open_files;
 mod power_failure;
+mod redistribution;
 mod restore_cli;
 mod session_limit;
 mod silent_links;

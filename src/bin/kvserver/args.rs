@@ -81,9 +81,9 @@ pub enum Command {
     /// or a survivor, and exit.
     ///
     /// Run it once for each node, with the same backup file and with the flags that the node is started with
-    /// afterwards. The number of nodes may differ from the backup's, the number of shards may not. The hash
-    /// of the file becomes part of the cluster id: the other nodes refuse a node that was restored from
-    /// another file. Revisions continue ahead of the backup's, and all sessions are ended.
+    /// afterwards. The number of nodes may differ from the backup's, and with --redistribute the number of
+    /// shards. The hash of the file becomes part of the cluster id: the other nodes refuse a node that was
+    /// restored from another file. Revisions continue ahead of the backup's, and all sessions are ended.
     ///
     /// The whole backup is verified before anything is written. If the command is interrupted (Ctrl-C) while
     /// it reads or verifies the backup, the directory stays empty. If it is interrupted later, the directory
@@ -169,6 +169,12 @@ pub struct RestoreArgs {
     /// the original node restarts, and serves old keys to its clients.
     #[arg(long)]
     pub without_ports: bool,
+    /// With --from: move the native keys into the number of shards that --shards has; the same on all nodes.
+    ///
+    /// Keys keep their values, versions and revisions. Without this flag, a source with another number of
+    /// shards is refused with exit code 2. Every later start of the nodes needs the new number.
+    #[arg(long)]
+    pub redistribute: bool,
     /// The data directory of a stopped node, if a majority of its cluster is lost for good.
     ///
     /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:

@@ -49,7 +49,14 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
     let snapshot = read_etcd(&path, check)?;
     let history = History::of_member(data_dir_of(store), name, snapshot.contents.revision.0);
     let attempt = history.attempt_of_conversion(settings, &snapshot.contents);
-    restore::store_image(settings, Image::Snapshot(snapshot.into()), from, None, attempt, false)?;
+    restore::store_image(
+        settings,
+        Image::Snapshot(snapshot.into()),
+        from,
+        None,
+        attempt,
+        restore::Changes::default(),
+    )?;
     history.record(settings, attempt);
     Ok(())
 }

@@ -46,7 +46,22 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
     ".snapshots",
 ];
 
+/// How the new cluster differs from its source.
+#[derive(Clone, Copy, Default)]
+pub struct Changes {
+    without_ports: bool,
+    redistribute: bool,
+}
+
 pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
+    if args.redistribute && args.from_data_dir.is_some() {
+        return Err(Exit::Usage(
+            "--redistribute needs a backup or an archive: restore from --from-data-dir without it, with the \
+             old --shards. Then start the nodes, run `kvctl backup FILE`, and restore with --from FILE \
+             --shards N --redistribute. Nothing was changed"
+                .into(),
+        ));
+    }
     let (sources, given) = event::settings_of(node)?;
     let Setup { settings, contacts, origin, .. } = setup_of(&given)?;
     // The nodes would serve as separate clusters.
@@ -89,6 +104,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
+    let changes = Changes { without_ports: args.without_ports, redistribute: args.redistribute };
     if args.dry_run || chosen.is_some() {
         let details = restore_text::details(&image, args.without_ports);
         for line in details.map_err(|fault| restore_source::exit_of(fault.of(source.name())))? {
@@ -102,17 +118,14 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
             output::stderr()
                 .last_line(Event::warn("not_empty", &format!("kvserver restore: warning: {exit}")));
         }
-        let plan = plan(&image, settings, attempt, args.without_ports).map_err(|source| Exit::Restore {
-            from,
-            dir,
-            source,
-        })?;
+        let plan =
+            plan(&image, settings, attempt, changes).map_err(|source| Exit::Restore { from, dir, source })?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
         let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
         output::stdout().last_line(Event::info("dry_run", &text).with("attempt", attempt));
     } else {
-        store_image(settings, image, from, revision, attempt, args.without_ports)?;
+        store_image(settings, image, from, revision, attempt, changes)?;
     }
     match chosen {
         Some(chosen) => restore_source::print_notes(&chosen, settings, args),
@@ -122,15 +135,18 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     Ok(())
 }
 
-/// Plans a restore, and prints its ports.
+/// Plans a restore, and prints its redistribution and its ports.
 fn plan<'a>(
     image: &'a Image,
     settings: &'a Settings,
     attempt: u64,
-    without_ports: bool,
+    changes: Changes,
 ) -> Result<Plan<'a>, RestoreError> {
-    let mut plan = Plan::of(image, settings, attempt)?;
-    if without_ports {
+    let mut plan = Plan::of(image, settings, attempt, changes.redistribute)?;
+    if let Some(text) = restore_text::redistribution(image, settings.cluster.shards) {
+        output::stdout().last_line(Event::info("redistribution", &format!("kvserver restore: {text}")));
+    }
+    if changes.without_ports {
         plan.remove_ports();
     }
     print_ports(plan.keyspaces());
@@ -164,11 +180,11 @@ pub fn store_image(
     from: String,
     revision: Option<u64>,
     attempt: u64,
-    without_ports: bool,
+    changes: Changes,
 ) -> Result<(), Exit> {
     let result = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
         let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
-        let plan = plan(&image, settings, attempt, without_ports)?;
+        let plan = plan(&image, settings, attempt, changes)?;
         let on_keys = |stored| progress.report(|| format!("stored {stored} of {keys} keys"));
         plan.write(env, cores, &on_keys, &WorkCounter::new(&|work| progress.report_work(work))).await?;
         Ok(restore_text::result(&image, revision, settings, plan.cluster()))

@@ -8,7 +8,7 @@ use distribkv::host::restore::RestoreError;
 use distribkv_archive::cluster::ClusterPoint;
 use distribkv_archive::point::some_of;
 use distribkv_archive::source::keys::Snapshot;
-use distribkv_archive::source::{Chosen, Image, Options, Source, SourceError};
+use distribkv_archive::source::{Chosen, Image, NewShards, Options, Source, SourceError};
 use distribkv_archive::{ArchiveError, Damage};
 use distribkv_shard::config::Settings;
 use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
@@ -42,7 +42,7 @@ pub fn load(
             note(format!("warning: {warning}"));
         }
     };
-    let shards = settings.cluster.shards;
+    let shards = NewShards { count: settings.cluster.shards, may_differ: args.redistribute };
     let loaded =
         runtime.block_on(source.cluster(&args.point, &args.omissions, shards, on_point, on_progress));
     // A pending name lookup would delay the exit.
@@ -64,9 +64,12 @@ pub fn print_notes(chosen: &Chosen, settings: &Settings, args: &RestoreArgs) {
     if settings.cluster.peers.len() > 1 {
         let attempt = args.attempt.map(|it| format!(" --attempt {it}")).unwrap_or_default();
         let ports = if args.without_ports { " --without-ports" } else { "" };
+        let shards =
+            args.redistribute.then(|| format!(" --shards {} --redistribute", settings.cluster.shards));
+        let shards = shards.unwrap_or_default();
         note(format!(
-            "note: restore every node with {}{attempt}{ports}, before any of them starts. All must print the \
-             same cluster id",
+            "note: restore every node with {}{attempt}{ports}{shards}, before any of them starts. All must \
+             print the same cluster id",
             chosen.flags
         ));
     }

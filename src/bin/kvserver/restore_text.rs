@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribkv::host::restore::{Restored, restored_text};
+use distribkv::host::restore::{Restored, restored_text_with};
 use distribkv::tune::page::bytes_text;
 use distribkv_archive::source::archived::ArchivedCluster;
 use distribkv_archive::source::{BackupFault, Image};
@@ -25,7 +25,8 @@ pub fn result(image: &Image, revision: Option<u64>, settings: &Settings, cluster
     };
     match image {
         Image::Backup(_, backup) => {
-            restored_text(&Restored { backup: backup.summary.clone(), cluster }, node, nodes)
+            let restored = Restored { backup: backup.summary.clone(), cluster };
+            restored_text_with(&restored, node, nodes, settings.cluster.shards)
         }
         Image::Snapshot(snapshot) => {
             let contents = &snapshot.contents;
@@ -93,6 +94,18 @@ pub fn details(image: &Image, without_ports: bool) -> Result<Vec<String>, Backup
         }
     }
     Ok(lines)
+}
+
+/// The line about native keys that move into this number of shards, if any do.
+pub fn redistribution(image: &Image, shards: u32) -> Option<String> {
+    let backup = match image {
+        Image::Backup(_, backup) => &**backup,
+        Image::Snapshot(_) => return None,
+        Image::Cluster(archived) => &archived.native.as_ref()?.backup,
+    };
+    let (keys, old_shards) = (backup.native_keys(), backup.summary.header.shards);
+    (keys > 0 && old_shards != shards)
+        .then(|| format!("{keys} native keys move from {old_shards} to {shards} shards"))
 }
 
 /// The line about the ports that a restore brings back, if there are any.

@@ -36,7 +36,8 @@ pub enum RestoreError {
     Merge { shard: ShardId, r#source: MergeError },
     #[error(
         "it has {backup} shards, but the settings have {settings}: use --shards {backup}, here and \
-         for every start of the nodes"
+         for every start of the nodes. To change the number, restore a backup or an archive with \
+         --redistribute"
     )]
     Shards { backup: u32, settings: u32 },
     #[error("an index, term or revision of shard {shard} is too high to restore it")]

@@ -153,18 +153,19 @@ pub(super) async fn write_run<E: Env>(
     Ok(write(FileSink::new(env, dir, shard), shard, merge, read_block).await?[0])
 }
 
-/// Copies value files to `dir`, like [`write_run`].
+/// Copies value files to `dir` for a shard, like [`write_run`].
 pub(super) async fn copy_values<E: Env>(
     env: &E,
     dir: &Path,
+    shard: ShardId,
     files: impl Iterator<Item = &Rc<ValueTable>>,
     read_block: impl AsyncFn(BlockHandle) -> Result<Option<Block>, RestoreError>,
 ) -> Result<Vec<TableRef>, RestoreError> {
     let mut copies = Vec::new();
     for file in files {
-        let id = TableId { shard: file.index().footer().header.shard, salt: env.random().max(1) };
+        let id = TableId { shard, salt: env.random().max(1) };
         let merge = Merge::of_values(vec![Rc::clone(file)], None, id);
-        copies.push(write(FileSink::new(env, dir, id.shard), id.shard, merge, &read_block).await?[0]);
+        copies.push(write(FileSink::new(env, dir, shard), shard, merge, &read_block).await?[0]);
     }
     Ok(copies)
 }

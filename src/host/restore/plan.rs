@@ -1,5 +1,6 @@
 //! Decides the content and the first numbers of each group of a restored node, and then writes the node.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
@@ -25,6 +26,7 @@ use super::new_lane::{
     AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
 };
 use super::progress::WorkCounter;
+use super::redistribute::{Redistributed, Redistribution};
 use super::replay::Replay;
 use crate::host::open::{fresh_layout, snapshots, stable_hash};
 
@@ -39,19 +41,37 @@ pub struct Plan<'a> {
 }
 
 enum Data<'a> {
-    Tables(&'a Backup, &'a dyn BackupFile),
+    /// The part of the group with this id in the backup.
+    Tables(&'a Backup, &'a dyn BackupFile, ShardId),
+    /// The keys of its slots, from a backup with another number of shards.
+    Slots(&'a Backup, &'a dyn BackupFile),
     Keys(&'a Contents, &'a dyn BackupFile),
     Archived(&'a ArchivedKeyspace, &'a File),
     Policy(&'a Policy),
     EmptyShard,
 }
 
+/// A group of the new node.
+struct NewGroup<'a> {
+    id: ShardId,
+    /// The directory of its lane.
+    dir: &'a Path,
+    at: RestoredAt,
+}
+
 impl<'a> Plan<'a> {
+    /// `redistribute` permits a backup with another number of shards. That of an archive is already checked.
+    ///
     /// # Errors
     /// The number of shards differs, or a number of the source is too high.
-    pub fn of(image: &'a Image, settings: &'a Settings, attempt: u64) -> Result<Self, RestoreError> {
+    pub fn of(
+        image: &'a Image,
+        settings: &'a Settings,
+        attempt: u64,
+        redistribute: bool,
+    ) -> Result<Self, RestoreError> {
         match image {
-            Image::Backup(file, backup) => Self::of_backup(backup, file, settings, attempt),
+            Image::Backup(file, backup) => Self::of_backup(backup, file, settings, attempt, redistribute),
             Image::Snapshot(it) => Self::of_snapshot(&it.contents, &it.file, settings, attempt),
             Image::Cluster(cluster) => Self::of_archive(cluster, settings, attempt),
         }
@@ -79,10 +99,12 @@ impl<'a> Plan<'a> {
         file: &'a dyn BackupFile,
         settings: &'a Settings,
         attempt: u64,
+        redistribute: bool,
     ) -> Result<Self, RestoreError> {
         let (summary, shards) = (&backup.summary, settings.cluster.shards);
-        if summary.header.shards != shards {
-            return Err(RestoreError::Shards { backup: summary.header.shards, settings: shards });
+        let old_shards = summary.header.shards;
+        if old_shards != shards && !redistribute {
+            return Err(RestoreError::Shards { backup: old_shards, settings: shards });
         }
         for omission in backup.keyspaces.omissions().chain(backup.warnings.iter().cloned()) {
             tracing::warn!(target: "distribkv::host::restore", "{omission}");
@@ -90,11 +112,24 @@ impl<'a> Plan<'a> {
         let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
         let source = format!("restored_from={}{again}", summary.hash);
         let mut plan = Self::new(settings, &source, attempt, backup.keyspaces.clone());
-        for (BackupPart { shard, index, term, revision, .. }, _) in summary.parts.iter().copied() {
-            plan.groups.insert(shard, (OldPosition { index, term, revision }, Data::Tables(backup, file)));
-        }
-        plan.groups.retain(|group, _| !backup.omits(*group));
         plan.keyspaces.omit(|group| backup.omits(group));
+        let mut add_part = |group, part: &BackupPart| {
+            plan.groups.insert(group, (highest([part]), Data::Tables(backup, file, part.shard)));
+        };
+        for part in summary.groups().chain(summary.keyspaces()).filter(|part| !backup.omits(part.shard)) {
+            add_part(ShardId((part.shard.0 - old_shards).saturating_add(shards)), part);
+        }
+        if old_shards == shards {
+            for part in summary.shards() {
+                add_part(part.shard, part);
+            }
+        } else {
+            let old = highest(summary.shards());
+            plan.groups.extend((0..shards).map(|shard| (ShardId(shard), (old, Data::Slots(backup, file)))));
+            // The list is valid, so only an id can be out of range.
+            let moved = plan.keyspaces.moved(old_shards, shards, |_| true);
+            plan.keyspaces = moved.ok_or(RestoreError::NumbersTooHigh { shard: system_group(old_shards) })?;
+        }
         plan.checked()
     }
 
@@ -129,18 +164,22 @@ impl<'a> Plan<'a> {
             let old = OldPosition { revision, ..imported_at(etcd.floor, keyspace.key_count()) };
             plan.groups.insert(*group, (old, Data::Archived(keyspace, &from.values)));
         }
-        // The shards share one position, because their number may change if they have no keys.
-        let highest = |of: fn(&BackupPart) -> u64| {
-            from.native.iter().flat_map(|it| it.backup.summary.shards()).map(of).max().unwrap_or(0)
-        };
+        // The shards share one position, because their number may change.
+        let saved = highest(from.native.iter().flat_map(|it| it.backup.summary.shards()));
         let old = OldPosition {
-            index: Index(raised(highest(|part| part.index.0))),
-            term: Term(highest(|part| part.term.0).saturating_add(etcd.floor.0 / AHEAD * TERMS_AHEAD)),
-            revision: Revision(raised(highest(|part| part.revision.0))),
+            index: Index(raised(saved.index.0)),
+            term: Term(saved.term.0.saturating_add(etcd.floor.0 / AHEAD * TERMS_AHEAD)),
+            revision: Revision(raised(saved.revision.0)),
         };
         let native = from.native.as_ref().filter(|it| it.backup.native_keys() > 0);
         for shard in (0..shards).map(ShardId) {
-            let data = native.map_or(Data::EmptyShard, |it| Data::Tables(&it.backup, &it.file));
+            let data = match native {
+                None => Data::EmptyShard,
+                Some(it) if it.backup.summary.header.shards == shards => {
+                    Data::Tables(&it.backup, &it.file, shard)
+                }
+                Some(it) => Data::Slots(&it.backup, &it.file),
+            };
             plan.groups.insert(shard, (old, data));
         }
         plan.with_policy(&from.policy, imported_at(etcd.floor, 1)).checked()
@@ -186,12 +225,14 @@ impl<'a> Plan<'a> {
             stored += keys;
             on_progress(stored);
         };
+        let redistributed = OnceCell::new();
         for lane in (0..layout.lanes).map(LaneId) {
             let table_of = async |group: ShardId, dir: &Path| {
                 let Some((old, _)) = self.groups.get(&group) else { return Ok(None) };
                 let at = old.ahead(self.attempt, &layout);
                 starts.insert(group, at.revision);
-                self.write_group(env, dir, group, at, &mut on_keys, counter).await.map(Some)
+                let group = NewGroup { id: group, dir, at };
+                self.write_group(env, group, &redistributed, &mut on_keys, counter).await.map(Some)
             };
             create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
         }
@@ -201,24 +242,35 @@ impl<'a> Plan<'a> {
     async fn write_group<E: Env>(
         &self,
         env: &E,
-        dir: &Path,
-        group: ShardId,
-        at: RestoredAt,
+        NewGroup { id: group, dir, at }: NewGroup<'_>,
+        redistributed: &OnceCell<Redistributed>,
         on_keys: &mut dyn FnMut(u64),
         counter: &WorkCounter<'_>,
     ) -> Result<TableSet, RestoreError> {
         let import = || Import::new(env, dir, group, snapshots(&self.settings.node));
         let empty = || Replay::new(env, self.settings, dir, group, Kind::Kv, counter);
         match self.groups[&group].1 {
-            Data::Tables(backup, file) => {
-                let mut part = backup.open(file, group)?;
-                let frozen = part.freeze().restored_at(at);
+            Data::Slots(backup, file) => {
+                // The first lane exists by now, so after a crash no node starts among these files.
+                let (data_dir, shards) = (self.settings.data_dir(), self.settings.cluster.shards);
+                let all = if let Some(all) = redistributed.get() {
+                    all
+                } else {
+                    let all =
+                        Redistribution { backup, file, shards, at }.run(env, &data_dir, on_keys).await?;
+                    redistributed.get_or_init(|| all)
+                };
+                all.move_shard(env, group, &data_dir, dir).await
+            }
+            Data::Tables(backup, file, old_id) => {
+                let mut part = backup.open(file, old_id)?;
+                let frozen = part.freeze().restored_as(group, at);
                 let read_block = async |handle| {
                     counter.copied(handle);
                     Ok(Some(part.block(handle)?))
                 };
                 let runs = vec![write_run(env, dir, frozen, &[], &read_block).await?];
-                let values = copy_values(env, dir, part.values().iter(), &read_block).await?;
+                let values = copy_values(env, dir, group, part.values().iter(), &read_block).await?;
                 on_keys(part.key_count());
                 Ok(TableSet { runs, values })
             }
@@ -238,6 +290,16 @@ impl<'a> Plan<'a> {
             Data::EmptyShard => empty().finish(at).await,
         }
     }
+}
+
+/// The highest index, term and revision of some parts.
+fn highest<'a>(parts: impl IntoIterator<Item = &'a BackupPart>) -> OldPosition {
+    let zero = OldPosition { index: Index(0), term: Term(0), revision: Revision(0) };
+    parts.into_iter().fold(zero, |old, part| OldPosition {
+        index: old.index.max(part.index),
+        term: old.term.max(part.term),
+        revision: old.revision.max(part.revision),
+    })
 }
 
 /// Each revision of a group has an entry. Each run of an import takes one too, and has at least one key.

@@ -175,7 +175,8 @@ impl<'a, E: Env> Replay<'a, E> {
         let mut files = self.merge(frozen, &[]).await?;
         let values = self.files.values().iter().map(|values| &values.table);
         files.values =
-            copy_values(self.env, self.dir, values, async |handle| self.block(handle).await).await?;
+            copy_values(self.env, self.dir, self.shard, values, async |handle| self.block(handle).await)
+                .await?;
         Ok(files)
     }
 

@@ -140,6 +140,26 @@ fn no_revision_goes_back_in_a_second_restore() {
 }
 
 #[test]
+fn native_keys_are_redistributed_and_the_archiver_continues() {
+    let mut site = Site::start(Cluster::new_quick(2));
+    site.run(
+        "put m 1; put n 2; put o 3; keyspace create a; --keyspace a put k v; user add root:pw; auth enable",
+    );
+    site.user = ROOT;
+    let _archiver = site.archiver(ALL);
+    site.wait_until_archived(&["keyspace a: 1 keys", "native keys: 3 ", "access control on"]);
+    let keys = site.json("scan");
+    site.destroy();
+    site.shards = 5;
+    site.assert_creates_nothing("--from archive", 2, "--redistribute");
+    assert_has(&site.restore("--from archive --redistribute"), &["3 native keys move from 2 to 5 shards"]);
+    assert_eq!(site.json("scan"), keys);
+    site.run("--keyspace a put l v");
+    // Without the flag, a dry run passes only with a backup of the new shards.
+    site.wait_until_archived(&["keyspace a: 2 keys", "native keys: 3 "]);
+}
+
+#[test]
 fn damage_in_any_part_is_found_before_the_node_is_written() {
     let mut site = Site::start(Cluster::new_quick(1));
     site.run("put n v; keyspace create a; --keyspace a put k v");

@@ -205,6 +205,33 @@ async fn a_backup_restores_all_keyspaces_and_nodes_are_recovered_and_replaced_af
 }
 
 #[tokio::test]
+async fn keyspaces_follow_another_number_of_shards() {
+    let mut cluster = Cluster::elastic(1).await;
+    At(&cluster, 1).fill().await;
+    let large = noise(1, 5000);
+    cluster.kvctl(&format!("--keyspace etcd put large {large}")).await.assert_prints(&[]);
+    let settings = async |cluster: &Cluster| {
+        let listed = At(cluster, 1).list().await.keyspaces.into_iter();
+        Vec::from_iter(listed.filter(|it| it.name != "unfinished").map(|it| (it.name, it.id, it.settings)))
+    };
+    let before = settings(&cluster).await;
+    for (restores, shards) in [(1, 11), (2, 3)] {
+        let file = back_up(&cluster, &[]).await;
+        refound(&mut cluster, 1);
+        cluster.node_mut(1).flags = format!("--shards {shards}");
+        restore(&cluster, 1, &file, "--redistribute --attempt 1").await.assert_prints(&[]);
+        fs::remove_file(file).expect("it exists");
+        cluster.verify(1).assert_prints(&["clean"]);
+        cluster.start_ready(&[1]).await;
+        assert_eq!(settings(&cluster).await, before);
+        At(&cluster, 1).assert_filled(restores).await;
+        cluster.kvctl("--keyspace etcd get large").await.assert_prints(&[&large]);
+        At(&cluster, 1).create("gone", &["/again"]).await;
+        At(&cluster, 1).delete("gone").await;
+    }
+}
+
+#[tokio::test]
 async fn a_survivor_is_inspected_and_restored_with_all_keyspaces() {
     let mut cluster = Cluster::elastic(2).await;
     At(&cluster, 2).fill().await;

@@ -23,7 +23,7 @@ use distribkv_state::mvcc::LeaseId;
 use super::backup::Backup;
 use super::error::SourceError;
 use super::keys::{Packed, Snapshot};
-use super::spool;
+use super::{NewShards, spool};
 use crate::cluster::{ClusterPoint, NativeBackup, Record, accounts_at};
 use crate::error::{ArchiveError, Damage};
 use crate::point::Point;
@@ -59,7 +59,7 @@ pub struct ArchivedKeyspace {
     keys: Packed,
 }
 
-/// It has as many shards as the new cluster, or no keys.
+/// It has as many shards as the new cluster, unless it has no keys or they are redistributed.
 pub struct NativeKeys {
     pub file: File,
     pub backup: Backup,
@@ -85,18 +85,17 @@ impl ArchivedKeyspace {
 }
 
 impl ArchivedCluster {
-    /// `shards` is the number of hashed shards of the new cluster.
     pub(super) async fn fetch(
         store: &Store,
         point: &ClusterPoint,
         record: &Record,
-        shards: u32,
+        shards: NewShards,
         spool_dir: Option<&Path>,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, SourceError> {
         let invalid = |what| store.damaged("", Damage::Invalid(what));
         let points: BTreeMap<_, _> = point.keyspaces.iter().map(|it| (&*it.timeline.keyspace, it)).collect();
-        let keyspaces = record.keyspaces.moved(record.shards, shards, |name| points.contains_key(name));
+        let keyspaces = record.keyspaces.moved(record.shards, shards.count, |name| points.contains_key(name));
         let keyspaces = keyspaces.ok_or_else(|| invalid("its list of keyspaces is invalid"))?;
         let mut policy = record.policy.clone();
         policy.tenants.retain(|id, _| keyspaces.all().iter().any(|it| it.id == *id));
@@ -109,7 +108,7 @@ impl ArchivedCluster {
         let (values, mut groups) = (spool::create(spool_dir)?, BTreeMap::new());
         let created = keyspaces.restored_groups().into_iter();
         let created = created.map(|(group, it)| (group, Some(it.id), points[&*it.name]));
-        for (group, id, point) in [(ShardId(shards), None, &point.etcd)].into_iter().chain(created) {
+        for (group, id, point) in [(ShardId(shards.count), None, &point.etcd)].into_iter().chain(created) {
             let (name, file) = (point.timeline.keyspace.clone(), spool::create(spool_dir)?);
             let place = format!("keyspace {name}, {} of {}", groups.len() + 1, keyspaces.all().len() + 1);
             let on_progress: OnProgress<'_> = &mut |line| on_progress(&|| format!("{place}: {}", line()));
@@ -158,18 +157,20 @@ pub(super) async fn fetch_keyspace(
 async fn fetch_native(
     store: &Store,
     listed: &NativeBackup,
-    shards: u32,
+    shards: NewShards,
     file: File,
     on_progress: OnProgress<'_>,
 ) -> Result<NativeKeys, SourceError> {
     store.download(&listed.path, listed.bytes, &file, on_progress).await?;
     let backup = Backup::verify(&file, on_progress).map_err(|it| it.of(&store.url_of(&listed.path)))?;
     let (keys, archived) = (backup.native_keys(), backup.summary.header.shards);
-    if keys > 0 && archived != shards {
+    if keys > 0 && archived != shards.count && !shards.may_differ {
         return Err(SourceError::Archive(ArchiveError::Settings(format!(
-            "{} has {keys} native keys in {archived} shards, but the settings have {shards}: use --shards \
-             {archived}, here and for every start of the nodes, or pass --without-native-keys",
-            store.url_of("")
+            "{} has {keys} native keys in {archived} shards, but the settings have {}: use --shards \
+             {archived}, here and for every start of the nodes. To change the number, pass --redistribute or \
+             --without-native-keys",
+            store.url_of(""),
+            shards.count
         ))));
     }
     Ok(NativeKeys { file, backup, time: listed.time })

@@ -60,6 +60,14 @@ pub struct Wanted<'a> {
     pub needs_users: bool,
 }
 
+/// The hashed shards of a new cluster.
+#[derive(Clone, Copy)]
+pub struct NewShards {
+    pub count: u32,
+    /// Whether the native keys of an archive may have another number of shards.
+    pub may_differ: bool,
+}
+
 pub struct Source {
     /// Its name in messages.
     name: String,
@@ -121,13 +129,13 @@ impl Source {
         }
     }
 
-    /// Reads everything for a new cluster with this number of hashed shards. `on_point` gets the point of an
+    /// Reads everything for a new cluster with these hashed shards. `on_point` gets the point of an
     /// archive before its download.
     pub async fn cluster(
         &self,
         target: &Target,
         omissions: &Omissions,
-        shards: u32,
+        shards: NewShards,
         on_point: impl FnOnce(&ClusterPoint),
         on_progress: OnProgress<'_>,
     ) -> Result<(Image, Option<Chosen>), SourceError> {

@@ -12,7 +12,7 @@ use distribkv_state::engine::table::{
     Block, BlockHandle, Footer, Header, PAGE_BYTES, Section, TableError, TableIndex, TableMeta,
 };
 use distribkv_state::engine::values::ValueTable;
-use distribkv_state::engine::{BlockSource, Frozen, Pin};
+use distribkv_state::engine::{BlockSource, Frozen, Pin, Run};
 use distribkv_state::kv;
 use distribkv_state::machine::{Kind, State};
 use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun, Stage};
@@ -95,6 +95,12 @@ impl<'a> OpenPart<'a> {
     /// The input of a merge of all runs.
     pub fn freeze(&mut self) -> Frozen {
         self.state.freeze(self.files.part.term, Bytes::new())
+    }
+
+    /// Takes its runs, newest first, and drops its sessions. Afterwards it only reads blocks.
+    pub fn take_runs(&mut self) -> Vec<Rc<Run>> {
+        let empty = State::new(Kind::Kv, kv::Config::new(self.files.part.shard, kv::Limits::DEFAULT));
+        std::mem::replace(&mut self.state, empty).runs().to_vec()
     }
 
     #[must_use]

@@ -176,6 +176,14 @@ impl Frozen {
     /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {
+        self.restored_as(self.shard(), at)
+    }
+
+    /// Like [`Self::restored_at`], for a group that gets another id. Only the header and the footer of a table
+    /// have that id: no entry and no digest does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restored_as(&self, group: ShardId, at: RestoredAt) -> Self {
         let before = self.meta();
         let is_ahead = at.applied > before.applied && at.revision > before.revision;
         assert!(is_ahead, "{at:?} is not above entry {}, revision {}", before.applied, before.revision);
@@ -184,7 +192,7 @@ impl Frozen {
         let content = self.content().restored_at(&mut meta);
         let lower = self.0.lower.iter().map(|run| run.upgrade().expect("the state still has its runs"));
         let runs: Vec<_> = self.inputs().iter().cloned().chain(lower).collect();
-        Self::new(self.shard(), self.planted(), meta, content, &runs, runs.len())
+        Self::new(group, self.planted(), meta, content, &runs, runs.len())
     }
 
     #[must_use]

@@ -59,7 +59,7 @@ pub(crate) enum Below {
 
 impl RunFacts {
     /// The start of the trailer.
-    pub(super) fn prefix(&self) -> Vec<u8> {
+    pub(crate) fn prefix(&self) -> Vec<u8> {
         let below = if let Below::Index(index) = self.below { index.0 + 1 } else { 0 };
         if below == 0 && self.referenced_bytes == 0 {
             return Vec::new();

@@ -20,6 +20,7 @@
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
 //! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
 //! | `merge` | the shard's part in a merge |
+//! | [`redistribution`] | copies keys into another number of shards |
 //! | `codec` | the encoding for logs and links |
 //!
 //! Invariants:
@@ -39,6 +40,7 @@ mod command;
 mod layers;
 mod merge;
 mod query;
+pub mod redistribution;
 mod resolve;
 mod sessions;
 mod state;

@@ -28,7 +28,7 @@ use distribkv_base::codec::{DecodeError, Reader};
 pub(super) use self::collection::Collection;
 pub use self::marks::{Live, Marks};
 pub use self::writer::Separation;
-pub(super) use self::writer::Separator;
+pub(crate) use self::writer::Separator;
 use super::digest;
 use super::run::invalid_trailer;
 use super::table::{

@@ -57,7 +57,7 @@ impl ValueWriter {
 }
 
 /// Writes the value files of one merge.
-pub(in crate::engine) struct Separator {
+pub(crate) struct Separator {
     settings: Separation,
     /// The merge's run. The salts of the files follow from its salt.
     run: TableId,
@@ -70,7 +70,7 @@ pub(in crate::engine) struct Separator {
 }
 
 impl Separator {
-    pub(in crate::engine) fn new(settings: Separation, run: TableId, meta: TableMeta) -> Self {
+    pub(crate) fn new(settings: Separation, run: TableId, meta: TableMeta) -> Self {
         Self { settings, run, meta, open: None, finished: None, compressed: Vec::new() }
     }
 
@@ -81,33 +81,39 @@ impl Separator {
 
     /// Writes a value with this hash. All [output](Self::output) must have been taken.
     pub(in crate::engine) fn push(&mut self, value: &[u8], hash: u64) -> ValueRef {
+        let mut buffer = std::mem::take(&mut self.compressed);
+        buffer.resize(lz4_flex::block::get_maximum_output_size(value.len()).max(buffer.len()), 0);
+        let compressed = lz4_flex::block::compress_into(value, &mut buffer).ok();
+        let stored = compressed.filter(|length| *length < value.len()).map_or(value, |end| &buffer[..end]);
+        let length = u32::try_from(value.len()).expect("`ENTRY_BYTES_MAX` limits the length of a value");
+        let id = self.push_stored(stored, length, hash);
+        self.compressed = buffer;
+        ValueRef { id, length, hash, prefix: RowValue::Inline(value).prefix() }
+    }
+
+    /// Like [`Self::push`], for a value of this length as a value file stores it. Returns its id.
+    pub(crate) fn push_stored(&mut self, stored: &[u8], length: u32, hash: u64) -> u64 {
         let id = self.settings.ids.next().expect("a merge has an id for each entry");
         let (writer, _) = self.open.get_or_insert_with(|| {
             let salt = xxh64(&id.to_le_bytes(), self.run.salt).max(1);
             (ValueWriter::new(TableId { salt, ..self.run }), id)
         });
-        let room = lz4_flex::block::get_maximum_output_size(value.len());
-        self.compressed.resize(room.max(self.compressed.len()), 0);
-        let compressed = lz4_flex::block::compress_into(value, &mut self.compressed).ok();
-        let stored =
-            compressed.filter(|length| *length < value.len()).map_or(value, |end| &self.compressed[..end]);
         writer.push(&EntryRef {
             key: &id.to_be_bytes(),
             value: stored,
             create_revision: Revision(0),
             mod_revision: Revision(0),
-            version: value.len() as u64,
+            version: length.into(),
             digest: hash,
         });
         if writer.table.end() >= self.settings.file_bytes_max {
             self.finish_file();
         }
-        let length = u32::try_from(value.len()).expect("`ENTRY_BYTES_MAX` limits the length of a value");
-        ValueRef { id, length, hash, prefix: RowValue::Inline(value).prefix() }
+        id
     }
 
     /// Ends the current file, if there is one. All output must have been taken.
-    pub(in crate::engine) fn finish_file(&mut self) {
+    pub(crate) fn finish_file(&mut self) {
         if let Some((mut writer, first)) = self.open.take() {
             assert!(!self.has_finished_output(), "value file {first} ends before the last one is written");
             writer.finish(first..self.settings.ids.start, &self.meta);
@@ -124,7 +130,7 @@ impl Separator {
     }
 
     /// The file that has output, if any.
-    pub(in crate::engine) fn output(&mut self) -> Option<&mut TableWriter> {
+    pub(crate) fn output(&mut self) -> Option<&mut TableWriter> {
         if self.has_finished_output() {
             return self.finished.as_mut();
         }
