@@ -22,8 +22,8 @@
 //! resumes learns that it has to read again. A backup of format 1 leaves both additional groups empty.
 //! Created keyspaces are restored in the same way. They keep their ids, and so their users.
 //!
-//! With another number of shards, a key's new shard may have had any old one's numbers. So all new shards start
-//! ahead of the highest of them. The ids of the other groups follow the shards, so they move as well.
+//! With another number of shards, a key's new shard may have had any old one's numbers. So all new shards
+//! start ahead of the highest. The ids of the other groups follow the shards, so they move as well.
 //!
 //! # Why only nodes of the same restore form a cluster
 //!

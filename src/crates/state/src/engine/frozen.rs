@@ -179,8 +179,8 @@ impl Frozen {
         self.restored_as(self.shard(), at)
     }
 
-    /// Like [`Self::restored_at`], for a group that gets another id. Only the header and the footer of a table
-    /// have that id: no entry and no digest does.
+    /// Like [`Self::restored_at`], for a group that gets another id. Only the header and the footer of a
+    /// table have that id: no entry and no digest does.
     #[doc(hidden)]
     #[must_use]
     pub fn restored_as(&self, group: ShardId, at: RestoredAt) -> Self {
