@@ -5,6 +5,7 @@ mod ambiguity;
 mod clocks;
 mod encryption;
 mod losses;
+mod native_drill;
 mod requests;
 mod restores;
 mod s3_mock;
