@@ -13,6 +13,7 @@ mod processes;
 mod targets;
 
 mod archive;
+mod archive_thinning;
 mod archive_times;
 #[cfg(debug_assertions)]
 mod client_identity;

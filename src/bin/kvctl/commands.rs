@@ -56,7 +56,12 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
     let only = selected.as_ref().map(KeyspaceName::name);
     // These need no cluster, and so no password or certificate.
     match &args.command {
-        Command::Archive(ArchiveCommand::List { url }) => return archive::list(url, only, args.output).await,
+        Command::Archive(ArchiveCommand::List { url, native: false }) => {
+            return archive::list(url, only, args.output).await;
+        }
+        Command::Archive(ArchiveCommand::List { url, .. }) => {
+            return archive::list_native(url, args.output).await;
+        }
         Command::Archive(ArchiveCommand::Verify { url, key, without_keyspace }) => {
             return archive::verify(url, key, only, without_keyspace.clone(), args.output).await;
         }

@@ -149,7 +149,7 @@ pub struct RestoreArgs {
     /// With -, a backup is read from standard input.
     ///
     /// An archive restores the whole cluster: its keyspaces with their settings, the domain, the users, and
-    /// the native keys of its last backup before the point.
+    /// the native keys of its last backup that ended before the point.
     ///
     /// Any source but a plain file is first copied to temporary files on the volume of the data directory,
     /// which needs space for the copy and the restored node. They are removed when the command exits, even if

@@ -41,6 +41,13 @@ pub fn load(
         for warning in &point.warnings {
             note(format!("warning: {warning}"));
         }
+        if point.is_native_unstable && settings.cluster.peers.len() > 1 {
+            note(format!(
+                "warning: if the archiver still reaches its cluster, this command may select other native \
+                 keys on another host, and the nodes then refuse each other. Pass {} there",
+                point.flags
+            ));
+        }
     };
     let shards = NewShards { count: settings.cluster.shards, may_differ: args.redistribute };
     let loaded =

@@ -6,6 +6,7 @@ mod clocks;
 mod encryption;
 mod losses;
 mod native_drill;
+mod native_keys;
 mod requests;
 mod restores;
 mod s3_mock;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use distribkv_archive::encryption::KeyArgs;
+use distribkv_archive::thinning::Thinning;
 use distribkv_base::input::duration::parse_with_unit;
 use distribkv_base::input::path;
 
@@ -21,7 +22,8 @@ pub enum ArchiveCommand {
     ///
     /// `kvserver restore` and `kvctl keyspace restore` then restore any time or revision. A restarted command
     /// continues the archive, and several may write to it at once. It needs the role root. Users, roles and
-    /// the settings of keyspaces are saved like keys. Native keys have no history, and get periodic backups.
+    /// the settings of keyspaces are saved like keys. Native keys have no history, and get a backup about
+    /// every minute while they change.
     #[command(after_help = URL_HELP)]
     Run(RunArgs),
     /// Prints the spans that can be restored, the gaps between them, and the backups; needs no cluster
@@ -30,6 +32,9 @@ pub enum ArchiveCommand {
         /// The archive
         #[arg(value_parser = path::parser())]
         url: PathBuf,
+        /// Prints the backups of the native keys instead
+        #[arg(long)]
+        native: bool,
     },
     /// Reads and checks an archive, a backup or a snapshot; needs no cluster
     ///
@@ -63,12 +68,21 @@ pub struct RunArgs {
     /// stores this time for all later runs [default: the stored one, or 7d for a new archive]
     #[arg(long, value_parser = period, value_name = "TIME")]
     pub retention: Option<Duration>,
-    /// The longest time between two snapshots, and two backups of the native keys. A busy keyspace gets more
+    /// The longest time between two snapshots, and two regular backups of the native keys. A busy keyspace
+    /// gets more
     #[arg(long, value_parser = period, default_value = "1d", value_name = "TIME")]
     pub snapshot_interval: Duration,
     /// Starts with snapshots and a backup of the native keys, even if none is due
     #[arg(long)]
     pub snapshot_now: bool,
+    /// The shortest time between two backups of native keys that change. It grows with their size, so that
+    /// they take at most a tenth of the time, and 2 MiB/s on average
+    #[arg(long, value_parser = duration, default_value = "1m", value_name = "TIME")]
+    pub native_interval: Duration,
+    /// Which of those additional backups stay: from each AGE on, the last of each PERIOD. The archive stores
+    /// this rule for all later runs [default: the stored one, or 30m:10m,3h:1h,1d:1d]
+    #[arg(long, value_parser = Thinning::parse, value_name = "AGE:PERIOD,...")]
+    pub native_thinning: Option<Thinning>,
     /// Serves /metrics over HTTP on this address. 0.0.0.0 and an empty host include IPv6
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_metrics: Option<String>,

@@ -5,13 +5,15 @@ use std::path::Path;
 use distribkv::tune::page::bytes_text;
 use distribkv_archive::ArchiveError;
 use distribkv_archive::ambiguity::selected_object;
-use distribkv_archive::cluster_objects::ClusterObjects;
 use distribkv_archive::history::History;
 use distribkv_archive::marker::Markers;
+use distribkv_archive::native_backups::NativeBackups;
 use distribkv_archive::retention::{Retentions, text_of};
 use distribkv_archive::store::{Listed, Store};
+use distribkv_archive::thinning::Thinning;
 use distribkv_archive::time::Time;
 use distribkv_archive::timeline::{Timeline, keyspaces_in, timelines_in};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use serde_json::json;
 
 use crate::args::Format;
@@ -75,7 +77,8 @@ pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), 
     for keyspace in &keyspaces {
         let retention = retentions.of(keyspace);
         for History { dated: timeline, .. } in History::list_all(&store, keyspace, &markers).await? {
-            let backups = ClusterObjects::list(&store, keyspace, timeline.id).await?.native;
+            let backups = NativeBackups::list(&store, keyspace, timeline.id).await?;
+            let newest = timeline.newest();
             for Row { kind, revisions: [first, last], times } in rows_of(&timeline) {
                 let is_within = |revision| (first..=last).contains(&revision);
                 let snapshots =
@@ -83,11 +86,9 @@ pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), 
                 let events = timeline.events.iter().filter(|it| is_within(it.0.last)).map(|it| it.1);
                 let (count, bytes) = (snapshots.clone().count(), snapshots.chain(events).sum::<u64>());
                 let (id, [from, to]) = (timeline.id.to_string(), times.map(|it| it.to_string()));
-                let native = backups
-                    .keys()
-                    .rfind(|it| **it <= times[1])
-                    .or(backups.keys().next())
-                    .map(Time::to_string);
+                let until = (last < newest.revision).then_some(times[1]);
+                let native =
+                    backups.select(until, newest.time.max(Time::now())).map(|it| it.time.to_string());
                 objects.push(
                     json!({"kind": kind, "keyspace": keyspace, "timeline": id, "from": from, "to": to,
                     "first_revision": first, "last_revision": last, "snapshots": count, "bytes": bytes,
@@ -119,6 +120,29 @@ pub async fn list(url: &Path, only: Option<&str>, format: Format) -> Result<(), 
     }
     let tables = [(spans, keyspaces.len()), (files, backups.len())].into_iter().filter(|(_, rows)| *rows > 0);
     print(&tables.map(|(table, _)| table.render()).collect::<Vec<_>>().join("\n"))
+}
+
+/// `kvctl archive list --native`.
+pub async fn list_native(url: &Path, format: Format) -> Result<(), Failure> {
+    let store = Store::open(url)?.with_retries(note);
+    selected_object(&store).await?;
+    contents_of(&store, Some(DEFAULT_NAME)).await?;
+    let thinning = Thinning::read(&store).await?.map(|it| it.to_string());
+    let mut table = Table::new(&["TIMELINE", "NAME", "FROM", "TO", "SIZE", "THINNING"]);
+    for id in timelines_in(&store, DEFAULT_NAME).await? {
+        for backup in NativeBackups::list(&store, DEFAULT_NAME, id).await?.all {
+            let (id, name) = (id.to_string(), backup.name().to_owned());
+            let [from, to] = [backup.time, backup.end].map(|it| it.to_string());
+            let thinning = thinning.clone().filter(|_| backup.is_additional());
+            if format == Format::Json {
+                print_json(&json!({"kind": "native", "timeline": id, "name": name, "from": from, "to": to,
+                    "bytes": backup.bytes, "additional": backup.is_additional(), "thinning": thinning,
+                    "url": store.url_of(&backup.path)}))?;
+            }
+            table.row(vec![id, name, from, to, bytes_text(backup.bytes), thinning.unwrap_or("-".into())]);
+        }
+    }
+    if format == Format::Json { Ok(()) } else { print(&table.render()) }
 }
 
 fn rows_of(timeline: &Timeline) -> Vec<Row> {

@@ -5,6 +5,6 @@ mod list;
 mod run;
 mod verify;
 
-pub use list::list;
+pub use list::{list, list_native};
 pub use run::{Cluster, run};
 pub use verify::verify;

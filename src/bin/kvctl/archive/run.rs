@@ -65,6 +65,8 @@ pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
         retention: args.retention,
         snapshot_interval: args.snapshot_interval,
         snapshot_now: args.snapshot_now,
+        native_interval: args.native_interval,
+        native_thinning: args.native_thinning,
         data_timeout: cluster.data_timeout,
         log: |text| log(text),
         warn: |text| warn(text),

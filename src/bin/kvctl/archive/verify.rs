@@ -14,6 +14,7 @@ use distribkv_archive::encryption::{Key, KeyArgs, decrypt, is_encrypted};
 use distribkv_archive::history::History;
 use distribkv_archive::marker::Markers;
 use distribkv_archive::name::{EventsName, Mark, Name};
+use distribkv_archive::native_backups::NativeBackups;
 use distribkv_archive::point::Target;
 use distribkv_archive::replay::Replay;
 use distribkv_archive::retention::Retentions;
@@ -54,7 +55,7 @@ pub async fn verify(
     let mut verifier = Verifier {
         format,
         key: key.load()?,
-        omissions: Omissions { without_keyspace, without_native_keys: false },
+        omissions: Omissions { without_keyspace, ..Omissions::default() },
         unfound: BTreeSet::new(),
         problems: BTreeSet::new(),
         progress: Progress::start(),
@@ -188,7 +189,7 @@ impl Verifier {
                 self.failed(error)?;
             }
         }
-        for backup in objects.native.values() {
+        for backup in NativeBackups::list(store, &timeline.keyspace, timeline.id).await?.all {
             match spool::download(store, &backup.path, backup.bytes).await {
                 Ok(file) => self.file(&store.url_of(&backup.path), &file)?,
                 Err(error) => self.failed(error)?,
@@ -219,8 +220,8 @@ impl Verifier {
         let events = before.events.keys().filter(is_kept).copied().map(Name::Events);
         let paths = snapshots.chain(events).map(|name| before.path_of(name));
         let paths = paths.chain(objects.records.iter().map(|name| objects.path_of(*name)));
-        for url in paths.chain(objects.native.values().map(|it| it.path.clone())).map(|it| store.url_of(&it))
-        {
+        let native = NativeBackups::list(store, &before.keyspace, before.id).await?.all;
+        for url in paths.chain(native.into_iter().map(|it| it.path)).map(|it| store.url_of(&it)) {
             if unfound.contains(&url) {
                 self.report("damaged", &url, UNFOUND)?;
             }

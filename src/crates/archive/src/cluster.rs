@@ -7,12 +7,13 @@ use std::time::Duration;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::{Policy, ROOT};
 
-pub use crate::cluster_objects::NativeBackup;
 use crate::cluster_objects::{ClusterObjects, RecordName};
 use crate::error::ArchiveError;
 use crate::history::{History, MARK_DISTANCE_MAX};
 use crate::marker::Markers;
 use crate::name::TimelineId;
+pub use crate::native_backups::NativeBackup;
+use crate::native_backups::NativeBackups;
 use crate::point::{Point, Target, keyspace_name, some_of};
 pub use crate::record::Record;
 use crate::store::Store;
@@ -23,6 +24,8 @@ use crate::timeline::Listing;
 const END: Time = Time(u64::MAX);
 /// With the default interval, the last uploads of two keyspaces are less far apart.
 const UPLOAD_DISTANCE_MAX: Duration = Duration::from_secs(20);
+/// An archiver that has stored nothing for this time is assumed to have lost its cluster, or to have stopped.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
 const NO_RECORD: &str = "the archive has no settings for this point, as those of version 0.2. So the users \
                          are those of a snapshot, and the keyspace domain and the native keys are missing";
 
@@ -35,6 +38,10 @@ pub struct Omissions {
     /// From an archive: leaves out the keys of the native API
     #[arg(long)]
     pub without_native_keys: bool,
+    /// From an archive: takes exactly this backup of the native keys, or fails; see `kvctl archive list
+    /// --native` [default: the newest that ended before the point]
+    #[arg(long, value_name = "NAME", conflicts_with = "without_native_keys")]
+    pub native_backup: Option<String>,
 }
 
 pub struct ClusterPoint {
@@ -44,6 +51,8 @@ pub struct ClusterPoint {
     /// The created keyspaces that are not left out.
     pub keyspaces: Vec<Point>,
     pub native: Option<NativeBackup>,
+    /// Whether the same command may select another backup on another host, because the archive still changes.
+    pub is_native_unstable: bool,
     pub time: Time,
     /// The flags that select this point on another host.
     pub flags: String,
@@ -71,6 +80,7 @@ impl ClusterPoint {
             record: None,
             keyspaces: Vec::new(),
             native: None,
+            is_native_unstable: false,
             time: time.unwrap_or(history.dated.newest().time),
             flags: flags_of(target, omissions, &etcd, histories.len() > 1),
             warnings: etcd.warning.iter().cloned().collect(),
@@ -85,6 +95,14 @@ impl ClusterPoint {
             point.warnings.push(format!(
                 "keyspace {keyspace} becomes etcd. Unless it has a user root, access control is off"
             ));
+        }
+        match (&point.native, &omissions.native_backup) {
+            (Some(backup), _) => point.flags += &format!(" --native-backup {}", backup.name()),
+            (None, Some(name)) => {
+                let text = format!("--native-backup {name}: this point has no native keys");
+                return Err(ArchiveError::NoPoint(text));
+            }
+            (None, None) => {}
         }
         Ok(point)
     }
@@ -113,14 +131,7 @@ impl ClusterPoint {
         self.warnings.extend(search.unrecorded_change(&objects, name, record.timeline));
         self.add_keyspaces(search, name, &record, omissions).await?;
         if !omissions.without_native_keys {
-            // A backup from the future may be older than all others.
-            self.native = objects.native_at(time.min(self.time.max(Time::now()))).cloned();
-            if self.native.is_none() {
-                return Err(ArchiveError::NoPoint(format!(
-                    "{} has no backup of the native keys: pass --without-native-keys",
-                    store.url_of(&objects.folder)
-                )));
-            }
+            self.add_native(search, history, &objects, omissions.native_backup.as_deref()).await?;
         }
         let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
         if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
@@ -128,6 +139,54 @@ impl ClusterPoint {
             self.warnings.push(text.into());
         }
         self.record = Some(record);
+        Ok(())
+    }
+
+    async fn add_native(
+        &mut self,
+        search: &Search<'_>,
+        history: &History,
+        objects: &ClusterObjects,
+        pinned: Option<&str>,
+    ) -> Result<(), ArchiveError> {
+        let backups = NativeBackups::beside(search.store, objects).await?;
+        if let Some(name) = pinned {
+            self.native = backups.all.into_iter().find(|it| it.name() == name);
+            return self.native.as_ref().map(drop).ok_or_else(|| {
+                ArchiveError::NoPoint(format!(
+                    "--native-backup {name}: timeline {} has no such backup; it may have been thinned. \
+                     Restore all nodes again with one that `kvctl archive list --native` shows",
+                    objects.timeline
+                ))
+            });
+        }
+        let now = self.time.max(Time::now());
+        let Some(backup) = backups.select(search.time, now) else {
+            return Err(ArchiveError::NoPoint(format!(
+                "{} has no backup of the native keys: pass --without-native-keys",
+                search.store.url_of(&objects.folder)
+            )));
+        };
+        let until = search.time.unwrap_or(END);
+        if (backup.time..backup.end).contains(&until) {
+            let end = backup.end;
+            self.warnings.push(format!("the first backup of the native keys may have writes up to {end}"));
+        }
+        let missing = backups.orphans.iter().map(|it| it.end).filter(|it| backup.end < *it && *it <= until);
+        let missing = missing.max();
+        if let Some(end) = missing {
+            self.warnings.push(format!(
+                "a newer backup of the native keys, of {end}, is missing: its upload has not ended, or it was \
+                 removed"
+            ));
+        }
+        // A running archiver adds backups after the recent past, and thins the additional ones.
+        let is_recent = |time| Time::now().since(time) < SILENCE_MAX;
+        let is_running = is_recent(history.dated.newest().time)
+            || backups.plausible(now).next_back().is_some_and(|it| is_recent(it.end));
+        self.is_native_unstable =
+            missing.is_some() || (is_running && (is_recent(until) || backup.is_additional()));
+        self.native = Some(backup.clone());
         Ok(())
     }
 

@@ -1,9 +1,9 @@
-//! The records and the native backups of one timeline: their names, those of a point, and the expired ones.
+//! The records and the daily native backups of one timeline: their names, those of a point, the expired ones.
 //!
 //! ```text
 //! _cluster/KEYSPACE/TIMELINE/record-TIME-VERSION-PREVIOUS        written at each start, change and snapshot
 //! _cluster/KEYSPACE/TIMELINE/record-TIME-VERSION-PREVIOUS-all    the same, by a writer of all keyspaces
-//! _cluster/etcd/TIMELINE/native-TIME.kvbackup                    a backup of the native keys
+//! _cluster/etcd/TIMELINE/native-TIME.kvbackup                    a daily backup of the native keys
 //! ```
 //!
 //! Each record names the previous one of its session, and a marker names the last. So a loss is noticed.
@@ -16,6 +16,7 @@ use std::time::Duration;
 use crate::error::{ArchiveError, Damage};
 use crate::marker::Markers;
 use crate::name::TimelineId;
+use crate::native_backups::{EXTENSION, NativeBackup};
 use crate::record::{BYTES_MAX, Record};
 use crate::store::Store;
 use crate::time::Time;
@@ -53,28 +54,15 @@ impl fmt::Display for RecordName {
     }
 }
 
-/// A backup of format 1.
-#[derive(Clone, Debug)]
-pub struct NativeBackup {
-    pub path: String,
-    pub bytes: u64,
-    /// It has every write that was acknowledged before this time.
-    pub time: Time,
-}
-
 pub struct ClusterObjects {
     pub folder: String,
-    timeline: TimelineId,
+    pub(crate) timeline: TimelineId,
     pub records: BTreeSet<RecordName>,
     pub native: BTreeMap<Time, NativeBackup>,
 }
 
 pub(crate) fn folder_of(keyspace: &str, timeline: TimelineId) -> String {
     format!("_cluster/{keyspace}/{timeline}")
-}
-
-pub(crate) fn native_path(folder: &str, time: Time) -> String {
-    format!("{folder}/native-{}.kvbackup", time.in_name())
 }
 
 /// # Errors
@@ -108,10 +96,13 @@ impl ClusterObjects {
         let (mut records, mut native) = (BTreeSet::new(), BTreeMap::new());
         let listing = store.list(&folder, |object| {
             records.extend(RecordName::parse(&object.name));
-            let time = object.name.strip_prefix("native-").and_then(|it| it.strip_suffix(".kvbackup"));
+            let time = object.name.strip_prefix("native-").and_then(|it| it.strip_suffix(EXTENSION));
             if let Some(time) = time.and_then(Time::of_name) {
                 let path = format!("{folder}/{}", object.name);
-                native.insert(time, NativeBackup { path, bytes: object.bytes, time });
+                native.insert(
+                    time,
+                    NativeBackup { path, bytes: object.bytes, time, end: time, revisions: None },
+                );
             }
         });
         listing.await?;
@@ -200,8 +191,8 @@ impl ClusterObjects {
         Ok(record)
     }
 
-    /// The last backup up to a time, or else the first one.
-    pub(crate) fn native_at(&self, time: Time) -> Option<&NativeBackup> {
+    /// The last daily backup up to a time, or else the first one.
+    fn native_at(&self, time: Time) -> Option<&NativeBackup> {
         self.native.values().rfind(|it| it.time <= time).or(self.native.values().next())
     }
 

@@ -6,6 +6,7 @@
 //! | [`store`], [`upload`], [`encryption`] | reads and writes objects, through `s3` or `directory` |
 //! | [`time`], [`name`], [`events`], [`record`], [`marker`], [`retention`] | the formats |
 //! | [`timeline`], [`cluster_objects`] | what a listing can restore, and what has expired |
+//! | [`native_backups`], [`thinning`] | the backups of the native keys, and which of them stay |
 //! | [`history`] | the times of a timeline |
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`replay`] | applies events to a snapshot |
@@ -36,6 +37,7 @@ mod key_file;
 pub mod marker;
 pub mod mirroring;
 pub mod name;
+pub mod native_backups;
 pub mod point;
 pub mod record;
 pub mod replay;
@@ -46,6 +48,7 @@ pub mod snapshot_upload;
 pub mod source;
 pub mod stage;
 pub mod store;
+pub mod thinning;
 pub mod time;
 pub mod timeline;
 pub mod upload;

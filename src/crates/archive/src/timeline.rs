@@ -18,7 +18,7 @@ const REPEATS_MAX: usize = 2;
 const TAIL_REVISIONS_MIN: u64 = 400;
 const TAIL_GROWTH: u64 = 64;
 /// The most spans whose ends outlast the retention. A store that is too slow causes one gap after another.
-const HELD_SPANS_MAX: usize = 8;
+pub(crate) const HELD_SPANS_MAX: usize = 8;
 /// A larger difference between two times of one moment shows a wrong clock.
 pub(crate) const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
 

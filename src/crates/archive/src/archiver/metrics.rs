@@ -4,6 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use distribkv_base::keyspace::DEFAULT_NAME;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -68,12 +69,19 @@ fn text_of(archiver: &Archiver) -> String {
         ("gaps_total", "Times that events or settings were lost.", counters.gaps.get() as f64),
         ("failures_total", "Failed attempts, which are repeated.", counters.failures.get() as f64),
         ("snapshots_total", "Stored snapshots.", counters.snapshots.get() as f64),
+        ("native_backups_total", "Stored backups of the native keys.", counters.native_backups.get() as f64),
         ("uploaded_bytes_total", "Bytes of stored objects.", counters.uploaded_bytes.get() as f64),
     ];
-    let lines = metrics.map(|(name, help, value)| {
+    let native_age = archiver.native_restorable.get().map(|it| archiver.now().since(it));
+    let native = sources.contains_key(DEFAULT_NAME).then_some((
+        "native_restorable_age_seconds",
+        "Age of the time up to which the archive has all native writes.",
+        native_age.unwrap_or(archiver.started.elapsed()).as_secs_f64(),
+    ));
+    let lines = metrics.into_iter().chain(native).map(|(name, help, value)| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let name = format!("distribkv_archive_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
     });
-    lines.concat()
+    lines.collect()
 }

@@ -5,7 +5,7 @@
 //!  │                                          follower ─► batch ─► uploader ─► events
 //!  ├─► heartbeat ─► markers                   marks ──────┘           └──────► records
 //!  ├─► expiry                                 snapshots ─────────────────────► snapshots
-//!  └─► metrics                                native, only for etcd ─────────► backups
+//!  └─► metrics                                native, only for etcd ─────────► backups ◄─ thinner
 //! ```
 //!
 //! All of it runs on one thread, in a `LocalSet`. The cluster's history is the only buffer beyond a batch, so
@@ -27,6 +27,7 @@ mod session;
 mod settings;
 mod shared;
 mod snapshots;
+mod thinner;
 mod uploader;
 mod writer;
 mod writers;

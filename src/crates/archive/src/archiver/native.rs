@@ -1,95 +1,309 @@
-//! Takes the periodic backups of the native keys, which have no history to follow.
+//! Backs up the native keys, which have no history to follow: daily, and in between whenever they change.
+//!
+//! Invariants:
+//! - Except at a stop, an additional backup waits until the previous one has used at most its share of the
+//!   time and the bandwidth. The listing has the cost of that one, so restarts and further writers wait too.
+//! - The keys are unchanged if the sum of the shards' revisions is that in the seal of the newest backup.
+//!   The reads are linearizable and follow those of that seal, so an equal sum means equal revisions.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_base::slot::shard_of_key;
 use distribkv_client::Clerk;
 use distribkv_state::engine::backup::{BackupError, BackupReader};
+use futures_lite::future::or;
 use tokio::time::{Instant, timeout};
 
 use super::end::End;
-use super::session::Session;
-use crate::cluster_objects::{ClusterObjects, native_path};
+use super::session::{MARK_INTERVAL, Session, Stop};
+use super::thinner::keep_thinning;
+use crate::cluster_objects::folder_of;
 use crate::error::ArchiveError;
 use crate::fault::Fault;
-use crate::timeline::CLOCK_ERROR_MAX;
+use crate::native_backups::{NativeBackup, NativeBackups};
+use crate::time::Time;
 use crate::upload::{Upload, expected_backup_bytes};
 
-/// Each attempt makes a node read all tables.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+/// From the start of a backup to that of the next, at least this multiple of its duration passes.
+const PAUSE_FACTOR: u32 = 10;
+/// The highest average rate of the backups.
+const BYTES_PER_SECOND_MAX: u64 = 2 << 20;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The longest pause after a failed daily backup.
+const DAILY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A backup that takes longer may not fit into a stop.
+const QUICK_MAX: Duration = Duration::from_secs(6);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Daily,
+    Additional,
+}
+
+struct Task<'a> {
+    session: &'a Session<'a>,
+    /// Whether `--snapshot-now` still asks for a backup.
+    is_requested: bool,
+    listed_at: Option<Instant>,
+    daily: Option<Time>,
+    /// The end of the pause after this task's last attempt.
+    rested_at: Instant,
+    /// The last attempt, unless it has succeeded or another writer has stored a backup since.
+    unfinished: Option<Kind>,
+}
+
 pub async fn keep_backing_up(session: &Session<'_>) -> Result<Infallible, End> {
-    let mut retries = session.retries("the backup of the native keys", RETRY_DELAY_MAX);
-    let mut is_requested = session.archiver.config.snapshot_now;
-    loop {
-        session.wait_until(|| is_wanted(session)).await;
-        match take_if_due(session, is_requested).await {
-            Ok(remaining) => {
-                is_requested = false;
-                retries.succeeded();
-                session.has_native.set(true);
-                session.notify();
-                let is_lost = session.wait_until(|| !session.has_native.get());
-                let _ = timeout(remaining.min(session.archiver.list_interval()), is_lost).await;
-            }
-            Err(End::Failed(fault)) => retries.after(fault).await?,
-            Err(end) => return Err(end),
-        }
-    }
+    let task = Task {
+        session,
+        is_requested: session.archiver.config.snapshot_now,
+        listed_at: None,
+        daily: None,
+        rested_at: Instant::now(),
+        unfinished: None,
+    };
+    or(Box::pin(keep_thinning(session)), task.run()).await
 }
 
 /// Asks for a listing if the newest backup is gone. The heartbeat reports a store that fails.
 pub async fn find(session: &Session<'_>) {
-    let Some(path) = session.native_path.borrow().clone() else { return };
-    if let Err(ArchiveError::NotFound(_)) = session.archiver.store.stat(&path).await {
-        session.has_native.set(false);
+    let Some(newest) = session.native.newest.borrow().clone() else { return };
+    if let Err(ArchiveError::NotFound(_)) = session.archiver.store.stat(&newest.path).await {
+        session.native.is_stored.set(false);
         session.notify();
     }
 }
 
 /// Whether a restore of the cluster would lack no backup.
 pub fn is_stored(session: &Session<'_>) -> bool {
-    session.has_native.get() || !is_wanted(session)
+    session.native.is_stored.get() || !is_wanted(session)
+}
+
+/// Asks for a last backup without a pause, if the keys have changed.
+pub fn request_last(session: &Session<'_>) {
+    session.native.stop.set(Stop::Requested);
+    session.notify();
+}
+
+/// Whether the archive has all writes from before [`request_last`].
+pub fn has_last(session: &Session<'_>) -> bool {
+    session.native.stop.get() == Stop::Complete || !is_wanted(session)
+}
+
+/// Whether a stop may succeed now. It does so without the last backup if that needs more time than it has.
+pub fn allows_stop(session: &Session<'_>) -> bool {
+    let is_slow = session.native.newest.borrow().as_ref().is_some_and(|it| it.end.since(it.time) > QUICK_MAX);
+    is_stored(session) && (has_last(session) || is_slow)
+}
+
+pub fn warn_unless_last(session: &Session<'_>) {
+    if let Some(time) = session.archiver.native_restorable.get().filter(|_| !has_last(session)) {
+        session.archiver.warn(format_args!("warning: the archive may lack the native writes after {time}"));
+    }
 }
 
 fn is_wanted(session: &Session<'_>) -> bool {
     session.source.name == DEFAULT_NAME && session.archiver.has_settings.get()
 }
 
-/// Returns the time until the next one is due.
-async fn take_if_due(session: &Session<'_>, is_requested: bool) -> Result<Duration, End> {
-    let (archiver, interval) = (session.archiver, session.archiver.config.snapshot_interval);
-    let objects = ClusterObjects::list(&archiver.store, DEFAULT_NAME, session.timeline).await?;
-    let now = archiver.now();
-    let last = objects.native.values().rfind(|it| it.time.since(now) <= CLOCK_ERROR_MAX);
-    session.native_path.replace(last.map(|it| it.path.clone()));
-    if let Some(last) = last {
-        if !is_requested && now.since(last.time) < interval {
-            return Ok(interval - now.since(last.time));
+/// The shortest time from the start of a backup to that of an additional one.
+fn period_for(duration: Duration, bytes: u64) -> Duration {
+    let for_bytes = Duration::from_millis(bytes.saturating_mul(1000) / BYTES_PER_SECOND_MAX);
+    for_bytes.max(duration.saturating_mul(PAUSE_FACTOR))
+}
+
+impl Task<'_> {
+    async fn run(mut self) -> Result<Infallible, End> {
+        let (session, progress) = (self.session, &self.session.native);
+        let mut retries = session.retries("the backup of the native keys", RETRY_DELAY_MAX);
+        loop {
+            session.wait_until(|| is_wanted(session)).await;
+            let is_last = progress.stop.get() == Stop::Requested;
+            match self.round(is_last).await {
+                Ok(()) => {
+                    if self.unfinished.is_none() {
+                        retries.succeeded();
+                    }
+                    progress.is_stored.set(true);
+                    progress.checks.update(|it| it + 1);
+                    if is_last {
+                        progress.stop.set(Stop::Complete);
+                    }
+                    session.notify();
+                    let is_urgent = || !progress.is_stored.get() || progress.stop.get() == Stop::Requested;
+                    let _ = timeout(self.next_check(), session.wait_until(is_urgent)).await;
+                }
+                Err(End::Failed(fault)) => {
+                    retries.after(fault).await?;
+                    // `due_in` delays only the additional backups.
+                    if self.unfinished == Some(Kind::Daily) {
+                        let pause = self.rested_at.duration_since(Instant::now()).min(DAILY_PAUSE_MAX);
+                        let _ = timeout(pause, session.wait_until(|| progress.stop.get() != Stop::No)).await;
+                    }
+                }
+                Err(end) => return Err(end),
+            }
         }
-        session.has_native.update(|it| it || !is_requested);
-        session.notify();
-        // The keys of a cluster with another history must not replace those in the archive.
-        session.wait_until(|| session.is_trusted.get() || session.is_compared.get()).await;
     }
-    let path = native_path(&objects.folder, archiver.undisputed_time().await);
-    let mut upload = Upload::with_length(&archiver.store, &path, expected_bytes(&archiver.for_backups).await);
-    let bytes = copy(session, &mut upload).await?;
-    // The backup does not name its timeline, and its client may have reached another cluster.
-    let sender = archiver.for_backups.keyspaces().export_settings(Default::default()).await?;
-    if sender.is_some_and(|it| it.cluster_id != session.timeline.0) {
-        return Err(Fault::TwoClusters.into());
+
+    /// Checks the keys for changes, and takes a backup if one is due.
+    async fn round(&mut self, is_last: bool) -> Result<(), End> {
+        let (archiver, progress) = (self.session.archiver, &self.session.native);
+        let is_fresh = self.listed_at.is_some_and(|at| at.elapsed() < archiver.list_interval());
+        if is_fresh && progress.is_stored.get() && self.check(is_last).await?.is_none() {
+            return Ok(());
+        }
+        // Another writer may have taken it.
+        self.list().await?;
+        let Some((kind, revisions)) = self.check(is_last).await? else { return Ok(()) };
+        if progress.newest.borrow().is_some() {
+            // The keys of a cluster with another history must not replace those in the archive.
+            self.session.wait_until(|| self.session.continues_archive()).await;
+        }
+        self.take(kind, revisions).await
     }
-    if !session.source.is_paused.get() {
-        session.current().await?;
+
+    async fn list(&mut self) -> Result<(), End> {
+        let (archiver, progress) = (self.session.archiver, &self.session.native);
+        let backups = NativeBackups::list(&archiver.store, DEFAULT_NAME, self.session.timeline).await?;
+        let now = archiver.now();
+        self.listed_at = Some(Instant::now());
+        self.daily = backups.plausible(now).rfind(|it| !it.is_additional()).map(|it| it.time);
+        let newest = backups.plausible(now).next_back();
+        let known = progress.newest.replace(newest.cloned());
+        if known.is_none_or(|known| newest.is_none_or(|it| it.path != known.path)) {
+            archiver.native_restorable.set(newest.map(|it| it.time.min(now)));
+            self.unfinished = None;
+        }
+        progress.is_stored.set(self.daily.is_some() && !self.is_requested);
+        self.session.notify();
+        Ok(())
     }
-    upload.finish().await?;
-    session.native_path.replace(Some(path));
-    archiver.counters.uploaded_bytes.update(|it| it + bytes);
-    archiver.log(format_args!("stored a backup of the native keys, {bytes} bytes"));
-    Ok(interval)
+
+    /// The backup that is due, with the sum of the revisions.
+    async fn check(&self, is_last: bool) -> Result<Option<(Kind, u64)>, End> {
+        let archiver = self.session.archiver;
+        let (time, revisions) = (archiver.now(), sum_of_revisions(&archiver.for_backups).await?);
+        let saved = self.session.native.newest.borrow().as_ref().and_then(|it| it.revisions);
+        let is_changed = saved != Some(revisions);
+        if !is_changed {
+            archiver.native_restorable.set(Some(time));
+        }
+        if self.due_in(Kind::Daily).is_zero() {
+            return Ok(Some((Kind::Daily, revisions)));
+        }
+        let is_due = is_changed && (is_last || self.due_in(Kind::Additional).is_zero());
+        Ok(is_due.then_some((Kind::Additional, revisions)))
+    }
+
+    fn due_in(&self, kind: Kind) -> Duration {
+        let archiver = self.session.archiver;
+        let (config, now) = (&archiver.config, archiver.now());
+        if kind == Kind::Daily {
+            let last = self.daily.filter(|_| !self.is_requested);
+            return last.map_or(Duration::ZERO, |it| config.snapshot_interval.saturating_sub(now.since(it)));
+        }
+        let by_listing = self.session.native.newest.borrow().as_ref().map(|it| {
+            // Without a seal, the duration is unknown.
+            let duration = it.revisions.map(|_| it.end.since(it.time)).unwrap_or_default();
+            let period = period_for(duration, it.bytes).max(config.native_interval);
+            // Each writer adds up to an eighth, so that the later one finds the backup of the other.
+            let period = period.saturating_add(period / 128 * (archiver.id % 16) as u32);
+            period.saturating_sub(now.since(it.time))
+        });
+        by_listing.unwrap_or_default().max(self.rested_at.duration_since(Instant::now()))
+    }
+
+    fn next_check(&self) -> Duration {
+        let archiver = self.session.archiver;
+        let poll = archiver.config.interval.max(MARK_INTERVAL).min(archiver.config.native_interval);
+        let additional = Some(self.due_in(Kind::Additional)).filter(|it| !it.is_zero()).unwrap_or(poll);
+        poll.min(additional).min(self.due_in(Kind::Daily)).min(archiver.list_interval())
+    }
+
+    async fn take(&mut self, kind: Kind, revisions: u64) -> Result<(), End> {
+        let (session, archiver) = (self.session, self.session.archiver);
+        // It must follow the backup of a writer whose clock is a little ahead.
+        let after = session.native.newest.borrow().as_ref().map(|it| Time(it.time.0 + 1));
+        let began = archiver.undisputed_time().await;
+        let (time, started) = (began.max(after.unwrap_or_default()), Instant::now());
+        let mut backup = match kind {
+            Kind::Daily => NativeBackup::daily(&folder_of(DEFAULT_NAME, session.timeline), time),
+            Kind::Additional => NativeBackup::additional(session.timeline, time, archiver.id),
+        };
+        self.unfinished = Some(kind);
+        let expected = expected_bytes(&archiver.for_backups).await;
+        let mut upload = Upload::with_length(&archiver.store, &backup.path, expected);
+        backup.bytes = self.copy(&mut upload).await?;
+        backup.end = Time(time.0 + started.elapsed().as_millis() as u64 + 1);
+        backup.revisions = Some(revisions);
+        // The backup does not name its timeline, and its client may have reached another cluster.
+        let sender = archiver.for_backups.keyspaces().export_settings(Default::default()).await?;
+        if sender.is_some_and(|it| it.cluster_id != session.timeline.0) {
+            return Err(Fault::TwoClusters.into());
+        }
+        if !session.source.is_paused.get() {
+            session.current().await?;
+        }
+        if let Some(path) = backup.seal_path(session.timeline) {
+            archiver.store.put(&path, format!("{}\n", backup.path).into()).await?;
+        }
+        upload.finish().await?;
+        self.unfinished = None;
+        self.rested_at = started + period_for(started.elapsed(), backup.bytes);
+        if kind == Kind::Daily {
+            self.daily = Some(time);
+            self.is_requested = false;
+        }
+        archiver.native_restorable.set(Some(began));
+        archiver.counters.uploaded_bytes.update(|it| it + backup.bytes);
+        archiver.counters.native_backups.update(|it| it + 1);
+        let which = if kind == Kind::Daily { "a" } else { "an additional" };
+        archiver.log(format_args!("stored {which} backup of the native keys, {} bytes", backup.bytes));
+        session.native.newest.replace(Some(backup));
+        Ok(())
+    }
+
+    /// A failed attempt counts against the shares too, up to its last data.
+    async fn copy(&mut self, upload: &mut Upload) -> Result<u64, Fault> {
+        let archiver = self.session.archiver;
+        let damaged = |error: BackupError| Fault::BadAnswer(error.to_string());
+        let mut stream = archiver.for_backups.keyspaces().backup_shards().await.map_err(Fault::BackupCall)?;
+        let started = Instant::now();
+        let (mut reader, mut data_at, mut length) = (BackupReader::default(), started, 0);
+        while let Some(bytes) = stream.next().await.map_err(Fault::BackupCall)? {
+            if !bytes.is_empty() {
+                reader.feed(&bytes).map_err(damaged)?;
+                upload.write(&bytes).await?;
+                data_at = Instant::now();
+                length += bytes.len() as u64;
+                self.rested_at = started + period_for(data_at - started, length);
+            } else if data_at.elapsed() >= archiver.config.data_timeout {
+                return Err(Fault::BadAnswer("it had no data within --timeout".into()));
+            }
+        }
+        Ok(reader.finish().map_err(damaged)?.length)
+    }
+}
+
+/// Reads one absent key in each shard. Sessions change no revision.
+async fn sum_of_revisions(clerk: &Clerk) -> Result<u64, Fault> {
+    let shards = clerk.shards().await?.shards.len() as u32;
+    let (mut keys, mut number) = (BTreeMap::new(), 0_u64);
+    while keys.len() < shards as usize {
+        let key = format!("\0archiver/{number}");
+        keys.insert(shard_of_key(key.as_bytes(), shards), key);
+        number += 1;
+    }
+    let mut sum = 0_u64;
+    for (shard, key) in keys {
+        let header = clerk.get(key).await?.header.filter(|it| it.shard == shard.0);
+        sum = sum.wrapping_add(header.ok_or(Fault::TwoClusters)?.revision);
+    }
+    Ok(sum)
 }
 
 async fn expected_bytes(clerk: &Clerk) -> u64 {
@@ -99,21 +313,4 @@ async fn expected_bytes(clerk: &Clerk) -> u64 {
         }
     }
     0
-}
-
-async fn copy(session: &Session<'_>, upload: &mut Upload) -> Result<u64, Fault> {
-    let damaged = |error: BackupError| Fault::BadAnswer(error.to_string());
-    let mut stream =
-        session.archiver.for_backups.keyspaces().backup_shards().await.map_err(Fault::BackupCall)?;
-    let (mut reader, mut data_at) = (BackupReader::default(), Instant::now());
-    while let Some(bytes) = stream.next().await.map_err(Fault::BackupCall)? {
-        if !bytes.is_empty() {
-            reader.feed(&bytes).map_err(damaged)?;
-            upload.write(&bytes).await?;
-            data_at = Instant::now();
-        } else if data_at.elapsed() >= session.archiver.config.data_timeout {
-            return Err(Fault::BadAnswer("it had no data within --timeout".into()));
-        }
-    }
-    Ok(reader.finish().map_err(damaged)?.length)
 }

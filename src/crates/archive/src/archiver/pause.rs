@@ -2,10 +2,11 @@
 
 use distribkv_base::keyspace::DEFAULT_NAME;
 use futures_lite::future::{or, try_zip};
+use tokio::time::timeout;
 
 use super::end::End;
 use super::native;
-use super::session::{MARK_INTERVAL, Session};
+use super::session::{CATCH_UP_TIMEOUT, MARK_INTERVAL, Session};
 use super::shared::{Archiver, Followed};
 use super::uploader::upload_batches;
 use crate::name::Mark;
@@ -61,6 +62,13 @@ async fn wait(
             source.restorable.set(archiver.now());
         }
         if is_last {
+            let mut is_complete = is_complete;
+            if let Some(session) = session {
+                native::request_last(session);
+                let _ = timeout(CATCH_UP_TIMEOUT, session.wait_until(|| native::has_last(session))).await;
+                native::warn_unless_last(session);
+                is_complete &= native::allows_stop(session);
+            }
             source.completed_after.set(is_complete.then(|| archiver.removals.get()));
             return Err(End::Stopped);
         }

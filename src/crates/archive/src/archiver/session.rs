@@ -18,10 +18,13 @@ use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::{Mark, TimelineId};
+use crate::native_backups::NativeBackup;
 use crate::record::Record;
 use crate::time::Time;
 
 pub const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest wait for the last writes at a stop.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub struct Session<'a> {
@@ -40,11 +43,8 @@ pub struct Session<'a> {
     pub base: Cell<Option<(Mark, u64)>>,
     /// Whether a listing or this session's own snapshot has confirmed `base`.
     pub is_base_checked: Cell<bool>,
-    /// Whether the archive has a backup of the native keys.
-    pub has_native: Cell<bool>,
-    /// The path of the newest one.
-    pub native_path: RefCell<Option<String>>,
-    /// The bytes of the events since then.
+    pub native: NativeProgress,
+    /// The bytes of the events since the newest snapshot.
     pub event_bytes: Cell<u64>,
     /// The watch has repeated the last known revision without a mismatch.
     pub is_compared: Cell<bool>,
@@ -57,6 +57,26 @@ pub struct Session<'a> {
     /// The last settings of the cluster, if access control was off.
     open_settings: Cell<Option<Rc<Record>>>,
     changed: Notify,
+}
+
+/// The state of the task for the native keys.
+#[derive(Default)]
+pub struct NativeProgress {
+    /// Whether the archive has a daily backup, and the newest one is not known to be lost.
+    pub is_stored: Cell<bool>,
+    pub newest: RefCell<Option<NativeBackup>>,
+    /// The number of successful rounds.
+    pub checks: Cell<u64>,
+    pub stop: Cell<Stop>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Stop {
+    #[default]
+    No,
+    Requested,
+    /// The archive has all writes from before the request.
+    Complete,
 }
 
 impl<'a> Session<'a> {
@@ -72,8 +92,7 @@ impl<'a> Session<'a> {
             stored_until,
             records: RefCell::default(),
             is_base_checked: Cell::default(),
-            has_native: Cell::default(),
-            native_path: RefCell::default(),
+            native: NativeProgress::default(),
             is_trusted: Cell::default(),
             removals: archiver.removals.get(),
             awaited,
@@ -95,6 +114,11 @@ impl<'a> Session<'a> {
         while !condition() {
             self.changed.notified().await;
         }
+    }
+
+    /// Whether the cluster is known to have the history of the archive.
+    pub fn continues_archive(&self) -> bool {
+        self.is_trusted.get() || self.is_compared.get()
     }
 
     pub fn retries(&self, task: &str, delay_max: Duration) -> Retries<'a> {

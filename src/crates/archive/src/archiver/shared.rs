@@ -25,6 +25,7 @@ use crate::name::TimelineId;
 use crate::record::Record;
 use crate::stage::unless_mirrored;
 use crate::store::Store;
+use crate::thinning::Thinning;
 use crate::time::Time;
 
 /// The time between two listings of a keyspace's objects, unless the retention is short.
@@ -47,6 +48,9 @@ pub struct Config {
     pub retention: Option<Duration>,
     pub snapshot_interval: Duration,
     pub snapshot_now: bool,
+    pub native_interval: Duration,
+    /// `None`: the stored one.
+    pub native_thinning: Option<Thinning>,
     /// The longest time for which a node may send no data of a snapshot.
     pub data_timeout: Duration,
     pub log: fn(&dyn Display),
@@ -75,6 +79,8 @@ pub struct Archiver {
     pub removals: Cell<u64>,
     /// The stored retention, once it is read.
     pub retention: Cell<Option<Duration>>,
+    /// The stored thinning, once it is read.
+    pub thinning: RefCell<Option<Thinning>>,
     /// The bytes of all batches, also of those that are being uploaded.
     pub buffered: Rc<Cell<usize>>,
     /// One snapshot that a keyspace needs runs at a time, beside one that only shortens restores.
@@ -87,7 +93,7 @@ pub struct Archiver {
     /// Whether this run has stored a point. Before that, a refusal shows wrong settings, and ends it.
     pub has_worked: Cell<bool>,
     pub counters: Counters,
-    started: Instant,
+    pub started: Instant,
     clock: RefCell<Clock>,
     is_clock_reported: Cell<bool>,
 }
@@ -97,6 +103,7 @@ pub struct Counters {
     pub gaps: Cell<u64>,
     pub failures: Cell<u64>,
     pub snapshots: Cell<u64>,
+    pub native_backups: Cell<u64>,
     pub uploaded_bytes: Cell<u64>,
 }
 
@@ -150,6 +157,7 @@ impl Archiver {
             confirmed: Cell::default(),
             removals: Cell::default(),
             retention: Cell::default(),
+            thinning: RefCell::default(),
             buffered: Rc::default(),
             urgent_snapshot: Semaphore::new(1),
             routine_snapshot: Semaphore::new(1),

@@ -13,7 +13,7 @@ use super::end::End;
 use super::follower::follow;
 use super::native;
 use super::pause::pause;
-use super::session::{RETRY_DELAY_MAX, Session};
+use super::session::{CATCH_UP_TIMEOUT, RETRY_DELAY_MAX, Session};
 use super::shared::{Archiver, Followed};
 use super::snapshots::{find_base, keep_taking};
 use super::uploader::upload_batches;
@@ -26,8 +26,6 @@ use crate::stage::Mirrored;
 use crate::timeline::{Listing, Timeline};
 use crate::{ArchiveError, Damage};
 
-/// The longest wait for the last events at a stop.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
 /// Only a few larger objects are read at a time.
 const SMALL_OBJECT_BYTES_MAX: u64 = 1 << 20;
 const SESSION_DELAY: Duration = Duration::from_millis(200);
@@ -246,6 +244,7 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
             let Err(end) = or(stopped(session.source), session.keep_marking()).await;
             if matches!(end, End::Stopped) {
                 let _ = timeout(CATCH_UP_TIMEOUT, catch_up(session)).await;
+                native::warn_unless_last(session);
             }
             Err(end)
         };
@@ -265,7 +264,7 @@ async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
     Ok(try_zip(Box::pin(receiving), upload_batches(session)).await?.0)
 }
 
-/// Waits for a snapshot and the events of all acknowledged writes.
+/// Waits for a snapshot, and for the events and the native backup with all acknowledged writes.
 async fn catch_up(session: &Session<'_>) {
     // The received events do not wait for a cluster that is down.
     session.awaited.update(|it| it.max(session.batch.borrow().last()));
@@ -274,12 +273,19 @@ async fn catch_up(session: &Session<'_>) {
     if let Ok(revision) = session.mark().await {
         find_base(session).await;
         native::find(session).await;
+        native::request_last(session);
+        let native_before = session.archiver.counters.native_backups.get();
         let has_base = || session.base.get().is_some() && session.is_base_checked.get();
         session
             .wait_until(|| {
-                session.batch.borrow().last() >= revision && has_base() && native::is_stored(session)
+                session.batch.borrow().last() >= revision && has_base() && native::allows_stop(session)
             })
             .await;
         session.source.completed_after.set(Some(session.removals));
+        session.wait_until(|| native::has_last(session)).await;
+        // The span must reach the end of the last backup, so that a time can select it.
+        if session.archiver.counters.native_backups.get() > native_before {
+            let _ = session.mark().await;
+        }
     }
 }

@@ -212,8 +212,8 @@ impl Source {
         omissions: &Omissions,
         on_progress: OnProgress<'_>,
     ) -> Result<Found<'_>, SourceError> {
-        const RULE: &str = "--without-keyspace and --without-native-keys need the URL of an archive, not a \
-                            single backup or snapshot";
+        const RULE: &str = "--native-backup, --without-keyspace and --without-native-keys need the URL of an \
+                            archive, not a single backup or snapshot";
         let refuse_flags = || {
             target.refuse_for_file()?;
             if *omissions == Omissions::default() { Ok(()) } else { Err(ArchiveError::Settings(RULE.into())) }
