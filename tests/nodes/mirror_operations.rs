@@ -262,7 +262,8 @@ fn the_settings_are_archived_while_etcd_is_fenced() {
     // A run that has nothing but a fenced keyspace starts, and stops without an error.
     let archiver = site.archiver("--snapshot-now");
     wait_for_line(&site, &archiver, "stored a backup of the native keys");
-    assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced"]);
+    site.run("put native v");
+    assert_has(&stop(&site, archiver), &["keyspace etcd: it is fenced", "stored an additional backup"]);
     site.kvctl("archive verify archive", 0, "ok ");
 }
 

@@ -116,17 +116,26 @@ fn the_pause_follows_the_size_and_the_duration_also_after_a_restart() {
     let site = Site::start(Cluster::new_quick(1));
     site.run("put a 1");
     site.archive(OFTEN, &["native keys: 1 "]);
-    let _archiver = site.archiver(OFTEN);
+    let mut archiver = site.archiver(OFTEN);
     WAIT.block_until("three backups", || {
         site.run("put a 2");
         observe(listed(&site), |it| it.len() >= 3)
     });
-    for pair in listed(&site).windows(2) {
-        let [from, to] = ["from", "to"].map(|field| time(&pair[0], field));
-        let for_bytes = pair[0]["bytes"].as_u64().expect("a size") * 1000 / (2 << 20);
-        let period = (to.since(from) * 10).max(Duration::from_millis(for_bytes));
-        assert!(time(&pair[1], "from").since(from) >= period, "{pair:?}");
+    archiver.kill();
+    let rows = listed(&site);
+    let period = |row| time(row, "to").since(time(row, "from")) * 10;
+    for pair in rows.windows(2) {
+        assert!(time(&pair[1], "from").since(time(&pair[0], "from")) >= period(&pair[0]), "{pair:?}");
     }
+
+    let newest = rows.last().expect("a backup");
+    let file = fs::File::options().write(true).open(site.cluster.dir().join(text(newest, "url")));
+    file.and_then(|it| it.set_len(1 << 30)).expect("a sparse file");
+    site.run("put a 3");
+    let archiver = site.archiver(OFTEN);
+    WAIT.block_until("the keys are checked", || archiver.output().contains("the thinning"));
+    sleep(period(newest) + Duration::from_secs(1));
+    assert_eq!(listed(&site).len(), rows.len());
 }
 
 #[test]

@@ -176,8 +176,8 @@ impl ClusterPoint {
         let missing = missing.max();
         if let Some(end) = missing {
             self.warnings.push(format!(
-                "a newer backup of the native keys, of {end}, is missing: its upload has not ended, or it was \
-                 removed"
+                "a newer backup of the native keys, of {end}, is missing: its upload has not ended, or it \
+                 was removed"
             ));
         }
         // A running archiver adds backups after the recent past, and thins the additional ones.

@@ -62,8 +62,11 @@ fn text_of(archiver: &Archiver) -> String {
     let oldest = sources.values().map(|it| it.restorable.get()).chain(archiver.unlisted_since.get());
     let age = archiver.now().since(oldest.fold(archiver.confirmed.get(), Ord::min)).as_secs_f64();
     let retention = archiver.retention.get().unwrap_or_default().as_secs_f64();
+    let native_age = archiver.native_restorable.get().map(|it| archiver.now().since(it));
+    let native_age = native_age.unwrap_or(archiver.started.elapsed()).as_secs_f64();
     let metrics = [
         ("restorable_age_seconds", "Highest age of a keyspace's newest restorable point.", age),
+        ("native_restorable_age_seconds", "Age of the native keys' newest restorable point.", native_age),
         ("keyspaces", "Keyspaces that are archived.", sources.len() as f64),
         ("retention_seconds", "The stored retention. 0: nothing expires.", retention),
         ("gaps_total", "Times that events or settings were lost.", counters.gaps.get() as f64),
@@ -72,13 +75,8 @@ fn text_of(archiver: &Archiver) -> String {
         ("native_backups_total", "Stored backups of the native keys.", counters.native_backups.get() as f64),
         ("uploaded_bytes_total", "Bytes of stored objects.", counters.uploaded_bytes.get() as f64),
     ];
-    let native_age = archiver.native_restorable.get().map(|it| archiver.now().since(it));
-    let native = sources.contains_key(DEFAULT_NAME).then_some((
-        "native_restorable_age_seconds",
-        "Age of the time up to which the archive has all native writes.",
-        native_age.unwrap_or(archiver.started.elapsed()).as_secs_f64(),
-    ));
-    let lines = metrics.into_iter().chain(native).map(|(name, help, value)| {
+    let applies = |name: &str| sources.contains_key(DEFAULT_NAME) || !name.starts_with("native_");
+    let lines = metrics.into_iter().filter(|(name, ..)| applies(name)).map(|(name, help, value)| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let name = format!("distribkv_archive_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
