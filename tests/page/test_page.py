@@ -230,3 +230,20 @@ def test_a_mirror_shows_its_stage_and_its_lag(cluster: Cluster, page: Page) -> N
     expect(page.locator("#keyspaces .badge.warn")).to_have_text("mirror: sealed, 1 s behind")
     status["keyspaces"][0]["mirror"].update(stage=5, lag_micros=0)
     expect(page.locator("#created .badge.accent")).to_have_text("fenced")
+
+
+def test_archivers_show_their_state_and_their_oldest_points(cluster: Cluster, page: Page) -> None:
+    first = cluster.found(1)
+    status = edit_status(page, first)
+    visit(page, first)
+    expect(page.locator("#archivers")).to_be_hidden()
+    ages = {"native": 5000, "etcd": 1000, "a": 1000, "b": 180_000, "c": None, "d": 2000}
+    status["archivers"] = [
+        {"url": "/all", "stopped": False, "report_age_ms": 0, "restorable_age_ms": ages},
+        {"url": MARKUP, "stopped": True, "report_age_ms": 40_000, "restorable_age_ms": {"a": 41_000}},
+    ]
+    stopped = [MARKUP, "stopped last report 40 s ago", "–", "–", "a: 41 s"]
+    running = ["/all", "running", "5 s", "1 s", "c: noneb: 3 mind: 2 s1 more, none of them older"]
+    expect(page.locator("#archivers td")).to_have_text(stopped + running)
+    expect(page.locator("img, i")).to_have_count(0)
+    expect(page.locator("#verdict strong")).to_have_text("Healthy")

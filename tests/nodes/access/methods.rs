@@ -10,7 +10,8 @@ use super::support::{Stream, add_users, as_root, code_of, token_of};
 use crate::processes::{Cluster, Node, get, put};
 
 /// The methods that any user may call. An empty Alarm request lists the alarms.
-const FOR_USERS: [&str; 8] = [
+const FOR_USERS: [&str; 9] = [
+    "Cluster/Archivers",
     "Cluster/Members",
     "Cluster/Problems",
     "Cluster/Status",

@@ -17,6 +17,7 @@
 //! | [`access`], `audit` | logins and permissions; the audit log |
 //! | [`web`], `counters` | metrics, probes, status page, JSON gateway; statistics of calls |
 //! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
+//! | `archivers` | their last reports, for `kvctl status` and the status page |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
 //! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
@@ -65,6 +66,7 @@ mod meter;
 #[doc(hidden)]
 pub mod heap_level;
 mod memory;
+mod archivers;
 mod audit;
 mod counters;
 mod drain;

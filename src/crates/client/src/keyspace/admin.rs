@@ -2,11 +2,12 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
-use tonic::{Code, Response};
+use tonic::{Code, Request, Response, Status};
 
 use super::caller::{Access, Answered, Caller};
 use crate::clerk::Clerk;
 use crate::error::Error;
+use crate::login::UserChannel;
 use crate::maintenance::BackupStream;
 use crate::wire::v1;
 use crate::wire::v1::change_keyspace_request::{Change, Plain};
@@ -120,6 +121,55 @@ impl Keyspaces {
         let send =
             |channel, request| async move { MaintenanceClient::new(channel).import_keys(request).await };
         self.0.call(Access::Idempotent, request, send).await.map(drop)
+    }
+}
+
+/// The reports of archivers. These calls also work in a created keyspace.
+#[doc(hidden)]
+impl Keyspaces {
+    /// It has no effect if every node lacks the call.
+    pub async fn report_archiver(&self, request: v1::ReportArchiverRequest) -> Result<(), Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).report_archiver(request).await };
+        self.call_if_known(request, send).await.map(drop)
+    }
+
+    /// Returns whether the archive had a report.
+    pub async fn forget_archiver(&self, url: String) -> Result<bool, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).forget_archiver(request).await };
+        Ok(self.call_if_known(v1::ForgetArchiverRequest { url }, send).await?.is_some_and(|it| it.found))
+    }
+
+    /// Asks one node, without retries.
+    pub async fn archivers_at(&self, address: &str) -> Result<v1::ArchiversResponse, Error> {
+        let send = |channel| async { ClusterClient::new(channel).archivers(v1::ArchiversRequest {}).await };
+        self.0.call_at(address, send).await
+    }
+
+    /// Sends an idempotent change to the first node that has the call. `None`: no node has it.
+    async fn call_if_known<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        request: M,
+        send: impl Fn(UserChannel, Request<M>) -> F,
+    ) -> Result<Option<T>, Error> {
+        let send = |channel, request| {
+            let answer = send(channel, request);
+            async move {
+                match answer.await {
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                    answer => Ok(answer?.map(Some)),
+                }
+            }
+        };
+        for _ in 0..self.0.node_count() {
+            let answered = self.0.call_with_address(Access::Idempotent, request.clone(), &send).await?;
+            if answered.response.is_some() {
+                return Ok(answered.response);
+            }
+            self.0.avoid(&answered.address);
+        }
+        Ok(None)
     }
 }
 

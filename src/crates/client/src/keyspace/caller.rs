@@ -69,6 +69,10 @@ impl Caller {
         self.clerk.keyspace_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn node_count(&self) -> usize {
+        self.nodes().addresses.len()
+    }
+
     /// Moves on to the next node, unless another call has done so.
     pub(super) fn avoid(&self, address: &str) {
         let mut nodes = self.nodes();

@@ -71,7 +71,7 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::ListRateLimits)
+            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers)
             | Method::HealthWatch
             | Method::Reflection
             | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,

@@ -33,7 +33,8 @@ impl Requirement {
             | Method::HealthWatch
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
-            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems) => Self::Status,
+            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
+            | Method::Unary(Unary::ClusterArchivers) => Self::Status,
             Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch)
             | Method::Scan
             | Method::Pipeline => Self::User,
@@ -42,6 +43,7 @@ impl Requirement {
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
+            | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
@@ -99,6 +101,10 @@ impl Method {
             Self::Unary(unary) => {
                 matches!(unary, Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
                     || matches!(unary, Unary::ExportSettings | Unary::Mirror)
+                    || matches!(
+                        unary,
+                        Unary::ClusterArchivers | Unary::ReportArchiver | Unary::ForgetArchiver
+                    )
             }
             Self::Scan
             | Self::Pipeline

@@ -41,6 +41,9 @@ impl Request {
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
             Method::Unary(Unary::SetRateLimits) => decode(message).map(of_rate_limits),
             Method::Unary(Unary::Mirror) => decode(message).map(of_mirror),
+            Method::Unary(Unary::ForgetArchiver) => {
+                Some(named(&decode::<v1::ForgetArchiverRequest>(message)?.url))
+            }
             Method::Unary(Unary::SetCertificate) => {
                 let v1::SetCertificateRequest { keyspace, user, allowed } = decode(message)?;
                 let request = named(&user).with(if allowed { "allow" } else { "deny" });

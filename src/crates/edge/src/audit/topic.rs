@@ -44,9 +44,10 @@ impl Topic {
             ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
-            Snapshot | ExportSettings | ExportAccounts => Some(Self::Snapshots),
+            Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
+            ClusterArchivers | ReportArchiver => None,
             Batch | ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }

@@ -40,6 +40,8 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) http_slots: Rc<()>,
     /// A created keyspace has one place in the node's queues for hashes and changes of users.
     pub(super) auth_turn: tokio::sync::Mutex<()>,
+    /// One report of an archiver is stored at a time.
+    pub(crate) archiver_turn: tokio::sync::Mutex<()>,
     /// One list of leases or of their keys is built at a time, because its size is unknown in advance.
     pub(super) list_turn: tokio::sync::Mutex<()>,
     /// One request for a merge waits at the replica, whose queue also serves backups.
@@ -95,6 +97,7 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
             read_turns: [budget.bytes_max().div_ceil(4 * SHORT_ANSWER_BYTES); 2]
                 .map(tokio::sync::Semaphore::new),
             auth_turn: tokio::sync::Mutex::default(),
+            archiver_turn: tokio::sync::Mutex::default(),
             handle,
             watches,
             access,

@@ -89,6 +89,12 @@ pub(crate) enum Unary {
     ClusterProblems,
     /// `distribkv.v1.Cluster/Identify`.
     ClusterIdentify,
+    /// `distribkv.v1.Cluster/Archivers`.
+    ClusterArchivers,
+    /// `distribkv.v1.Maintenance/ReportArchiver`.
+    ReportArchiver,
+    /// `distribkv.v1.Maintenance/ForgetArchiver`.
+    ForgetArchiver,
     /// `distribkv.v1.Maintenance/ChangeMembers`.
     ChangeMembers,
     /// `distribkv.v1.Maintenance/ListKeyspaces`.
@@ -193,6 +199,7 @@ impl Method {
             "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
             "Problems" => Some(Self::Unary(Unary::ClusterProblems)),
             "Identify" => Some(Self::Unary(Unary::ClusterIdentify)),
+            "Archivers" => Some(Self::Unary(Unary::ClusterArchivers)),
             "Members" => Some(Self::Unary(Unary::ClusterMembers)),
             "Shards" => Some(Self::Unary(Unary::ClusterShards)),
             _ => None,
@@ -213,6 +220,8 @@ impl Method {
             "SetCertificate" => Some(Self::Unary(Unary::SetCertificate)),
             "SetRateLimits" => Some(Self::Unary(Unary::SetRateLimits)),
             "ListRateLimits" => Some(Self::Unary(Unary::ListRateLimits)),
+            "ReportArchiver" => Some(Self::Unary(Unary::ReportArchiver)),
+            "ForgetArchiver" => Some(Self::Unary(Unary::ForgetArchiver)),
             "Mirror" => Some(Self::Unary(Unary::Mirror)),
             "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
             _ => None,

@@ -391,6 +391,8 @@ async fn serve_unary<E: Env, S: Store>(
         | Unary::ChangeKeyspace
         | Unary::ImportKeys
         | Unary::Mirror
+        | Unary::ReportArchiver
+        | Unary::ForgetArchiver
         | Unary::SetRateLimits
         | Unary::SetCertificate => None,
         Unary::ListKeyspaces | Unary::ListRateLimits | Unary::ExportSettings | Unary::ExportAccounts => {
@@ -403,6 +405,7 @@ async fn serve_unary<E: Env, S: Store>(
         | Unary::HealthList
         | Unary::ClusterMembers
         | Unary::ClusterProblems
+        | Unary::ClusterArchivers
         | Unary::ClusterIdentify => Some(deadline),
     };
     let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));

@@ -26,6 +26,7 @@ use crate::store::Store;
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
 
+mod archivers;
 pub(crate) mod batch;
 pub(crate) mod convert;
 pub(super) mod cluster;
@@ -76,6 +77,9 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterShards => cluster::shards(edge, message, deadline).await,
         Unary::ClusterProblems => Box::pin(cluster::problems(edge, message)).await,
         Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
+        Unary::ClusterArchivers => Box::pin(archivers::list(edge, caller, message)).await,
+        Unary::ReportArchiver => Box::pin(archivers::report(edge, caller, message, deadline)).await,
+        Unary::ForgetArchiver => Box::pin(archivers::forget(edge, caller, message, deadline)).await,
         Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
         Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
         Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,

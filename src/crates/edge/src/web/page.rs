@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use distribkv_client::wire::v1::ArchiverStatus;
 use distribkv_env::metrics::{Problem, Readings};
 use distribkv_shard::members::{Catalog, Keyspace};
 use serde_json::{Value, json};
@@ -26,6 +27,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/health.js"),
     include_str!("page/keyspaces.js"),
     include_str!("page/created.js"),
+    include_str!("page/archivers.js"),
     include_str!("page/tiles.js"),
     include_str!("page/nodes.js"),
     include_str!("page/calls.js"),
@@ -59,8 +61,21 @@ pub(super) fn keyspaces(catalog: &Catalog, readings: &Readings) -> Vec<Value> {
     catalog.keyspaces().all().iter().map(describe).collect()
 }
 
+fn archiver(status: &ArchiverStatus) -> Value {
+    let ages: Value = status.points.iter().map(|it| (it.keyspace.as_str(), it.age_ms)).collect();
+    json!({
+        "url": status.url, "keyspace": status.keyspace, "stopped": status.stopped,
+        "report_age_ms": status.report_age_ms, "restorable_age_ms": ages,
+    })
+}
+
 /// The answer to `/status.json`.
-pub(super) fn data(identity: Identity, nodes: &[NodeView], keyspaces: Vec<Value>) -> Response {
+pub(super) fn data(
+    identity: Identity,
+    nodes: &[NodeView],
+    keyspaces: Vec<Value>,
+    archivers: &[ArchiverStatus],
+) -> Response {
     let Identity { cluster, node, shards } = identity;
     let cluster = format!("{:016x}", cluster.0);
     let with_problems = |node: &NodeView| {
@@ -73,5 +88,6 @@ pub(super) fn data(identity: Identity, nodes: &[NodeView], keyspaces: Vec<Value>
     let nodes: Vec<_> = nodes.iter().map(with_problems).collect();
     let mut data = json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes });
     data["keyspaces"] = keyspaces.into();
+    data["archivers"] = archivers.iter().map(archiver).collect();
     Response::json(Code::Ok, &data)
 }

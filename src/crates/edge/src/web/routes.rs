@@ -7,6 +7,7 @@ use super::probes::{self, Check};
 use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
+use crate::archivers::{self, Viewer};
 use crate::connection::port::Role;
 use crate::etcd::options::CLUSTER_VERSION;
 use crate::grpc::method::Unary;
@@ -88,8 +89,12 @@ async fn status_page<E: Env, S: Store>(
     let catalog = edge.store().catalog();
     let has_keyspaces = is_operator && !catalog.keyspaces().all().is_empty();
     let readings = if has_keyspaces { Some(edge.inner.web.source()?.readings().await?) } else { None };
+    // The page must also work while the replica of the system group cannot be read.
+    let viewer = Viewer { tenant: None, is_root: is_operator };
+    let listed = Box::pin(archivers::list(edge.env(), edge.store(), viewer)).await.unwrap_or_default();
     let data = move || {
-        page::data(identity, &nodes, readings.map(|it| page::keyspaces(&catalog, &it)).unwrap_or_default())
+        let keyspaces = readings.map(|it| page::keyspaces(&catalog, &it)).unwrap_or_default();
+        page::data(identity, &nodes, keyspaces, &listed.archivers)
     };
     Ok(edge.env().offload(data).await)
 }

@@ -14,6 +14,7 @@ function showStatus(status) {
   showHealth(status, nodes);
   showKeyspaces(status, reporting);
   showTiles(reporting);
+  showArchivers(status.archivers);
   showCreated(status, nodes);
   show("nodes", ...nodes.map(nodeCard));
   showCalls(reporting);
@@ -34,7 +35,7 @@ async function load() {
     // fetch refuses a relative URL if the address of the page contains a password.
     const url = new URL("status.json", location.origin + location.pathname);
     const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (response.ok) return { status: { keyspaces: [], ...await response.json() } };
+    if (response.ok) return { status: { keyspaces: [], archivers: [], ...await response.json() } };
     return { title: `answers with status ${response.status}`, reason: (await response.text()).slice(0, 300) };
   } catch {
     const reason = "This page gets its data from that node, and keeps trying. Other nodes serve it too.";

@@ -1,0 +1,76 @@
+//! The methods that store, list and remove the [reports of archivers](crate::archivers).
+
+use bytes::Bytes;
+use distribkv_client::wire::v1;
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::KEYSPACES_MAX;
+use tokio::sync::MutexGuard;
+
+use super::keyspaces::require_operator;
+use super::{Edge, encode};
+use crate::access::Caller;
+use crate::archivers::{self, ReportStore, Viewer};
+use crate::grpc::message::RawMessage;
+use crate::grpc::status::Status;
+use crate::store::Store;
+
+const URL_BYTES_MAX: usize = 256;
+/// The created keyspaces, `etcd` and `native`.
+const POINTS_MAX: usize = KEYSPACES_MAX as usize + 2;
+
+pub(super) async fn list<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+) -> Result<Bytes, Status> {
+    let (v1::ArchiversRequest {}, _reserved) = message.decode()?;
+    let is_root = edge.access().check(caller, |rights| rights.root()).is_ok();
+    let viewer = Viewer { tenant: edge.access().keyspace(), is_root };
+    encode(edge, &archivers::list(edge.env(), edge.store(), viewer).await?)
+}
+
+pub(super) async fn report<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (request, _reserved) = message.decode::<v1::ReportArchiverRequest>()?;
+    require_operator(edge, caller, deadline).await?;
+    if !(1..=URL_BYTES_MAX).contains(&request.url.len()) || request.url.contains(char::is_control) {
+        return Err(Status::invalid(format!(
+            "the URL must have 1 to {URL_BYTES_MAX} bytes, and no control character"
+        )));
+    }
+    if request.points.len() > POINTS_MAX {
+        return Err(Status::invalid("the request names too many keyspaces"));
+    }
+    if edge.tenant().is_some_and(|own| request.points.iter().any(|point| point.keyspace != own.name)) {
+        return Err(Status::invalid("a report may name only the keyspace of its connection"));
+    }
+    let _turn = take_turn(edge)?;
+    reports(edge, deadline).add(request).await?;
+    encode(edge, &v1::ReportArchiverResponse {})
+}
+
+pub(super) async fn forget<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (v1::ForgetArchiverRequest { url }, _reserved) = message.decode()?;
+    require_operator(edge, caller, deadline).await?;
+    let _turn = take_turn(edge)?;
+    encode(edge, &v1::ForgetArchiverResponse { found: reports(edge, deadline).remove(&url).await? })
+}
+
+/// All keyspaces need the system group, so none may fill its queue.
+fn take_turn<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<MutexGuard<'_, ()>, Status> {
+    let turn = edge.served.archiver_turn.try_lock();
+    turn.map_err(|_| Status::overloaded("another report of this keyspace is being stored; try again"))
+}
+
+fn reports<E: Env, S: Store>(edge: &Edge<E, S>, deadline: Instant) -> ReportStore<'_, E, S> {
+    ReportStore { env: edge.env(), store: edge.store(), tenant: edge.access().keyspace(), deadline }
+}
