@@ -355,9 +355,10 @@ pub enum Command {
     /// Prints the status of all nodes
     ///
     /// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
-    /// keyspace. The command waits up to 2 seconds for an election.
+    /// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
+    /// archiver, with the age of its last restorable points.
     Status {
-        /// Also prints the status of every replica and every lane
+        /// Also prints the status of every replica and every lane, and all archived keyspaces
         #[arg(long)]
         all: bool,
     },

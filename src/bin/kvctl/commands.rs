@@ -38,8 +38,8 @@ use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
 use crate::{
-    access, archive, backup, bulk, etcdctl, keyspace, keyspaces, members, mirror, space, stages, status,
-    txn_file, watch,
+    access, archive, archivers, backup, bulk, etcdctl, keyspace, keyspaces, members, mirror, space, stages,
+    status, txn_file, watch,
 };
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
@@ -184,6 +184,7 @@ impl Run {
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
             Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,
+            Command::Archive(ArchiveCommand::Forget { url }) => archivers::forget(&self.admin(), url).await,
             Command::Archive(_) | Command::Endpoint(_) | Command::Version => {
                 unreachable!("the caller runs it")
             }

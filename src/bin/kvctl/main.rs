@@ -6,6 +6,7 @@
 mod access;
 mod access_args;
 mod archive;
+mod archivers;
 mod args;
 mod backup;
 mod backup_target;

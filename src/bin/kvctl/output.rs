@@ -324,7 +324,7 @@ fn list_of(ids: &[u32]) -> String {
 }
 
 /// Formats a duration in its two largest units.
-fn text_of_uptime(millis: u64) -> String {
+pub fn text_of_uptime(millis: u64) -> String {
     let seconds = millis / 1000;
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {

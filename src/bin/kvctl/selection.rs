@@ -55,7 +55,7 @@ fn scope_of(command: &Command) -> Scope {
         Command::Archive(ArchiveCommand::Run(args)) if args.all_keyspaces => {
             Scope::Guarded { advice: "--all-keyspaces saves every keyspace" }
         }
-        Command::Archive(ArchiveCommand::Run(_)) => Scope::AnyEtcd,
+        Command::Archive(ArchiveCommand::Run(_) | ArchiveCommand::Forget { .. }) => Scope::AnyEtcd,
         Command::Health { .. } | Command::Archive(_) => Scope::Optional,
         Command::Snapshot { shards } if shards.is_empty() => Scope::All,
         _ => Scope::Cluster,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use distribkv_client::{Error, NodeStatus};
 
+use crate::archivers::Archivers;
 use crate::args::Format;
 use crate::failure::Failure;
 use crate::groups::Groups;
@@ -62,15 +63,22 @@ pub async fn status(admin: &Admin, detail: Detail) -> Result<(), Failure> {
         tokio::time::sleep(STATUS_INTERVAL).await;
     };
     let groups = Groups::read(&admin.clerk, &nodes).await;
+    let archivers = Archivers::read(admin, &nodes).await;
     match admin.format {
         Format::Json => {
-            nodes.iter().try_for_each(|node| print_json(&output::json_of_status(node, &groups, &problems)))?
+            for node in &nodes {
+                let mut object = output::json_of_status(node, &groups, &problems);
+                archivers.add_to(&mut object, node);
+                print_json(&object)?;
+            }
         }
         Format::Text => print(&output::table_of_nodes(&nodes, &groups, &problems))?,
     }
     // Scripts count the rows of the table.
-    if let Some(text) = problems.epoll_note().filter(|_| admin.format == Format::Text) {
-        note(text);
+    if admin.format == Format::Text {
+        for text in problems.epoll_note().into_iter().chain(archivers.notes(detail == Detail::Everything)) {
+            note(text);
+        }
     }
     if nodes.iter().all(|node| node.status.is_err()) {
         return Err(Failure::Unreachable);

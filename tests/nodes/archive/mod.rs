@@ -13,6 +13,7 @@ mod s3_mock;
 pub mod site;
 mod source;
 mod source_kinds;
+mod status;
 mod stores;
 mod upgrade;
 mod whole_cluster;

@@ -26,6 +26,14 @@ pub enum ArchiveCommand {
     /// every minute while they change.
     #[command(after_help = URL_HELP)]
     Run(RunArgs),
+    /// Removes a retired archiver from `kvctl status` and the status page
+    ///
+    /// The archive itself stays. An archiver that still runs appears again. If the archiver ran with
+    /// --keyspace, name the same keyspace. The exit status is 1 if no archiver has reported this URL.
+    Forget {
+        /// The archive, as `kvctl status` prints it
+        url: String,
+    },
     /// Prints the spans that can be restored, the gaps between them, and the backups; needs no cluster
     #[command(after_help = URL_HELP)]
     List {

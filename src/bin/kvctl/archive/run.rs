@@ -81,6 +81,7 @@ pub async fn run(cluster: Cluster, args: RunArgs) -> Result<(), Failure> {
         let mut writers = signals.unless_received(starting).await.ok_or(Fault::NotUploaded)??;
         let ended = signals.unless_received(writers.supervise()).await.transpose();
         let stopped = signals.unless_repeated(timeout(STOP_TIMEOUT, writers.stop())).await;
+        writers.report_stop().await;
         ended?;
         stopped.and_then(Result::ok).unwrap_or(Err(Fault::NotUploaded))?;
         log("stopped");

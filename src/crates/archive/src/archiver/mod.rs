@@ -5,7 +5,7 @@
 //!  │                                          follower ─► batch ─► uploader ─► events
 //!  ├─► heartbeat ─► markers                   marks ──────┘           └──────► records
 //!  ├─► expiry                                 snapshots ─────────────────────► snapshots
-//!  └─► metrics                                native, only for etcd ─────────► backups ◄─ thinner
+//!  └─► metrics, report                        native, only for etcd ─────────► backups ◄─ thinner
 //! ```
 //!
 //! All of it runs on one thread, in a `LocalSet`. The cluster's history is the only buffer beyond a batch, so
@@ -23,6 +23,7 @@ mod metrics;
 mod native;
 mod pause;
 mod records;
+mod report;
 mod session;
 mod settings;
 mod shared;
@@ -32,5 +33,6 @@ mod uploader;
 mod writer;
 mod writers;
 
+pub use report::reported_url;
 pub use shared::Config;
 pub use writers::Writers;

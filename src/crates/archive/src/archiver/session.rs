@@ -129,6 +129,7 @@ impl<'a> Session<'a> {
     pub fn note_stored(&self, time: Time) {
         self.stored_until.update(|it| it.max(time).min(self.archiver.now()));
         if self.base.get().is_some() {
+            self.source.has_point.set(true);
             self.source.restorable.update(|it| it.max(self.stored_until.get()).min(self.archiver.now()));
         }
     }

@@ -118,6 +118,8 @@ pub struct Followed {
     pub is_paused: Cell<bool>,
     /// The archive can restore all writes up to this time. Without a point, it is when the writer started.
     pub restorable: Cell<Time>,
+    /// Whether this run has found or stored a point.
+    pub has_point: Cell<bool>,
     /// Its part of the next marker.
     pub position: Cell<Option<Position>>,
     pub stop: SetOnce<()>,
@@ -134,7 +136,7 @@ impl Config {
         self.security.keyspace().unwrap_or(DEFAULT_NAME)
     }
 
-    fn connect(&self, keyspace: &str) -> Result<Clerk, ArchiveError> {
+    pub(super) fn connect(&self, keyspace: &str) -> Result<Clerk, ArchiveError> {
         let security = self.security.clone().with_keyspace(keyspace);
         let clerk = Clerk::connect_secure(&self.endpoints, self.options.clone(), security);
         clerk.map_err(|fault| ArchiveError::Settings(fault.to_string()))
@@ -280,6 +282,7 @@ impl Followed {
             is_paused: Cell::default(),
             for_snapshots: archiver.config.connect(name)?.keyspace(),
             restorable: archiver.now().into(),
+            has_point: Cell::default(),
             position: Cell::default(),
             stop: SetOnce::new(),
             completed_after: Cell::default(),

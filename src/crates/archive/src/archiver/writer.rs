@@ -142,6 +142,7 @@ async fn tail_of(
     let end = dated.events.keys().map(|it| Mark { revision: it.last, time: it.time }).max();
     let Some(end) = end.or(dated.snapshots.keys().next_back().copied()) else { return Ok(None) };
     let base = stored.snapshots.last_key_value().map(|(mark, bytes)| (*mark, *bytes));
+    source.has_point.update(|it| it || base.is_some());
     source.restorable.update(|it| it.min(if base.is_some() { end.time } else { dated.started() }));
     if end.time.since(now) > TOLERANCE {
         source.warn(format_args!(

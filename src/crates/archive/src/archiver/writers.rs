@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
+use super::report::Reporter;
 use super::shared::{Archiver, Config, Followed};
 use super::{expiry, header, heartbeat, metrics, writer};
 use crate::fault::Fault;
@@ -25,6 +26,7 @@ pub struct Writers<L> {
     list: L,
     tasks: JoinSet<Result<(), Fault>>,
     heartbeat: JoinSet<()>,
+    reporter: Reporter,
 }
 
 impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
@@ -40,7 +42,8 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
         header::open(&archiver).await?;
         archiver.log(format_args!("archiving to {}", archiver.store.url_of("")));
         let [for_metrics, for_expiry, for_markers] = [(); 3].map(|()| Rc::clone(&archiver));
-        let mut writers = Self { archiver, list, tasks: JoinSet::new(), heartbeat: JoinSet::new() };
+        let reporter = Reporter::start(Rc::clone(&archiver))?;
+        let mut writers = Self { archiver, list, tasks: JoinSet::new(), heartbeat: JoinSet::new(), reporter };
         writers.adjust(&names)?;
         if let Some(listener) = listener {
             spawn_local(metrics::serve(for_metrics, listener));
@@ -96,6 +99,11 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
                 }
             }
         }
+    }
+
+    /// Reports the end of this run to the cluster, if that answers within a second.
+    pub async fn report_stop(&self) {
+        self.reporter.stop().await;
     }
 
     /// Uploads the last changes.
