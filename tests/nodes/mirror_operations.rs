@@ -51,7 +51,7 @@ fn promote(site: &Site, target: &str, source: &str, mut runner: Process) {
 }
 
 /// Leaves a keyspace in the middle of a load, with the key `partial`, of revision 5 in a snapshot of 9.
-fn begin_load(site: &Site, name: &str) {
+pub fn begin_load(site: &Site, name: &str) {
     let key = KeyValue {
         key: "partial".into(),
         value: "value".into(),

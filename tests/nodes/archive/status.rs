@@ -182,3 +182,13 @@ fn only_an_operator_sees_the_archives_of_other_keyspaces() {
     site.run("keyspace delete green --yes");
     wait_for(&site, "only the operator's archiver", |it| it[0]["url"] == "/all" && it[1].is_null());
 }
+
+#[test]
+fn a_keyspace_that_becomes_a_mirror_has_no_restorable_point() {
+    let site = Site::start(Cluster::new_quick(1));
+    site.run("keyspace create standby");
+    let _archiver = site.archiver("--all-keyspaces");
+    wait_for(&site, "the empty keyspace", |it| age_of(it, "standby").is_some());
+    crate::mirror_operations::begin_load(&site, "standby");
+    wait_for(&site, "the mirror", |it| age_of(it, "etcd").is_some() && age_of(it, "standby").is_none());
+}

@@ -20,6 +20,8 @@ pub async fn pause(
     mirrored: Mirrored,
     is_complete: bool,
 ) -> Result<(), End> {
+    // The archive has none of the keys that a mirror loads.
+    source.has_point.update(|it| it && mirrored.is_fenced);
     if !source.is_paused.replace(true) {
         let role = if mirrored.is_fenced { "fenced" } else { "a mirror" };
         source.warn(format_args!("it is {role}, so its keys are not archived until it serves clients"));

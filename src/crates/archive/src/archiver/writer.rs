@@ -140,9 +140,9 @@ async fn tail_of(
     let now = archiver.now();
     let History { stored, dated, .. } = History::new(listing, &Markers::default(), now);
     let end = dated.events.keys().map(|it| Mark { revision: it.last, time: it.time }).max();
-    let Some(end) = end.or(dated.snapshots.keys().next_back().copied()) else { return Ok(None) };
     let base = stored.snapshots.last_key_value().map(|(mark, bytes)| (*mark, *bytes));
-    source.has_point.update(|it| it || base.is_some());
+    source.has_point.set(base.is_some());
+    let Some(end) = end.or(dated.snapshots.keys().next_back().copied()) else { return Ok(None) };
     source.restorable.update(|it| it.min(if base.is_some() { end.time } else { dated.started() }));
     if end.time.since(now) > TOLERANCE {
         source.warn(format_args!(
