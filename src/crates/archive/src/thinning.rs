@@ -107,7 +107,7 @@ impl Thinning {
     }
 
     /// The additional backups that this rule drops, and those that no point within the retention needs.
-    /// `now` must have passed for certain.
+    /// The time `retention` before `now` must have passed for certain.
     #[must_use]
     pub fn dropped<'a>(
         &self,

@@ -128,7 +128,6 @@ impl Task<'_> {
                         retries.succeeded();
                     }
                     progress.is_stored.set(true);
-                    progress.checks.update(|it| it + 1);
                     if is_last {
                         progress.stop.set(Stop::Complete);
                     }
@@ -187,6 +186,9 @@ impl Task<'_> {
     async fn check(&self, is_last: bool) -> Result<Option<(Kind, u64)>, End> {
         let archiver = self.session.archiver;
         let (time, revisions) = (archiver.now(), sum_of_revisions(&archiver.for_backups).await?);
+        // The thinner runs even if the upload fails, because it may free the space for that.
+        self.session.native.checks.update(|it| it + 1);
+        self.session.notify();
         let saved = self.session.native.newest.borrow().as_ref().and_then(|it| it.revisions);
         let is_changed = saved != Some(revisions);
         if !is_changed {

@@ -21,6 +21,7 @@ use crate::name::TimelineId;
 use crate::native_backups::{FOLDER, NativeBackups, folder_of};
 use crate::retention::Retentions;
 use crate::thinning::Thinning;
+use crate::time::Time;
 use crate::timeline::{Listing, timelines_in};
 
 /// The longest time for which the upload of a sealed backup is assumed to continue.
@@ -32,7 +33,10 @@ pub async fn keep_thinning(session: &Session<'_>) -> Result<Infallible, End> {
     let mut pause = Thinning::default().first_age();
     loop {
         let checks = session.native.checks.get();
-        session.wait_until(|| session.native.checks.get() > checks && session.continues_archive()).await;
+        // A gap is listed only when a snapshot follows it.
+        let is_gap_listed = || session.base.get().is_some() || session.source.is_paused.get();
+        let has_answered = || session.native.checks.get() > checks && session.continues_archive();
+        session.wait_until(|| has_answered() && is_gap_listed()).await;
         match thin_all(archiver).await {
             Ok(rule) => {
                 retries.succeeded();
@@ -74,7 +78,11 @@ async fn thin(
     rule: &Thinning,
     retention: Option<Duration>,
 ) -> Result<(), ArchiveError> {
-    let (store, now) = (&archiver.store, archiver.passed_time());
+    let (store, passed) = (&archiver.store, archiver.passed_time());
+    // After an outage, the time of the retention catches up slowly. Thinning cannot wait for it, because new
+    // backups keep arriving. A wrong clock can only thin early, and leaves the last backup of each period.
+    let now = archiver.now().min(Time::now()).max(passed);
+    let retention = retention.map(|it| it + now.since(passed));
     let backups = NativeBackups::list(store, DEFAULT_NAME, id).await?;
     let mut dropped = rule.dropped(&backups, &[], now, retention);
     // The listing of the events is long, so it is read only if it matters.
@@ -87,7 +95,7 @@ async fn thin(
     }
     store.remove_abandoned(&folder_of(id)).await;
     store.delete(&Vec::from_iter(dropped.iter().map(|it| it.path.clone()))).await?;
-    let orphans = backups.orphans.iter().filter(|it| now.since(it.end) > FINISH_TIME_MAX);
+    let orphans = backups.orphans.iter().filter(|it| passed.since(it.end) > FINISH_TIME_MAX);
     let seals = dropped.iter().filter_map(|it| it.seal_path(id)).chain(orphans.map(|it| it.path.clone()));
     store.delete(&Vec::from_iter(seals)).await?;
     if !dropped.is_empty() {
