@@ -41,8 +41,8 @@ pub(super) struct Span {
     entries: Vec<TableEntry>,
     /// The exclusive end of the range if it is shorter than the scan's range.
     until: Option<Bytes>,
-    /// The entries in the range that were left out, because they are deleted or hidden.
-    pub(super) skipped: usize,
+    /// The tombstones in the range, which were left out.
+    pub(super) tombstones: usize,
 }
 
 /// An entry copied from its block.
@@ -103,9 +103,9 @@ impl Base {
         self.run.until.as_ref()
     }
 
-    /// The number of the table's entries that a scan has left out.
-    pub(super) fn run_skipped(&self) -> usize {
-        self.run.skipped
+    /// The number of the table's tombstones that a scan has left out.
+    pub(super) fn run_tombstones(&self) -> usize {
+        self.run.tombstones
     }
 
     /// The entries collected for a scan, between two bounds.

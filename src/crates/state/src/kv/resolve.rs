@@ -305,9 +305,8 @@ impl ScanRun {
         if !row.is_tombstone() && !store.hides(row.key) {
             self.bytes = bytes;
             self.span.push(TableEntry::new(Bytes::copy_from_slice(row.key), block, row, needed));
-        } else {
-            self.span.skipped += 1;
         }
+        self.span.tombstones += usize::from(row.is_tombstone());
         false
     }
 }

@@ -50,7 +50,7 @@ pub struct State {
     revision: Revision,
     applied: Index,
     released: Released,
-    /// See [`Self::take_skipped`]. It depends on the files and the reads of this replica, so no digest has it.
+    /// See [`Self::take_skipped`]. It depends on this replica's files and reads, so no digest has it.
     skipped: Cell<u64>,
 }
 
@@ -181,8 +181,8 @@ impl State {
         Ok((self.revision, answer))
     }
 
-    /// The deleted or replaced entries that scans have skipped since the last call, beyond a few for each
-    /// returned key. A full merge would spare that work.
+    /// The deleted keys that scans have skipped since the last call, beyond a few for each returned key.
+    /// A full merge would spare that work.
     pub(crate) fn take_skipped(&self) -> u64 {
         self.skipped.take()
     }
@@ -455,7 +455,7 @@ fn scan(
     let bound = until.or(asked).map_or(Bound::Unbounded, Bound::Excluded);
     let mut page: Vec<(&[u8], EntryView<'_>)> = Vec::new();
     let mut more = base.run_until().map(|until| &until[..]);
-    let (mut bytes, mut skipped) = (0, base.run_skipped());
+    let (mut bytes, mut skipped) = (0, base.run_tombstones());
     for (visited, (key, view)) in stored.walk(Bound::Included(start), bound).enumerate() {
         if visited >= SCAN_VISITED_MAX {
             more = Some(key);
