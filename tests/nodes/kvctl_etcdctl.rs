@@ -45,6 +45,8 @@ fn a_missing_function_of_etcdctl_names_the_right_command() {
         ("endpoint hashkv", "`kvctl status --all`"),
         ("endpoint health --cluster", "`kvctl status`"),
         ("get a b", "`kvctl scan --start KEY --end KEY`"),
+        ("del a b", "etcdctl deletes and watches a range"),
+        ("watch a b", "etcdctl deletes and watches a range"),
         ("get k --rev 2", "--keyspace etcd"),
         ("get k --prefix --rev 2", "--keyspace etcd"),
         ("get k --keys-only", "--prefix"),

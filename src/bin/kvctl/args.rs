@@ -258,6 +258,9 @@ pub enum Command {
         /// The key
         #[arg(required_unless_present = "prefix")]
         key: Option<OsString>,
+        /// The end of a range in etcdctl. The error names the right command
+        #[arg(hide = true)]
+        end: Option<OsString>,
         /// Deletes all keys with this prefix, which must not be empty
         #[arg(long, value_name = "KEY", num_args = 0..=1)]
         #[arg(conflicts_with_all = ["if_mod_revision", "previous"])]
@@ -532,6 +535,9 @@ pub enum AlarmCommand {
 pub struct WatchArgs {
     /// The key [default: all keys]
     pub key: Option<OsString>,
+    /// The end of a range in etcdctl. The error names the right command
+    #[arg(hide = true)]
+    pub end: Option<OsString>,
     /// All keys with this prefix
     #[arg(long, value_name = "KEY", num_args = 0..=1)]
     pub prefix: Option<Vec<OsString>>,

@@ -159,7 +159,7 @@ impl Run {
             Command::Delete { prefix: Some(prefix), escaped, .. } => {
                 self.delete_prefix(&bytes_of(prefix.into_iter().collect(), escaped)?).await
             }
-            Command::Delete { key, prefix: None, if_mod_revision, previous, escaped } => {
+            Command::Delete { key, prefix: None, if_mod_revision, previous, escaped, .. } => {
                 let key = bytes_of(key.unwrap_or_default(), escaped)?;
                 self.delete(v1::DeleteRequest { id: None, key, if_mod_revision, return_previous: previous })
                     .await

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use crate::args::{Command, EndpointCommand, GetArgs, ScanArgs};
+use crate::args::{Command, EndpointCommand, GetArgs, ScanArgs, WatchArgs};
 use crate::failure::Failure;
 
 /// The commands of etcdctl that kvctl lacks.
@@ -63,6 +63,11 @@ pub fn translate(mut command: Command) -> Result<Command, Failure> {
     Ok(match command {
         Command::Get(GetArgs { end: Some(_), .. }) => {
             return Err(Failure::Usage("get takes one key; use `kvctl scan --start KEY --end KEY`"));
+        }
+        Command::Delete { end: Some(_), .. } | Command::Watch(WatchArgs { end: Some(_), .. }) => {
+            return Err(Failure::Usage(
+                "this takes one key or --prefix; etcdctl deletes and watches a range",
+            ));
         }
         Command::Get(GetArgs {
             prefix: Some(prefix), limit, keys_only, revision, stale, escaped, ..

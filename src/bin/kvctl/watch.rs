@@ -7,7 +7,7 @@ use distribkv_client::wire::mvccpb::event::EventType;
 use serde_json::Value;
 
 use crate::args::{Format, WatchArgs};
-use crate::escape::escape;
+use crate::escape::{escape, escape_argument};
 use crate::failure::Failure;
 use crate::keyspace::json_of_kv;
 use crate::output::{self, print};
@@ -51,8 +51,8 @@ fn name_of(kind: EventType) -> &'static str {
 
 fn text_of(event: Event) -> String {
     let (kind, kv) = (event.r#type(), event.kv.unwrap_or_default());
-    let mut columns = vec![kv.mod_revision.to_string(), name_of(kind).to_owned(), escape(&kv.key)];
-    columns.extend((kind == EventType::Put).then(|| escape(&kv.value)));
+    let mut columns = vec![kv.mod_revision.to_string(), name_of(kind).to_owned(), escape_argument(&kv.key)];
+    columns.extend((kind == EventType::Put).then(|| escape_argument(&kv.value)));
     columns.extend(event.prev_kv.map(|previous| format!("previous={}", escape(&previous.value))));
     columns.join("\t") + "\n"
 }
