@@ -322,6 +322,16 @@ groups:
           summary: "The newest restorable point of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
           description: The archiver's log has the keyspace and the cause.
 
+      # The interval of the native backups grows with their size. Raise the threshold above 5 GiB of native keys.
+      - alert: DistribKVArchiveNativeKeysBehind
+        expr: |
+          min by (job) (distribkv_archive_native_restorable_age_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup of the native keys of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          description: The archiver's log has the cause.
+
       # Most gaps are found at a start, before the first scrape: then the series is new, or the others are reset.
       - alert: DistribKVArchiveGap
         expr: |

@@ -140,10 +140,13 @@ tests:
       - {series: 'distribkv_archive_restorable_age_seconds{job="pair",instance="a"}', values: 11+0x20}
       - {series: 'distribkv_archive_restorable_age_seconds{job="pair",instance="b"}', values: 0+60x20}
       - {series: 'distribkv_archive_restorable_age_seconds{job="stuck",instance="e"}', values: 0+60x20}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="pair",instance="a"}', values: 60+0x20}
+      - {series: 'distribkv_archive_native_restorable_age_seconds{job="stuck",instance="e"}', values: 3600+60x20}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 19m
         exp_samples:
+          - {labels: '{alertname="DistribKVArchiveNativeKeysBehind",job="stuck"}', value: 1}
           - {labels: '{alertname="DistribKVArchiverDown",job="distribkv-archive/down"}', value: 1}
           - {labels: '{alertname="DistribKVArchiverDown",job="distribkv-archive/gone"}', value: 1}
           - {labels: '{alertname="DistribKVArchiveBehind",job="stuck"}', value: 1}
