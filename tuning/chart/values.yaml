@@ -133,6 +133,8 @@ restore:
   toRevision: 0
   timeline: ""
   attempt: 0
+  nativeBackup: ""
+  redistribute: false
   # What the restored cluster does not get: keyspaces by name, and the native keys.
   withoutKeyspaces: []
   withoutNativeKeys: false

@@ -17,7 +17,10 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- if .Values.restore.withoutNativeKeys }}
 - --without-native-keys
 {{- end }}
-{{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" }}
+{{- if .Values.restore.redistribute }}
+- --redistribute
+{{- end }}
+{{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" "redistribute" }}
 {{- if $value }}
 {{- /* Helm reads the numbers in a file as floats. The kubelet would replace $(NAME) with a variable. */}}
 {{- $text := ternary $value (int64 $value) (kindIs "string" $value) | toString | replace "$" "$$" }}
