@@ -20,7 +20,7 @@ fn key(number: usize) -> Bytes {
 fn change(story: &Scenario, numbers: Range<usize>, operation: fn(Bytes) -> Operation) {
     for first in numbers.step_by(100) {
         let then = (first..first + 100).map(key).map(operation).collect();
-        let write = Write::Txn(Txn { then, ..Txn::default() }.into());
+        let write = Write::Txn(Txn { then, ..Txn::default() });
         let outcome = story.call(NODE, Request::Command(Command::Write { id: None, write }), LONG);
         assert!(matches!(outcome, Some(Ok(_))), "{outcome:?}");
     }
