@@ -46,6 +46,8 @@ struct Report {
     has_ended: bool,
     /// The clock of the node that received it.
     time_ms: u64,
+    /// The run and the time of the last report of another process that writes to the same archive.
+    other: Option<(u64, u64)>,
     /// The ages at that time, by [`label_of`] the keyspace. `None`: the archive has no point.
     ages_ms: BTreeMap<String, Option<u64>>,
 }
@@ -76,13 +78,19 @@ impl Report {
 fn insert(reports: &mut Vec<Report>, mut new: Report) -> bool {
     if let Some(position) = reports.iter().position(|old| old.url == new.url) {
         let old = &reports[position];
-        let is_delayed = old.run == new.run && old.has_ended;
-        let is_other_running = old.run != new.run && !old.is_stopped(new.time_ms);
-        if is_delayed || (is_other_running && new.has_ended) {
+        if old.run == new.run && old.has_ended {
+            // It was sent before the last one.
             return false;
         }
-        if is_other_running {
+        let other = if old.run == new.run { old.other } else { Some((old.run, old.time_ms)) };
+        new.other =
+            other.filter(|(_, time_ms)| !old.has_ended && new.time_ms.abs_diff(*time_ms) <= SILENCE_MS_MAX);
+        if new.other.is_some() {
             new.merge(old);
+        }
+        // The line of the archive belongs to the process that still runs.
+        if let Some((run, _)) = new.other.take_if(|_| new.has_ended) {
+            (new.run, new.has_ended) = (run, false);
         }
         reports.remove(position);
     }
@@ -122,7 +130,8 @@ impl<E: Env, S: Store> ReportStore<'_, E, S> {
         let v1::ReportArchiverRequest { url, run, stopped: has_ended, points } = request;
         let catalog = self.store.catalog();
         let ages = points.iter().filter_map(|it| Some((label_of(&catalog, &it.keyspace)?, it.age_ms)));
-        let new = Report { url, run, has_ended, time_ms: self.store.unix_time_ms(), ages_ms: ages.collect() };
+        let time_ms = self.store.unix_time_ms();
+        let new = Report { url, run, has_ended, time_ms, other: None, ages_ms: ages.collect() };
         self.edit(|reports| insert(reports, new.clone())).await.map(drop)
     }
 
@@ -297,7 +306,8 @@ mod tests {
     use super::*;
 
     fn report(run: u64, time_ms: u64, age_ms: Option<u64>) -> Report {
-        Report { url: "a".into(), run, has_ended: false, time_ms, ages_ms: [(NATIVE.into(), age_ms)].into() }
+        let ages_ms = [(NATIVE.into(), age_ms)].into();
+        Report { url: "a".into(), run, has_ended: false, time_ms, other: None, ages_ms }
     }
 
     #[test]
@@ -314,8 +324,13 @@ mod tests {
         let ended = |report| Report { has_ended: true, ..report };
         let mut reports = vec![report(1, 1000, Some(5))];
         assert!(insert(&mut reports, report(2, 1100, Some(9000))));
-        assert_eq!(reports, [report(2, 1100, Some(105))]);
-        assert!(!insert(&mut reports, ended(report(1, 1200, None))), "the other one still runs");
+        assert_eq!(reports, [Report { other: Some((1, 1000)), ..report(2, 1100, Some(105)) }]);
+        for (first, second) in [(2, 1), (1, 2)] {
+            let mut reports = reports.clone();
+            assert!(insert(&mut reports, ended(report(first, 1200, None))));
+            assert_eq!(reports, [report(second, 1200, Some(205))], "the other one still runs");
+        }
+        assert!(insert(&mut reports, ended(report(1, 1200, None))));
         assert!(insert(&mut reports, ended(report(2, 1300, Some(1)))));
         assert!(!insert(&mut reports, report(2, 1400, Some(1))), "it was sent before the last one");
         assert!(insert(&mut reports, report(3, 1500, None)));
