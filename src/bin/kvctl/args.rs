@@ -430,7 +430,7 @@ pub enum Command {
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Saves etcd keyspaces continuously to S3 or a directory, and lists and verifies backups
+    /// Saves keyspaces and native keys continuously to S3 or a directory, and lists and verifies backups
     #[command(subcommand)]
     Archive(ArchiveCommand),
     /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves

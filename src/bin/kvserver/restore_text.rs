@@ -36,6 +36,9 @@ pub fn result(image: &Image, revision: Option<u64>, settings: &Settings, cluster
             let mut keyspaces = archived.groups.values();
             let etcd = keyspaces.next().expect("etcd has the first group");
             let mut text = summary(etcd.key_count(), etcd.lease_count(), etcd.revision, &archived.policy);
+            if let Some(keys @ 1..) = archived.native.as_ref().map(|it| it.backup.native_keys()) {
+                text += &format!("; {keys} native keys in {} shards", settings.cluster.shards);
+            }
             if let count @ 1.. = keyspaces.len() {
                 let keys: u64 = keyspaces.map(|it| it.key_count()).sum();
                 text += &format!("; {count} further keyspaces: {keys} keys");

@@ -167,8 +167,8 @@ async fn fetch_native(
     if keys > 0 && archived != shards.count && !shards.may_differ {
         return Err(SourceError::Archive(ArchiveError::Settings(format!(
             "{} has {keys} native keys in {archived} shards, but the settings have {}: use --shards \
-             {archived}, here and for every start of the nodes. To change the number, pass --redistribute or \
-             --without-native-keys",
+             {archived}, here and for every start of the nodes. To change the number, pass --redistribute. \
+             --without-native-keys would leave all these keys out",
             store.url_of(""),
             shards.count
         ))));
