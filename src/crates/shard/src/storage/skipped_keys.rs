@@ -1,8 +1,8 @@
-//! Decides when scans have skipped so many deleted keys that a full merge is cheaper. Pure.
+//! Decides when a full merge is cheaper than skipping deleted keys in scans. Pure.
 //!
 //! The head of a queue is a long row of tombstones, although they are a small part of the shard. The merge is
-//! due when skipping them has cost about as much as the merge will. So neither cost exceeds the other by
-//! much, and a single scan never causes a merge of a large shard.
+//! due when the cost of the skips reaches its estimated cost. So a single scan never causes a merge of a
+//! large shard.
 
 use std::time::Duration;
 
