@@ -1,5 +1,5 @@
-# Alert rules for Prometheus; see monitoring.md. They expect one job for each cluster, with "distribkv" in
-# its name. That of /metrics/keyspaces begins with "distribkv-keyspaces", and that of an archive with
+# Alert rules for Prometheus; see monitoring/prometheus.md. They expect one job for each cluster, with
+# "distribkv" in its name. That of /metrics/keyspaces begins with "distribkv-keyspaces", and that of an archive with
 # "distribkv-archive". The descriptions name other pages of this directory.
 groups:
   - name: distribkv
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No majority of the nodes of {{ $labels.job }} is up."
-          description: Start the stopped nodes. If their disks are lost, see "When a majority is lost" in recovery.md.
+          description: Start the stopped nodes. If their disks are lost, see recovery/lost-majority.md.
 
       - alert: DistribKVNoLeader
         expr: |
@@ -160,7 +160,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has been repairing replicas for 30 min."
-          description: A repair needs the other nodes. See "Damaged files" in recovery.md.
+          description: A repair needs the other nodes. See recovery/damaged-files.md.
 
       - alert: DistribKVMemberChangeStuck
         expr: |
@@ -169,7 +169,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.job }} has been {{ $labels.state }} for 30 min."
-          description: "`kvctl member list` shows what it waits for. See members.md."
+          description: "`kvctl member list` shows what it waits for. See members/reference.md."
 
       - alert: DistribKVTwoVoters
         expr: |
@@ -178,7 +178,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has two voters, so it needs both nodes and both disks."
-          description: Add a third member. See members.md.
+          description: Add a third member. See members/add.md.
 
       - alert: DistribKVTableWritesFailing
         expr: |
@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses clients."
-          description: The log names the limit. See "Limits that refuse clients" in tuning.md.
+          description: The log names the limit. See performance/refused-clients.md.
 
       - alert: DistribKVOpenFilesHigh
         expr: |

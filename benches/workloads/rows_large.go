@@ -130,7 +130,7 @@ func join(t *trial) (sample, error) {
 	return s, err
 }
 
-// recoverWiped follows tuning/recovery.md, and kills the node again when it has a third of the data.
+// recoverWiped follows tuning/recovery/lost-node.md, and kills the node again when it has a third of the data.
 func recoverWiped(t *trial) (sample, error) {
 	lost := t.cluster.nodes[2]
 	lost.process.kill()

@@ -10,8 +10,8 @@ CLUSTER_SETTINGS = r"election_timeout_ms = 10000\nheartbeat_ms = 1000"
 
 
 def commands_of(manual: str, heading: str) -> list[str]:
-    """The shell commands in a section of a page."""
-    section = manual.split(f"\n## {heading}\n")[1].split("\n#")[0]
+    """The shell commands of the page with this title, up to its first section."""
+    section = manual.split(f"\n# {heading}\n")[1].split("\n#")[0]
     return re.findall(r"^ *\$ (.+)$", section, re.MULTILINE)
 
 

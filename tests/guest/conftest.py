@@ -1,4 +1,4 @@
-"""Installs a cluster in the guest by the commands of tuning/install.md. `.ci/long guest` runs the tests."""
+"""Installs a cluster in the guest by the commands of tuning/install. `.ci/long guest` runs the tests."""
 
 import os
 import shutil
@@ -27,7 +27,7 @@ def copy_checkout(checkout: Path, programs: Path) -> None:
 
 @pytest.fixture(scope="session")
 def manual() -> str:
-    return (TOP / "tuning/install.md").read_text()
+    return "".join(page.read_text() for page in sorted((TOP / "tuning/install").glob("*.md")))
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,7 @@ esac
 destination=$(realpath -m "$1")
 cd "$(dirname "$0")/../.."
 
-for file in README.md AGENTS.md LICENSE benches/README.md benches/*.svg loadgen/README.md src/README.md \
+for file in README.md AGENTS.md LICENSE benches/README.md benches/*.svg loadgen/*.md src/README.md \
   tests/clients/README.md; do
   install -D -m 644 "$file" "$destination/$file"
 done

@@ -7,8 +7,8 @@
 #      Without it, a change of this file while a pod is not ready can stop a member that the quorum needs.
 #   4. kubectl apply -f statefulset.yaml
 #
-# This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members.md.
-# Connections are plain text. Add the flags of tuning/tls.md before clients use the cluster.
+# This file creates the cluster. Another `replicas` or namespace does not change its members: see tuning/members/.
+# Connections are plain text. Add the flags of tuning/tls/new-cluster.md before clients use the cluster.
 # The Helm chart in tuning/chart has TLS, and steps for scaling.
 
 apiVersion: v1

@@ -144,10 +144,10 @@ const NODE: &[Row] = &[
 const FURTHER: &[Row] = &[
     flag("join", Text("HOST:PORT,..."), "Join a running cluster through one of these members, after `kvctl \
         member add`. Give the address that was added with --initial-advertise-peer-urls, and a name with \
-        --name: see tuning/members.md"),
+        --name: see tuning/members/add.md"),
     flag("recover", Switch("CLUSTER_ID"), "Recover this node under its id, because its data directory is \
         lost for good. The lost directory must never be used again. It is needed for one start. In a \
-        restored cluster, pass the cluster's id: see tuning/recovery.md"),
+        restored cluster, pass the cluster's id: see tuning/recovery/lost-node.md"),
     flag("reset-root-password", Text("FILE"), "Set the lost password of the user root to the first line of \
         this file. Needed for one start"),
     flag("listen", Text("HOST:PORT"), "Address to listen on for clients and peers [default: this node's \

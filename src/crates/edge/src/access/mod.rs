@@ -1,4 +1,4 @@
-//! Enforces access control. [`distribkv_state::auth`] defines the policy, `tuning/access-control.md` is the
+//! Enforces access control. [`distribkv_state::auth`] defines the policy, `tuning/access-control/` is the
 //! manual.
 //!
 //! ```text

@@ -33,7 +33,7 @@ impl Outcome {
     }
 }
 
-/// The names are those of the fields, which `tuning/monitoring.md` explains.
+/// The names are those of the fields, which `tuning/monitoring/logs.md` explains.
 #[derive(Default)]
 pub(super) struct Line<'a> {
     pub(super) call: &'a str,
