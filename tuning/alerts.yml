@@ -243,7 +243,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Keyspace {{ $labels.keyspace }} has no leader."
-          description: Its requests fail. Check kvctl status. If its data is lost, restore it as in keyspaces.md.
+          description: Its requests fail. Check kvctl status. If its data is lost, see keyspaces/backup.md.
 
       - alert: DistribKVKeyspaceNearQuota
         expr: |
@@ -285,7 +285,7 @@ groups:
         annotations:
           summary: >-
             The mirror {{ or $labels.keyspace "etcd" }} of {{ $labels.job }} is {{ $value | humanizeDuration }} behind.
-          description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+          description: Check that kvctl mirror run is running, and read its log. See mirror/problems.md.
 
       - alert: DistribKVMirrorSwitchUnfinished
         expr: |

@@ -1,4 +1,4 @@
-"""The examples in Python and Go of proto/README.md, with the commands that generate their code."""
+"""The examples of proto/python.md and proto/go.md, with the commands that generate their code."""
 
 import re
 import shlex
@@ -24,21 +24,20 @@ INSTALLERS = ("pip install ", "go get ")
 
 
 class Examples:
-    """The programs in one section of the page, and a directory with their generated code."""
+    """The programs of one page, and a directory with their generated code."""
 
     def __init__(self, language, directory):
         self.language = language
         self.directory = directory / f"examples-{language}"
         self.directory.mkdir()
-        page = (PROTO / "README.md").read_text()
-        self.section = re.split(r"\n##+ ", page.split(f"\n### {language.title()}\n")[1])[0]
+        self.page = (PROTO / f"{language}.md").read_text()
         self.plain, self.batch = self.blocks(language)
         if language == "go":
             self.create_module()
         self.generate_code()
 
     def blocks(self, kind):
-        return re.findall(rf"^```{kind}\n(.*?)^```$", self.section, re.DOTALL | re.MULTILINE)
+        return re.findall(rf"^```{kind}\n(.*?)^```$", self.page, re.DOTALL | re.MULTILINE)
 
     def create_module(self):
         """It requires the versions of `etcd_go`, whose packages are downloaded and compiled."""

@@ -413,7 +413,7 @@ def test_a_stalled_run_does_not_log_that_it_follows(scene):
 
 
 def test_the_script_of_the_manual_ends_at_an_error_of_haproxy():
-    manual = (Path(__file__).parents[2] / "proto/etcd/migration.md").read_text()
+    manual = (Path(__file__).parents[2] / "proto/etcd/migration/mirror.md").read_text()
     function = re.search(r"\$ (haproxy\(\) .*)", manual)[1]
     for answer, output in [("", "promote\n"), ("No such server.", "No such server.\n")]:
         script = f"set -e; socat() {{ echo '{answer}'; echo; }}; {function}; haproxy command; echo promote"

@@ -209,11 +209,11 @@ tests:
           - exp_labels: {severity: warning, job: kv}
             exp_annotations:
               summary: The mirror etcd of kv is 10m 0s behind.
-              description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+              description: Check that kvctl mirror run is running, and read its log. See mirror/problems.md.
           - exp_labels: {severity: warning, job: ks, keyspace: late}
             exp_annotations:
               summary: The mirror late of ks is 40s behind.
-              description: Check that kvctl mirror run is running, and read its log. See mirror.md.
+              description: Check that kvctl mirror run is running, and read its log. See mirror/problems.md.
       - alertname: DistribKVMirrorSwitchUnfinished
         eval_time: 10m
         exp_alerts:

@@ -9,7 +9,7 @@ imagePullSecrets: []
 # The name of the objects, fixed at installation. The default is RELEASE-distribkv, or RELEASE if it contains distribkv.
 fullnameOverride: ""
 
-# The number of pods: at most 3 at installation, and 7 later. A change also needs `kvctl member`: see README.md.
+# The number of pods: at most 3 at installation, and 7 later. A change also needs `kvctl member`: see scale.md.
 replicas: 3
 # A pod with an empty volume founds a cluster (new) or joins one (existing).
 # The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
@@ -23,7 +23,7 @@ io: auto
 extraArgs: []
 extraEnv: []
 
-# Further etcd keyspaces by name. A change also needs a command: see README.md. Each setting is optional.
+# Further etcd keyspaces by name. A change also needs a command: see keyspaces.md. Each setting is optional.
 #   blue: {port: 2479, quota: 2Gi, retention: 1h}    # 0s keeps all history
 #   green: {port: 2480, revisions: 10000}            # keeps a number of revisions instead
 keyspaces: {}
@@ -72,7 +72,7 @@ readinessProbe: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 3}
 
 podDisruptionBudget:
   enabled: true
-# A rollout stops a member only while all others are ready. It needs rights for the whole cluster: see README.md.
+# A rollout stops a member only while all others are ready. It needs rights for the whole cluster: see upgrade.md.
 rolloutGuard: true
 
 antiAffinity:
@@ -94,7 +94,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# A pod that saves the whole cluster continuously: see README.md. It shares the members' image, TLS Secret,
+# A pod that saves the whole cluster continuously: see archive.md. It shares the members' image, TLS Secret,
 # podSecurityContext, nodeSelector, tolerations and priorityClassName.
 archive:
   # Turns it on: s3://BUCKET/PREFIX, or /archive/NAME with claimName. Each release needs its own.
@@ -123,7 +123,7 @@ archive:
   podAnnotations: {}
   podLabels: {}
 
-# Makes a release that only fills its empty volumes, and does not serve: see README.md. Its pods use claimName,
+# Makes a release that only fills its empty volumes, and does not serve: see restore.md. Its pods use claimName,
 # secretName, encryptionSecretName, serviceAccountName, caSecretName and extraEnv of `archive`.
 restore:
   # Turns it on: the URL of an archive.

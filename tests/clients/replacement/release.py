@@ -1,6 +1,7 @@
-"""A release of the Helm chart, operated with the commands of its README."""
+"""A release of the Helm chart, operated with the commands of its pages."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -15,7 +16,9 @@ NAMESPACE = "store"
 
 
 def readme_commands(heading: str) -> list[str]:
-    section = (CHART / "README.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    pages = "".join(page.read_text() for page in CHART.glob("*.md"))
+    _, rest = re.split(rf"(?m)^(?:##|# Helm chart:) {heading}\n", pages)
+    section = rest.split("\n#")[0]
     commands = [line[2:] for line in section.replace("\\\n", "").splitlines() if line.startswith("$ ")]
     assert commands, f"the section {heading} has no commands"
     return commands

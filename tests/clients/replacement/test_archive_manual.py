@@ -1,4 +1,4 @@
-"""The commands of tuning/backup.md bring back a deleted namespace from S3, after the loss of all nodes.
+"""The commands of tuning/backup bring back a deleted namespace from S3, after the loss of all nodes.
 
 Paths, ids and the time are replaced. The commands run without sudo, and the case takes the place of systemd.
 """
@@ -29,7 +29,9 @@ BLUE = Gateway(BLUE_PORT + 1)
 
 
 def commands(heading, time=EXAMPLE_TIME):
-    section = (TUNING / "backup.md").read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    pages = "".join(page.read_text() for page in TUNING.glob("backup/*.md"))
+    _, rest = pages.split(f"# {heading}\n")
+    section = rest.split("\n#")[0]
     lines = re.findall(r"(?m)^ *\$ (.*)", section.replace("\\\n", "").replace(EXAMPLE_TIME, time))
     assert lines, f"the section {heading} has no commands"
     return [shlex.split(line, comments=True) for line in lines]

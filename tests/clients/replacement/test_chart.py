@@ -395,7 +395,7 @@ def test_declared_keyspaces(release):
 
 
 def test_archive(release, directory):
-    """The README's commands with TLS and access control, and a claim in place of the bucket."""
+    """The manual's commands with TLS and access control, and a claim in place of the bucket."""
     create_keys, turn_on, verify, restore = commands_with_claim("Archive")
     (directory / "s3.env").write_text("KVCTL_USER=root\nKVCTL_PASSWORD=secret\n")
     create_secret(release, directory)

@@ -1,4 +1,4 @@
-"""The steps for kubeadm in migration.md, with the YAML of that page: a move, a join and an upgrade."""
+"""The steps for kubeadm in migration/kubernetes.md, with its YAML: a move, a join and an upgrade."""
 
 import hashlib
 import json
@@ -13,7 +13,7 @@ from kubernetes import ApiServer
 from processes import Process, run, start_all, wait_for, with_mounts
 from support import CONDA_BIN, ETCD
 
-PAGE = Path(__file__).resolve().parents[3] / "proto" / "etcd" / "migration.md"
+PAGE = Path(__file__).resolve().parents[3] / "proto" / "etcd" / "migration" / "kubernetes.md"
 KUBEADM = str(CONDA_BIN / "kubeadm")
 IMAGE = "registry.example.com/distribkv/etcd:0.4.0"
 PATCHES = "--patches=/etc/kubernetes/patches"

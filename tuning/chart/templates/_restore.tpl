@@ -36,7 +36,7 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- fail "the values below restore need restore.from" -}}
 {{- end -}}
 {{- else if .Release.IsUpgrade -}}
-{{- fail "restore.from would stop the members, so only `helm install` takes it. See the chart's README.md" -}}
+{{- fail "restore.from would stop the members, so only `helm install` takes it. See the chart's restore.md" -}}
 {{- else if and $restore.toTime $restore.toRevision -}}
 {{- fail "set either restore.toTime or restore.toRevision" -}}
 {{- else if and (hasPrefix "/" $restore.from) (not (.Values.archive).claimName) -}}

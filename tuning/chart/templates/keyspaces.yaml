@@ -1,5 +1,5 @@
 {{- if or .Values.keyspaces .Values.keyspaceDomain -}}
-# A script to run in a pod: see README.md. A hook would fail those upgrades that repair a cluster without a quorum.
+# A script to run in a pod: see keyspaces.md. A hook would fail upgrades that repair a cluster without a quorum.
 apiVersion: v1
 kind: ConfigMap
 metadata:
