@@ -61,6 +61,8 @@ impl Timer {
 
     fn reset(&mut self, config: &Config, is_only_voter: bool) {
         self.elapsed = 0;
+        // Random timeouts let one replica campaign before the others, so votes rarely split (Raft paper,
+        // §5.2).
         let waits = config.election_ticks + self.jitter % (config.election_ticks / 2).max(1);
         // A single voter has no leader to wait for and no competing candidates.
         self.timeout = if is_only_voter { 1 } else { waits };
@@ -117,6 +119,7 @@ impl Raft {
         if self.may_campaign() {
             self.start_pre_vote();
         } else {
+            // It still forgets the silent leader, and checks again after the next timeout.
             self.become_follower(None);
         }
     }
@@ -161,6 +164,7 @@ impl Raft {
         self.role = RoleState::PreCandidate(votes);
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         self.send_to_all(|_| Body::PreVote { last_index, last_term });
+        // A single voter gets no reply, and is a quorum already.
         self.tally_pre_votes();
     }
 
@@ -170,6 +174,7 @@ impl Raft {
     pub(super) fn start_vote(&mut self, cause: Campaign) {
         self.set_term(self.term.next());
         self.vote = Some(self.config.id);
+        // The own vote is not counted yet: see `count_own_vote`.
         self.role = RoleState::Candidate(Votes::default());
         self.reset_timer();
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
@@ -187,6 +192,7 @@ impl Raft {
         assert!(term > self.term, "new term {term} is not newer than term {}", self.term);
         self.term = term;
         self.vote = None;
+        // The new term's leader has all committed entries (Raft paper, §5.4), but may replace any other.
         self.verified = self.commit;
     }
 
@@ -204,7 +210,9 @@ impl Raft {
     pub(super) fn enter_term_of(&mut self, message: &Message) -> bool {
         let from = message.from;
         let leader = match message.body {
+            // Entering the term would depose a leader that still works (dissertation §4.2.3).
             Body::Vote { cause: Campaign::Timeout, .. } if self.is_sticky() => return false,
+            // Only the leader of a term sends these.
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot { .. } => Some(from),
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
@@ -258,6 +266,7 @@ impl Raft {
         let is_good = is_good && self.accepts_configuration_of(message);
         let ballot = if is_good && !self.is_sticky() { Ballot::Granted } else { Ballot::Refused };
         let mut reply = self.message(message.from, Body::PreVoteReply { asked: message.term, ballot });
+        // The reply predicts a vote in the next term, in which a recovering replica may count again.
         reply.voice = self.quorum_status_in(message.term.next());
         self.out.messages.push(reply);
     }
@@ -281,6 +290,7 @@ impl Raft {
     /// Whether a candidate's configuration is at least as new as this replica's.
     fn accepts_configuration_of(&self, request: &Message) -> bool {
         let planted = self.config.planted;
+        // Before the activation, a restart accepts only a stored vote for a founder.
         let is_recordable = self.members.is_activated() || self.config.voters.contains(&request.from);
         is_recordable
             && (request.envelope.stamp >= self.newest_stamp() || planted.is(PlantedBug::VoteIgnoresStamp))
@@ -301,12 +311,17 @@ impl Raft {
         let Message { from, body: Body::Vote { last_index, last_term, cause }, .. } = *request else {
             return;
         };
+        // Another message may have brought this replica into the term, past the check of `enter_term_of`. The
+        // previous leader's lease still depends on its promise.
         if cause == Campaign::Timeout && self.timer.promise_ticks > 0 && self.is_sticky() {
             return;
         }
+        // A committed entry is on a quorum, which overlaps with the voters of every later leader. So this
+        // check keeps a candidate without that entry from winning (Raft paper, §5.4.1).
         let is_good = self.candidate_is_up_to_date(last_index, last_term)
             || self.config.planted.is(PlantedBug::VoteIgnoresLog);
         let is_good = is_good && self.accepts_configuration_of(request);
+        // One vote for each term allows at most one leader (§5.2). The same candidate may get it again.
         let is_free = self.vote.is_none() && self.leader().is_none();
         if !is_good || !self.may_vote_in(self.term) || !(is_free || self.vote == Some(from)) {
             return self.send(from, Body::VoteReply { ballot: Ballot::Refused });
@@ -320,6 +335,7 @@ impl Raft {
         if self.config.planted.is(PlantedBug::VoteNotDurable) {
             return self.send(from, reply);
         }
+        // If the reply left before the write, a restart could forget the vote and grant a second one.
         self.send_after_writes(from, reply);
     }
 

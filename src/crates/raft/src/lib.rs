@@ -328,9 +328,12 @@ impl Raft {
         if !self.is_participating() {
             return;
         }
+        // A pre-vote only asks, so it must not raise this replica's term (dissertation §9.6).
         if matches!(message.body, Body::PreVote { .. }) && message.term >= self.term {
             return self.on_pre_vote(&message);
         }
+        // Any other message is compared by term first: an older one is rejected, and a newer one makes this
+        // replica a follower (Raft paper, §5.1).
         if message.term < self.term {
             return self.on_older_term(&message);
         }
@@ -386,10 +389,12 @@ impl Raft {
         assert!(data.len() <= ENTRY_BYTES_MAX, "entry of {} bytes exceeds {ENTRY_BYTES_MAX}", data.len());
         let leader = self.leader();
         let RoleState::Leader(own) = &self.role else { return Err(ProposeError::NotLeader { leader }) };
+        // The target has to catch up with this log, so the log must stop growing (dissertation §3.10).
         if own.transfer.is_some() {
             return Err(ProposeError::Transferring);
         }
         let cost = data.len() + ENTRY_OVERHEAD_BYTES;
+        // The first uncommitted entry may exceed the limit. Otherwise it could never be proposed.
         let is_over =
             own.uncommitted_bytes > 0 && own.uncommitted_bytes + cost > self.config.uncommitted_bytes_max;
         if is_over || self.writes.is_full() {
@@ -449,6 +454,8 @@ impl Raft {
     /// Marks a persist, and all persists before it, as durable.
     pub fn persisted(&mut self, completion: Completion) {
         let durable = self.writes.complete(completion);
+        // Only a planted bug uses `written`. An equal index and term do not prove that the present copy of an
+        // entry is durable: see `writes`.
         let stale = durable.written.filter(|&(index, term)| self.log.term_at(index) == Some(term));
         let stale = stale
             .filter(|_| self.config.planted.is(PlantedBug::StaleCompletionTaken))
@@ -461,6 +468,7 @@ impl Raft {
             self.membership_persisted(*membership);
         }
         self.finish_recovery();
+        // This replica's own disk may be the last one that an election or a commit has waited for.
         self.count_own_vote();
         self.advance_commit();
     }
@@ -503,6 +511,7 @@ impl Raft {
     /// Returns all pending work. Each item is returned only once.
     #[must_use = "each item is returned only once"]
     pub fn ready(&mut self) -> Ready {
+        // Rounds and appends are formed only here, so all reads and proposals since the last call share them.
         self.begin_read_round();
         self.send_appends();
         let persist = self.make_persist();
@@ -597,6 +606,7 @@ impl Raft {
         let standing = Some(self.out.standing).filter(|standing| *standing != before);
         let hard_state = HardState { term: self.term, vote: self.vote, commit: self.commit };
         let is_due = std::mem::take(&mut self.out.is_hard_state_due);
+        // A new commit index alone causes no write. After a restart, the leader sends it again.
         let is_changed = has_content && (is_due || hard_state != self.out.hard_state);
         if is_changed {
             self.out.hard_state = hard_state;

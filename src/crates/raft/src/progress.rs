@@ -178,6 +178,8 @@ impl Progress {
         self.window.push_back(InFlight { last, bytes, round });
         self.window_bytes += bytes;
         match self.mode {
+            // A probe may be rejected, so `next` waits for its reply. Once the logs match, appends are
+            // pipelined (dissertation §10.2.2).
             Mode::Probe => {}
             Mode::Replicate => self.next = last.next(),
             Mode::Snapshot { pending } => {

@@ -117,12 +117,15 @@ impl Raft {
         let is_early = !is_current && !self.config.planted.is(PlantedBug::ReadBeforeFirstCommit);
         let has_lease = self.has_lease();
         let RoleState::Leader(own) = &mut self.role else { return Err(ReadError::NotLeader { leader }) };
+        // A new leader has all committed entries, but its commit index may not cover them yet. A read at that
+        // index could miss a write that the previous leader acknowledged (Raft paper, §8).
         if is_early {
             return Err(ReadError::NotYet);
         }
         if own.reads.pending >= self.config.reads_pending_max {
             return Err(ReadError::Full);
         }
+        // No other leader can exist during the lease, so no round is needed (dissertation §6.4.1).
         if has_lease {
             self.out.reads.push(ReadState { token, index: self.commit });
         } else {
@@ -137,6 +140,7 @@ impl Raft {
         if self.config.read_mode != ReadMode::Lease || own.is_lease_void {
             return false;
         }
+        // Every voter of a quorum has promised, at `since` or later, to elect no other leader for T.
         let mut since = own.quorum_of(Some(self.now_tick), |progress| progress.lease_tick);
         if self.config.planted.is(PlantedBug::RemovedVoterExtendsLease) {
             let learners = own.peers.values().filter(|progress| !progress.is_voter);
@@ -151,9 +155,12 @@ impl Raft {
         if !own.reads.is_due() {
             return;
         }
+        // A round in progress cannot confirm these reads. Its replies may have left before a read arrived,
+        // and another leader may have been elected in between (dissertation §6.4).
         if !self.config.planted.is(PlantedBug::ReadIdReused) || self.round == 0 {
             self.begin_round();
         }
+        // The commit index only grows, so this one covers each waiting read, whenever that arrived.
         let (round, commit) = (self.round, self.commit);
         self.send_heartbeats(|_| true);
         if let RoleState::Leader(own) = &mut self.role {
@@ -182,6 +189,8 @@ impl Raft {
     /// Records that a follower acknowledged a round.
     pub(super) fn acknowledge_round(&mut self, from: NodeId, round: u64) {
         let RoleState::Leader(own) = &mut self.role else { return };
+        // The follower's promise began when it received the heartbeat, and the reply may have taken any time.
+        // Only the time of the send is certain to be no later than that.
         let sent_tick = own.lease.tick_of(round);
         let is_late = self.config.planted.is(PlantedBug::LeaseFromReceipt) && sent_tick.is_some();
         let Some(progress) = own.peers.get_mut(&from) else { return };

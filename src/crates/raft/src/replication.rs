@@ -102,6 +102,7 @@ impl Leader {
             values[count] = value_of(progress);
             count += 1;
         }
+        // In descending order, the value at `count / 2` and those before it are the smallest majority.
         values[..count].sort_unstable_by(|a, b| b.cmp(a));
         values[count / 2]
     }
@@ -127,6 +128,8 @@ impl Raft {
         }));
         self.follow_members();
         self.restamp();
+        // Earlier entries are committed only together with one of this term, and reads wait for that. The
+        // no-op provides it without waiting for a client (Raft paper, §8).
         self.append_own(Bytes::new());
     }
 
@@ -148,6 +151,8 @@ impl Raft {
         own.peers.values_mut().for_each(Progress::tick);
         let is_heartbeat_due = own.heartbeat_is_due(self.now_tick, self.config.heartbeat_ticks);
         let is_cut_off = own.contact_ticks() >= self.config.election_ticks;
+        // A leader without a quorum commits nothing, and steps down so that its callers try another node
+        // (dissertation §6.2). With a stalled disk, its heartbeats would keep a healthy node from leading.
         if (is_cut_off && !self.config.planted.is(PlantedBug::QuorumNeverChecked)) || self.disk_stalled() {
             return self.become_follower(None);
         }
@@ -188,6 +193,7 @@ impl Raft {
         let RoleState::Leader(own) = &mut self.role else { return };
         for (&to, progress) in own.peers.iter_mut().filter(|(_, progress)| is_chosen(progress)) {
             let is_unbounded = self.config.planted.is(PlantedBug::CommitBeyondMatch);
+            // Beyond `matched`, the follower may have other entries at the committed indexes.
             let commit = if is_unbounded { commit } else { commit.min(progress.matched()) };
             progress.commit_sent = progress.commit_sent.max(commit);
             progress.retry_fetch();
@@ -294,8 +300,11 @@ impl Raft {
                 progress.accept(matched, counted, round);
                 progress.resume_at(start);
             }
+            // The reply is invalid: this leader has no such entry.
             AppendOutcome::Accepted { .. } => return,
             AppendOutcome::Rejected { prev_index, conflict_index, conflict_term, conflict_first } => {
+                // The follower's hint skips a whole term with each probe, instead of one entry (Raft paper,
+                // end of §5.3).
                 let limit = conflict_index.min(Index(prev_index.0.saturating_sub(1)));
                 let held = self.log.match_below(limit, conflict_term, conflict_first);
                 if progress.is_rejected_at(prev_index) {
@@ -304,6 +313,8 @@ impl Raft {
                     && prev_index <= progress.matched()
                     && prev_index.0 > 0
                 {
+                    // A recovering follower has rejected an index that it once acknowledged, so it has lost
+                    // entries. Any other rejection at such an index is a delayed one.
                     progress.reset_match(held);
                 }
             }
@@ -321,10 +332,12 @@ impl Raft {
         let counted = self.counted_status(status);
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(progress) = own.peers.get_mut(&from) else { return };
+        // No valid follower reports a round or an entry that this leader has not sent.
         if round > self.round || verified > last || durable > verified {
             return;
         }
         progress.record_reply(status, willing);
+        // This also makes up for a lost reply to an append.
         progress.accept(durable, counted, self.round);
         let has_lost = status != QuorumStatus::Whole && verified < progress.matched();
         if has_lost || progress.has_restarted(round, verified) {
@@ -348,15 +361,22 @@ impl Raft {
     /// term. The leader's own copy counts only as far as it is durable.
     pub(super) fn advance_commit(&mut self) {
         let RoleState::Leader(own) = &mut self.role else { return };
+        // The leader writes in parallel with its followers (dissertation §10.2.1), so its own copy may not be
+        // durable yet. If that counted, a crash could leave a committed entry on a minority.
         let is_early = self.config.planted.is(PlantedBug::OwnCopyCountedEarly);
         let own_copy = if is_early { self.log.last_index() } else { self.log.persisted() };
         let reached = own.quorum_of(own_copy, Progress::counted);
+        // An entry of an older term is not safe even on a quorum: a candidate whose last entry has a newer
+        // term can still win, and replace it (Raft paper, §5.4.2 and figure 8). An entry of this term on a
+        // quorum rules that out, and commits all entries before it.
         let is_current = self.log.term_at(reached) == Some(self.term);
+        // `reached` can fall, if a follower loses entries or the voters change. A commit is final.
         if reached <= self.commit
             || !(is_current || self.config.planted.is(PlantedBug::CommitOlderTermByCounting))
         {
             return;
         }
+        // `uncommitted_bytes` has only the entries of this term.
         for index in self.commit.0.max(own.term_first.0 - 1) + 1..=reached.0 {
             let cost = self.log.cached(Index(index)).map_or(0, Entry::cost_bytes);
             own.uncommitted_bytes = own.uncommitted_bytes.saturating_sub(cost);
@@ -390,6 +410,7 @@ impl Raft {
         if !is_well_formed(self.term, prev_index, prev_term, &entries) || !self.follow_leader(from) {
             return;
         }
+        // Dropping an append is safe: the next heartbeat reply shows the leader that it was lost.
         if self.writes.is_full() || self.contradicts_commit(prev_index, prev_term, &entries) {
             return;
         }
@@ -405,6 +426,8 @@ impl Raft {
         for entry in entries {
             self.take_entry(entry);
         }
+        // The append proves a match only up to its own last entry. Later ones may be those of an earlier
+        // leader, so they are neither committed nor acknowledged (Raft paper, figure 2).
         self.verified = self.verified.max(last.max(self.commit));
         self.follow_commit(commit);
         self.acknowledge(from, self.verified);
@@ -422,10 +445,13 @@ impl Raft {
     /// entries after it are truncated; committed entries never are.
     pub(super) fn take_entry(&mut self, entry: Entry) {
         let index = entry.index;
+        // Equal index and term mean the same entry (Raft paper, §5.3). Truncating here would let a delayed
+        // append remove later entries that were already acknowledged.
         if index <= self.commit || self.log.term_at(index) == Some(entry.term) {
             return;
         }
         if index <= self.log.last_index() {
+            // A pending write of the old entries must not mark their replacements as durable.
             self.writes.mark_overwritten(index);
             self.log.truncate_from(index);
             self.verified = self.verified.min(self.log.last_index());
@@ -478,10 +504,14 @@ impl Raft {
         if self.config.read_mode == ReadMode::Lease && self.writes.durable_ballot().0 == Term(0) {
             return;
         }
+        // An equal index and term prove that the logs match up to there (Raft paper, §5.3). So a restarted
+        // follower can commit without waiting for an append.
         if self.log.term_at(commit) == Some(commit_term) {
             self.verified = self.verified.max(commit);
         }
         self.follow_commit(commit);
+        // The leader takes `durable` as an acknowledgement, so the term must be durable too. After a restart
+        // in an older term, another leader could replace these entries.
         let is_term_durable = self.writes.durable_ballot().0 == self.term;
         let durable = if is_term_durable { self.verified.min(self.log.persisted()) } else { Index(0) };
         let (verified, willing) = (self.verified, self.willingness);

@@ -224,6 +224,7 @@ impl FairQueue {
             && let Some(first) = (0..backlog.len()).min_by_key(|at| backlog[*at].charged())
         {
             let account = &backlog[first];
+            // The work of a cancelled call never runs, so it is not charged.
             if let Some(waiter) = account.next_waiter(slice).filter(|waiter| waiter.sender.is_awaited()) {
                 account.used.waited.update(|waited| waited + now.since(waiter.since));
                 account.charge(waiter.cost, now);
@@ -255,6 +256,7 @@ impl Account {
     #[must_use]
     pub fn admit(&self, cost: Cost, now: Instant) -> Option<AnswerReceiver<()>> {
         let queue = &self.queue.0;
+        // New work must not overtake the backlog, even if the slice has room.
         let has_room = queue.backlog.borrow().is_empty() && queue.spent.get() < self.queue.slice(now);
         if has_room || !self.is_heavy(now) {
             self.charge(cost, now);
@@ -275,8 +277,12 @@ impl Account {
         self.count(cost, now);
         if self.is_heavy(now) {
             let (queue, start) = (&self.queue.0, self.charged());
+            // `charged` is the virtual time of start-time fair queueing. It advances more slowly with a
+            // higher weight, so that account is chosen more often.
             let weighted = cost.0 * u64::from(WEIGHT_DEFAULT) / u64::from(self.used.weight.get());
             self.used.charged.set(start + weighted);
+            // The floor follows the accounts that are served. Without it, a keyspace that was idle for long
+            // would have the core to itself until it had caught up.
             let lag_max = LAG_SLICES_MAX * LONG_SLICE_FACTOR * queue.short_slice.get().0;
             queue.floor.update(|floor| floor.max(start.saturating_sub(lag_max)));
             queue.spent.update(|spent| Cost(spent.0 + cost.0));
@@ -287,6 +293,7 @@ impl Account {
     pub(crate) fn count(&self, cost: Cost, now: Instant) {
         let (queue, used) = (&self.queue.0, &*self.used);
         used.work.update(|work| Cost(work.0 + cost.0));
+        // A token bucket that refills in `BURST_MICROS`. Work beyond its credit makes the account heavy.
         let burst = BURST_SLICES * queue.short_slice.get().0;
         let elapsed = now.since(used.credited_at.replace(now)).min(MEMORY).as_micros() as u64;
         let credit = used.credit.get().saturating_add(elapsed * burst / BURST_MICROS).min(burst);

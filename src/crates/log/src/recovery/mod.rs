@@ -198,6 +198,7 @@ pub(super) async fn recover<E: Env>(
         scan.damages.push(no_manifest(dir));
         scan.index.begin_missing(shards.iter().copied());
     }
+    // The manifest that decides the removals below may come from a rename that a killed process never synced.
     env.sync_dir(dir).await.map_err(|source| LogFailure::new(LogOperation::Sync, dir, source))?;
 
     let old_copy_wins = config.planted.is(PlantedBug::OldCopyWins);
@@ -231,6 +232,7 @@ pub(super) async fn recover<E: Env>(
     let ended_before: BTreeSet<SegmentId> = ended_before.map(|meta| meta.id).collect();
     record_ends(&mut file, &scan, config);
     file.manifest.enter(SegmentMeta { id: place.segment, salt, bytes: current.segment.bytes(), end: None });
+    // The commit point of the recovery: the ends and the new segment take effect together.
     file.write().await?;
     free_unused_space(env, dir, &scan, |meta| !ended_before.contains(&meta.id), &file.manifest.segments)
         .await;
@@ -481,6 +483,7 @@ fn carry(uncovered: &UncoveredBatch, place: &Place, buf: &mut [u8], path: &Path)
     let damage = |kind| Damage { file: path.to_path_buf(), offset: SEGMENT_DATA_AT, kind };
     let batch = Batch::decode(&uncovered.bytes, &uncovered.place)
         .map_err(|found| damage(DamageKind::Unreadable { found }))?;
+    // The checksum depends on the segment, so the bytes cannot be copied as they are.
     let mut builder = BatchBuilder::new(buf);
     let copied = batch.each_record(|record| {
         builder.put(&record);

@@ -166,6 +166,8 @@ pub(crate) async fn scan_segments<E: Env>(
                     pass.record_damage(meta.id, damage)?;
                 }
                 pass.scan_segment(&mut scan, meta, place).await?;
+                // A killed process may have left data that is readable but not durable. A segment with a
+                // recorded end needs no sync, because an end is recorded only after its batches are durable.
                 let is_durable = meta.end.is_some();
                 let is_durable = is_durable || config.planted.is(PlantedBug::RecoveryActsOnUnsynced);
                 if !is_durable {
@@ -250,6 +252,8 @@ impl<'a> RecoveryScan<'a> {
         else {
             return None;
         };
+        // An unused position looks like these two: zeros, or a batch of the file's previous use. The log ends
+        // here either way, and only the report differs.
         let is_torn = !matches!(found, NotABatch::Magic | NotABatch::Foreign);
         let sequence = self.log.last.sequence.next();
         is_torn.then(|| Cut { file: file.clone(), offset: *offset, sequence, found: *found })
@@ -435,6 +439,7 @@ impl<'a> RecoveryScan<'a> {
         }
         let first = scan.batch_at(SEGMENT_DATA_AT).await?.map(|(batch, _)| batch.header);
         match first {
+            // No batch is missing: the previous segment simply ended at that position.
             Ok(header) if header.sequence == sequence => return Ok(true),
             Ok(header) if header.durable_through < sequence => {
                 let kind = DamageKind::OutOfOrder { expected: sequence, found: header.sequence };
@@ -483,6 +488,8 @@ impl<'a> RecoveryScan<'a> {
         let evidence = scan.evidence(offset, sequence).await?;
         let damage = match (found, meta.end, evidence.covered_by) {
             _ if self.cuts_damage() => None,
+            // Nothing in this segment proves that the batch was durable. A later segment or the reach mark
+            // still may, so the position is only a candidate for the end.
             (_, None, None) => None,
             (NoBatch::Unreadable(bad), _, _) => Some(Damage::of_block(file.clone(), bad)),
             (NoBatch::Invalid(found), Some(end), _) => {
@@ -531,6 +538,7 @@ impl<'a> RecoveryScan<'a> {
             .as_mut()
             .map(|uncovered| std::mem::take(&mut uncovered.bytes))
             .unwrap_or_default();
+        // This batch was formed after the previous one was durable, so that one can enter the index.
         self.accept_uncovered();
 
         let mut notes = std::mem::take(&mut self.spare_notes);
@@ -542,6 +550,7 @@ impl<'a> RecoveryScan<'a> {
         let (before, mark) =
             (self.log.last, Mark { sequence: self.log.last.sequence.next(), chain: batch.chain });
         self.log.last = mark;
+        // The checksum is valid, so an interrupted write cannot explain a malformed record.
         if let Err(error) = read {
             let kind = DamageKind::Record(error);
             return self.skip_damage(place.segment, Damage { file: path.to_path_buf(), offset, kind });

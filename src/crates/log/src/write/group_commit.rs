@@ -158,6 +158,8 @@ impl GroupCommit {
     pub(crate) fn next_step(&mut self, now: Instant, config: &LaneConfig, is_closing: bool) -> Step {
         if let Some(plan) = self.queue.plan(config.batch_bytes_max) {
             let waited = now.since(self.queue.oldest().unwrap_or(now));
+            // A delay saves writes only if more appends are likely to arrive, which a well-filled last batch
+            // suggests. Under light load it would only add latency.
             let is_due = is_closing
                 || !self.was_grouped
                 || waited >= config.batch_delay
@@ -167,6 +169,8 @@ impl GroupCommit {
         if config.planted.is(PlantedBug::NeverSealed) {
             self.is_sealed = true;
         }
+        // Nothing is queued. Until a later batch covers the last one, damage to it would look like a torn
+        // tail. So an idle lane writes a seal, as often as its rate limit allows.
         let until_idle = config.seal_after.saturating_sub(now.since(self.written_at));
         let until_paid = self.seals_paid_at.since(now).saturating_sub(SEAL_INTERVAL * (SEAL_BURST_MAX - 1));
         let wait = until_idle.max(until_paid);
@@ -187,6 +191,8 @@ impl GroupCommit {
         buf: &mut [u8],
     ) -> Encoded {
         let sequence = self.last.sequence.next();
+        // Only one batch is in flight, so the previous one is durable. Recovery takes `durable_through` as
+        // the proof that an invalid earlier batch is damage.
         let header = BatchHeader { sequence, durable_through: self.last.sequence, before: self.last.chain };
         self.in_flight_since = self.queue.oldest();
         let bytes = buf.len() as u64;
@@ -229,6 +235,7 @@ impl GroupCommit {
             stats.batch.add(began.since(first), 1);
         }
         self.was_grouped = self.notes.entries() >= GROUP_ENTRIES_MIN;
+        // The bytes count until now, so that a slow disk causes backpressure.
         self.queue.release_cost(batch.cost);
         self.in_flight_since = None;
         self.complete_in_flight(completions);

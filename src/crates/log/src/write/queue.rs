@@ -135,6 +135,8 @@ impl Pending {
             notes.add(&record);
             builder.put(&record);
         };
+        // The hard state goes first. If a crash loses the rest of a split append, the log still has no entry
+        // of a newer term than its hard state.
         if let Some(state) = self.hard_state.take() {
             put(Record::HardState { shard, state });
         }
@@ -147,6 +149,7 @@ impl Pending {
         if let Some(standing) = self.standing.take() {
             put(Record::Standing { shard, standing });
         }
+        // A restart removes all entries, so it must precede those of this append.
         if let Some((index, term)) = self.restart.take() {
             put(Record::Restart { shard, index, term });
         }
@@ -260,6 +263,8 @@ impl Queue {
                 plan.whole += 1;
                 continue;
             }
+            // An append is split only if it does not fit into an empty batch. Otherwise it starts the next
+            // one.
             if plan.bytes == 0 {
                 let (part, bytes) = queued.pending.fitting(capacity);
                 let is_all = queued.pending.next + part == queued.pending.entries.len();

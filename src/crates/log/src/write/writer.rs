@@ -82,6 +82,7 @@ impl<E: Env> Writer<E> {
         let mut commit = self.shared.commit.borrow_mut();
         commit.complete_empty(&mut self.shared.completions.borrow_mut());
         let is_closing = self.shared.is_closing();
+        // A full disk must not block the shutdown. The queued appends were never acknowledged.
         if is_closing && self.shared.position.borrow().waits_for_room() {
             return Step::End;
         }
@@ -150,6 +151,8 @@ impl<E: Env> Writer<E> {
         };
         match result {
             Ok(()) => self.finish(&write, began),
+            // The content of these blocks is unknown now, so there is no retry. The next start finds out
+            // where the log ends.
             Err(failure) => self.shared.fail(failure),
         }
     }
@@ -167,12 +170,14 @@ impl<E: Env> Writer<E> {
         }
         let mut commit = self.shared.commit.borrow_mut();
         self.shared.index.borrow_mut().apply(at, commit.notes());
+        // An append that was queued before its shard was deleted has just put the shard back into the index.
         let mut deleted = self.shared.deleted.borrow_mut();
         if !deleted.is_empty() {
             self.shared.index.borrow_mut().remove_shards(|shard| deleted.contains(&shard));
             deleted.retain(|shard| commit.has_queued(*shard));
         }
         commit.finish(&write.batch, began, now, &mut self.shared.completions.borrow_mut());
+        // A seal completes no append, so its own loss need not be detected.
         if !write.batch.is_seal && !self.shared.config.planted.is(PlantedBug::NeverSealed) {
             self.reach
                 .advance(Reach { place: *write.segment.place(), sequence: commit.last().sequence }, now);

@@ -123,6 +123,7 @@ impl Applying {
             (entry, pinned)
         } else {
             self.prefetch_keys(next, service, cx.raft);
+            // The fast path borrows the entry. The general one owns it, because it may have to wait.
             if let Some(entry) = self.entry_in_memory(cx.raft, next)
                 && let Some(result) = service.apply_in_place(entry)
             {
@@ -172,6 +173,7 @@ impl Applying {
 
     fn take_entry(&mut self, index: Index, raft: &Raft) -> Option<Entry> {
         while let Some(entry) = self.fetched.pop_front() {
+            // Raft's term for the index decides whether the copy from the disk is the committed entry.
             if entry.index == index && raft.term_at(index) == Some(entry.term) {
                 return Some(entry);
             }
@@ -181,6 +183,8 @@ impl Applying {
 
     /// Reads entries from the log.
     fn fetch(&mut self, first: Index, raft: &Raft, turn: &mut Turn<'_>) {
+        // A quorum may commit an entry before this node has written it. Such an entry is still in Raft's
+        // cache, and the log cannot return it.
         let last = self.committed.min(raft.persisted_index());
         assert!(first <= last, "shard {}: entry {first} is not in memory, durable up to {last}", self.shard);
         if !self.is_fetching {

@@ -52,6 +52,8 @@ impl Proposals {
                 assert!(index > commit, "entry {index} is proposed, {commit} is committed");
                 if let Some(earlier) = self.waiters.insert(index, Waiter { term, caller }) {
                     assert!(earlier.term < term, "two proposals of term {term} at index {index}");
+                    // This log has lost the earlier entry, but another replica may still have it, and commit
+                    // it as a later leader (Raft paper, figure 8).
                     self.fail(&earlier.caller, FailureKind::OutcomeUnknown, cx);
                 }
                 return true;
@@ -75,6 +77,7 @@ impl Proposals {
             Some(own) if own.term == term => {
                 cx.reply(&own.caller, result.expect("a caller's entry has a result"))
             }
+            // Another entry is committed at this index, so the change is never applied and may be resent.
             Some(other) => self.fail(&other.caller, FailureKind::NotProposed, cx),
             None => {}
         }

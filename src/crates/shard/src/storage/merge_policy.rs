@@ -23,6 +23,7 @@ const COLLECTED_FILES_MAX: usize = 32;
 /// How many of the newest runs are due to be merged. `sizes` are those of the runs that no merge uses, newest
 /// first, and `runs` is the number of all runs.
 pub(crate) fn runs_to_merge(sizes: &[u64], runs: usize) -> Option<usize> {
+    // A read may search every run, and their number is limited. So a tall stack accepts more rewriting.
     let factor = match runs {
         runs if runs >= RUNS_MAX * 3 / 4 => 0,
         runs if runs >= RUNS_MAX / 2 => 1,
@@ -55,8 +56,11 @@ impl FileSizes {
     /// Whether a full merge is due, at this time after the last flush.
     pub(crate) fn is_full_merge_due(self, idle: Duration, settings: &Snapshots) -> bool {
         let obsolete = self.obsolete();
+        // The merge rewrites all runs, so the gain must be a fair part of their size and of the live data.
+        // Tombstones have few bytes, so the number of entries counts too.
         let is_much =
             obsolete > (self.retained.bytes / 8).max(self.runs / 3) || self.entries / 2 > self.retained.keys;
+        // The longer a group is idle, the smaller the gain that is worth a merge.
         let is_worthwhile = |(after, share)| idle >= after && obsolete > self.held / share;
         (is_much && obsolete.max(self.runs) >= settings.changes_bytes_min as u64)
             || [(settings.every, 16), (settings.every * 16, 64)].into_iter().any(is_worthwhile)

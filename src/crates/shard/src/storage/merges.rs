@@ -165,6 +165,7 @@ impl Merges {
     fn merge_due<E: Env>(&self, stored: &Stored<'_, E>, conditions: &Conditions<'_>) -> Option<Due> {
         let (runs, free) = (stored.state.runs(), self.free_runs(stored));
         let sizes = self.sizes(stored);
+        // The inputs stay on disk until the output is installed. It needs their size, plus a margin.
         let fits = |count: &usize| conditions.fits(free[..*count].iter().sum::<u64>() / 4 * 5);
         let can_be_full =
             (conditions.has_place)(JobKind::FullMerge) && conditions.fits(stored.full_run_bytes());
@@ -176,6 +177,8 @@ impl Merges {
             // Further merges would make the full one wait again.
             true if runs.len() < RUNS_MAX / 2 => return None,
             _ => {
+                // Taking the oldest run too would make this a full merge, so it is left out if none may
+                // start.
                 let partial = free.len() - usize::from(is_all_free && !can_be_full && !runs.is_empty());
                 let fitting = (1..=partial).rev().find(|count| *count == runs.len() || fits(count))?;
                 runs_to_merge(&free[..fitting], runs.len())?
@@ -215,6 +218,7 @@ impl Merges {
         let empty = files.iter().zip(&candidates).filter(|(_, candidate)| candidate.live.values == 0);
         let inputs: Vec<u64> = empty.map(|(file, _)| file.file.salt()).collect();
         let urgency = candidates.iter().map(|file| file.stored.saturating_sub(file.stored_live())).sum();
+        // A removal goes first, because it frees space without needing any.
         if !inputs.is_empty() {
             return Some(Due { kind: JobKind::Removal, inputs, urgency });
         }
@@ -270,6 +274,7 @@ impl Merges {
         config: &Config,
     ) -> (Option<Separation>, Option<Marks>) {
         let files = stored.files.values();
+        // The number of large values is not known yet, so each entry reserves an id. Gaps are harmless.
         let ids: Range<u64> = self.next_id..self.next_id + frozen.entries();
         self.next_id = ids.end;
         let job = self.jobs.iter().find(|job| job.salt == salt).expect("the job has begun");
@@ -279,6 +284,7 @@ impl Merges {
             frozen.is_full().then(|| Marks::new(files.iter().map(|file| file.table.ids().start), limit));
         let (value_bytes_min, file_bytes_max) =
             (config.snapshots.value_bytes_min(), config.snapshots.value_file_bytes_max());
+        // Beyond this number the manifest could overflow, so new values stay in their run.
         let has_room = files.len() < value_files_max(config) * 3 / 2;
         (has_room.then_some(Separation { value_bytes_min, file_bytes_max, ids }), marks)
     }

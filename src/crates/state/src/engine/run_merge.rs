@@ -164,6 +164,7 @@ impl RunMerge {
         let mut ahead = start.as_deref().into_iter().flat_map(from).map(|(_, record)| record);
         let (mut processed, mut taken) = (0, 0_usize);
         let step = loop {
+            // The smallest key is known only when every run has its next entry in memory.
             if let Some(handle) = self.fill() {
                 break Some(MergeStep::Block(handle));
             }
@@ -179,6 +180,8 @@ impl RunMerge {
                 taken += 1;
             }
             let is_in_runs = in_runs.is_some_and(|other| in_memory.is_none_or(|(key, _)| key == other));
+            // Of the entries with this key, the newest wins: that in memory, else that of the first run. The
+            // others are still counted, so that `check_inputs` can prove that none was missed.
             let (mut newest, mut delta) = (in_memory.map(|(key, record)| record.row(key)), 0_i8);
             for (block, at, of_run) in is_in_runs.then(|| self.cursor.heads()).into_iter().flatten() {
                 let row = block.row(at);
@@ -192,6 +195,7 @@ impl RunMerge {
                 self.cursor.advance();
             }
         };
+        // The iterator borrows the memtables, so the next step resumes by key.
         self.next = records.next().map(|(key, _)| key.to_vec());
         Ok(step)
     }
@@ -210,6 +214,7 @@ impl Output {
 
     /// Writes the newest entry of a key unless it is obsolete. `record` is its place in a memtable.
     fn push(&mut self, mut row: Row<'_>, delta: i8, record: Option<&Record>) -> Result<(), MergeError> {
+        // A tombstone hides its key in older runs. Only a full merge leaves no such run.
         let drops_tombstones =
             self.frozen.is_full() || self.frozen.planted().is(PlantedBug::NeededTombstoneDropped);
         if (row.is_tombstone() && drops_tombstones) || self.is_lost(&row) {
@@ -221,6 +226,8 @@ impl Output {
         }
         let separator = self.separator.as_mut().filter(|_| !matches!(fate, Fate::Inline));
         let separated = separator.zip(row.value.inline()).filter(|(to, value)| to.takes(value));
+        // No checksum of a block protects an entry in memory, and a moved value gets a new one. So corruption
+        // has to be found now, before a file makes it look valid.
         if record.is_some() || separated.is_some() {
             let hash = row.value.hash();
             let computed = row.with_digest_of(hash);
@@ -238,6 +245,7 @@ impl Output {
                 }
             }
         }
+        // Only entries that reach the output are marked. A collection may free the values of the others.
         if let (Some(marks), RowValue::Separate(reference)) = (&mut self.marks, &row.value) {
             marks.mark(reference);
         }
@@ -259,6 +267,7 @@ impl Output {
     fn finish(&mut self) -> Result<(Bytes, Ending), MergeError> {
         let (meta, pieces) = self.merger.finish(&mut self.writer, &self.counts)?;
         let (wanted, found) = (meta.sums, self.writer.sums());
+        // Any other run has only a part of the state, so its totals cannot be compared.
         if self.frozen.is_full() && wanted != found {
             return Err(MergeError { wanted, found });
         }

@@ -97,6 +97,7 @@ impl Application {
         budget: usize,
         has_caller: bool,
     ) -> Result<Answer, Stop> {
+        // A command whose writes have begun is never decided again, because it would read its own writes.
         if let Some(decided) = self.decided.take() {
             return self.write(store, decided, source, budget);
         }
@@ -112,10 +113,13 @@ impl Application {
             Command::Mirror(command) => decide_mirror(reader, store, command, &mut self.mirror),
             _ => decide(reader, &store.ledger, command, &mut self.execution, &mut self.are_new),
         });
+        // The Txn has to wait for the disk anyway, so the blocks of its other keys share that wait.
         if matches!((&decision, command.inner()), (Err(Stop::Missing), Command::Txn(_))) {
             prefetch(reader, command);
         }
         self.cost += budget - reader.budget();
+        // A lost page of an index may have hidden keys, so the decision could differ from that of the other
+        // replicas. It is dropped before anything is written.
         if store.layers.is_lost() {
             *self = Self::default();
             return Err(Stop::Budget);
@@ -129,6 +133,8 @@ impl Application {
             }
             Decision::Writes(decided) => self.write(store, decided, source, budget),
             Decision::Compact(revision, checkpoint) => {
+                // No entry is removed here, which merges do later. The totals change now, so that size and
+                // digest do not depend on the time of a replica's merges.
                 ledger.compaction = Some(revision);
                 ledger.dropped = checkpoint.map_or(ledger.dropped, |checkpoint| checkpoint.obsolete);
                 store.deletes.compact(revision);
@@ -189,6 +195,8 @@ fn admit(
     checking: &mut Option<Box<(Vec<LeaseId>, LeaseCheck)>>,
 ) -> Result<(), Stop> {
     let ledger = &store.ledger;
+    // The proposer's view may be outdated. Only the order of the log decides, alike on all replicas, whether
+    // a command came before a close, a change of the stage or an alarm.
     if ledger.is_closed {
         return Err(Refusal::Closed.into());
     }
@@ -197,6 +205,8 @@ fn admit(
     if ledger.stage() != Stage::Serving && !command.is_for_mirrors() && !expires {
         return Err(Refusal::Mirror.into());
     }
+    // The keys of a lease are checked here, because an entry between the proposal and this one may have
+    // attached a key that the caller must not write.
     if let Command::Limited(limited) = command
         && let Limited { writable: Some(writable), work_max, .. } = &**limited
     {

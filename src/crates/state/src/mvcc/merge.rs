@@ -100,6 +100,7 @@ impl Merger for Filter {
         let salvaged = self.salvage.take().map(|salvage| salvage.finish(writer));
         let ledger = salvaged.as_ref().unwrap_or(&self.snapshot.ledger);
         let (sums, keys) = (ledger.sums(), self.keys_below.wrapping_add(counts.total()).cast_unsigned());
+        // Counts of ranges rely on the deltas, so those of all runs must add up to the number of keys.
         if keys != ledger.keys {
             let (wanted, found) = (Sums { keys: ledger.keys, ..sums }, Sums { keys, ..writer.sums() });
             return Err(MergeError { wanted, found });

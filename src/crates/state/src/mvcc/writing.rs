@@ -124,6 +124,7 @@ impl Writing {
         if self.is_bulk && write.new.is_none() {
             store.layers.active.bulk_bytes += write.memory_bytes();
         }
+        // Only the last write moves the revision, so queries between two steps see none of the writes.
         store.write(write, self.left == 0);
     }
 }

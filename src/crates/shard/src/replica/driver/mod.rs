@@ -282,6 +282,7 @@ impl<E: Env> Replica<E> {
             self.serve(turn, Service::advance);
             self.calls(turn).serve_streams();
             self.check_index(turn);
+            // The calls that were just served may have proposed entries or asked for reads.
             if !self.raft.has_ready() {
                 break;
             }
