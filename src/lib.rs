@@ -5,7 +5,7 @@
 //!
 //! Every CPU core of a node runs its own event loop, owns its own Raft groups and its own log on disk, and
 //! talks to the world over gRPC. Cores share no keys or logs: they exchange messages. They share only
-//! memory budgets, permits for background work, certificates and the access policy.
+//! memory budgets, rate limits, permits for background work, certificates and the access policy.
 //!
 //! A program that only calls a cluster needs the crate `distribkv-client`, which is [`client`] here. This
 //! crate has the programs, and keeps the released paths of the server's internals, hidden from these pages.
@@ -87,7 +87,7 @@
 //! | read index | the commit index that a linearizable read must wait for |
 //! | lease | of a leader: the time in which it answers reads alone; of keys: their time to live |
 //! | compaction | discarding the history of an etcd keyspace below a revision |
-//! | lane | one append-only log on disk, shared by several shards of a core |
+//! | lane | one append-only log on disk, owned by one core and shared by several groups |
 //! | segment | one preallocated file of a lane |
 //! | batch | one durable write: records of any shards of the lane (group commit) |
 //! | seal | a batch without entries that covers the last one, so that damage is told from a torn tail |
