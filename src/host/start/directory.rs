@@ -2,6 +2,8 @@
 //!
 //! With etcd's settings, the *store* of a new node is the folder `member` of its data directory. The setting
 //! `data_dir` of a running node is the store. All functions block.
+//!
+//! Invariant: an existing store stays where it is, whichever settings a later start has.
 
 use std::fs::{self, File};
 use std::io;

@@ -21,6 +21,7 @@
 //! - The merge reads no data directory, and the plan reads nothing but its arguments.
 //! - Every check comes before the first change. A refused start leaves the directory as it was.
 //! - A start replaces only files that a node has written.
+//! - Each file of a node that the plan needs has two copies and a checksum.
 
 pub mod answers;
 pub mod directory;

@@ -33,6 +33,8 @@
 //! - If a client disconnects, the wait for its answer is cancelled, but not a proposal that was already
 //!   made.
 //! - Every duration, queue and buffer has a limit in [`EdgeLimits`].
+//! - A parser's work is linear in its input, and follows the check of the login. Its errors quote little of
+//!   that input.
 //!
 //! Not supported: compressed answers.
 

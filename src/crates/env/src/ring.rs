@@ -4,6 +4,8 @@
 //! directory), run on threads of their own, see [`blocking`].
 //!
 //! Each core has one; it belongs to the executor's thread. Cores share only the origin of the clock.
+//!
+//! Invariant: a blocking call runs in [`blocking`], never on the thread of an executor.
 
 use std::cell::Cell;
 use std::fs;

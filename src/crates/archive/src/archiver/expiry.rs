@@ -1,6 +1,8 @@
 //! Deletes expired objects, also those of earlier timelines and deleted keyspaces.
 //!
-//! Invariant: only a retention that is stored in the archive deletes anything.
+//! Invariants:
+//! - Only a retention that is stored in the archive deletes anything.
+//! - No single clock makes an object expire.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,6 +1,8 @@
 //! The cluster ids that the clients of etcd's API see: one for each keyspace.
 //!
-//! Invariant: a keyspace has the same id on all nodes and after an upgrade. Every restore changes it.
+//! Invariants:
+//! - A keyspace has the same id on all nodes and after an upgrade. Every restore changes it.
+//! - A node sends no etcd header before it knows that id.
 
 use std::time::Duration;
 

@@ -30,6 +30,7 @@
 //! - Bytes of a table are returned only after their checksum is verified.
 //! - The files of the shard being read stay open, even if they are removed.
 //! - A table that is corrupt, or whose read fails twice, ends the backup and is repaired like any other.
+//! - No keyspace is omitted silently.
 //!
 //! The backup runs on the core whose edge serves it, and reads the files of the other cores' lanes; tables
 //! are never modified. It is independent of the consumer of its output.

@@ -9,6 +9,9 @@
 //!
 //! The sizes that a core gets beside its equal part hold for up to eight cores with data. More cores divide
 //! the sum of eight, so further keyspaces do not raise it.
+//!
+//! Invariant: a node's memory may delay an entry or refuse a proposal, but never changes what a replica
+//! applies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

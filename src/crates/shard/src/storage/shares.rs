@@ -8,6 +8,8 @@
 //! Bulk deletes have a smaller budget. Above it, the groups with more than an equal part apply nothing until
 //! their memtables are frozen, even within an entry. The answers of unfinished entries have a budget of the
 //! same size. Above it, the largest one is completed first, and the other large ones wait.
+//!
+//! Invariant: a group that the sum of the memtables slows down may always flush itself.
 
 use std::time::Duration;
 

@@ -11,6 +11,8 @@
 //! - A command names the epoch that its sender has read, and is refused in any other.
 //! - Every command can be repeated.
 //! - Only a sealed mirror continues the source's revisions. Any other promotion jumps.
+//! - A mirror expires no lease, and serves no write, renewal or linearizable read of a client. A loading one
+//!   serves no key.
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;

@@ -1,4 +1,7 @@
 //! When a replica is idle, and what its parts do when it sleeps or wakes; see [`crate::replica::sleep`].
+//!
+//! A sleeping replica gets no tick, and a wake counts only ticks that have passed. So each new timer or wait
+//! of a replica belongs here, or it would stand still during a sleep.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
