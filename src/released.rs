@@ -69,7 +69,7 @@ pub mod edge {
         };
     }
     pub mod budget {
-        pub use distribkv_edge::budget::{Budget, CoreBudget};
+        pub use distribkv_edge::limits::budget::{Budget, CoreBudget};
     }
     pub mod http2 {
         pub use distribkv_edge::http2::{

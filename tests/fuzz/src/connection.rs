@@ -19,8 +19,8 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 
 use distribkv_base::http2::frame::{self, Head, Kind, WINDOW_BYTES_FIRST};
 use distribkv_edge::EdgeLimits;
-use distribkv_edge::budget::CoreBudget;
 use distribkv_edge::http2::{Body, Channel, Field, Sender, Session};
+use distribkv_edge::limits::budget::CoreBudget;
 
 /// The most output that a stream causes besides its data: headers, trailers, window updates and a reset.
 const STREAM_BYTES_MAX: usize = 300;

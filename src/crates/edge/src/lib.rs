@@ -19,7 +19,7 @@
 //! | [`members`], [`etcd_snapshot`] | the names and URLs of the nodes; etcd's snapshot files |
 //! | `archivers` | their last reports, for `kvctl status` and the status page |
 //! | [`store`], [`keyspace`] | the interfaces to the shards and to the etcd keyspace |
-//! | [`limits`], [`budget`], `drain` | all limits; bytes in flight; shutdown of the core |
+//! | [`limits`], `budget`, `drain` | all limits; bytes in flight; shutdown of the core |
 //! | `memory`, `pool` | the limits that follow from the node's memory; memory that its clients share |
 //! | [`imported_key`] | a key in the messages of imports and mirrors |
 //! | `snapshot_turns` | the order in which etcd snapshots run |
@@ -58,16 +58,9 @@ pub mod etcd_snapshot;
 pub mod imported_key;
 pub mod watch;
 pub mod access;
-pub mod budget;
 pub mod http2;
 pub mod web;
-mod pool;
-mod snapshot_turns;
-mod rate_limit;
 mod meter;
-#[doc(hidden)]
-pub mod heap_level;
-mod memory;
 mod archivers;
 mod audit;
 mod counters;
@@ -88,7 +81,7 @@ pub use limits::EdgeLimits;
 pub use store::Store;
 pub use tenants::KeyspacePorts;
 
-pub use memory::ClientMemory;
+pub use limits::memory::ClientMemory;
 
 use access::{Access, NodeAccess};
 use connection::placement::Placement;

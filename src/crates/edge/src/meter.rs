@@ -9,7 +9,7 @@ use std::sync::Arc;
 use distribkv_env::metrics::keyspaces::{KeyspaceWork, RateLimits};
 use distribkv_env::{Env, Instant};
 
-use crate::rate_limit::{Cost, RateLimiter, RateLimiters, Work};
+use crate::limits::rate_limit::{Cost, RateLimiter, RateLimiters, Work};
 
 /// The longest answer to a health check that is exempt from waiting.
 const PROBE_BYTES_MAX: u64 = 1 << 10;

@@ -29,9 +29,9 @@ use super::methods::Requirement;
 use super::node::NodeAccess;
 use super::store::PolicyStore;
 use crate::Edge;
-use crate::budget::Reservation;
 use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::limits::budget::Reservation;
 use crate::members::{CatalogStore, MemberError};
 use crate::store::Store;
 use crate::tenants::selection::Doubt;
@@ -366,7 +366,7 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     type Answer = Result<u32, &'static str>;
 

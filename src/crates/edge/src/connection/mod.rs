@@ -23,7 +23,6 @@
 
 pub mod accept;
 pub(crate) mod activity;
-mod backlog;
 mod buffered;
 pub(crate) mod client_info;
 pub(crate) mod graceful_close;
@@ -52,12 +51,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Edge;
 use crate::access::Callers;
-use crate::budget::Budget;
 use crate::drain::{Drain, DrainBegun};
 use crate::grpc::calls::Calls;
 use crate::grpc::ends::{Inlet, Outlet};
 use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
 use crate::http2::{Channel, NewStream, PausedSession, Session};
+use crate::limits::backlog;
+use crate::limits::budget::Budget;
 use crate::store::Store;
 use crate::web::http2::{WebStreams, is_web};
 use activity::{ActiveStream, Activity, shared_due};

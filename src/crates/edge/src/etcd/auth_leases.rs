@@ -10,8 +10,8 @@ use distribkv_state::mvcc::{Command, KeySet, LeaseId, Query};
 
 use super::call::Call;
 use super::error;
-use crate::budget::Reservation;
 use crate::grpc::status::Status;
+use crate::limits::budget::Reservation;
 use crate::store::Store;
 
 /// The keys on which the caller is permitted an action. `None`: all.

@@ -20,7 +20,6 @@ use super::options::EtcdOptions;
 use super::{auth_leases, error, kept_values};
 use crate::Edge;
 use crate::access::{Caller, Freshness, wait_for_policy};
-use crate::budget::{Budget, Reservation};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
@@ -29,6 +28,7 @@ use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::grpc::uploads;
 use crate::keyspace::{KeyspaceError, Served};
+use crate::limits::budget::{Budget, Reservation};
 use crate::members::{client_id, wait_for_client_ids};
 use crate::store::Store;
 

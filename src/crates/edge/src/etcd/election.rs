@@ -20,7 +20,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
 use crate::keyspace::Keyspace;
-use crate::rate_limit::Cost;
+use crate::limits::rate_limit::Cost;
 use crate::store::Store;
 use crate::watch::{Create, DecodedEvents, WatchStream};
 

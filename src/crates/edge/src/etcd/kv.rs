@@ -13,10 +13,10 @@ use super::method::KvCall;
 use super::request::{self, KvRequest};
 use super::{convert, error, large_reads};
 use crate::access::read_with_check;
-use crate::budget::Reservation;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
+use crate::limits::budget::Reservation;
 use crate::store::Store;
 
 /// Larger answers are encoded on another thread, because they would block the executor for milliseconds.

@@ -5,7 +5,7 @@
 //! read is repeated with a higher limit. A Txn with many operations starts higher if memory is free.
 //!
 //! The memory comes from the spare half of the connection's bytes in flight, or else from a
-//! [pool](crate::pool) that the node has only for this purpose. So large answers never take the room of
+//! [pool](crate::limits::pool) that the node has only for this purpose. So large answers never take the room of
 //! requests, and a client that does not read its answers cannot block those of other clients.
 //!
 //! Invariants:
@@ -23,11 +23,11 @@ use futures_lite::future::or;
 use super::call::Call;
 use super::error;
 use super::request::SHORT_ANSWER_BYTES;
-use crate::budget::{Budget, Reservation};
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
-use crate::memory::MEMORY_PER_WEIGHT;
-use crate::pool::Allocation;
+use crate::limits::budget::{Budget, Reservation};
+use crate::limits::memory::MEMORY_PER_WEIGHT;
+use crate::limits::pool::Allocation;
 use crate::store::Store;
 
 /// The factor between the limits of two attempts. It bounds the work of the failed ones.
@@ -192,7 +192,7 @@ mod tests {
     use distribkv_state::mvcc::{Op, Range, Txn};
 
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     fn txn(ranges: usize) -> Query {
         let then = vec![Op::Range(Range::default()); ranges];

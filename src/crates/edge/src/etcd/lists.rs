@@ -22,9 +22,9 @@ use super::convert::{key_value, signed};
 use super::pages::{self, Pages};
 use super::request::SHORT_ANSWER_BYTES;
 use super::{error, large_reads};
-use crate::budget::Reservation;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
+use crate::limits::budget::Reservation;
 use crate::store::Store;
 
 /// The numbers of the fields `RangeResponse.kvs` and `DeleteRangeResponse.prev_kvs`.

@@ -17,10 +17,10 @@ use prost::Message;
 use super::call::Call;
 use super::{auth_leases, error};
 use crate::access::Freshness;
-use crate::budget::Reservation;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Keyspace, KeyspaceError, Served};
+use crate::limits::budget::Reservation;
 use crate::store::Store;
 use crate::watch::{Body, DecodedEvents, WatchStream};
 

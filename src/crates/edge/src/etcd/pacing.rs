@@ -1,4 +1,4 @@
-//! Applies the [rate limits](crate::rate_limit) of a created keyspace to its calls.
+//! Applies the [rate limits](crate::limits::rate_limit) of a created keyspace to its calls.
 //!
 //! | work | above a limit |
 //! |---|---|
@@ -27,8 +27,8 @@ use crate::grpc::long_calls::SHORT_CALL_BYTES;
 use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
+use crate::limits::rate_limit::{Cost, Work};
 use crate::meter::Meter;
-use crate::rate_limit::{Cost, Work};
 use crate::store::Store;
 
 /// The memory that a wait adds to the task and the request of a call.

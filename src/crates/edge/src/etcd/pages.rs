@@ -6,10 +6,10 @@ use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, Pin, PinnedRead, Range
 
 use super::call::Call;
 use super::{error, large_reads};
-use crate::budget::Reservation;
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served};
-use crate::memory::MEMORY_PER_WEIGHT;
+use crate::limits::budget::Reservation;
+use crate::limits::memory::MEMORY_PER_WEIGHT;
 use crate::store::Store;
 
 /// The largest page with several keys.

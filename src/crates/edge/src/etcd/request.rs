@@ -16,9 +16,9 @@ use distribkv_state::mvcc::{
 use super::error;
 use super::method::KvCall;
 use super::options::EtcdOptions;
-use crate::budget::Reservation;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::limits::budget::Reservation;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget as WireTarget};
 use pb::request_op::Request;

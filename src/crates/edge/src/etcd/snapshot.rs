@@ -37,8 +37,8 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::KeyspaceError;
-use crate::rate_limit::Cost;
-use crate::snapshot_turns::Turn;
+use crate::limits::rate_limit::Cost;
+use crate::limits::snapshot_turns::Turn;
 use crate::store::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";

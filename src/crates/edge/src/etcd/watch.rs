@@ -39,7 +39,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::Keyspace;
-use crate::rate_limit::Cost;
+use crate::limits::rate_limit::Cost;
 use crate::store::Store;
 use crate::watch::{Body, Create, EncodedEvents, Response, TOO_MANY, WatchId, WatchStream};
 

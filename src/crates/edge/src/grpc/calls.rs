@@ -21,8 +21,8 @@ use super::reply::Reply;
 use super::status::Status;
 use super::stream::{self, Opened};
 use crate::Edge;
-use crate::budget::{Budget, Reservation};
 use crate::connection::activity::ActiveStream;
+use crate::limits::budget::{Budget, Reservation};
 use crate::native::{self as service, Answer, PendingCall, Retry};
 use crate::store::Store;
 

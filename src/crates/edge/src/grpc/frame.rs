@@ -32,7 +32,7 @@ use super::message::RawMessage;
 pub use super::metadata::Encoding;
 use super::status::{Code, Status};
 use crate::audit;
-use crate::budget::{Budget, Reservation};
+use crate::limits::budget::{Budget, Reservation};
 use crate::meter::Meter;
 
 pub(crate) const PREFIX_BYTES: usize = 5;

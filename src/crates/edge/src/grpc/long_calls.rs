@@ -2,7 +2,7 @@
 //!
 //! They must not block the other calls of their connection, which may be the ones that they wait for. So they
 //! do not count towards its concurrent streams or its bytes in flight. Only their memory limits them, in a
-//! [`pool`](crate::pool) of the node.
+//! [`pool`](crate::limits::pool) of the node.
 //!
 //! A Watch stream continues after its client has ended its requests. But jetcd abandons a stream in just that
 //! way, and cancels its watcher only if the id has arrived by then. The server cannot distinguish the two
@@ -19,9 +19,9 @@ use super::method::Method;
 use super::status::Status;
 use crate::Edge;
 use crate::access::Caller;
-use crate::budget::{Budget, Reservation};
 use crate::etcd::method::{ElectionCall, EtcdMethod, LockCall};
-use crate::pool::Allocation;
+use crate::limits::budget::{Budget, Reservation};
+use crate::limits::pool::Allocation;
 use crate::store::Store;
 
 /// The measured memory of a Watch or Observe call without its request and watchers. Other streams take less.

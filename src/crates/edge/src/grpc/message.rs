@@ -12,7 +12,7 @@ use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
 
 use super::status::Status;
-use crate::budget::Reservation;
+use crate::limits::budget::Reservation;
 
 /// The most fields of a message. An empty field takes two bytes on the wire but a hundred once it is
 /// decoded. No valid call needs nearly as many.
@@ -117,7 +117,7 @@ mod tests {
     use distribkv_client::wire::v1::Reason;
 
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     #[test]
     fn messages_with_too_many_fields_are_refused_before_decoding() {

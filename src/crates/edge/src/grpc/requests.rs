@@ -14,10 +14,10 @@ use super::frame::{Deframer, Encoding};
 use super::message::RawMessage;
 use super::method::{Method, Services, Unary};
 use super::status::Status;
-use crate::budget::CoreBudget;
 use crate::etcd::method::EtcdMethod;
 use crate::etcd::options::EtcdOptions;
 use crate::etcd::request::{self as etcd_request, KvRequest};
+use crate::limits::budget::CoreBudget;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::native::{answer_message, batch};
 

@@ -23,7 +23,7 @@ use super::frame::{Messages, ReadError};
 use super::guard::{Guarded, guard};
 use super::message::RawMessage;
 use crate::Edge;
-use crate::budget::{Budget, UploadPermit};
+use crate::limits::budget::{Budget, UploadPermit};
 use crate::store::Store;
 
 /// Messages up to this length need no permit.

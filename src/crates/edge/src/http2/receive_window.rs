@@ -19,7 +19,7 @@
 
 use distribkv_base::http2::frame::Code;
 
-use crate::budget::{Budget, Reservation};
+use crate::limits::budget::{Budget, Reservation};
 
 /// The size of an extension is the window divided by this number. The window is extended if less than that
 /// is available.
@@ -134,7 +134,7 @@ impl ReceiveWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     fn receive_window(budget: Budget) -> ReceiveWindow {
         ReceiveWindow::new(100_000, 150_000, budget)

@@ -35,8 +35,8 @@ use super::request_body::RequestBody;
 use super::resets::Resets;
 use super::stream_limit::StreamLimit;
 use super::streams::{Gone, Stream, Streams};
-use crate::budget::Budget;
 use crate::limits::EdgeLimits;
+use crate::limits::budget::Budget;
 pub(crate) use paused::PausedSession;
 
 /// The size limit of a header block, as a multiple of `header_list_bytes_max`. A client that exceeds only

@@ -12,8 +12,8 @@ use distribkv_base::http2::frame::{self, Code, Head, Kind, PREFACE};
 use super::answers::{Field, FieldWriter};
 use super::session::{NewStream, Session};
 use super::streams::Gone;
-use crate::budget::CoreBudget;
 use crate::limits::EdgeLimits;
+use crate::limits::budget::CoreBudget;
 
 /// `:method POST`, `:scheme http`, `:path /a`.
 const REQUEST: &[u8] = b"\x83\x86\x04\x02/a";

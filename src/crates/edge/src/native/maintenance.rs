@@ -17,13 +17,13 @@ use distribkv_shard::{TableFailure, WriteFault};
 
 use super::{Edge, encode};
 use crate::access::{Caller, Freshness, wait_for_policy};
-use crate::budget::Budget;
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
 use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::{Code, Status};
+use crate::limits::budget::Budget;
 use crate::store::{BackupSource, Store};
 
 const LOG_TARGET: &str = "distribkv::edge::service::maintenance";

@@ -17,11 +17,11 @@ use prost::Message;
 
 use crate::Edge;
 use crate::access::{Caller, read_with_check, wait_for_policy};
-use crate::budget::{Budget, Reservation};
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::{ShardCall, Unary};
 use crate::grpc::status::Status;
+use crate::limits::budget::{Budget, Reservation};
 use crate::store::Store;
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};

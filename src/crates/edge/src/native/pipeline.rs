@@ -37,7 +37,6 @@ use slab::Slab;
 
 use super::Edge;
 use crate::access::{Caller, PolicyWait};
-use crate::budget::{Budget, Reservation};
 use crate::counters::{Begun, CallCounters, Row};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
@@ -45,6 +44,7 @@ use crate::grpc::message::RawMessage;
 use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::http2::Gone;
+use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::store::{PipelineOrder, Store};
@@ -365,7 +365,7 @@ mod tests {
     use distribkv_state::kv::{KeyValue, QueryAnswer};
 
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     const ANSWERS: u64 = 100;
     const VALUE_BYTES: usize = 50_000;

@@ -32,11 +32,11 @@ use prost::Message as _;
 
 use super::{Edge, encode};
 use crate::access::{Caller, wait_for_policy};
-use crate::budget::Budget;
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
+use crate::limits::budget::Budget;
 use crate::native::convert::{answer, request};
 use crate::store::Store;
 

@@ -32,10 +32,10 @@ pub use ports::KeyspacePorts;
 
 use crate::Edge;
 use crate::etcd::served_keyspace::{ServedKeyspace, Tenant};
-use crate::heap_level;
 use crate::keyspace::Keyspace;
+use crate::limits::heap_level;
+use crate::limits::rate_limit::RateLimiters;
 use crate::meter::Meter;
-use crate::rate_limit::RateLimiters;
 use crate::store::Store;
 use binding::Bindings;
 use ports::Ports;

@@ -30,7 +30,7 @@ use std::rc::Rc;
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 
-use crate::pool::Allocation;
+use crate::limits::pool::Allocation;
 
 mod batch;
 mod coverage;

@@ -30,7 +30,7 @@ use super::source::Source;
 use super::span::Span;
 use super::throttle::{Account, Cost};
 use super::watchers::{self, Inbox, State, Watcher};
-use crate::pool::Allocation;
+use crate::limits::pool::Allocation;
 
 /// The longest bound of a range: the longest key, and a byte that makes the end exclusive.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;

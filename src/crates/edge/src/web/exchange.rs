@@ -8,12 +8,12 @@ use futures_lite::future::or;
 use super::response::Response;
 use crate::Edge;
 use crate::access::Caller;
-use crate::budget::Reservation;
 use crate::grpc::frame::ReadError;
 use crate::grpc::method::Method;
 use crate::grpc::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
 use crate::grpc::status::{Code, Status};
 use crate::http2::Gone;
+use crate::limits::budget::Reservation;
 use crate::store::Store;
 
 /// The part of a response that the client has to accept within the stall timeout.

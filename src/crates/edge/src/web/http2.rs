@@ -20,7 +20,6 @@ use super::request::{Framing, Request};
 use super::response::{Code, Response};
 use super::{HttpSlot, routes};
 use crate::access::Caller;
-use crate::budget::{Budget, Reservation};
 use crate::connection::port::Role;
 use crate::etcd::method::EtcdMethod;
 use crate::grpc::frame::ReadError;
@@ -29,7 +28,8 @@ use crate::grpc::method::Method;
 use crate::grpc::status::Status;
 use crate::grpc::stream::REQUEST_END_TIMEOUT;
 use crate::http2::{Body, Gone, RequestFields, Sender};
-use crate::pool::Allocation;
+use crate::limits::budget::{Budget, Reservation};
+use crate::limits::pool::Allocation;
 use crate::store::Store;
 use crate::{ClientInfo, Edge};
 

@@ -4,12 +4,12 @@ use distribkv_base::http2::hpack::decoder::Decoder;
 use distribkv_base::http2::reader::FrameReader;
 
 use super::{Phase, Session, Shutdown};
-use crate::budget::Budget;
 use crate::http2::fields::{ParsedField, RequestFields};
 use crate::http2::output::Output;
 use crate::http2::resets::Resets;
 use crate::http2::stream_limit::StreamLimit;
 use crate::limits::EdgeLimits;
+use crate::limits::budget::Budget;
 
 /// The fields of a [`Session`] that differ from a new one while it [can pause](Session::can_pause).
 pub(crate) struct PausedSession {

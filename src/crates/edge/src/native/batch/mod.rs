@@ -23,11 +23,11 @@ use futures_lite::future::or;
 
 use crate::Edge;
 use crate::access::{Caller, PolicyWait};
-use crate::budget::{Budget, Reservation};
 use crate::counters::{Begun, Row};
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
+use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::store::{PipelineOrder as _, Store};

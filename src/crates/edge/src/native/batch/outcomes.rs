@@ -11,8 +11,8 @@ use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::batch_outcome::Outcome;
 use prost::Message as _;
 
-use crate::budget::{Budget, Reservation};
 use crate::grpc::status::{Code, Status};
+use crate::limits::budget::{Budget, Reservation};
 
 /// The room of every outcome, with its tags and lengths.
 const SHORT_BYTES: usize = 512;
@@ -154,7 +154,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::budget::CoreBudget;
+    use crate::limits::budget::CoreBudget;
 
     const MESSAGE_BYTES_MAX: usize = 64 << 10;
 

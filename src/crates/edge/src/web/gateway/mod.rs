@@ -23,7 +23,6 @@ use super::exchange::{BodyBuffer, Exchange, within};
 use super::request::Request;
 use super::response::{Code as HttpCode, Response};
 use crate::access::{Caller, Callers};
-use crate::budget::{Budget, Reservation};
 use crate::connection::port::Role;
 use crate::etcd::error;
 use crate::grpc::ends::{Inlet, Pipe};
@@ -31,6 +30,7 @@ use crate::grpc::frame::{PREFIX_BYTES, ReadError};
 use crate::grpc::status::{Code, Status};
 use crate::grpc::stream::{self, Accepted, Incoming, MethodCache, Opened};
 use crate::http2::{Gone, RequestFields};
+use crate::limits::budget::{Budget, Reservation};
 use crate::store::Store;
 use crate::{ClientInfo, Edge};
 

@@ -11,6 +11,15 @@ use std::time::Duration;
 
 use distribkv_base::http2::frame::HEAD_BYTES;
 
+#[doc(hidden)]
+pub mod heap_level;
+pub(crate) mod pool;
+pub mod budget;
+pub(crate) mod backlog;
+pub(crate) mod rate_limit;
+pub(crate) mod snapshot_turns;
+pub(crate) mod memory;
+
 /// The limits of a core's gRPC server. [`EdgeLimits::DEFAULT`] has the defaults, which are also listed for
 /// each field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

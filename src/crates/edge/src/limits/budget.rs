@@ -30,8 +30,8 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::heap_level;
-use crate::pool::Allocation;
+use crate::limits::heap_level;
+use crate::limits::pool::Allocation;
 
 /// The core's limit divided by this number is guaranteed to each connection.
 const GUARANTEES_PER_CORE: usize = 4096;
@@ -48,7 +48,7 @@ fn upload_bytes_max(bytes_max: usize) -> usize {
 
 /// The right to receive and execute a large request, from its connection and its core.
 #[derive(Debug)]
-pub(super) struct UploadPermit {
+pub(crate) struct UploadPermit {
     _connection: OwnedSemaphorePermit,
     _keyspace: Option<OwnedSemaphorePermit>,
     _core: OwnedSemaphorePermit,
@@ -130,19 +130,19 @@ impl CoreBudget {
     }
 
     /// Creates the part of a created keyspace. Its uploads get half of the core's permits.
-    pub(super) fn of_keyspace(&self) -> Self {
+    pub(crate) fn of_keyspace(&self) -> Self {
         Self {
             core: Rc::clone(&self.core),
             keyspace: Some(Counter::new(self.core.bytes_max.get() / 2, None)),
         }
     }
 
-    pub(super) fn bytes_max(&self) -> usize {
+    pub(crate) fn bytes_max(&self) -> usize {
         self.core.bytes_max.get()
     }
 
     /// The bytes in flight on all connections.
-    pub(super) fn reserved(&self) -> usize {
+    pub(crate) fn reserved(&self) -> usize {
         self.core.reserved.get()
     }
 
@@ -156,7 +156,7 @@ impl CoreBudget {
 impl Budget {
     /// Raises the connection's limit to a quarter of the core's. An etcd client sends all calls of a program
     /// on one connection, and does not retry refused ones.
-    pub(super) fn widen(&self) {
+    pub(crate) fn widen(&self) {
         let (before, wide) = (self.connection.bytes_max.get(), self.core.bytes_max.get() / 4);
         if before < wide {
             self.connection.bytes_max.set(wide);
@@ -165,7 +165,7 @@ impl Budget {
     }
 
     /// Admits a request of this length if it fits and no other one waits.
-    pub(super) fn try_admit_upload(&self, length: usize) -> Option<UploadPermit> {
+    pub(crate) fn try_admit_upload(&self, length: usize) -> Option<UploadPermit> {
         let permits = self.upload_permits(length);
         let acquire = |counter: &Counter| Arc::clone(&counter.uploads).try_acquire_many_owned(permits).ok();
         let _keyspace = match &self.connection.keyspace {
@@ -177,7 +177,7 @@ impl Budget {
 
     /// Waits until a request of this length fits. It queues at its connection first, so that the backlog of
     /// one connection does not delay the others.
-    pub(super) async fn admit_upload(&self, length: usize) -> UploadPermit {
+    pub(crate) async fn admit_upload(&self, length: usize) -> UploadPermit {
         let permits = self.upload_permits(length);
         let acquire = async |counter: &Counter| {
             Arc::clone(&counter.uploads).acquire_many_owned(permits).await.expect("it is never closed")
@@ -197,19 +197,19 @@ impl Budget {
     }
 
     /// Whether the connection and the core each have at most an eighth of their limit in flight.
-    pub(super) fn is_lightly_used(&self) -> bool {
+    pub(crate) fn is_lightly_used(&self) -> bool {
         [&self.connection, &self.core]
             .iter()
             .all(|counter| counter.reserved.get() <= counter.bytes_max.get() / 8)
     }
 
     /// A number that no other connection of the node has while this budget exists.
-    pub(super) fn connection_id(&self) -> usize {
+    pub(crate) fn connection_id(&self) -> usize {
         Rc::as_ptr(&self.connection).addr()
     }
 
     /// Reserves bytes if both limits permit it.
-    pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         let keyspace = self.connection.keyspace.as_ref();
         let left_free = keyspace.map_or(0, |own| own.above_limit() + (own.reserved.get() + bytes) / 3);
         let has_room = self.connection.has_room(bytes)
@@ -233,7 +233,7 @@ impl Budget {
     }
 
     /// Whether unread answers exceed the limits so far that long answers to writes have to be dropped.
-    pub(super) fn is_overdrawn(&self) -> bool {
+    pub(crate) fn is_overdrawn(&self) -> bool {
         let Self { connection, core } = self;
         let twice = |counter: &Counter| counter.bytes_max.get().saturating_mul(2);
         connection.reserved.get() > twice(connection).max(core.bytes_max.get() / 2)
@@ -242,13 +242,13 @@ impl Budget {
     }
 
     /// Whether it belongs to a created keyspace that exceeds the core's limit by half, or strains the heap.
-    pub(super) fn is_keyspace_overdrawn(&self) -> bool {
+    pub(crate) fn is_keyspace_overdrawn(&self) -> bool {
         self.connection.keyspace.as_ref().is_some_and(|own| own.above_limit() > self.core.bytes_max.get())
             || self.strains_heap()
     }
 
     /// Waits until the bytes can be reserved. Reserves at most the connection's limit.
-    pub(super) fn reserve_when_free(&self, bytes: usize) -> ReserveFuture {
+    pub(crate) fn reserve_when_free(&self, bytes: usize) -> ReserveFuture {
         ReserveFuture {
             budget: self.clone(),
             bytes: bytes.min(self.connection.bytes_max.get()),
@@ -258,7 +258,7 @@ impl Budget {
 
     /// Reserves bytes if at most half of each limit is in use afterwards, so that requests have the other
     /// half.
-    pub(super) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
         let has_room =
             |counter: &Counter| bytes <= (counter.bytes_max.get() / 2).saturating_sub(counter.reserved.get());
         (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
@@ -266,7 +266,7 @@ impl Budget {
 
     /// Counts the reserved bytes of a call that waits for a rate limit. Such calls get a quarter of the
     /// limits of their connection, keyspace and core, so they leave half of the spare bytes.
-    pub(super) fn try_delay(&self, bytes: usize) -> Option<Delayed<'_>> {
+    pub(crate) fn try_delay(&self, bytes: usize) -> Option<Delayed<'_>> {
         if self.counters().any(|counter| counter.delayed.get() + bytes > counter.bytes_max.get() / 4) {
             return None;
         }
@@ -281,7 +281,7 @@ impl Budget {
     }
 
     /// Reserves bytes regardless of the limits. For answers.
-    pub(super) fn force_reserve(&self, bytes: usize) -> Reservation {
+    pub(crate) fn force_reserve(&self, bytes: usize) -> Reservation {
         for counter in [&self.connection, &self.core] {
             counter.reserved.set(counter.reserved.get() + bytes);
         }
@@ -292,13 +292,13 @@ impl Budget {
     }
 
     /// A reservation whose bytes count in a pool of the node, and not as in flight.
-    pub(super) fn of_pool(&self, memory: Allocation) -> Reservation {
+    pub(crate) fn of_pool(&self, memory: Allocation) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0, pooled: Some(Box::new(memory)), upload: None }
     }
 }
 
 /// The bytes of [`Budget::try_delay`].
-pub(super) struct Delayed<'a> {
+pub(crate) struct Delayed<'a> {
     budget: &'a Budget,
     bytes: usize,
 }
@@ -312,7 +312,7 @@ impl Drop for Delayed<'_> {
 }
 
 /// The future of [`Budget::reserve_when_free`].
-pub(super) struct ReserveFuture {
+pub(crate) struct ReserveFuture {
     budget: Budget,
     bytes: usize,
     /// The counter that is full, and the ticket in its queue.
@@ -357,7 +357,7 @@ impl Drop for ReserveFuture {
 
 /// Bytes that count as in flight until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     budget: Budget,
     bytes: usize,
     pooled: Option<Box<Allocation>>,
@@ -365,21 +365,21 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    pub(super) fn budget(&self) -> &Budget {
+    pub(crate) fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Keeps the permit of a request for as long as its bytes.
-    pub(super) fn keep_permit(&mut self, permit: Option<UploadPermit>) {
+    pub(crate) fn keep_permit(&mut self, permit: Option<UploadPermit>) {
         self.upload = permit.map(Box::new);
     }
 
     /// Moves all bytes to a new [`Reservation`].
-    pub(super) fn split_off(&mut self) -> Self {
+    pub(crate) fn split_off(&mut self) -> Self {
         Self {
             budget: self.budget.clone(),
             bytes: std::mem::take(&mut self.bytes),
@@ -389,7 +389,7 @@ impl Reservation {
     }
 
     /// Releases the bytes above this number.
-    pub(super) fn shrink_to(&mut self, bytes: usize) {
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
         if let Some(pooled) = &mut self.pooled {
             pooled.shrink_to(bytes);
         }
@@ -403,7 +403,7 @@ impl Reservation {
     }
 
     /// Reserves more bytes if both limits permit it.
-    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let Some(mut more) = self.budget.try_reserve(bytes) else { return false };
         self.bytes += std::mem::take(&mut more.bytes);
         true

@@ -23,14 +23,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use crate::heap_level;
+use crate::limits::heap_level;
 
 /// The multiples of the free memory for a connection and for its user or host.
 const FREE_MULTIPLES_MAX: [usize; 2] = [3, 7];
 
 /// An owner of allocations.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Holder {
+pub(crate) enum Holder {
     Connection(usize),
     User(Arc<str>),
     Host(Option<IpAddr>),
@@ -42,7 +42,7 @@ type Holders = [Holder; 2];
 
 /// Memory that clients share. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug)]
-pub(super) struct Pool(Arc<Mutex<State>>);
+pub(crate) struct Pool(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -113,7 +113,7 @@ impl State {
 }
 
 impl Pool {
-    pub(super) fn new(bytes: usize) -> Self {
+    pub(crate) fn new(bytes: usize) -> Self {
         Self(Arc::new(Mutex::new(State { free: bytes, used: 0, held: BTreeMap::new(), waiting: Vec::new() })))
     }
 
@@ -127,12 +127,12 @@ impl Pool {
         state.free + state.used
     }
 
-    pub(super) fn is_in_the_way(&self, keyspace: u64) -> bool {
+    pub(crate) fn is_in_the_way(&self, keyspace: u64) -> bool {
         self.state().is_in_the_way(&Holder::Keyspace(keyspace))
     }
 
     /// An empty allocation for a connection of this user or host.
-    pub(super) fn open(&self, connection: usize, client: Holder) -> Allocation {
+    pub(crate) fn open(&self, connection: usize, client: Holder) -> Allocation {
         Allocation { pool: self.clone(), holders: [Holder::Connection(connection), client], bytes: 0 }
     }
 
@@ -143,7 +143,7 @@ impl Pool {
 
 /// Bytes of a pool. They are released when this value is dropped, on any thread.
 #[derive(Debug)]
-pub(super) struct Allocation {
+pub(crate) struct Allocation {
     pool: Pool,
     holders: Holders,
     bytes: usize,
@@ -151,14 +151,14 @@ pub(super) struct Allocation {
 
 impl Allocation {
     /// Allocates more bytes if the client may have them now.
-    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let is_admitted = self.pool.state().try_take(&self.holders, bytes);
         self.bytes += if is_admitted { bytes } else { 0 };
         is_admitted
     }
 
     /// Waits until the client may have more bytes, and allocates them.
-    pub(super) async fn grow(&mut self, bytes: usize) {
+    pub(crate) async fn grow(&mut self, bytes: usize) {
         let (sender, receiver) = oneshot::channel();
         {
             let mut state = self.pool.state();
@@ -176,7 +176,7 @@ impl Allocation {
     }
 
     /// Releases some of the bytes.
-    pub(super) fn release(&mut self, bytes: usize) {
+    pub(crate) fn release(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "releasing {bytes} bytes, but only {} are allocated", self.bytes);
         if bytes == 0 {
             return;
@@ -190,13 +190,13 @@ impl Allocation {
     }
 
     /// Releases the bytes above this number.
-    pub(super) fn shrink_to(&mut self, bytes: usize) {
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
         self.release(self.bytes.saturating_sub(bytes));
     }
 
     /// Whether the client nears its limit: the connection has half of an otherwise empty pool, or its user or
     /// host three quarters.
-    pub(super) fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         !self.pool.state().admits(&self.holders, 0, FREE_MULTIPLES_MAX.map(|multiple| multiple / 2))
     }
 }

@@ -17,17 +17,17 @@ use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 
 use crate::access::Caller;
-use crate::budget::Budget;
-use crate::pool::{Allocation, Holder, Pool};
-use crate::rate_limit::RateLimiters;
-use crate::snapshot_turns::SnapshotTurns;
+use crate::limits::budget::Budget;
+use crate::limits::pool::{Allocation, Holder, Pool};
+use crate::limits::rate_limit::RateLimiters;
+use crate::limits::snapshot_turns::SnapshotTurns;
 use crate::store::Store;
 use crate::watch::WatchLimits;
 use crate::{Edge, EdgeLimits, EdgeOptions, EtcdOptions};
 
 /// The memory of an answer while it is built and encoded, as a multiple of its weight. Short keys take twice
 /// their weight in a list, and the encoding is a further copy.
-pub(super) const MEMORY_PER_WEIGHT: usize = 3;
+pub(crate) const MEMORY_PER_WEIGHT: usize = 3;
 /// The pool of large answers, as a multiple of the largest one. A connection gets three quarters of a pool.
 const POOL_PER_ANSWER: usize = MEMORY_PER_WEIGHT * 4 / 3;
 const LONG_CALLS_BYTES_MAX: usize = 2 << 30;
@@ -37,10 +37,10 @@ const EVENT_BYTES_MIN: usize = 8 << 20;
 /// The memory for the clients of a node. Cloning is cheap: it is a handle.
 #[derive(Clone)]
 pub struct ClientMemory {
-    pub(super) answers: Pool,
-    pub(super) long_calls: Pool,
-    pub(super) snapshots: Arc<SnapshotTurns>,
-    pub(super) rate_limiters: Arc<RateLimiters>,
+    pub(crate) answers: Pool,
+    pub(crate) long_calls: Pool,
+    pub(crate) snapshots: Arc<SnapshotTurns>,
+    pub(crate) rate_limiters: Arc<RateLimiters>,
     /// The bytes in flight of each core.
     core_bytes: usize,
     /// The events of each core.
@@ -62,7 +62,7 @@ impl ClientMemory {
     }
 
     /// The limits of an edge that belongs to no node.
-    pub(super) fn of_options(EdgeOptions { limits, etcd, .. }: &EdgeOptions) -> Self {
+    pub(crate) fn of_options(EdgeOptions { limits, etcd, .. }: &EdgeOptions) -> Self {
         Self {
             answers: Pool::new(etcd.answer_bytes_max.saturating_mul(POOL_PER_ANSWER)),
             long_calls: Pool::new(etcd.watches.watcher_bytes_max),
@@ -96,7 +96,7 @@ impl ClientMemory {
 
 impl<E: Env, S: Store> Edge<E, S> {
     /// An empty allocation for a call on the connection with this budget.
-    pub(super) fn allocation(&self, pool: &Pool, budget: &Budget, caller: &Caller) -> Allocation {
+    pub(crate) fn allocation(&self, pool: &Pool, budget: &Budget, caller: &Caller) -> Allocation {
         let mut client = Holder::Host(caller.client().address);
         let checked = self.access().check(caller, |rights| {
             client = Holder::User(rights.name().into());
