@@ -103,7 +103,7 @@ pub mod edge {
             pub use distribkv_edge::web::request::{BadRequest, Request};
         }
         pub mod source {
-            pub use distribkv_edge::web::source::{Gathering, NodeView, Source};
+            pub use distribkv_edge::scope::source::{Gathering, NodeView, Source};
         }
     }
 }

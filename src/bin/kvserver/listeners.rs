@@ -8,7 +8,7 @@ use distribkv::host::start::setup::Setup;
 use distribkv::host::start::url::Place;
 use distribkv_base::input::address::host_and_port;
 use distribkv_edge::connection::accept::{BindError, Listeners, bind, bind_unix};
-use distribkv_edge::connection::port::{Port, Role};
+use distribkv_edge::scope::port::{Port, Role};
 
 /// The listeners of all cores.
 pub struct Bound {

@@ -10,7 +10,7 @@ use distribkv_base::input::address::host_and_port;
 use distribkv_client::tls::{
     ClientTls, Files, Issued, NodeOptions, NodeTls, PeerPolicy, Protocols, Restrictions, Subject, TlsError,
 };
-use distribkv_edge::connection::port::{Port, Role};
+use distribkv_edge::scope::port::{Port, Role};
 use distribkv_shard::config::{Node, Settings};
 use distribkv_shard::members::{Member, address_of};
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, NodeId};
-use distribkv_edge::web::source::{Gathering, NodeView, Source};
+use distribkv_edge::scope::source::{Gathering, NodeView, Source};
 use distribkv_env::backend::Backend;
 use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
 use distribkv_env::metrics::{Metric, Problem, Readings};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use distribkv_edge::connection::port::Port;
 use distribkv_edge::members::Member;
+use distribkv_edge::scope::port::Port;
 use distribkv_log::LostDirectory;
 use distribkv_shard::config::Settings;
 

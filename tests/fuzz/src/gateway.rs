@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use distribkv_edge::etcd_request_of;
-use distribkv_edge::web::gateway::Route;
+use distribkv_edge::gateway::Route;
 
 const PATHS: [&str; 4] = ["/v3/kv/txn", "/v3/kv/range", "/v3/watch", "/v3/auth/role/grant"];
 const ERROR_BYTES_MAX: usize = 200;

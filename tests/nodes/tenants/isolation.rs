@@ -5,7 +5,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv::wire::etcdserverpb::WatchResponse;
-use distribkv_edge::web::gateway::Route;
+use distribkv_edge::gateway::Route;
 use serde_json::{Value, json};
 use tonic::Code;
 

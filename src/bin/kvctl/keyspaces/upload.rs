@@ -7,7 +7,7 @@ use distribkv_client::Error;
 use distribkv_client::keyspace::Keyspaces;
 use distribkv_client::wire::v1::ImportKeysRequest;
 use distribkv_client::wire::v1::import_keys_request::{Key, Lease};
-use distribkv_edge::imported_key::message_of;
+use distribkv_edge::keyspace::key_messages::message_of;
 use distribkv_state::mvcc::Import;
 use tokio::task::JoinSet;
 

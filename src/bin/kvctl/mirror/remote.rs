@@ -10,7 +10,7 @@ use distribkv_client::keyspace::MirrorCalls;
 use distribkv_client::wire::v1::mirror_request::{Call, Leases, Users};
 use distribkv_client::wire::v1::{MirrorRequest, MirrorResponse};
 use distribkv_client::{Clerk, Error};
-use distribkv_edge::imported_key::version_of;
+use distribkv_edge::keyspace::key_messages::version_of;
 use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{
     Command, KeyValue, LeaseId, Mirror, MirrorCommand, MirrorStatus, Refusal, Step, decode_outcome,

@@ -51,50 +51,47 @@ use distribkv_state::kv;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub mod limits;
-pub mod store;
 pub mod keyspace;
 pub mod members;
-pub mod etcd_snapshot;
-pub mod imported_key;
 pub mod watch;
 pub mod access;
 pub mod http2;
 pub mod web;
-mod meter;
-mod archivers;
-mod audit;
-mod counters;
-mod drain;
 pub mod connection;
 pub mod grpc;
 mod native;
 mod etcd;
-mod tenants;
+pub mod scope;
+mod call;
+mod dispatch;
 
-pub use connection::client_info::ClientInfo;
-pub use etcd::options::{ETCD_VERSION, EtcdOptions};
+pub use access::client_info::ClientInfo;
+pub use connection::keyspace_ports::KeyspacePorts;
+pub use dispatch::gateway;
+pub use dispatch::requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
 pub use etcd::request::KvRequest;
+pub use etcd::snapshot_files as etcd_snapshot;
 pub use grpc::frame::Encoding;
 pub use grpc::method::{SERVICES, Services, is_etcd_service};
-pub use grpc::requests::{RequestBounds, UNARY_METHODS, answer_of, etcd_request_of, requests_of};
+pub use keyspace::Store;
+pub use keyspace::store;
 pub use limits::EdgeLimits;
-pub use store::Store;
-pub use tenants::KeyspacePorts;
+pub use scope::options::{ETCD_VERSION, EtcdOptions};
 
 pub use limits::memory::ClientMemory;
 
 use access::{Access, NodeAccess};
+use call::long_calls::HalfClosed;
 use connection::placement::Placement;
-use connection::port::Role;
-use etcd::served_keyspace::ServedKeyspace;
-use grpc::long_calls::HalfClosed;
-use grpc::refusals::Refusals;
+use connection::tenants::Tenants;
+use connection::web_streams::WebStreams;
 use keyspace::Keyspace;
 use native::reflection::Reflection;
-use tenants::Tenants;
-use tenants::binding::Binding;
+use scope::binding::Binding;
+use scope::port::Role;
+use scope::refusals::Refusals;
+use scope::served_keyspace::ServedKeyspace;
 use watch::Hub;
-use web::http2::WebStreams;
 
 /// The configuration of an [`Edge`].
 #[derive(Clone, Copy, Debug)]
@@ -141,8 +138,8 @@ struct EdgeInner<E: Env, S: Store> {
     input_buffers: connection::input_buffers::InputBuffers,
     moves: connection::moves::Moves,
     refusals: Refusals,
-    audit: Rc<audit::Limiter>,
-    counters: Rc<counters::CallCounters>,
+    audit: Rc<access::audit::Limiter>,
+    counters: Rc<scope::counters::CallCounters>,
     web: web::Web,
     /// One reference for each running backup, plus this one.
     backups: Rc<()>,
@@ -182,7 +179,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         let inner = EdgeInner {
             default: Rc::clone(&served),
             tenants: Tenants::new(options.limits.handshakes_max),
-            counters: counters::CallCounters::of_env(env.clone()),
+            counters: scope::counters::CallCounters::of_env(env.clone()),
             web: web::Web::default(),
             env,
             store,

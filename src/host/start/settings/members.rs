@@ -1,8 +1,8 @@
 //! The listeners and the addresses of each kind of node: with `--peers`, with `--join`, and with etcd's
 //! settings.
 
-use distribkv_edge::connection::port::{Port, Role};
 use distribkv_edge::members::Member;
+use distribkv_edge::scope::port::{Port, Role};
 use distribkv_shard::members::{address_of, is_unspecified};
 
 use super::sources::Sources;

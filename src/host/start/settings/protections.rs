@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use distribkv_base::input::path;
-use distribkv_edge::connection::port::Role;
+use distribkv_edge::scope::port::Role;
 use distribkv_shard::config::Settings;
 
 use super::given::{Given, Source};

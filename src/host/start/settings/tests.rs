@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
-use distribkv_edge::connection::port::Role;
+use distribkv_edge::scope::port::Role;
 use distribkv_shard::config::{PROFILE_NAMES, built_in_profile};
 
 use super::*;

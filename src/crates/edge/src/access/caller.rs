@@ -6,9 +6,9 @@ use std::rc::Rc;
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_state::auth::{Certificate, Claims, Denied, Policy, Rights, SessionKey, User, is_same_secret};
 
+use super::client_info::ClientInfo;
 use super::error::AccessError;
 use super::tokens::Tokens;
-use crate::connection::client_info::ClientInfo;
 
 /// The client of a call, with its token. Cloning is cheap: it is a handle.
 #[derive(Clone)]
@@ -45,21 +45,21 @@ impl Caller {
     }
 
     /// Checks the token of a new call, if there is one and the policy is enabled, and counts this use.
-    pub(super) fn accept_token(&self, policy: &Policy, tokens: &Tokens) -> Result<(), AccessError> {
+    pub(crate) fn accept_token(&self, policy: &Policy, tokens: &Tokens) -> Result<(), AccessError> {
         let Some(token) = self.0.token.as_ref().filter(|_| policy.is_enabled()) else { return Ok(()) };
         let rights = self.claims(token, policy).and_then(|claims| rights_of(claims, policy));
         if rights.is_some() && self.renew(tokens) { Ok(()) } else { Err(AccessError::InvalidToken) }
     }
 
     /// Counts a use of the token, if there is a verified one. Returns false if it has expired.
-    pub(super) fn renew(&self, tokens: &Tokens) -> bool {
+    pub(crate) fn renew(&self, tokens: &Tokens) -> bool {
         let Some(claims) = self.0.claims.get() else { return true };
         let renewed = tokens.renew(claims, self.0.expires_ms.get());
         renewed.inspect(|expires_ms| self.0.expires_ms.set(*expires_ms)).is_some()
     }
 
     /// Whether the token has a valid signature, and has expired as far as this caller knows.
-    pub(super) fn is_expired(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         let expiry_of = |claims: &Claims| claims.expires_ms.max(self.0.expires_ms.get());
         self.0.claims.get().is_some_and(|claims| expiry_of(claims) <= unix_time_ms())
     }
@@ -84,7 +84,7 @@ impl Caller {
     }
 
     /// The key for this caller's session ids. `rights` comes from [`Self::check`].
-    pub(super) fn session_key(&self, rights: Rights<'_>) -> SessionKey {
+    pub(crate) fn session_key(&self, rights: Rights<'_>) -> SessionKey {
         let policy = rights.policy();
         let key = match self.0.session_key.get() {
             Some((revision, key)) if revision == policy.revision => key,

@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use super::caller::Caller;
 use super::error::AccessError;
-use super::freshness::{Freshness, Waiters};
 use super::methods::Requirement;
 use super::node::{NodeAccess, NodePolicy, Stored};
-use crate::etcd::method::EtcdMethod;
+use crate::grpc::etcd_method::EtcdMethod;
 use crate::grpc::method::Method;
+use crate::scope::freshness::{Freshness, Waiters};
 
 /// Access control of one keyspace on one core.
 pub(crate) struct Access {
@@ -64,7 +64,7 @@ impl Access {
         &self.node
     }
 
-    pub(super) fn waiters(&self) -> &Waiters {
+    pub(crate) fn waiters(&self) -> &Waiters {
         &self.waiters
     }
 
@@ -74,7 +74,7 @@ impl Access {
         self.node.is_off()
     }
 
-    pub(super) fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         matches!(*self.node_policy(), NodePolicy::Known(_))
     }
 

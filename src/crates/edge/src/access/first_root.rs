@@ -11,9 +11,9 @@ use std::time::Duration;
 use distribkv_env::Env;
 use distribkv_state::auth::{Change, Mode, ROOT};
 
+use super::audit::log_own_change;
 use super::{AccessError, NodeAccess, POLICY_KEY, PolicyStore, Stored};
-use crate::audit::log_own_change;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::access";
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,12 +4,14 @@
 
 use distribkv_state::auth::{Action, Denied, Rights};
 
-use crate::etcd::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall};
+use crate::grpc::etcd_method::{
+    AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall,
+};
 use crate::grpc::method::{Method, ShardCall, Unary};
 
 /// The condition for starting a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Requirement {
+pub(crate) enum Requirement {
     /// None. Credentials are ignored.
     Nothing,
     /// The node knows the policy. Credentials are ignored.
@@ -26,7 +28,7 @@ pub(super) enum Requirement {
 }
 
 impl Requirement {
-    pub(super) fn of(method: Method) -> Self {
+    pub(crate) fn of(method: Method) -> Self {
         use ShardCall::*;
         match method {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
@@ -84,7 +86,7 @@ impl Requirement {
     }
 
     /// Checks the permissions of a known user.
-    pub(super) fn check(self, rights: Rights<'_>) -> Result<(), Denied> {
+    pub(crate) fn check(self, rights: Rights<'_>) -> Result<(), Denied> {
         match self {
             Self::Nothing | Self::Policy | Self::Status | Self::User => Ok(()),
             Self::Writer => rights.any_key(Action::Write),

@@ -28,22 +28,21 @@ mod caller;
 mod checks;
 mod error;
 mod first_root;
-mod freshness;
-mod methods;
+pub(crate) mod methods;
 mod node;
 mod passwords;
 mod store;
 mod token_exchange;
 mod tokens;
+pub(crate) mod audit;
+pub(crate) mod client_info;
+pub(crate) mod etcd_error;
 
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
 pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;
 pub use first_root::create_root;
-pub(super) use freshness::{
-    Freshness, PolicyWait, admit_late, first_freshness, read_with_check, wait_for_policy,
-};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
 pub use store::PolicyStore;

@@ -153,7 +153,7 @@ impl NodeAccess {
         (self.new_secret)()
     }
 
-    pub(super) fn planted(&self) -> Planted {
+    pub(crate) fn planted(&self) -> Planted {
         self.planted
     }
 
@@ -174,7 +174,7 @@ impl NodeAccess {
         &self.accounts
     }
 
-    pub(super) fn tokens(&self) -> &Tokens {
+    pub(crate) fn tokens(&self) -> &Tokens {
         &self.tokens
     }
 

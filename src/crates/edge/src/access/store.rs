@@ -22,11 +22,11 @@ use distribkv_state::auth::{
 };
 use distribkv_state::kv::{self, KeyValue, ReadTxn};
 
+use super::audit::log_own_change;
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
-use crate::audit::log_own_change;
+use crate::keyspace::Store;
 use crate::members::CatalogStore;
-use crate::store::Store;
 
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);

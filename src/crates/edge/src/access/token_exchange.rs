@@ -17,7 +17,7 @@ use futures_lite::future::or;
 use super::error::AccessError;
 use super::node::NodeAccess;
 use super::store::PolicyStore;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 const RENEWALS_KEY: Bytes = Bytes::from_static(b"auth/renewals");
 /// The time limit of one call to the system group.

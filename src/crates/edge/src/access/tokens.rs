@@ -29,7 +29,7 @@ const UNCOUNTED_MS_MAX: u64 = 1000;
 const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The lifetime of tokens, as one node knows it.
-pub(super) struct Tokens {
+pub(crate) struct Tokens {
     ttl_ms: u64,
     table: Mutex<Renewals>,
     /// The table has renewals that are not stored yet.
@@ -82,7 +82,7 @@ impl Tokens {
     }
 
     /// Waits a short time for a read of the stored table that begins after this call.
-    pub(super) async fn refresh(&self, env: &impl Env) {
+    pub(crate) async fn refresh(&self, env: &impl Env) {
         let number = self.reads_requested.fetch_add(1, Ordering::SeqCst) + 1;
         self.read_wanted.notify_one();
         let mut done = self.reads_done.subscribe();

@@ -34,10 +34,10 @@ use distribkv_env::socket::{Listener, Socket};
 use futures_lite::future::or;
 
 use super::handshakes::{Fit, Handshake, Handshakes};
-use super::port::{Entrance, Port, Role};
 use super::protocol::Protocol;
 use super::transport::{Accepted, TcpIo};
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::scope::port::{Entrance, Port, Role};
 use crate::{ClientInfo, Edge};
 
 /// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Edge;
 use crate::http2::{NewStream, Session};
-use crate::store::Store;
+use crate::keyspace::Store;
 
 pub(super) enum ReadOutcome {
     Data,

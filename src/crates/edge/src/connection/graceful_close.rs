@@ -16,7 +16,7 @@ use distribkv_env::Env;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Edge;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;

@@ -22,20 +22,22 @@
 //! `calls` and `stream` serve the calls, and `web::http2` serves the other requests.
 
 pub mod accept;
-pub(crate) mod activity;
 mod buffered;
-pub(crate) mod client_info;
 pub(crate) mod graceful_close;
 pub(crate) mod handshakes;
 pub(crate) mod input_buffers;
 #[doc(hidden)]
 pub mod moves;
 pub(crate) mod placement;
-pub mod port;
 pub mod transport;
 pub(crate) mod negotiation;
 pub(crate) mod protocol;
 pub(crate) mod refusal;
+pub(crate) mod tenants;
+pub(crate) mod keyspace_ports;
+pub(crate) mod web_streams;
+mod http1;
+mod http1_wire;
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -51,19 +53,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Edge;
 use crate::access::Callers;
-use crate::drain::{Drain, DrainBegun};
-use crate::grpc::calls::Calls;
+use crate::dispatch::activity::{ActiveStream, Activity, shared_due};
+use crate::dispatch::calls::Calls;
+use crate::dispatch::stream::{self, Incoming, MethodCache, Rejection};
 use crate::grpc::ends::{Inlet, Outlet};
-use crate::grpc::stream::{self, Incoming, MethodCache, Rejection};
 use crate::http2::{Channel, NewStream, PausedSession, Session};
+use crate::keyspace::Store;
 use crate::limits::backlog;
 use crate::limits::budget::Budget;
-use crate::store::Store;
-use crate::web::http2::{WebStreams, is_web};
-use activity::{ActiveStream, Activity, shared_due};
+use crate::scope::drain::{Drain, DrainBegun};
 use buffered::{Buffered, ReadOutcome};
 use graceful_close::close_gracefully;
 use placement::Placement;
+use web_streams::{WebStreams, is_web};
 
 /// The buffer for discarded input during a graceful close.
 const DISCARD_BYTES: usize = 8 << 10;

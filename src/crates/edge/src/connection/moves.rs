@@ -24,12 +24,12 @@ use distribkv_env::metrics::{Metric, Readings};
 use tokio::sync::{mpsc, oneshot};
 
 use super::placement::{Load, Placement};
-use super::port::Role;
 use super::transport::{Accepted, MovingIo, TcpIo};
+use super::web_streams::WebStreams;
 use super::{Paused, serve};
-use crate::store::Store;
-use crate::tenants::binding::Choice;
-use crate::web::http2::WebStreams;
+use crate::keyspace::Store;
+use crate::scope::binding::Choice;
+use crate::scope::port::Role;
 use crate::{ClientInfo, Edge};
 
 /// The connections on their way to one core.

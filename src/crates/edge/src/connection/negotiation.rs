@@ -17,12 +17,12 @@ use distribkv_env::Env;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::handshakes::{Handshake, Stage};
-use super::port::{Entrance, Role};
 use super::protocol::{Protocol, classify};
 use super::refusal::Refusal;
 use super::transport::TcpIo;
-use crate::store::Store;
-use crate::tenants::selection::Selection;
+use crate::keyspace::Store;
+use crate::scope::port::{Entrance, Role};
+use crate::scope::selection::Selection;
 use crate::{ClientInfo, Edge};
 
 /// The most bytes that are read from a refused connection.

@@ -20,15 +20,15 @@ use distribkv_state::auth::{
 };
 use distribkv_state::mvcc::{KeyRange, Query};
 
-use super::auth_error::of_access;
 use super::call::{Call, Response};
 use super::convert::{permission_message, permission_of};
-use super::error;
-use super::method::AuthCall;
+use crate::access::etcd_error::of_access;
 use crate::access::{AccessError, Login, PolicyStore};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::AuthCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::store::Store;
+use crate::keyspace::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::auth";
 

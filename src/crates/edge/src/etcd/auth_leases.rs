@@ -9,10 +9,10 @@ use distribkv_state::auth::Action;
 use distribkv_state::mvcc::{Command, KeySet, LeaseId, Query};
 
 use super::call::Call;
-use super::error;
+use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
-use crate::store::Store;
 
 /// The keys on which the caller is permitted an action. `None`: all.
 pub(super) fn permitted<E: Env, S: Store>(

@@ -13,24 +13,25 @@ use distribkv_state::mvcc::{Answer, Command, Pin, Query};
 use futures_lite::future::or;
 use prost::Message;
 
-use super::auth_error::{of_access, of_stream};
 use super::convert::signed;
-use super::method::{ElectionCall, EtcdMethod};
-use super::options::EtcdOptions;
-use super::{auth_leases, error, kept_values};
+use super::{auth_leases, kept_values};
 use crate::Edge;
-use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::access::Caller;
+use crate::access::etcd_error::{of_access, of_stream};
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::uploads;
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::{ElectionCall, EtcdMethod};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
-use crate::grpc::uploads;
-use crate::keyspace::{KeyspaceError, Served};
+use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::members::{client_id, wait_for_client_ids};
-use crate::store::Store;
+use crate::scope::freshness::{Freshness, wait_for_policy};
+use crate::scope::options::EtcdOptions;
 
 /// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;

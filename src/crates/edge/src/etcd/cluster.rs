@@ -13,14 +13,13 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::Query;
 
 use super::call::{Call, Response};
-use super::error;
-use super::method::MemberCall;
-use crate::access::Freshness;
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::MemberCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::{KeyspaceError, Store};
 use crate::members::{CatalogStore, MemberError, described, read_missing_urls, urls_of};
-use crate::store::Store;
+use crate::scope::freshness::Freshness;
 
 pub(super) async fn member_list<E: Env, S: Store>(
     call: &Call<'_, E, S>,

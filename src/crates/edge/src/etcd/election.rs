@@ -10,18 +10,17 @@ use distribkv_state::mvcc::{KeyRange, LeaseId, Operand, Query};
 
 use super::call::{Call, Response, encode};
 use super::convert::{key_value, signed};
-use super::error;
 use super::lock_queue::{self as queue, equals, found, only_if};
 use super::lock_waiter::{Claim, Granted, Waiter};
-use super::method::ElectionCall;
+use crate::call::reply::{Reply, SendError};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::ElectionCall;
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, Store};
 use crate::limits::rate_limit::Cost;
-use crate::store::Store;
 use crate::watch::{Create, DecodedEvents, WatchStream};
 
 // Clients compare these texts with etcd's.

@@ -17,15 +17,16 @@ use distribkv_state::mvcc::LeaseId;
 use futures_lite::future::{or, poll_once};
 use prost::Message as _;
 
+use super::auth_leases;
 use super::call::Call;
 use super::convert::signed;
-use super::{auth_leases, error};
-use crate::access::Freshness;
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::grpc::etcd_error as error;
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::scope::freshness::Freshness;
 
 /// The most concurrent renewals of one stream.
 const BATCH_MAX: usize = 256;

@@ -13,8 +13,7 @@ use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
 use crate::Edge;
-use crate::keyspace::{KeyspaceError, Served};
-use crate::store::Store;
+use crate::keyspace::{KeyspaceError, Served, Store};
 
 /// The permits of a keyspace on one core. Together they stand for a quarter of its quota.
 const PERMITS_MAX: u32 = 1024;

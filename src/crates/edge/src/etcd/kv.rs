@@ -9,15 +9,15 @@ use distribkv_state::mvcc::{Answer, Command, Query, Refusal, Sort};
 
 use super::call::{Call, Response, encode};
 use super::lists::{self, KvResponse};
-use super::method::KvCall;
 use super::request::{self, KvRequest};
-use super::{convert, error, large_reads};
-use crate::access::read_with_check;
+use super::{convert, large_reads};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::KvCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
-use crate::keyspace::{KeyspaceError, Served};
+use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
-use crate::store::Store;
+use crate::scope::freshness::read_with_check;
 
 /// Larger answers are encoded on another thread, because they would block the executor for milliseconds.
 const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;

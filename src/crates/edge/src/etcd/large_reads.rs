@@ -21,14 +21,13 @@ use distribkv_state::mvcc::{Answer, Query, Refusal};
 use futures_lite::future::or;
 
 use super::call::Call;
-use super::error;
 use super::request::SHORT_ANSWER_BYTES;
+use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
-use crate::keyspace::{KeyspaceError, Served};
+use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::memory::MEMORY_PER_WEIGHT;
 use crate::limits::pool::Allocation;
-use crate::store::Store;
 
 /// The factor between the limits of two attempts. It bounds the work of the failed ones.
 const GROWTH: usize = 4;

@@ -10,12 +10,12 @@ use tokio::sync::MutexGuard;
 
 use super::call::{Call, Response, encode};
 use super::convert::signed;
-use super::method::LeaseCall;
-use super::{auth_leases, error, large_reads, lock_queue};
+use super::{auth_leases, large_reads, lock_queue};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::LeaseCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::{KeyspaceError, Served};
-use crate::store::Store;
+use crate::keyspace::{KeyspaceError, Served, Store};
 
 /// The longest TTL in seconds.
 pub(crate) const TTL_MAX: i64 = 9_000_000_000;

@@ -19,13 +19,14 @@ use prost::encoding::message;
 
 use super::call::{Call, Finish, Response};
 use super::convert::{key_value, signed};
+use super::large_reads;
 use super::pages::{self, Pages};
 use super::request::SHORT_ANSWER_BYTES;
-use super::{error, large_reads};
-use crate::grpc::reply::{Answers, Reply, SendError};
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
-use crate::store::Store;
 
 /// The numbers of the fields `RangeResponse.kvs` and `DeleteRangeResponse.prev_kvs`.
 const KVS_FIELD: u32 = 2;

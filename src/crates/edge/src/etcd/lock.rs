@@ -8,12 +8,12 @@ use distribkv_state::mvcc::LeaseId;
 use super::call::{Call, Response};
 use super::lock_queue as queue;
 use super::lock_waiter::{Claim, Granted, Waiter};
-use super::method::LockCall;
+use crate::call::reply::Reply;
+use crate::grpc::etcd_method::LockCall;
 use crate::grpc::frame::Messages;
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::Reply;
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 pub(super) async fn serve<E: Env, S: Store>(
     call: &Call<'_, E, S>,

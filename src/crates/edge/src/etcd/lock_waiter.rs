@@ -25,11 +25,11 @@ use distribkv_state::mvcc::{
 use super::call::Call;
 use super::convert::signed;
 use super::lock_queue::{self as queue, equals, found, has_succeeded, only_if};
-use super::{auth_leases, error, lease};
-use crate::counters::TimerStop;
+use super::{auth_leases, lease};
+use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
-use crate::keyspace::{KeyspaceError, Served};
-use crate::store::Store;
+use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::scope::counters::TimerStop;
 use crate::watch::Create;
 
 /// The TTL of the lease for a request without one, in seconds.

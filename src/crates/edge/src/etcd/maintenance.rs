@@ -17,14 +17,15 @@ use pb::alarm_request::AlarmAction;
 
 use super::call::{Call, Response};
 use super::convert::signed;
-use super::method::MaintenanceCall;
-use super::options::{CLUSTER_VERSION, ETCD_VERSION};
-use super::{error, lock_queue, request};
+use super::{lock_queue, request};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::MaintenanceCall;
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::keyspace::{Store, store};
 use crate::native::maintenance::status_of;
-use crate::store::{self, Store};
+use crate::scope::options::{CLUSTER_VERSION, ETCD_VERSION};
 
 pub(super) async fn answer<E: Env, S: Store>(
     call: &Call<'_, E, S>,

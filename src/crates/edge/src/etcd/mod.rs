@@ -19,14 +19,12 @@
 
 use distribkv_env::Env;
 
+use crate::call::reply::Reply;
+use crate::grpc::etcd_error as error;
 use crate::grpc::frame::{Messages, ReadError};
-use crate::grpc::reply::Reply;
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
 
-pub(super) mod method;
-pub(super) mod options;
-pub(super) mod error;
 pub(super) mod convert;
 pub(super) mod request;
 pub(super) mod call;
@@ -36,26 +34,25 @@ mod kv;
 mod pages;
 mod lists;
 mod range_stream;
-mod quota;
-mod kept_values;
-pub(super) mod served_keyspace;
+pub(crate) mod quota;
+pub(crate) mod kept_values;
 pub(super) mod lease;
 mod keep_alive;
 mod watch;
 pub(super) mod refused_watch;
 mod lock_queue;
-mod lock_waiter;
+pub(crate) mod lock_waiter;
 mod lock;
 mod election;
 mod cluster;
 mod maintenance;
 mod snapshot;
 mod auth;
-pub(super) mod auth_error;
 mod auth_leases;
+pub mod snapshot_files;
 
+use crate::grpc::etcd_method::EtcdMethod;
 use call::Call;
-use method::EtcdMethod;
 use pacing::Admission;
 
 /// Serves a call. All methods but those that name keys are boxed, so that this future stays small.

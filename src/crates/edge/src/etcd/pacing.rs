@@ -20,16 +20,16 @@ use distribkv_shard::fair_queue;
 use futures_lite::future::or;
 
 use super::call::Call;
-use super::method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
+use crate::call::long_calls::SHORT_CALL_BYTES;
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::grpc::etcd_method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
 use crate::grpc::guard::{Guarded, guard};
-use crate::grpc::long_calls::SHORT_CALL_BYTES;
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
+use crate::limits::meter::Meter;
 use crate::limits::rate_limit::{Cost, Work};
-use crate::meter::Meter;
-use crate::store::Store;
 
 /// The memory that a wait adds to the task and the request of a call.
 const WAITER_BYTES: usize = 8 << 10;

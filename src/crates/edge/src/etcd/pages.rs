@@ -5,12 +5,12 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, Pin, PinnedRead, Range, Ranged, Refusal};
 
 use super::call::Call;
-use super::{error, large_reads};
+use super::large_reads;
+use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
-use crate::keyspace::{KeyspaceError, Served};
+use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
 use crate::limits::memory::MEMORY_PER_WEIGHT;
-use crate::store::Store;
 
 /// The largest page with several keys.
 pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;

@@ -15,8 +15,7 @@ use distribkv_state::mvcc::{Alarm, Answer, Command, LEASE_SIZE_BYTES, Query, Ref
 use futures_lite::future::or;
 
 use crate::Edge;
-use crate::keyspace::KeyspaceError;
-use crate::store::Store;
+use crate::keyspace::{KeyspaceError, Store};
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::quota";
 

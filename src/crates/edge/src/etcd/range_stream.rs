@@ -8,10 +8,10 @@ use super::call::{Call, encode};
 use super::convert::{key_value, signed};
 use super::pages::{self, Pages};
 use super::request;
+use crate::call::reply::{Answers, SendError};
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, SendError};
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 pub(super) async fn send<E: Env, S: Store>(
     call: &Call<'_, E, S>,

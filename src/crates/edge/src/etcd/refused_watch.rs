@@ -9,20 +9,20 @@ use distribkv_client::wire::etcdserverpb::{ResponseHeader, WatchResponse};
 use distribkv_env::Env;
 use futures_lite::future::{or, yield_now};
 
-use super::auth_error::{login_needed, of_access};
 use super::call::encode;
-use super::error;
-use super::method::EtcdMethod;
 use crate::Edge;
+use crate::access::etcd_error::{login_needed, of_access};
 use crate::access::{AccessError, Caller};
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::grpc::etcd_error as error;
+use crate::grpc::etcd_method::EtcdMethod;
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::method::Method;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::http2::Library;
+use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::members::client_id;
-use crate::store::Store;
 use crate::watch::WatchId;
 
 const WATCH: Method = Method::Etcd(EtcdMethod::Watch);

@@ -1,4 +1,4 @@
-//! `Maintenance/Snapshot`: the keyspace at one revision as a [snapshot of etcd](crate::etcd_snapshot).
+//! `Maintenance/Snapshot`: the keyspace at one revision as a [snapshot of etcd](crate::etcd::snapshot_files).
 //!
 //! etcd orders its keys by revision, and the file begins with its length. So one scan passes all
 //! keys to a [`Sorter`], without their large values. A first pass over the sorted keys gives the layout. A
@@ -24,22 +24,23 @@ use distribkv_state::mvcc::{
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
-use super::auth_error::of_access;
 use super::call::{Call, encode};
-use super::options::CLUSTER_VERSION;
+use super::lock_queue;
 use super::pages::PAGE_BYTES_MAX;
-use super::{error, lock_queue};
-use crate::access::{AccessError, Freshness, PolicyStore};
-use crate::etcd_snapshot::record::Record;
-use crate::etcd_snapshot::sorter::{Place, Sorter};
-use crate::etcd_snapshot::{Plan, SnapshotWriter};
+use super::snapshot_files::record::Record;
+use super::snapshot_files::sorter::{Place, Sorter};
+use super::snapshot_files::{Plan, SnapshotWriter};
+use crate::access::etcd_error::of_access;
+use crate::access::{AccessError, PolicyStore};
+use crate::call::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
+use crate::grpc::etcd_error as error;
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::{KeyspaceError, Store};
 use crate::limits::rate_limit::Cost;
 use crate::limits::snapshot_turns::Turn;
-use crate::store::Store;
+use crate::scope::freshness::Freshness;
+use crate::scope::options::CLUSTER_VERSION;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
 

@@ -7,7 +7,7 @@
 //! it ends with UNAVAILABLE.
 //!
 //! The watchers continue after the client has ended its requests. Such a half-closed stream ends once it has
-//! no watcher, or if its client needs the memory (see [`long_calls`](crate::grpc::long_calls)).
+//! no watcher, or if its client needs the memory (see [`long_calls`](crate::call::long_calls)).
 
 use std::cell::Cell;
 use std::future::{Future, pending};
@@ -28,19 +28,19 @@ use futures_lite::future::or;
 use futures_lite::{Stream, StreamExt, stream};
 use prost::Message;
 
-use super::auth_error::{login_needed, of_stream};
 use super::call::Call;
 use super::convert::signed;
-use super::error;
-use crate::access::{AccessError, Freshness};
+use crate::access::AccessError;
+use crate::access::etcd_error::{login_needed, of_stream};
+use crate::call::reply::{Answers, Reply, SendError};
+use crate::grpc::etcd_error as error;
 use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, Store};
 use crate::limits::rate_limit::Cost;
-use crate::store::Store;
+use crate::scope::freshness::Freshness;
 use crate::watch::{Body, Create, EncodedEvents, Response, TOO_MANY, WatchId, WatchStream};
 
 /// A client counts as stalled if it does not accept a chunk within this time.

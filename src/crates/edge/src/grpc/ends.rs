@@ -39,14 +39,14 @@ pub(crate) enum Outlet {
 }
 
 impl Outlet {
-    pub(super) fn poll_gone(&mut self, context: &mut Context<'_>) -> Poll<Gone> {
+    pub(crate) fn poll_gone(&mut self, context: &mut Context<'_>) -> Poll<Gone> {
         match self {
             Self::Http2(sender) => sender.poll_gone(context),
             Self::Pipe(pipe) => pipe.poll_writer(context, |state| state.is_closed.then_some(Gone)),
         }
     }
 
-    pub(super) fn poll_capacity(
+    pub(crate) fn poll_capacity(
         &mut self,
         bytes: usize,
         context: &mut Context<'_>,
@@ -61,11 +61,11 @@ impl Outlet {
     }
 
     /// The stream, for the features that only HTTP/2 has.
-    pub(super) fn http2(&mut self) -> Option<&mut Sender> {
+    pub(crate) fn http2(&mut self) -> Option<&mut Sender> {
         if let Self::Http2(sender) = self { Some(sender) } else { None }
     }
 
-    pub(super) fn answer(&mut self, frame: &Bytes) -> Result<bool, Gone> {
+    pub(crate) fn answer(&mut self, frame: &Bytes) -> Result<bool, Gone> {
         match self {
             Self::Http2(sender) => sender.answer(frame),
             Self::Pipe(_) if frame.len() > PIPE_BYTES_MAX => Ok(false),
@@ -76,7 +76,7 @@ impl Outlet {
         }
     }
 
-    pub(super) fn data(&mut self, data: Bytes) -> Result<(), Gone> {
+    pub(crate) fn data(&mut self, data: Bytes) -> Result<(), Gone> {
         match self {
             Self::Http2(sender) => return sender.data(&data),
             Self::Pipe(pipe) => pipe.update(|state| state.chunk = Some(data)),
@@ -84,14 +84,14 @@ impl Outlet {
         Ok(())
     }
 
-    pub(super) fn fail(self, status: &Status) {
+    pub(crate) fn fail(self, status: &Status) {
         match self {
             Self::Http2(sender) => sender.fail(&status_fields(status)),
             pipe @ Self::Pipe(_) => pipe.trailers(Err(status.clone())),
         }
     }
 
-    pub(super) fn trailers(self, outcome: Result<(), Status>) {
+    pub(crate) fn trailers(self, outcome: Result<(), Status>) {
         match (self, outcome) {
             (Self::Http2(sender), Ok(())) => sender.trailers(None),
             (Self::Http2(sender), Err(status)) => sender.trailers(Some(&status_fields(&status))),

@@ -31,9 +31,9 @@ use super::gzip::Inflater;
 use super::message::RawMessage;
 pub use super::metadata::Encoding;
 use super::status::{Code, Status};
-use crate::audit;
+use crate::access::audit;
 use crate::limits::budget::{Budget, Reservation};
-use crate::meter::Meter;
+use crate::limits::meter::Meter;
 
 pub(crate) const PREFIX_BYTES: usize = 5;
 
@@ -136,24 +136,24 @@ impl Messages {
     }
 
     /// While a message waits, its stream keeps the initial window.
-    pub(super) fn set_waiting(&mut self, is_waiting: bool) {
+    pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
         self.is_waiting = is_waiting;
     }
 
     /// Shrinks or restores the initial window of all streams of the connection.
-    pub(super) fn set_throttled(&mut self, is_throttled: bool) {
+    pub(crate) fn set_throttled(&mut self, is_throttled: bool) {
         if let Inlet::Http2(body) = &mut self.body {
             body.set_throttled(is_throttled);
         }
     }
 
     /// The length of a partly received message, or else 0.
-    pub(super) fn announced_bytes(&self) -> usize {
+    pub(crate) fn announced_bytes(&self) -> usize {
         self.deframer.partial.as_ref().map_or(0, |partial| partial.length)
     }
 
     /// The bytes that a partly received message lacks, or else 0.
-    pub(super) fn missing_bytes(&self) -> usize {
+    pub(crate) fn missing_bytes(&self) -> usize {
         self.deframer.partial.as_ref().map_or(0, |partial| partial.length - partial.bytes.len())
     }
 

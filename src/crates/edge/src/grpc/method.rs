@@ -2,7 +2,7 @@
 //!
 //! The messages of each method are defined by its service.
 
-use crate::etcd::method::EtcdMethod;
+use super::etcd_method::EtcdMethod;
 
 /// The full names of the services, as used by health checks and reflection.
 pub const SERVICES: [&str; 15] = [

@@ -12,18 +12,13 @@
 //! | [`status`] | the statuses of failed calls |
 //! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
 
-pub(crate) mod calls;
 pub(crate) mod ends;
 pub(crate) mod frame;
 pub(crate) mod guard;
 pub(crate) mod gzip;
-pub(crate) mod long_calls;
 pub(crate) mod message;
 pub(crate) mod metadata;
 pub(crate) mod method;
-pub(crate) mod refusals;
-pub(crate) mod reply;
-pub(crate) mod requests;
 pub mod status;
-pub(crate) mod stream;
-pub(crate) mod uploads;
+pub(crate) mod etcd_error;
+pub(crate) mod etcd_method;

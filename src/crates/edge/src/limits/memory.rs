@@ -17,11 +17,11 @@ use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 
 use crate::access::Caller;
+use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::limits::pool::{Allocation, Holder, Pool};
 use crate::limits::rate_limit::RateLimiters;
 use crate::limits::snapshot_turns::SnapshotTurns;
-use crate::store::Store;
 use crate::watch::WatchLimits;
 use crate::{Edge, EdgeLimits, EdgeOptions, EtcdOptions};
 

@@ -19,6 +19,7 @@ pub(crate) mod backlog;
 pub(crate) mod rate_limit;
 pub(crate) mod snapshot_turns;
 pub(crate) mod memory;
+pub(crate) mod meter;
 
 /// The limits of a core's gRPC server. [`EdgeLimits::DEFAULT`] has the defaults, which are also listed for
 /// each field.

@@ -17,9 +17,9 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
-use super::published::Stored;
 use crate::access::confirmation_key;
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::keyspace::published::Stored;
 
 /// The pause before a change is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

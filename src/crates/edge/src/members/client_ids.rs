@@ -11,7 +11,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Failure, FailureKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::store::Store;
+use crate::keyspace::Store;
 
 /// The pause between two checks. Only the calls at a node's first start wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

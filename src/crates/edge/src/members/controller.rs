@@ -12,7 +12,7 @@ use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
 use super::keyspace_admin::KeyspaceAdmin;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::members";
 

@@ -19,8 +19,7 @@ use distribkv_state::mvcc::{Answer, Command, Import, KeyRange, OpResult, Query, 
 use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
-use crate::keyspace::{Keyspace, KeyspaceError};
-use crate::store::Store;
+use crate::keyspace::{Keyspace, KeyspaceError, Store};
 
 /// The longest pause before a change is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -12,7 +12,7 @@ mod catalog_store;
 mod client_ids;
 mod controller;
 mod keyspace_admin;
-mod published;
+pub(crate) mod archivers;
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use distribkv_env::Instant;
 use distribkv_shard::members::{self, Catalog};
 use distribkv_shard::route::call::Consistency;
 
+pub use crate::keyspace::published::{Member, Members};
 pub use catalog_store::{CatalogStore, MemberError};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};
-pub use published::{Member, Members};
 
-use crate::store::Store;
+use crate::keyspace::Store;
 
 /// A catalog with the names and URLs that the founders have published, if it is not activated.
 pub fn described(store: &impl Store, catalog: Arc<Catalog>) -> Arc<Catalog> {

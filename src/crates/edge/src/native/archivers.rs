@@ -1,4 +1,4 @@
-//! The methods that store, list and remove the [reports of archivers](crate::archivers).
+//! The methods that store, list and remove the [reports of archivers](crate::members::archivers).
 
 use bytes::Bytes;
 use distribkv_client::wire::v1;
@@ -9,10 +9,10 @@ use tokio::sync::MutexGuard;
 use super::keyspaces::require_operator;
 use super::{Edge, encode};
 use crate::access::Caller;
-use crate::archivers::{self, ReportStore, Viewer};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::members::archivers::{self, ReportStore, Viewer};
 
 const URL_BYTES_MAX: usize = 256;
 /// The created keyspaces, `etcd` and `native`.

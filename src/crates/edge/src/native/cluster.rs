@@ -10,9 +10,9 @@ use distribkv_shard::route::place::GROUP_NAMES;
 use super::{Edge, encode};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::keyspace::Store;
 use crate::members::{base_id, read_missing_urls};
 use crate::native::convert::answer;
-use crate::store::Store;
 
 /// How long a list of nodes waits for the client URLs of a founder.
 const URLS_WAIT_MAX: Duration = Duration::from_millis(250);

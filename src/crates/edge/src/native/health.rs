@@ -15,13 +15,14 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 
 use super::{Edge, encode};
+use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::is_etcd_service;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status, quoted};
-use crate::store::{Serving, Store};
+use crate::keyspace::Store;
+use crate::keyspace::store::Serving;
 
 /// The service name for liveness probes. It is healthy as long as the process responds: a restart would not
 /// restore a missing quorum.

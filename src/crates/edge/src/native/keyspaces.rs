@@ -20,14 +20,14 @@ use distribkv_state::auth::{Policy, Sharing, Terms};
 use distribkv_state::mvcc::{Import, LeaseId, Stage};
 
 use super::{Edge, encode};
-use crate::access::{Caller, Freshness, PolicyStore, wait_for_policy};
-use crate::etcd::auth_error::of_access;
+use crate::access::etcd_error::of_access;
+use crate::access::{Caller, PolicyStore};
 use crate::etcd::lease::TTL_MAX;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::imported_key;
+use crate::keyspace::{Store, key_messages as imported_key};
 use crate::members::{AdminError, CatalogStore, KeyspaceAdmin, MemberError};
-use crate::store::Store;
+use crate::scope::freshness::{Freshness, wait_for_policy};
 
 const LOG_TARGET: &str = "distribkv::edge::keyspaces";
 /// The periods of a retention in milliseconds: from a second to a hundred years.

@@ -16,15 +16,17 @@ use distribkv_shard::route::place::{additional_groups, legend};
 use distribkv_shard::{TableFailure, WriteFault};
 
 use super::{Edge, encode};
-use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::access::Caller;
+use crate::call::reply::{Reply, SendError};
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
-use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::{Code, Status};
+use crate::keyspace::Store;
+use crate::keyspace::store::BackupSource;
 use crate::limits::budget::Budget;
-use crate::store::{BackupSource, Store};
+use crate::scope::freshness::{Freshness, wait_for_policy};
 
 const LOG_TARGET: &str = "distribkv::edge::service::maintenance";
 

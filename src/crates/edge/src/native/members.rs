@@ -10,12 +10,13 @@ use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State}
 
 use super::cluster::complete_urls;
 use super::{Edge, encode};
-use crate::access::{Caller, Freshness, wait_for_policy};
+use crate::access::Caller;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::keyspace::Store;
 use crate::members::{CatalogStore, MemberError, described, urls_of};
-use crate::store::Store;
-use crate::web::source::NodeView;
+use crate::scope::freshness::{Freshness, wait_for_policy};
+use crate::scope::source::NodeView;
 
 pub(super) async fn list<E: Env, S: Store>(
     edge: &Edge<E, S>,

@@ -16,16 +16,15 @@ use distribkv_state::mvcc::{
 
 use super::Edge;
 use super::keyspaces::require_operator;
+use crate::access::etcd_error::of_access;
 use crate::access::{Caller, PolicyStore};
-use crate::etcd::auth_error::of_access;
-use crate::etcd::error::{mismatch, of_refusal, selection_outdated};
+use crate::grpc::etcd_error::{mismatch, of_refusal, selection_outdated};
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
-use crate::imported_key::message_of;
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::key_messages::message_of;
+use crate::keyspace::{KeyspaceError, Store};
 use crate::members::{client_id, wait_for_client_ids};
-use crate::store::Store;
 
 /// The size of a page of keys, and that of a page whose first key is larger.
 const PAGE_BYTES: [usize; 2] = [1 << 20, 16 << 20];

@@ -1,7 +1,7 @@
 //! The methods of all services: from a received message to an encoded answer.
 //!
 //! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
-//! HTTP/2 only through [`Messages`](crate::grpc::frame::Messages) and [`Reply`](crate::grpc::reply::Reply).
+//! HTTP/2 only through [`Messages`](crate::grpc::frame::Messages) and [`Reply`](crate::call::reply::Reply).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,13 +16,14 @@ use futures_lite::future::or;
 use prost::Message;
 
 use crate::Edge;
-use crate::access::{Caller, read_with_check, wait_for_policy};
+use crate::access::Caller;
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::{ShardCall, Unary};
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
-use crate::store::Store;
+use crate::scope::freshness::{read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
 

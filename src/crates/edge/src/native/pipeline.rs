@@ -36,18 +36,20 @@ use prost::Message as _;
 use slab::Slab;
 
 use super::Edge;
-use crate::access::{Caller, PolicyWait};
-use crate::counters::{Begun, CallCounters, Row};
+use crate::access::Caller;
+use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::Status;
 use crate::http2::Gone;
+use crate::keyspace::Store;
+use crate::keyspace::store::PipelineOrder;
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
-use crate::store::{PipelineOrder, Store};
+use crate::scope::counters::{Begun, CallCounters, Row};
+use crate::scope::freshness::PolicyWait;
 use v1::pipeline_response::Outcome;
 
 pub(crate) async fn serve<E: Env, S: Store>(

@@ -15,13 +15,13 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
 use super::{Edge, encode};
+use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::{SERVICES, Services};
-use crate::grpc::reply::{Answers, Reply, SendError};
 use crate::grpc::status::{Code, Status, quoted};
-use crate::store::Store;
+use crate::keyspace::Store;
 use v1::server_reflection_request::MessageRequest;
 use v1::server_reflection_response::MessageResponse;
 

@@ -31,14 +31,15 @@ use distribkv_state::kv::{KeyValue, Query, QueryAnswer, ScanKeys};
 use prost::Message as _;
 
 use super::{Edge, encode};
-use crate::access::{Caller, wait_for_policy};
+use crate::access::Caller;
+use crate::call::reply::{Reply, SendError};
 use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
-use crate::grpc::reply::{Reply, SendError};
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::native::convert::{answer, request};
-use crate::store::Store;
+use crate::scope::freshness::wait_for_policy;
 
 /// The smallest part that is requested from a shard, in bytes.
 const PART_BYTES_MIN: usize = 4 << 10;

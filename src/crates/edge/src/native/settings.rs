@@ -9,11 +9,11 @@ use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 
 use super::{Edge, encode};
 use crate::access::{Caller, PolicyStore};
-use crate::etcd::error::selection_outdated;
+use crate::grpc::etcd_error::selection_outdated;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
+use crate::keyspace::Store;
 use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
-use crate::store::Store;
 
 /// With more bytes of tenants, an answer has only the head of the policy.
 const TENANTS_BYTES_MAX: usize = 2_000_000;

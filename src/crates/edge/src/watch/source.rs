@@ -6,8 +6,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Answer, Events, EventsQuery, KeySet, Pin, PinnedRead, Query};
 
-use crate::keyspace::{Keyspace, KeyspaceError, Served};
-use crate::store::Store;
+use crate::keyspace::{Keyspace, KeyspaceError, Served, Store};
 
 /// The reads that watches need. [`Keyspace`] implements them; tests use a list of events.
 #[allow(async_fn_in_trait, reason = "each core has one thread, so its futures need not be Send")]

@@ -5,10 +5,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_env::Env;
 
 use super::response::{Code, Response};
-use crate::access::{AccessError, Caller, Login, admit_late};
+use crate::access::{AccessError, Caller, Login};
 use crate::grpc::method::{Method, Unary};
 use crate::grpc::status::Status;
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::scope::freshness::admit_late;
 use crate::{ClientInfo, Edge};
 
 /// Checks that a client may call a method. Returns whether it is an operator, or else the response.

@@ -27,26 +27,20 @@ use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 
 use crate::Edge;
-use crate::store::Store;
+use crate::keyspace::Store;
 
 pub mod request;
-pub mod source;
-pub mod gateway;
-pub(crate) mod http2;
-mod connection;
-mod exchange;
 mod login;
 mod page;
 mod probe_counters;
 mod probes;
-mod response;
-mod routes;
-mod wire;
+pub(crate) mod response;
+pub(crate) mod routes;
 
-use source::{NodeView, Source};
+use crate::scope::source::{NodeView, Source};
 
 /// One of the `http_connections_max` places of a core, counted for the core and for the keyspace.
-type HttpSlot = [Rc<()>; 2];
+pub(crate) type HttpSlot = [Rc<()>; 2];
 
 /// The HTTP state of a core.
 #[derive(Default)]
@@ -55,7 +49,7 @@ pub(super) struct Web {
     slots: Rc<()>,
     source: OnceCell<Box<dyn Source>>,
     probes: probe_counters::ProbeCounters,
-    is_gateway_off: std::cell::Cell<bool>,
+    pub(crate) is_gateway_off: std::cell::Cell<bool>,
 }
 
 impl Web {
@@ -86,7 +80,7 @@ impl Web {
 }
 
 impl<E: Env, S: Store> Edge<E, S> {
-    fn take_http_slot(&self) -> Option<HttpSlot> {
+    pub(crate) fn take_http_slot(&self) -> Option<HttpSlot> {
         let (max, own) = (self.limits().http_connections_max, Rc::strong_count(&self.served.http_slots) - 1);
         // Created keyspaces leave places to each other, and to the node's probes.
         let left_free = if self.tenant().is_some() { own / 3 + max / 8 } else { 0 };
@@ -95,7 +89,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Logs that [`Self::take_http_slot`] has failed, and returns the reason for the client.
-    fn log_no_http_slot(&self) -> String {
+    pub(crate) fn log_no_http_slot(&self) -> String {
         let reason =
             format!("{} HTTP connections on this core: no more are accepted", self.inner.web.connections());
         self.log_refusal(reason.clone());
@@ -103,7 +97,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Whether a connection may keep its place between requests.
-    fn may_http_slot_idle(&self) -> bool {
+    pub(crate) fn may_http_slot_idle(&self) -> bool {
         self.inner.web.connections() <= self.limits().http_connections_max / 2
     }
 

@@ -13,8 +13,8 @@ use distribkv_shard::members::{Catalog, Keyspace};
 use serde_json::{Value, json};
 
 use super::response::{Code, Response};
-use super::source::NodeView;
-use crate::store::Identity;
+use crate::keyspace::store::Identity;
+use crate::scope::source::NodeView;
 
 const HTML: &str = include_str!("page/page.html");
 const STYLE: &str = include_str!("page/page.css");

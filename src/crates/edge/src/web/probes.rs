@@ -22,8 +22,8 @@ use super::request::Request;
 use super::response::{Code, Response};
 use crate::Edge;
 use crate::grpc::status::Status;
-use crate::keyspace::{KeyspaceError, Served};
-use crate::store::{Serving, Store};
+use crate::keyspace::store::Serving;
+use crate::keyspace::{KeyspaceError, Served, Store};
 
 /// The most shards that one check reads.
 const SHARDS_READ_MAX: u32 = 16;

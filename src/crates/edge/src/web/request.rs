@@ -22,25 +22,25 @@ pub struct Request {
     /// The length of the head.
     pub bytes: usize,
     query: String,
-    pub(super) body: Framing,
+    pub(crate) body: Framing,
     /// Whether the client wants to send another request after this one and its body.
-    pub(super) is_persistent: bool,
+    pub(crate) is_persistent: bool,
     /// Whether the client knows chunks and interim responses.
-    pub(super) is_http_1_1: bool,
+    pub(crate) is_http_1_1: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub(super) expects_continue: bool,
+    pub(crate) expects_continue: bool,
     /// Whether it has the field `Origin`, which browsers add to every POST.
-    pub(super) has_origin: bool,
+    pub(crate) has_origin: bool,
     /// Whether it has etcd's metadata `hasleader`.
-    pub(super) requires_leader: bool,
+    pub(crate) requires_leader: bool,
     /// The fields `Grpc-Metadata-Token` and `Grpc-Timeout`. An invalid timeout is kept as text.
-    pub(super) token: Option<String>,
-    pub(super) timeout: Option<Result<Duration, String>>,
+    pub(crate) token: Option<String>,
+    pub(crate) timeout: Option<Result<Duration, String>>,
 }
 
 /// How the end of a request's body is found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(crate) enum Framing {
     Length(usize),
     Chunked,
     /// The fields are malformed or contradict each other.
@@ -50,8 +50,8 @@ pub(super) enum Framing {
 /// Why a request is refused. The connection is closed afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadRequest {
-    pub(super) code: Code,
-    pub(super) reason: String,
+    pub(crate) code: Code,
+    pub(crate) reason: String,
 }
 
 impl Request {
@@ -126,7 +126,7 @@ impl Request {
         }
     }
 
-    pub(super) fn of_http2(fields: &RequestFields) -> Self {
+    pub(crate) fn of_http2(fields: &RequestFields) -> Self {
         let target = fields.path.as_deref().unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let length = fields.content_length.map(|length| usize::try_from(length).unwrap_or(usize::MAX));

@@ -19,7 +19,7 @@ pub(crate) enum Code {
 
 impl Code {
     /// The three digits.
-    pub(super) fn digits(self) -> &'static str {
+    pub(crate) fn digits(self) -> &'static str {
         &self.text()[..3]
     }
 
@@ -43,15 +43,15 @@ impl Code {
 
 /// A response with its whole body.
 pub(crate) struct Response {
-    pub(super) code: Code,
-    pub(super) content_type: &'static str,
+    pub(crate) code: Code,
+    pub(crate) content_type: &'static str,
     /// The Content-Security-Policy.
-    pub(super) policy: &'static str,
-    pub(super) body: String,
+    pub(crate) policy: &'static str,
+    pub(crate) body: String,
 }
 
 impl Response {
-    pub(super) fn new(code: Code, content_type: &'static str, body: String) -> Self {
+    pub(crate) fn new(code: Code, content_type: &'static str, body: String) -> Self {
         Self { code, content_type, policy: "default-src 'none'", body }
     }
 
@@ -60,12 +60,12 @@ impl Response {
         Self::new(code, "text/plain; charset=utf-8", format!("{text}\n"))
     }
 
-    pub(super) fn json(code: Code, value: &impl serde::Serialize) -> Self {
+    pub(crate) fn json(code: Code, value: &impl serde::Serialize) -> Self {
         Self::new(code, "application/json", serde_json::to_string(value).expect("all keys are strings"))
     }
 
     /// The header fields that both versions of HTTP have.
-    pub(super) fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let of_status = match self.code {
             Code::Unauthorized => Some(("WWW-Authenticate", "Basic realm=\"distribKV\"")),
             Code::MethodNotAllowed => Some(("Allow", "GET, HEAD")),
@@ -80,12 +80,12 @@ impl Response {
     }
 
     /// Encodes everything before the body, for HTTP/1.1.
-    pub(super) fn head(&self, keep_alive: bool) -> String {
+    pub(crate) fn head(&self, keep_alive: bool) -> String {
         self.head_with(&format!("Content-Length: {}\r\n", self.body.len()), keep_alive)
     }
 
     /// Like [`Self::head`], with the line that frames another body. Without one, it ends with the connection.
-    pub(super) fn head_with(&self, framing: &str, keep_alive: bool) -> String {
+    pub(crate) fn head_with(&self, framing: &str, keep_alive: bool) -> String {
         let mut head = format!("HTTP/1.1 {}\r\n", self.code.text());
         for (name, value) in self.fields() {
             head.extend([name, ": ", value, "\r\n"]);

@@ -7,11 +7,11 @@ use super::probes::{self, Check};
 use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
-use crate::archivers::{self, Viewer};
-use crate::connection::port::Role;
-use crate::etcd::options::CLUSTER_VERSION;
 use crate::grpc::method::Unary;
-use crate::store::Store;
+use crate::keyspace::Store;
+use crate::members::archivers::{self, Viewer};
+use crate::scope::options::CLUSTER_VERSION;
+use crate::scope::port::Role;
 use crate::{ClientInfo, ETCD_VERSION, Edge};
 
 enum Route {
@@ -36,7 +36,7 @@ impl Route {
     }
 }
 
-pub(super) async fn respond<E: Env, S: Store>(
+pub(crate) async fn respond<E: Env, S: Store>(
     edge: &Edge<E, S>,
     client: &ClientInfo,
     role: Role,

@@ -1,0 +1,458 @@
+//! The start and the task of a stream: checks its headers, reads its request and sends the answer. The task
+//! ends when the client cancels the call. The connection's task serves most calls to a shard itself (see
+//! `calls`).
+//!
+//! The tasks of unary calls are small, because a task is moved several times before it runs. The state of
+//! rarer and larger kinds of streams is boxed.
+//!
+//! Invariants:
+//! - Every stream ends with a gRPC status, an HTTP error or a reset, whatever the client sends.
+//! - A unary call has a deadline, either the client's or the default. A streaming call has only the
+//!   client's deadline and the stall timeout of its answer.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_env::{Env, Instant};
+use futures_lite::future::or;
+
+use crate::access::audit::Topic;
+use crate::access::{self, AccessError, Caller};
+use crate::call::long_calls;
+use crate::call::reply::{BlockedReply, Reply};
+use crate::etcd::call::Call;
+use crate::etcd::refused_watch;
+use crate::grpc::ends::{Inlet, Outlet};
+use crate::grpc::etcd_error;
+use crate::grpc::etcd_method::{AuthCall, EtcdMethod};
+use crate::grpc::frame::{Deframer, Encoding, Messages, ReadError};
+use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
+use crate::grpc::method::{Method, Services, Unary};
+use crate::grpc::status::{Code, Status};
+use crate::http2::RequestFields;
+use crate::keyspace::Store;
+use crate::limits::budget::{Budget, Reservation};
+use crate::limits::meter::CallMeter;
+use crate::native::{self as service, Retry};
+use crate::scope::counters::Row;
+use crate::scope::freshness;
+use crate::{Edge, etcd};
+
+/// The time that a rejected stream waits for the end of its request.
+pub(crate) const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A new stream.
+pub(crate) struct Incoming<'a> {
+    pub(crate) headers: &'a RequestFields,
+    pub(crate) caller: Caller,
+    pub(crate) body: Inlet,
+    pub(crate) sender: Outlet,
+}
+
+/// A stream with valid headers.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(crate) enum Opened {
+    Admitted(Accepted),
+    /// The check of its credentials has to wait for the access policy.
+    Waiting(Box<Unchecked>),
+}
+
+impl Opened {
+    /// Whether it is an admitted call of the etcd API.
+    pub(crate) fn is_for_etcd(&self) -> bool {
+        matches!(self, Self::Admitted(Accepted { method: Method::Etcd(_), .. }))
+    }
+}
+
+/// A stream whose credentials are not checked yet. Its request is not read.
+pub(crate) struct Unchecked {
+    method: Method,
+    body: Inlet,
+    encoding: Encoding,
+    reply: Reply,
+    deadline: Option<Instant>,
+    requires_leader: bool,
+    requires_root_login: bool,
+    caller: Caller,
+}
+
+impl Unchecked {
+    fn admitted<E: Env, S: Store>(self, edge: &Edge<E, S>, budget: &Budget) -> Accepted {
+        let Self { method, body, encoding, reply, deadline, requires_leader, requires_root_login, caller } =
+            self;
+        let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
+        if let Method::Etcd(_) = method {
+            budget.widen();
+            deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd_error::message_too_large);
+        } else if matches!(method, Method::Unary(Unary::ImportKeys | Unary::Mirror)) {
+            budget.widen();
+            deframer.set_limit(edge.inner.options.etcd.import_bytes_max(), etcd_error::message_too_large);
+        }
+        Accepted {
+            method,
+            messages: Messages::new(
+                body,
+                deframer,
+                reply.audit(),
+                edge.tenant().map(|it| Rc::clone(&it.meter)),
+            ),
+            reply,
+            deadline,
+            requires_leader,
+            requires_root_login,
+            caller,
+        }
+    }
+}
+
+/// A stream whose caller may use its method.
+pub(crate) struct Accepted {
+    pub(crate) method: Method,
+    pub(crate) messages: Messages,
+    pub(crate) reply: Reply,
+    /// The client's deadline, if set.
+    pub(crate) deadline: Option<Instant>,
+    /// Whether the client sent `hasleader`.
+    requires_leader: bool,
+    requires_root_login: bool,
+    pub(crate) caller: Caller,
+}
+
+/// The most entries of a [`MethodCache`].
+const CACHED_METHODS_MAX: usize = 8;
+
+/// The latest methods of a connection, with the positions of their counters. If a client calls a method
+/// again, its path is usually an index into the HPACK table, which decodes to the same `Rc`. Comparing
+/// pointers or texts is faster than parsing the path.
+#[derive(Default)]
+pub(crate) struct MethodCache(Vec<(Rc<str>, (Method, Row))>);
+
+impl MethodCache {
+    fn of(&mut self, path: Option<&Rc<str>>, services: Services) -> Option<(Method, Row)> {
+        let path = path?;
+        if let Some((_, found)) = self.0.iter().find(|(cached, _)| Rc::ptr_eq(cached, path) || cached == path)
+        {
+            return Some(*found);
+        }
+        let found = (Method::of_path(path, services)?, Row::of_path(path)?);
+        self.0.truncate(CACHED_METHODS_MAX - 1);
+        self.0.insert(0, (Rc::clone(path), found));
+        Some(found)
+    }
+}
+
+/// A stream that is rejected because of its headers.
+pub(crate) struct Rejection {
+    body: Inlet,
+    reply: Reply,
+    error: HeaderError,
+}
+
+impl Rejection {
+    /// For a call on a connection that serves no gRPC. Clients try another endpoint after this status.
+    pub(crate) fn unserved<E: Env, S: Store>(
+        edge: &Edge<E, S>,
+        incoming: Incoming<'_>,
+        reason: &str,
+    ) -> Box<Self> {
+        let checked = grpc_metadata::check(incoming.headers, edge.limits().header_list_bytes_max);
+        let error =
+            checked.err().unwrap_or_else(|| HeaderError::Grpc(etcd_error::etcd(Code::Unavailable, reason)));
+        let reply = Reply::new(incoming.sender, edge.inner.counters.reject());
+        Box::new(Self { body: incoming.body, reply, error })
+    }
+
+    /// Discards the request's body. Ready when the client has ended its request, because proxies turn an
+    /// earlier answer into CANCELLED.
+    pub(crate) fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while let Some(Ok(_)) = ready!(self.body.poll_data(context)) {}
+        Poll::Ready(())
+    }
+
+    /// Waits for the end of the request for a short time. The client of a streaming call may wait for the
+    /// answer before it sends anything.
+    pub(crate) async fn wait_for_end(&mut self, env: &impl Env) {
+        or(poll_fn(|context| self.poll_end(context)), env.sleep(REQUEST_END_TIMEOUT)).await;
+    }
+
+    /// Sends the error.
+    pub(crate) fn answer<E: Env, S: Store>(self, edge: &Edge<E, S>) {
+        match self.error {
+            HeaderError::Http(status) => self.reply.http(status),
+            HeaderError::Grpc(status) => self.reply.fail(edge, &status),
+        }
+    }
+}
+
+/// Checks the headers of a new stream.
+pub(crate) fn accept<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    methods: &mut MethodCache,
+    Incoming { headers, caller, body, sender }: Incoming<'_>,
+) -> Result<Opened, Box<Rejection>> {
+    let (found, counters) =
+        (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
+    let timer = match found {
+        Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
+            let mut timer = counters.start(row);
+            timer.meter = edge.tenant().map(|tenant| CallMeter::new(&tenant.meter));
+            if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
+                timer.audit = Some(edge.audit_call(topic, method, path, &caller));
+            }
+            timer
+        }
+        _ => counters.reject(),
+    };
+    let reply = Reply::new(sender, timer);
+    match check(edge, found.map(|(method, _)| method), headers) {
+        Ok((method, deadline, encoding)) => {
+            let RequestFields { requires_leader, requires_root_login, .. } = *headers;
+            let stream = Unchecked {
+                method,
+                body,
+                encoding,
+                reply,
+                deadline,
+                requires_leader,
+                requires_root_login,
+                caller,
+            };
+            let is_settled = freshness::first_freshness(edge, method).is_none();
+            Ok(match is_settled && edge.access().admits_at_once(&stream.caller, method) {
+                true => Opened::Admitted(stream.admitted(edge, budget)),
+                false => Opened::Waiting(Box::new(stream)),
+            })
+        }
+        Err(error) => Err(Box::new(Rejection { body, reply, error })),
+    }
+}
+
+/// Returns the method, the client's deadline and the compression of the messages.
+fn check<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    method: Option<Method>,
+    fields: &RequestFields,
+) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
+    let limits = edge.limits();
+    let (mut timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
+    let Some(method) = method else {
+        return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
+    };
+    if edge.is_selection_outdated() {
+        return Err(HeaderError::Grpc(etcd_error::selection_outdated()));
+    }
+    if let Some(tenant) = edge.tenant() {
+        tenant.meter.work.borrow_mut().calls += 1;
+        if !method.is_for_any_keyspace() {
+            // The caller has not logged in yet, so the text omits the name of the keyspace.
+            let text = "this call concerns the whole cluster, but this connection only one keyspace";
+            return Err(HeaderError::Grpc(etcd_error::etcd(Code::PermissionDenied, text)));
+        }
+    }
+    if timeout.is_some_and(|timeout| timeout.is_zero()) {
+        return Err(HeaderError::Grpc(Status::deadline_exceeded()));
+    }
+    if let Method::Etcd(call) = method {
+        // A Go client logs in with the metadata of the watch that it resumes, and gives up if that fails.
+        let is_login = matches!(call, EtcdMethod::Auth(AuthCall::Authenticate));
+        if fields.requires_leader && !is_login && edge.keyspace().leader().leader.is_none() {
+            let is_starting = edge.store().awaits_first_leader(edge.keyspace().group());
+            let status = if is_starting { etcd_error::starting(call) } else { etcd_error::no_leader() };
+            return Err(HeaderError::Grpc(status));
+        }
+        // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.
+        timeout = timeout.filter(|timeout| *timeout <= limits.deadline_max);
+    }
+    let deadline = timeout.map(|timeout| edge.env().now() + timeout.min(limits.deadline_max));
+    Ok((method, deadline, encoding))
+}
+
+fn unknown_method(path: &str) -> Status {
+    Status::unimplemented(match path.strip_prefix("/etcdserverpb.").and_then(|rest| rest.split_once('/')) {
+        Some((service, name)) => format!("unknown method {name} for service etcdserverpb.{service}"),
+        None => format!("unknown method {path}"),
+    })
+}
+
+fn denial(method: Method, error: AccessError) -> Status {
+    if let Method::Etcd(_) = method { access::etcd_error::of_access(error) } else { error.into() }
+}
+
+/// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
+pub(crate) async fn admit_late<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    mut stream: Unchecked,
+) -> Option<Accepted> {
+    let library = stream.reply.library();
+    let admitting =
+        freshness::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
+    match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
+        Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
+        Guarded::Done(Err(error))
+            if refused_watch::applies(stream.method, &error, library) && !edge.is_selection_outdated() =>
+        {
+            if let Inlet::Whole(body) = &mut stream.body {
+                *body = Some(Bytes::from_static(refused_watch::ANY_CREATE));
+            }
+            let Accepted { messages, reply, caller, .. } = stream.admitted(edge, budget);
+            Box::pin(refused_watch::serve(edge, budget, &caller, messages, reply)).await;
+        }
+        Guarded::Done(Err(error)) => {
+            let error = HeaderError::Grpc(match edge.is_selection_outdated() {
+                true => etcd_error::selection_outdated(),
+                false => denial(stream.method, error),
+            });
+            let mut rejection = Rejection { body: stream.body, reply: stream.reply, error };
+            rejection.wait_for_end(edge.env()).await;
+            rejection.answer(edge);
+        }
+        Guarded::TimedOut | Guarded::Gone => {}
+    }
+    None
+}
+
+/// Serves a stream with valid headers.
+pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, opened: Opened) {
+    let accepted = match opened {
+        Opened::Admitted(accepted) => Some(accepted),
+        Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
+    };
+    let Some(Accepted {
+        method,
+        mut messages,
+        mut reply,
+        deadline,
+        requires_leader,
+        requires_root_login,
+        caller,
+    }) = accepted
+    else {
+        return;
+    };
+    reply.restart_gateway_timer();
+    let _task = match edge.reserve_task(budget, &caller, method) {
+        Ok(reserved) => reserved,
+        Err(status) => return reply.fail(edge, &status),
+    };
+    if long_calls::is_long(method) {
+        reply.mark_long_lived();
+        // A Pipeline has its own limits, and pauses in normal use.
+        if method != Method::Pipeline {
+            messages.count_backlog();
+        }
+    }
+    match method {
+        Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
+        Method::Etcd(method) => {
+            let call = Call { edge, budget, method, deadline, requires_leader, requires_root_login, caller };
+            Box::pin(etcd::serve(call, method, messages, reply)).await;
+        }
+        Method::Scan => {
+            Box::pin(service::scan::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::Pipeline => {
+            Box::pin(service::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,
+        Method::Reflection => Box::pin(service::reflection::serve(edge, messages, reply, deadline)).await,
+        Method::Backup | Method::BackupShards => {
+            Box::pin(service::maintenance::backup(edge, budget, &caller, method, messages, reply, deadline))
+                .await
+        }
+    }
+}
+
+async fn serve_unary<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    method: Unary,
+    mut messages: Messages,
+    mut reply: Reply,
+    deadline: Option<Instant>,
+) {
+    let deadline = edge.deadline(deadline);
+    let reading = messages.single();
+    let message = match guard(edge.env(), Some(deadline), |context| reply.poll_gone(context), reading).await {
+        Guarded::Done(Ok(message)) => message,
+        Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
+        Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
+        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    };
+    // The store enforces the deadline of its calls, so they need no timer here.
+    let limit = match method {
+        Unary::Shard(_)
+        | Unary::Batch
+        | Unary::ChangeMembers
+        | Unary::ChangeKeyspace
+        | Unary::ImportKeys
+        | Unary::Mirror
+        | Unary::ReportArchiver
+        | Unary::ForgetArchiver
+        | Unary::SetRateLimits
+        | Unary::SetCertificate => None,
+        Unary::ListKeyspaces | Unary::ListRateLimits | Unary::ExportSettings | Unary::ExportAccounts => {
+            Some(deadline)
+        }
+        Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
+            Some(deadline)
+        }
+        Unary::HealthCheck
+        | Unary::HealthList
+        | Unary::ClusterMembers
+        | Unary::ClusterProblems
+        | Unary::ClusterArchivers
+        | Unary::ClusterIdentify => Some(deadline),
+    };
+    let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
+    match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {
+        Guarded::Done(Ok(frame)) => {
+            if let Some(blocked) = reply.finish(&frame) {
+                let reserved = budget.force_reserve(frame.len());
+                Box::pin(finish(edge, reserved, blocked, frame, deadline)).await;
+            }
+        }
+        Guarded::Done(Err(status)) => reply.fail(edge, &status),
+        Guarded::TimedOut => reply.fail(edge, &Status::deadline_exceeded()),
+        Guarded::Gone => {}
+    }
+}
+
+/// Repeats a read whose answer exceeded the bytes in flight, as soon as there is room for it.
+pub(crate) async fn retry<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    budget: &Budget,
+    retry: Retry,
+    mut reply: Reply,
+) {
+    let deadline = retry.deadline;
+    let answering = pin!(retry.when_free(edge, budget));
+    match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
+        Guarded::Done(Ok((frame, reserved))) => {
+            if let Some(blocked) = reply.finish(&frame) {
+                finish(edge, reserved, blocked, frame, deadline).await;
+            }
+        }
+        Guarded::Done(Err(status)) => reply.fail(edge, &status),
+        Guarded::TimedOut | Guarded::Gone => {}
+    }
+}
+
+/// Sends the rest of an answer as the client's windows open. It is dropped after the deadline or the stall
+/// timeout.
+pub(crate) async fn finish<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    _reserved: Reservation,
+    blocked: BlockedReply,
+    frame: Bytes,
+    deadline: Instant,
+) {
+    blocked.send(edge, deadline, frame).await;
+}
