@@ -6,7 +6,7 @@ use std::rc::Rc;
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_state::auth::{Certificate, Claims, Denied, Policy, Rights, SessionKey, User, is_same_secret};
 
-use super::client_info::ClientInfo;
+use super::ClientInfo;
 use super::error::AccessError;
 use super::tokens::Tokens;
 

@@ -13,11 +13,10 @@ use tokio::sync::watch;
 
 use super::caller::Caller;
 use super::error::AccessError;
-use super::methods::Requirement;
+use super::methods::{Freshness, Requirement};
 use super::node::{NodeAccess, NodePolicy, Stored};
 use crate::grpc::etcd_method::EtcdMethod;
 use crate::grpc::method::Method;
-use crate::scope::freshness::{Freshness, Waiters};
 
 /// Access control of one keyspace on one core.
 pub(crate) struct Access {
@@ -26,20 +25,13 @@ pub(crate) struct Access {
     node: Arc<NodeAccess>,
     updates: RefCell<watch::Receiver<NodePolicy>>,
     cached: RefCell<NodePolicy>,
-    waiters: Waiters,
 }
 
 impl Access {
     pub(crate) fn new(node: Arc<NodeAccess>, keyspace: Option<u64>) -> Self {
         let mut updates = node.subscribe();
         updates.mark_changed();
-        Self {
-            keyspace,
-            node,
-            updates: RefCell::new(updates),
-            cached: RefCell::new(NodePolicy::Loading),
-            waiters: Waiters::default(),
-        }
+        Self { keyspace, node, updates: RefCell::new(updates), cached: RefCell::new(NodePolicy::Loading) }
     }
 
     /// The checks of a created keyspace.
@@ -62,10 +54,6 @@ impl Access {
 
     pub(crate) fn node(&self) -> &NodeAccess {
         &self.node
-    }
-
-    pub(crate) fn waiters(&self) -> &Waiters {
-        &self.waiters
     }
 
     /// Whether every request is permitted without a wait and without a check.

@@ -120,3 +120,53 @@ impl Method {
         }
     }
 }
+
+/// The policy that a request is checked against, from the weakest to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Freshness {
+    /// The policy that the node has.
+    Local,
+    /// Like `Preferred`, but the wait is shorter than an election. For renewals: leases keep expiring while
+    /// only the system group has no leader.
+    Brief,
+    /// Like `Confirmed` if a leader answers soon, else like `Local`.
+    Preferred,
+    /// A policy with every change that was committed before the request arrived.
+    Confirmed,
+}
+
+impl Freshness {
+    /// The freshness for every request of a method. Handlers raise it for writes and linearizable reads.
+    pub(crate) fn of(method: Method) -> Self {
+        use MaintenanceCall::{Defragment, Hash, HashKV, Status};
+        match method {
+            Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
+            | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
+            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
+            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers)
+            | Method::HealthWatch
+            | Method::Reflection
+            | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
+            _ if may_be_linearizable(method) => Self::Local,
+            // These work without a quorum.
+            Method::Unary(Unary::Snapshot)
+            | Method::Etcd(EtcdMethod::Auth(AuthCall::Authenticate))
+            | Method::Etcd(EtcdMethod::Watch | EtcdMethod::Election(ElectionCall::Observe))
+            | Method::Etcd(EtcdMethod::Maintenance(Defragment | Hash | HashKV) | EtcdMethod::Snapshot) => {
+                Self::Preferred
+            }
+            _ => Self::Confirmed,
+        }
+    }
+}
+
+/// Whether only the request shows that it needs a confirmed policy.
+pub(crate) fn may_be_linearizable(method: Method) -> bool {
+    matches!(
+        method,
+        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch)
+            | Method::Scan
+            | Method::Pipeline
+            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
+    )
+}

@@ -14,8 +14,9 @@
 //! | `accounts` | the one copy of each tenant's users and roles on a node |
 //! | `tokens`, `token_exchange` | the expiry of tokens in use; its copy in the system group |
 //! | `caller`, `checks`, `error` | the credentials of a call; the checks of one core; their failures |
-//! | `methods` | the requirement of each method, which is checked before its request is read |
-//! | `freshness` | the read of the policy that precedes a check |
+//! | `methods` | the requirement of each method, and how fresh a policy its check needs |
+//! | `client_info`, `etcd_error` | the facts that a connection provides; the failures in the words of etcd |
+//! | `audit` | the audit log |
 //!
 //! Invariants:
 //! - A node that does not know the policy serves no keys. Calls wait for it within their deadline.
@@ -28,23 +29,24 @@ mod caller;
 mod checks;
 mod error;
 mod first_root;
-pub(crate) mod methods;
+mod methods;
 mod node;
 mod passwords;
 mod store;
 mod token_exchange;
 mod tokens;
 pub(crate) mod audit;
-pub(crate) mod client_info;
+mod client_info;
 pub(crate) mod etcd_error;
 
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
+pub use client_info::ClientInfo;
 pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;
 pub use first_root::create_root;
+pub(crate) use methods::{Freshness, Requirement, may_be_linearizable};
 pub use node::{NodeAccess, NodePolicy, Stored};
 pub(super) use passwords::Login;
 pub use store::PolicyStore;
-pub(crate) use store::confirmation_key;
 pub use token_exchange::share_renewals;

@@ -26,7 +26,7 @@ use super::audit::log_own_change;
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
 use crate::keyspace::Store;
-use crate::members::CatalogStore;
+use crate::members::{CatalogStore, confirmation_key};
 
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -267,8 +267,4 @@ fn head_is(comparison: kv::Comparison, written_at: Revision) -> Vec<kv::Conditio
 /// Reads keys if the policy was written after a revision of the group.
 fn if_newer(than: Revision, then: Vec<Bytes>) -> ReadTxn {
     ReadTxn { conditions: head_is(kv::Comparison::Greater, than), then, otherwise: Vec::new() }
-}
-
-pub(crate) fn confirmation_key(node: NodeId) -> Bytes {
-    format!("auth/confirmed/{node}").into()
 }

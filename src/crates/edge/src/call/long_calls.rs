@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
-use crate::Edge;
 use crate::access::Caller;
 use crate::grpc::etcd_method::{ElectionCall, EtcdMethod, LockCall};
 use crate::grpc::method::Method;
@@ -23,6 +22,7 @@ use crate::grpc::status::Status;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::pool::Allocation;
+use crate::scope::Scope;
 
 /// The measured memory of a Watch or Observe call without its request and watchers. Other streams take less.
 const STREAM_BYTES: usize = 20 << 10;
@@ -59,43 +59,41 @@ fn no_memory() -> Status {
     Status::overloaded("too many open streams and waiting calls of this client for the memory of this node")
 }
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// An empty allocation in the pool of long-lived calls and watchers.
-    pub(crate) fn long_call_memory(&self, budget: &Budget, caller: &Caller) -> Allocation {
-        self.allocation(&self.inner.memory.long_calls, budget, caller)
+/// Reserves the memory for the task of a new call: in the pool if it is long-lived, or else as bytes in
+/// flight.
+pub(crate) fn reserve_task<E: Env, S: Store>(
+    edge: &Scope<E, S>,
+    half_closed: &HalfClosed,
+    budget: &Budget,
+    caller: &Caller,
+    method: Method,
+) -> Result<Reservation, Status> {
+    let Some(bytes) = bytes_of(method) else {
+        return budget.try_reserve(SHORT_CALL_BYTES).ok_or_else(Status::too_many_bytes_in_flight);
+    };
+    let mut memory = edge.long_call_memory(budget, caller);
+    if memory.is_tight() {
+        half_closed.evict(budget.connection_id());
     }
-
-    /// Reserves the memory for the task of a new call: in the pool if it is long-lived, or else as bytes in
-    /// flight.
-    pub(crate) fn reserve_task(
-        &self,
-        budget: &Budget,
-        caller: &Caller,
-        method: Method,
-    ) -> Result<Reservation, Status> {
-        let Some(bytes) = bytes_of(method) else {
-            return budget.try_reserve(SHORT_CALL_BYTES).ok_or_else(Status::too_many_bytes_in_flight);
-        };
-        let mut memory = self.long_call_memory(budget, caller);
-        if memory.is_tight() {
-            self.inner.half_closed.evict(budget.connection_id());
-        }
-        if memory.try_grow(bytes) {
-            return Ok(budget.of_pool(memory));
-        }
-        // The watchers and waiting locks of a client must not make its leases expire.
-        let is_renewal = matches!(method, Method::Etcd(EtcdMethod::LeaseKeepAlive));
-        is_renewal.then(|| budget.try_reserve_spare(bytes)).flatten().ok_or_else(no_memory)
+    if memory.try_grow(bytes) {
+        return Ok(budget.of_pool(memory));
     }
-
-    /// Moves a request that a long-lived call keeps from the bytes in flight to the pool.
-    pub(crate) fn keep_request(&self, caller: &Caller, request: Reservation) -> Result<Allocation, Status> {
-        let mut memory = self.long_call_memory(request.budget(), caller);
-        if memory.try_grow(request.bytes() * MEMORY_PER_REQUEST_BYTE) { Ok(memory) } else { Err(no_memory()) }
-    }
+    // The watchers and waiting locks of a client must not make its leases expire.
+    let is_renewal = matches!(method, Method::Etcd(EtcdMethod::LeaseKeepAlive));
+    is_renewal.then(|| budget.try_reserve_spare(bytes)).flatten().ok_or_else(no_memory)
 }
 
-/// The Watch streams of a core whose clients have ended their requests.
+/// Moves a request that a long-lived call keeps from the bytes in flight to the pool.
+pub(crate) fn keep_request<E: Env, S: Store>(
+    edge: &Scope<E, S>,
+    caller: &Caller,
+    request: Reservation,
+) -> Result<Allocation, Status> {
+    let mut memory = edge.long_call_memory(request.budget(), caller);
+    if memory.try_grow(request.bytes() * MEMORY_PER_REQUEST_BYTE) { Ok(memory) } else { Err(no_memory()) }
+}
+
+/// The Watch streams of a keyspace whose clients have ended their requests.
 #[derive(Default)]
 pub(crate) struct HalfClosed {
     /// By connection and age.

@@ -23,7 +23,6 @@ use bytes::Bytes;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 
-use crate::Edge;
 use crate::access::audit;
 use crate::grpc::ends::Outlet;
 use crate::grpc::etcd_error::of_login;
@@ -32,6 +31,7 @@ use crate::grpc::status::Status;
 use crate::http2::{Gone, Library, Sender};
 use crate::keyspace::Store;
 use crate::limits::meter::CallMeter;
+use crate::scope::Scope;
 use crate::scope::counters::{CallTimer, TimerStop};
 
 /// A client is slow if it does not accept this many bytes within the patience of its answer.
@@ -136,7 +136,7 @@ impl Reply {
     }
 
     /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
-    pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Edge<E, S>, status: &Status) {
+    pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Scope<E, S>, status: &Status) {
         let is_login = self.timer.audit.as_ref().is_some_and(|entry| entry.is_login());
         let replacement = if is_login { of_login(status) } else { None };
         let status = replacement.as_ref().unwrap_or(status);
@@ -148,7 +148,7 @@ impl Reply {
     /// Like [`Self::fail`], and logs a reason that the status cannot name.
     pub(crate) fn refuse<E: Env, S: Store>(
         mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         status: &Status,
         reason: &'static str,
     ) {
@@ -181,7 +181,7 @@ impl Reply {
     /// there is one.
     pub(crate) fn start<E: Env, S: Store>(
         mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         deadline: Option<Instant>,
     ) -> Result<Answers<E>, Gone> {
         self.stream.http2().map(Sender::head).transpose()?;
@@ -197,7 +197,7 @@ pub(crate) struct BlockedReply {
 
 impl BlockedReply {
     /// Sends the message as the client's windows open, and then the trailers.
-    pub(crate) async fn send<E: Env, S: Store>(self, edge: &Edge<E, S>, deadline: Instant, frame: Bytes) {
+    pub(crate) async fn send<E: Env, S: Store>(self, edge: &Scope<E, S>, deadline: Instant, frame: Bytes) {
         let mut answers = Answers::new(self.stream, self.timer, edge, Some(deadline));
         if answers.send(frame).await.is_ok() {
             answers.finish(Ok(()));
@@ -217,11 +217,16 @@ pub(crate) struct Answers<E: Env> {
 
 impl<E: Env> Answers<E> {
     /// The headers have to be sent already.
-    fn new<S: Store>(stream: Outlet, timer: CallTimer, edge: &Edge<E, S>, deadline: Option<Instant>) -> Self {
+    fn new<S: Store>(
+        stream: Outlet,
+        timer: CallTimer,
+        edge: &Scope<E, S>,
+        deadline: Option<Instant>,
+    ) -> Self {
         let (env, stall_timeout) = (edge.env().clone(), edge.limits().stall_timeout);
         let mut answers = Self { stream, timer, env, deadline, stall_timeout, rivals: None };
         if let Some(tenant) = edge.tenant() {
-            let (pool, keyspace) = (edge.inner.memory.answers.clone(), tenant.id);
+            let (pool, keyspace) = (edge.memory().answers.clone(), tenant.id);
             answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
         }
         answers

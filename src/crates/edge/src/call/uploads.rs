@@ -19,12 +19,12 @@ use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
 
-use crate::Edge;
-use crate::grpc::frame::{Messages, ReadError};
+use super::messages::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, UploadPermit};
+use crate::scope::Scope;
 
 /// Messages up to this length need no permit.
 const SMALL_BYTES_MAX: usize = 1 << 10;
@@ -35,7 +35,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Receives the only message of a call. `None`: the deadline has passed. The wait for a permit does not count
 /// towards the default deadline.
 pub(crate) async fn receive<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,
@@ -69,7 +69,7 @@ fn try_admit(budget: &Budget, messages: &mut Messages, length: usize) -> Option<
 
 /// Receives a message whose prefix has arrived.
 async fn receive_rest<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,

@@ -19,7 +19,7 @@
 //!
 //! This module does not know the first bytes of a peer: everything that is not HTTP is passed on.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -29,20 +29,16 @@ use std::time::Duration;
 use std::{fs, io, net, thread};
 
 use distribkv_env::Env;
-use distribkv_env::os::net::{BoundSocket, Sharing, has_unread, set_keepalive};
+use distribkv_env::os::net::{BoundSocket, Sharing, set_keepalive};
 use distribkv_env::socket::{Listener, Socket};
-use futures_lite::future::or;
 
-use super::handshakes::{Fit, Handshake, Handshakes};
+use super::handshakes::{Fit, Handshakes};
+use super::negotiation::Negotiation;
 use super::protocol::Protocol;
 use super::transport::{Accepted, TcpIo};
+use super::{Edge, http1, moves};
 use crate::keyspace::Store;
-use crate::scope::port::{Entrance, Port, Role};
-use crate::{ClientInfo, Edge};
-
-/// The backlog of each listener: room for the clients that reconnect after a restart. The kernel lowers it to
-/// `net.core.somaxconn`.
-pub(crate) const BACKLOG: i32 = 4096;
+use crate::scope::port::{BACKLOG, Entrance};
 
 /// The most free connections that the handshakes of a listener may use. It bounds the queue of signatures.
 const TLS_HANDSHAKES_MAX: usize = 4096;
@@ -52,12 +48,6 @@ const GUARANTEED_HANDSHAKES: usize = 4;
 
 /// Connections accepted before the executor's other tasks run.
 const ACCEPTS_PER_TURN_MAX: usize = 64;
-
-/// How long an evicted connection is kept if its first bytes have just arrived.
-const LATE_BYTES_PAUSE: Duration = Duration::from_millis(100);
-
-/// The shortest time between two checks of a handshake's timeout, which stands still while the node signs.
-const TIMEOUT_CHECK_MIN: Duration = Duration::from_millis(10);
 
 /// Attempts to bind an address in use, 2 s in all: the listener of a killed process outlives it by some
 /// milliseconds.
@@ -183,59 +173,43 @@ fn bind_alone(address: SocketAddr) -> Result<BoundSocket, BindError> {
     Err(BindError::InUse(address))
 }
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// Accepts connections on the executor of this thread until the core shuts down. If a connection does
-    /// not start with the HTTP/2 preface, it is passed to `on_peer`.
-    pub async fn accept(&self, listener: net::TcpListener, on_peer: impl Fn(TcpIo) + Clone + 'static) {
-        self.accept_on(listener, Port::default(), on_peer).await;
-    }
+/// The task of one listener.
+pub(super) struct Acceptor<E: Env, S: Store> {
+    edge: Edge<E, S>,
+    entrance: Entrance,
+    handshakes: Rc<Handshakes>,
+    on_peer: Rc<dyn Fn(TcpIo)>,
+    /// One reference for each handshake of this listener, plus this one.
+    own: Rc<()>,
+}
 
-    /// Like [`Self::accept`], for a listener with fewer services.
-    #[doc(hidden)]
-    pub async fn accept_on(
-        &self,
-        listener: net::TcpListener,
-        port: Port,
-        on_peer: impl Fn(TcpIo) + Clone + 'static,
-    ) {
-        let listener = Listener::new(listener);
-        let drained = async {
-            self.closing().begun().await;
-        };
-        let handshakes = Rc::new(Handshakes::new(self.limits().handshakes_max));
-        or(
-            drained,
-            self.accept_all(&listener, Entrance { port, keyspace: None }, &handshakes, Rc::new(on_peer)),
-        )
-        .await;
-    }
-
-    pub(crate) async fn accept_all(
-        &self,
-        listener: &Listener,
+impl<E: Env, S: Store> Acceptor<E, S> {
+    pub(super) fn new(
+        edge: &Edge<E, S>,
         entrance: Entrance,
-        handshakes: &Rc<Handshakes>,
+        handshakes: Rc<Handshakes>,
         on_peer: Rc<dyn Fn(TcpIo)>,
-    ) {
-        // One reference for each handshake of this listener, plus this one.
-        let own = Rc::new(());
-        let has_guarantee = || entrance.keyspace.is_some() && Rc::strong_count(&own) <= GUARANTEED_HANDSHAKES;
+    ) -> Self {
+        Self { edge: edge.clone(), entrance, handshakes, on_peer, own: Rc::default() }
+    }
+
+    /// Accepts connections until it is dropped.
+    pub(super) async fn run(self, listener: net::TcpListener) {
+        let (scope, listener) = (self.edge.scope(), Listener::new(listener));
         loop {
             if listener.readable().await.is_err() {
-                self.env().sleep(ACCEPT_PAUSE).await;
+                scope.env().sleep(ACCEPT_PAUSE).await;
             }
             for _ in 0..ACCEPTS_PER_TURN_MAX {
-                self.make_room(handshakes, entrance, has_guarantee).await;
+                self.make_room().await;
                 match listener.accept() {
-                    Ok(accepted) => {
-                        self.start_handshake(accepted, entrance, handshakes, Rc::clone(&own), on_peer.clone())
-                    }
+                    Ok(accepted) => self.start_handshake(accepted),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The client has closed the connection already.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(error) => {
-                        self.log_refusal(format!("cannot accept a connection: {error}"));
-                        self.env().sleep(ACCEPT_PAUSE).await;
+                        scope.log_refusal(format!("cannot accept a connection: {error}"));
+                        scope.env().sleep(ACCEPT_PAUSE).await;
                         break;
                     }
                 }
@@ -244,56 +218,46 @@ impl<E: Env, S: Store> Edge<E, S> {
     }
 
     /// Waits until another connection fits.
-    async fn make_room(&self, handshakes: &Handshakes, entrance: Entrance, has_guarantee: impl Fn() -> bool) {
+    async fn make_room(&self) {
+        let (scope, handshakes) = (self.edge.scope(), &self.handshakes);
         loop {
-            let free = self.limits().connections_max.saturating_sub(self.connections());
-            let fit = if !self.has_socket_for(entrance) {
-                handshakes.evict_silent(self.env().now());
+            let free = scope.limits().connections_max.saturating_sub(self.edge.connections());
+            let fit = if !self.edge.slots().has_socket_for(self.entrance, scope.limits()) {
+                handshakes.evict_silent(scope.env().now());
                 Fit::No { retry_after: SOCKET_PAUSE }
-            } else if has_guarantee() {
+            } else if self.entrance.keyspace.is_some() && Rc::strong_count(&self.own) <= GUARANTEED_HANDSHAKES
+            {
                 Fit::Yes
             } else {
-                handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), self.env().now())
+                handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), scope.env().now())
             };
             match fit {
                 Fit::Yes => return,
                 // The ports of keyspaces share the signal, which wakes only one of them.
                 Fit::No { retry_after } => {
-                    handshakes.changed.wait_until(self.env().sleep(retry_after.min(ACCEPT_PAUSE))).await
+                    handshakes.changed.wait_until(scope.env().sleep(retry_after.min(ACCEPT_PAUSE))).await
                 }
             }
         }
     }
 
-    /// Created keyspaces leave sockets to the other clients, and those to the ports for peers and probes.
-    fn has_socket_for(&self, entrance: Entrance) -> bool {
-        let spare = self.limits().spare_sockets();
-        let left_free = match entrance.port.role {
-            _ if entrance.keyspace.is_some() => spare / 2,
-            Role::All | Role::Clients | Role::Http => spare / 4,
-            Role::Metrics | Role::Peers => 0,
-        };
-        Rc::strong_count(&self.inner.sockets) - 1 + left_free < self.limits().sockets_max()
-    }
-
     /// Starts a task that identifies a new connection and serves it.
-    fn start_handshake(
-        &self,
-        (stream, from): (Socket, Option<SocketAddr>),
-        entrance: Entrance,
-        handshakes: &Rc<Handshakes>,
-        of_listener: Rc<()>,
-        on_peer: Rc<dyn Fn(TcpIo)>,
-    ) {
-        let (edge, handshake) = (self.clone(), handshakes.begin(self.env().now()));
-        let accepted = Accepted { from, _place: Box::new(Rc::clone(&self.inner.sockets)) };
-        self.env().spawn(async move {
+    fn start_handshake(&self, (stream, from): (Socket, Option<SocketAddr>)) {
+        let (scope, entrance) = (self.edge.scope(), self.entrance);
+        let (edge, on_peer) = (self.edge.clone(), Rc::clone(&self.on_peer));
+        let (handshake, of_listener) = (self.handshakes.begin(scope.env().now()), Rc::clone(&self.own));
+        let accepted = Accepted { from, _place: Box::new(edge.slots().take_socket()) };
+        scope.env().spawn(async move {
             // The client of a Unix socket is on this host.
             let nodelay = from.map_or(Ok(()), |_| stream.set_nodelay());
             let from = from.map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip().to_canonical());
             let mut io = TcpIo::accepted(stream, accepted);
             let identified = match nodelay {
-                Ok(()) => edge.identify(&mut io, from, entrance, &handshake).await,
+                Ok(()) => {
+                    Negotiation { edge: &edge, io: &mut io, from, handshake: &handshake }
+                        .identify(entrance)
+                        .await
+                }
                 Err(_) => None,
             };
             drop((handshake, of_listener));
@@ -301,46 +265,15 @@ impl<E: Env, S: Store> Edge<E, S> {
             match protocol {
                 Protocol::Http1 => {
                     // HTTP/1 has no pings that would end the watch of a lost client. Unix sockets need none.
-                    let _ = set_keepalive(io.as_raw_fd(), edge.limits().keepalive_interval);
-                    Box::pin(edge.serve_http_as(io, info, entrance.port.role)).await;
+                    let _ = set_keepalive(io.as_raw_fd(), edge.scope().limits().keepalive_interval);
+                    Box::pin(http1::serve(&edge, io, info, entrance.port.role)).await;
                 }
                 Protocol::Http2 | Protocol::Preamble => {
-                    edge.serve_movable(io, info, entrance.port.role).await
+                    moves::serve_movable(&edge, io, info, entrance.port.role).await
                 }
                 Protocol::Other => on_peer(io),
                 Protocol::Tls => unreachable!("a negotiation returns the protocol inside TLS"),
             }
         });
-    }
-
-    /// Negotiates a connection. `None` after a refusal, the timeout, an eviction, or the start of a shutdown.
-    async fn identify(
-        &self,
-        io: &mut TcpIo,
-        from: IpAddr,
-        entrance: Entrance,
-        handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo, Self)> {
-        let socket = io.as_raw_fd();
-        let remaining =
-            || self.limits().handshake_timeout.saturating_sub(handshake.silence(self.env().now()));
-        let expired = async {
-            while !handshake.is_evicted() && !remaining().is_zero() {
-                handshake.evicted.wait_until(self.env().sleep(remaining().max(TIMEOUT_CHECK_MIN))).await;
-                // If bytes arrived while the executor was busy, the read below gets a chance to see them.
-                if has_unread(socket) {
-                    self.env().sleep(LATE_BYTES_PAUSE).await;
-                }
-            }
-            if handshake.is_evicted() {
-                self.log_refusal("closing silent connections to accept new ones");
-            }
-            None
-        };
-        let drained = async {
-            self.closing().begun().await;
-            None
-        };
-        or(self.negotiate(io, from, entrance, handshake), or(expired, drained)).await
     }
 }

@@ -8,9 +8,9 @@ use distribkv_env::Env;
 use distribkv_env::stages::Stage;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::Edge;
 use crate::http2::{NewStream, Session};
 use crate::keyspace::Store;
+use crate::scope::Scope;
 
 pub(super) enum ReadOutcome {
     Data,
@@ -55,22 +55,22 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Buffered<IO> {
     /// Passes the received frames to the session, and records the time for it.
     pub(super) fn receive<E: Env, S: Store>(
         &mut self,
-        edge: &Edge<E, S>,
+        scope: &Scope<E, S>,
         session: &mut Session,
         new_streams: &mut Vec<NewStream>,
     ) {
         if self.received == 0 {
             return;
         }
-        let (began, before) = (edge.env().now(), new_streams.len());
-        edge.inner.counters.note_read(began);
+        let (began, before) = (scope.env().now(), new_streams.len());
+        scope.counters().note_read(began);
         let taken = session.receive(&self.input[..self.received], new_streams);
         self.input.copy_within(taken..self.received, 0);
         self.received -= taken;
         if taken > 0 {
-            edge.inner.counters.add_received(taken);
-            let took = edge.env().now().since(began);
-            edge.store().stages().add(Stage::Frames, took, (new_streams.len() - before) as u64);
+            scope.counters().add_received(taken);
+            let took = scope.env().now().since(began);
+            scope.store().stages().add(Stage::Frames, took, (new_streams.len() - before) as u64);
         }
     }
 

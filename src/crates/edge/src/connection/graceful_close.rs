@@ -15,14 +15,14 @@ use std::task::{Context, Poll, ready};
 use distribkv_env::Env;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::Edge;
 use crate::keyspace::Store;
+use crate::scope::Scope;
 
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;
 
 /// Closes a connection. `buffer` is reused for the discarded data.
-pub(crate) async fn close_gracefully<IO, E, S>(edge: &Edge<E, S>, mut io: IO, mut buffer: Box<[u8]>)
+pub(crate) async fn close_gracefully<IO, E, S>(scope: &Scope<E, S>, mut io: IO, mut buffer: Box<[u8]>)
 where
     IO: AsyncRead + AsyncWrite + Unpin,
     E: Env,
@@ -31,10 +31,10 @@ where
     if poll_fn(|context| Pin::new(&mut io).poll_shutdown(context)).await.is_err() {
         return;
     }
-    let (env, limits) = (edge.env(), edge.limits());
+    let (env, limits) = (scope.env(), scope.limits());
     let due = env.now() + limits.close_timeout;
     let mut timeout = Box::pin(env.sleep(limits.close_timeout));
-    let mut drain_begun = Some(edge.closing().begun());
+    let mut drain_begun = Some(scope.closing().begun());
     let mut bytes_left = limits.close_read_bytes_max;
     poll_fn(|context| {
         if let Some(begun) = &mut drain_begun

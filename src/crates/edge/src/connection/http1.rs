@@ -9,47 +9,47 @@ use distribkv_env::Env;
 use futures_lite::future::{or, poll_once, yield_now};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 
+use super::Edge;
 use super::graceful_close::close_gracefully;
 use super::http1_wire::{READ_BYTES, Wire};
+use super::slots::{ConnectionSlot, HttpSlot};
+use crate::access::ClientInfo;
+use crate::call::messages::ReadError;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
-use crate::dispatch::gateway::{self, Gateway};
-use crate::grpc::frame::ReadError;
+use crate::dispatch::gateway::Gateway;
 use crate::http2::Gone;
 use crate::keyspace::Store;
+use crate::scope::Scope;
 use crate::scope::port::Role;
 use crate::web::request::{BadRequest, Request};
 use crate::web::response::{Code, Response};
-use crate::web::{HttpSlot, routes};
-use crate::{ClientInfo, ConnectionSlot, Edge};
+use crate::web::routes;
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// Serves an HTTP/1 connection until it ends. If the core has too many, the client gets a 503.
-    #[deprecated(note = "`accept_on` serves HTTP/1 too")]
-    pub async fn serve_http<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO, client: ClientInfo) {
-        self.serve_http_as(io, client, Role::All).await;
-    }
-
-    /// Like [`Self::serve_http`], with the paths of a listener's role.
-    pub(crate) async fn serve_http_as<IO>(&self, io: IO, client: ClientInfo, role: Role)
-    where
-        IO: AsyncRead + AsyncWrite + Unpin,
-    {
-        let (slot, mut wire) = (self.take_http_slot(), Wire::new(io));
-        if slot.is_none() {
-            let response = Response::text(Code::Unavailable, self.log_no_http_slot());
+/// Serves a connection with the paths of a listener's role. If the core has too many, the client gets a 503.
+pub(super) async fn serve<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    client: ClientInfo,
+    role: Role,
+) {
+    let (scope, mut wire) = (edge.scope(), Wire::new(io));
+    let slot = match edge.slots().take_http(scope) {
+        Ok(slot) => Some(slot),
+        Err(reason) => {
+            let response = Response::text(Code::Unavailable, reason);
             // Neither call waits. Unread bytes would turn the close into a reset.
             let _ = poll_once(wire.send((response.head(false) + &response.body).as_bytes())).await;
             let _ = poll_once(wire.io.read_exact(&mut vec![0; READ_BYTES])).await;
             return;
         }
-        let mut connection = Connection { edge: self, wire, client, role, slot, gateway: None };
-        while connection.exchange().await && !self.is_selection_outdated() {
-            // Pipelined requests must not occupy the core.
-            yield_now().await;
-        }
-        let closed = close_gracefully(self, connection.wire.io, vec![0; READ_BYTES].into());
-        within(self.env(), self.limits().close_timeout, closed).await;
+    };
+    let mut connection = Connection { edge, wire, client, role, slot, gateway: None };
+    while connection.exchange().await && !scope.is_selection_outdated() {
+        // Pipelined requests must not occupy the core.
+        yield_now().await;
     }
+    let closed = close_gracefully(scope, connection.wire.io, vec![0; READ_BYTES].into());
+    within(scope.env(), scope.limits().close_timeout, closed).await;
 }
 
 struct Connection<'a, IO, E: Env, S: Store> {
@@ -65,39 +65,39 @@ struct Connection<'a, IO, E: Env, S: Store> {
 impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E, S> {
     /// Answers one request. Returns whether another one may follow.
     async fn exchange(&mut self) -> bool {
-        let edge = self.edge;
+        let (edge, scope) = (self.edge, self.edge.scope());
         let request = match self.next_request().await {
             Ok(None) => return false,
             Ok(Some(request)) => request,
             Err(BadRequest { code, reason }) => return self.refuse(code, reason).await,
         };
-        if gateway::serves(edge, self.role, &request) {
+        if edge.is_for_gateway(self.role, &request) {
             return self.use_gateway(&request).await;
         }
-        let response = routes::respond(edge, &self.client, self.role, &request).await;
+        let response = routes::respond(scope, edge.probes(), &self.client, self.role, &request).await;
         let keep_alive = request.keep_alive
-            && (self.slot.is_none() || edge.may_http_slot_idle())
-            && edge.closing().deadline().is_none();
+            && (self.slot.is_none() || edge.slots().may_http_idle(scope.limits()))
+            && scope.closing().deadline().is_none();
         let body = if request.method == "HEAD" { "" } else { &response.body };
         self.send(response.head(keep_alive) + body).await && keep_alive
     }
 
     async fn use_gateway(&mut self, request: &Request) -> bool {
-        let edge = self.edge;
+        let (edge, scope) = (self.edge, self.edge.scope());
         self.gateway = self.gateway.take().or_else(|| {
-            let budget = edge.served.budget.connection(edge.limits().connection_bytes_max);
-            Some((Gateway::new(edge, budget, self.client.clone()), edge.take_slot()?))
+            let budget = scope.served().budget.connection(scope.limits().connection_bytes_max);
+            Some((Gateway::new(edge.dispatcher(), budget, self.client.clone()), edge.slots().take(scope)?))
         });
         let Some((gateway, _)) = &mut self.gateway else {
-            return self.refuse(Code::Unavailable, edge.log_no_slot()).await;
+            return self.refuse(Code::Unavailable, edge.slots().log_full(scope)).await;
         };
         self.slot = None;
         let stopped = async {
-            let deadline = self.edge.closing().begun().await;
-            self.edge.env().sleep(deadline.since(self.edge.env().now())).await;
+            let deadline = scope.closing().begun().await;
+            scope.env().sleep(deadline.since(scope.env().now())).await;
             Err(Gone)
         };
-        let mut exchange = Http1Exchange { edge, wire: &mut self.wire, request, keep_alive: false };
+        let mut exchange = Http1Exchange { scope, wire: &mut self.wire, request, keep_alive: false };
         let answered = or(Box::pin(gateway.answer(&mut exchange, request)), stopped).await;
         answered.is_ok() && exchange.keep_alive
     }
@@ -110,25 +110,28 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
     }
 
     async fn send(&mut self, output: String) -> bool {
+        let scope = self.edge.scope();
         let sending = self.wire.send(output.as_bytes());
-        within(self.edge.env(), self.edge.limits().http_timeout, sending).await == Some(true)
+        within(scope.env(), scope.limits().http_timeout, sending).await == Some(true)
     }
 
     /// `None`: the client has closed the connection or is idle, or the core shuts down.
     async fn next_request(&mut self) -> Result<Option<Request>, BadRequest> {
-        let (edge, limits) = (self.edge, self.edge.limits());
+        let scope = self.edge.scope();
+        let limits = scope.limits();
         if !self.wire.has_input() {
             let drained = async {
-                edge.closing().begun().await;
+                scope.closing().begun().await;
                 false
             };
-            if within(edge.env(), limits.http_idle_timeout, or(self.wire.read(), drained)).await != Some(true)
+            if within(scope.env(), limits.http_idle_timeout, or(self.wire.read(), drained)).await
+                != Some(true)
             {
                 return Ok(None);
             }
         }
         let reading = self.wire.read_head(limits.header_list_bytes_max as usize);
-        within(edge.env(), limits.http_timeout, reading).await.unwrap_or_else(|| {
+        within(scope.env(), limits.http_timeout, reading).await.unwrap_or_else(|| {
             let reason = format!("the request is incomplete after {:?}", limits.http_timeout);
             Err(BadRequest { code: Code::RequestTimeout, reason })
         })
@@ -137,7 +140,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E,
 
 /// A request to the gateway.
 struct Http1Exchange<'a, IO, E: Env, S: Store> {
-    edge: &'a Edge<E, S>,
+    scope: &'a Scope<E, S>,
     wire: &'a mut Wire<IO>,
     request: &'a Request,
     /// Whether another request may follow. It is false while the body is unread.
@@ -153,7 +156,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Http1Exchange<'_, IO,
         let parts = if is_short { &joined[..] } else { parts };
         for piece in parts.iter().flat_map(|part| part.chunks(WRITE_BYTES)) {
             let sending = self.wire.send(piece);
-            if unless_stalled(self.edge, sending).await != Some(true) {
+            if unless_stalled(self.scope, sending).await != Some(true) {
                 return Err(Gone);
             }
         }
@@ -168,7 +171,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Exchange for Http1Exc
 
     async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError> {
         self.wire.read_body(self.request, body).await?;
-        self.keep_alive = self.request.is_persistent && self.edge.closing().deadline().is_none();
+        self.keep_alive = self.request.is_persistent && self.scope.closing().deadline().is_none();
         Ok(())
     }
 

@@ -2,8 +2,8 @@
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use crate::call::messages::ReadError;
 use crate::dispatch::exchange::BodyBuffer;
-use crate::grpc::frame::ReadError;
 use crate::grpc::status::Status;
 use crate::web::request::{BadRequest, Framing, Request};
 

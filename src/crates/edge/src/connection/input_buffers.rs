@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 use distribkv_base::http2::frame::HEAD_BYTES;
 
-use crate::EdgeLimits;
+use crate::limits::EdgeLimits;
 
 /// The smallest size of a buffer.
 const BUFFER_BYTES_MIN: usize = 64 << 10;

@@ -1,5 +1,18 @@
-//! The task of one connection: socket, timers and shutdown. Between two calls it can pause, so that the
-//! connection [moves] to another core.
+//! The connections of a core, from their listener to their end.
+//!
+//! | module | content |
+//! |---|---|
+//! | `edge` | [`Edge`], which owns the state of this layer |
+//! | [`accept`], `handshakes`, `keyspace_ports` | listeners; new connections; ports of keyspaces |
+//! | `negotiation`, `protocol`, `refusal` | TLS and the first bytes; the answer to a refused client |
+//! | `tenants` | the keyspace that a connection gets |
+//! | `slots`, `admission` | the counts of connections; admitting or refusing one of HTTP/2 |
+//! | [`moves`], `placement` | how and when a connection moves to another core |
+//! | `http1`, `http1_wire`, `web_streams` | the requests that are not gRPC, in HTTP/1 and HTTP/2 |
+//! | [`transport`], `buffered`, `input_buffers`, `graceful_close` | the socket, its buffers and its end |
+//!
+//! This file has the task of an HTTP/2 connection: socket, timers and shutdown. Between two calls it can
+//! pause, so that the connection moves.
 //!
 //! ```text
 //! handshake ─► serving ──1──► shutdown ──2──► graceful close ──3──► closed
@@ -19,23 +32,26 @@
 //!   keepalive timeout after its ping.
 //! - The connection is not read while its output buffer is too full.
 //!
-//! `calls` and `stream` serve the calls, and `web::http2` serves the other requests.
+//! `dispatch` serves the calls, and `web_streams` the other requests.
 
 pub mod accept;
+mod admission;
 mod buffered;
-pub(crate) mod graceful_close;
-pub(crate) mod handshakes;
-pub(crate) mod input_buffers;
+mod edge;
+mod slots;
+mod graceful_close;
+mod handshakes;
+mod input_buffers;
 #[doc(hidden)]
 pub mod moves;
-pub(crate) mod placement;
+mod placement;
 pub mod transport;
-pub(crate) mod negotiation;
-pub(crate) mod protocol;
-pub(crate) mod refusal;
-pub(crate) mod tenants;
-pub(crate) mod keyspace_ports;
-pub(crate) mod web_streams;
+mod negotiation;
+mod protocol;
+mod refusal;
+mod tenants;
+mod keyspace_ports;
+mod web_streams;
 mod http1;
 mod http1_wire;
 
@@ -51,7 +67,6 @@ use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::Edge;
 use crate::access::Callers;
 use crate::dispatch::activity::{ActiveStream, Activity, shared_due};
 use crate::dispatch::calls::Calls;
@@ -61,8 +76,10 @@ use crate::http2::{Channel, NewStream, PausedSession, Session};
 use crate::keyspace::Store;
 use crate::limits::backlog;
 use crate::limits::budget::Budget;
+use crate::scope::Scope;
 use crate::scope::drain::{Drain, DrainBegun};
 use buffered::{Buffered, ReadOutcome};
+pub use edge::Edge;
 use graceful_close::close_gracefully;
 use placement::Placement;
 use web_streams::{WebStreams, is_web};
@@ -75,14 +92,14 @@ const WARM_CONNECTIONS_MAX: usize = 256;
 const READS_PER_TURN_MAX: usize = 4;
 
 /// A connection between two calls, without its socket.
-pub(crate) struct Paused {
+struct Paused {
     session: PausedSession,
     /// The received bytes that the session has not seen.
     input: Vec<u8>,
 }
 
 /// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
-pub(super) async fn serve<IO, E, S>(
+async fn serve<IO, E, S>(
     edge: &Edge<E, S>,
     io: IO,
     web: Rc<WebStreams>,
@@ -102,9 +119,9 @@ where
     // The remaining streams and their reservations are dropped here.
     let io = driver.into_io();
     // No flush follows the last answers of a lost connection.
-    edge.inner.counters.settle_now();
+    edge.scope().counters().settle_now();
     if matches!(end, End::Complete) {
-        close_gracefully(edge, io, vec![0; DISCARD_BYTES].into()).await;
+        close_gracefully(edge.scope(), io, vec![0; DISCARD_BYTES].into()).await;
     }
     None
 }
@@ -129,6 +146,8 @@ enum Keepalive {
 /// The state of the connection's task.
 struct Driver<IO, E: Env, S: Store> {
     edge: Edge<E, S>,
+    /// That of `edge`.
+    scope: Scope<E, S>,
     callers: Callers,
     web: Rc<WebStreams>,
     /// The connection ends after its first requests.
@@ -170,13 +189,14 @@ where
         placement: Placement,
         paused: Option<Box<Paused>>,
     ) -> Self {
-        let limits = *edge.limits();
-        let now = edge.env().now();
-        let drain: &Drain = edge.closing();
-        let budget = edge.served.budget.connection(limits.connection_bytes_max);
+        let scope = edge.scope().clone();
+        let limits = *scope.limits();
+        let now = scope.env().now();
+        let drain: &Drain = scope.closing();
+        let budget = scope.served().budget.connection(limits.connection_bytes_max);
         let mut transport = Buffered::new(io);
         let mut session = if let Some(paused) = paused {
-            transport.input = edge.inner.input_buffers.take(&limits);
+            transport.input = edge.input_buffers().take(&limits);
             transport.received = paused.input.len();
             transport.input[..paused.input.len()].copy_from_slice(&paused.input);
             paused.session.resume(budget.clone())
@@ -185,7 +205,7 @@ where
         };
         // With full initial windows, a few calls fill the connection's window before the server can throttle
         // them. Such connections may together send a quarter of the core's bytes in flight.
-        let others = (edge.connections() + edge.inner.moves.guests()).saturating_sub(1);
+        let others = (edge.connections() + edge.moves().guests()).saturating_sub(1);
         if others * limits.connection_window_bytes as usize >= limits.core_bytes_max / 4 {
             session.reduce_initial_window();
         }
@@ -196,10 +216,10 @@ where
             new_streams: Vec::new(),
             calls: Calls::default(),
             budget,
-            activity: Activity::new(edge.env().clone(), now),
-            backlog: backlog::Backlog::new(Rc::clone(&edge.served.backlog)),
+            activity: Activity::new(scope.env().clone(), now),
+            backlog: backlog::Backlog::new(Rc::clone(&scope.served().backlog)),
             keepalive: Keepalive::Idle(shared_due(now, limits.keepalive_interval)),
-            timer: Box::pin(edge.env().sleep(limits.handshake_timeout.min(limits.keepalive_interval))),
+            timer: Box::pin(scope.env().sleep(limits.handshake_timeout.min(limits.keepalive_interval))),
             methods: MethodCache::default(),
             drain_begun: Some(drain.begun()),
             handshake_due: now + limits.handshake_timeout,
@@ -211,6 +231,7 @@ where
             moves_by: None,
             is_brief,
             edge,
+            scope,
         }
     }
 
@@ -237,7 +258,7 @@ where
         self.channel.session().begin_turn();
         self.poll_drain(context);
         if self.transport.input.is_empty() {
-            self.transport.input = self.edge.inner.input_buffers.take(self.edge.limits());
+            self.transport.input = self.edge.input_buffers().take(self.scope.limits());
         }
         let unread = self.channel.session().unread_bytes();
         let polled = match self.poll_io(context) {
@@ -256,7 +277,7 @@ where
 
     /// Counts the unsent output, and the input that was unread before this turn and still is.
     fn admits_backlog(&mut self, unread_before: usize, context: &Context<'_>) -> bool {
-        if self.edge.tenant().is_none() {
+        if self.scope.tenant().is_none() {
             return true;
         }
         let session = self.channel.session();
@@ -266,16 +287,16 @@ where
             context.waker().wake_by_ref();
         }
         let bytes = unread.min(unread_before) + backlog::weight_of_output(session.output().len());
-        let fits = self.backlog.resize(bytes, self.edge.limits().core_bytes_max / 4);
+        let fits = self.backlog.resize(bytes, self.scope.limits().core_bytes_max / 4);
         if !fits {
-            self.edge.log_refusal("too many clients of a keyspace do not read: closing their connections");
+            self.scope.log_refusal("too many clients of a keyspace do not read: closing their connections");
         }
         fits
     }
 
     fn release_buffers(&mut self) {
         if self.transport.received == 0 {
-            self.edge.inner.input_buffers.release(std::mem::take(&mut self.transport.input));
+            self.edge.input_buffers().release(std::mem::take(&mut self.transport.input));
         }
         if self.edge.connections() > WARM_CONNECTIONS_MAX && self.activity.idle_since().is_some() {
             self.channel.session().release_memory();
@@ -288,7 +309,7 @@ where
         for _ in 0..READS_PER_TURN_MAX {
             let read = self.poll_requests(context);
             let has_gone = self.channel.session().has_gone();
-            self.calls.poll(&self.edge, &self.budget, has_gone, context);
+            self.calls.poll(&self.scope, &self.budget, has_gone, context);
             match self.poll_flush(context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Err(_)) => return Poll::Ready(End::Lost),
@@ -319,12 +340,12 @@ where
         if all == before {
             return self.transport.poll_flush(&mut session, context);
         }
-        let began = self.edge.env().now();
-        self.edge.inner.counters.settle(began);
+        let began = self.scope.env().now();
+        self.scope.counters().settle(began);
         let flushed = self.transport.poll_flush(&mut session, context);
         let taken = if session.output().is_empty() { all } else { self.transport.written } - before;
-        let took = self.edge.env().now().since(began);
-        self.edge.store().stages().add(Stage::Send, took, taken as u64);
+        let took = self.scope.env().now().since(began);
+        self.scope.store().stages().add(Stage::Send, took, taken as u64);
         flushed
     }
 
@@ -334,7 +355,7 @@ where
             return Poll::Ready(Ok(ReadOutcome::Paused));
         }
         // Frames that were not accepted in an earlier turn.
-        self.transport.receive(&self.edge, &mut self.channel.session(), &mut self.new_streams);
+        self.transport.receive(&self.scope, &mut self.channel.session(), &mut self.new_streams);
         let is_readable = self.channel.session().is_readable();
         let read = match is_readable {
             true => self.transport.poll_read(context),
@@ -345,9 +366,9 @@ where
             return read;
         }
         let mut session = self.channel.session();
-        self.transport.receive(&self.edge, &mut session, &mut self.new_streams);
+        self.transport.receive(&self.scope, &mut session, &mut self.new_streams);
         for _ in 0..session.take_refused() {
-            self.edge.log_refusal("a client exceeds the announced limit of concurrent calls");
+            self.scope.log_refusal("a client exceeds the announced limit of concurrent calls");
         }
         drop(session);
         let mut new_streams = std::mem::take(&mut self.new_streams);
@@ -358,7 +379,9 @@ where
             self.channel.session().start_shutdown();
         }
         if has_new && self.channel.session().is_at_stream_limit() {
-            self.edge.log_full_connection();
+            self.scope
+                .refusals()
+                .log_full_connection(self.scope.limits().streams_max, self.scope.env().now());
         }
         read
     }
@@ -370,10 +393,10 @@ where
             && self.channel.session().can_pause_soon();
         if may_move {
             let is_idle = self.is_idle();
-            self.moves_by = self.placement.moves_by(self.edge.env(), is_idle);
+            self.moves_by = self.placement.moves_by(self.scope.env(), is_idle);
         }
         if self.moves_by.is_some() {
-            self.set_timer(self.edge.env().now());
+            self.set_timer(self.scope.env().now());
         }
         self.moves_by.is_some()
     }
@@ -381,10 +404,10 @@ where
     /// Starts a stream, either as a call of this task or as a separate task.
     fn start_stream(&mut self, NewStream { id, fields }: NewStream, context: &mut Context<'_>) {
         let active = self.activity.begin_stream();
-        if is_web(&self.edge, &fields) {
+        if is_web(&self.scope, &fields) {
             let (edge, budget, web) = (self.edge.clone(), self.budget.clone(), Rc::clone(&self.web));
             let ends = self.channel.stream(id);
-            return self.edge.env().spawn(async move {
+            return self.scope.env().spawn(async move {
                 // A client that is gone needs no further answer.
                 let _ = web.serve(&edge, &budget, fields, ends).await;
                 drop(active);
@@ -394,23 +417,23 @@ where
         let incoming =
             Incoming { headers: &fields, caller, body: Inlet::Http2(body), sender: Outlet::Http2(sender) };
         if let Some(reason) = self.web.grpc_refusal(&self.edge) {
-            return self.reject_stream(Rejection::unserved(&self.edge, incoming, &reason), active, context);
+            return self.reject_stream(Rejection::unserved(&self.scope, incoming, &reason), active, context);
         }
-        let accepted = match stream::accept(&self.edge, &self.budget, &mut self.methods, incoming) {
+        let accepted = match stream::accept(&self.scope, &self.budget, &mut self.methods, incoming) {
             Ok(accepted) => accepted,
             Err(rejection) => return self.reject_stream(rejection, active, context),
         };
         if accepted.is_for_etcd() {
             self.placement.count_etcd_call();
         }
-        let Some((accepted, active)) = self.calls.begin(&self.edge, &self.budget, accepted, active, context)
+        let Some((accepted, active)) = self.calls.begin(&self.scope, &self.budget, accepted, active, context)
         else {
             return;
         };
-        let (edge, budget) = (self.edge.clone(), self.budget.clone());
+        let (dispatcher, budget) = (self.edge.dispatcher(), self.budget.clone());
         // The future is created inside the task: moving one future into another doubles its size.
-        self.edge.env().spawn(async move {
-            stream::serve(&edge, &budget, accepted).await;
+        self.scope.env().spawn(async move {
+            stream::serve(&dispatcher, &budget, accepted).await;
             drop(active);
         });
     }
@@ -423,12 +446,12 @@ where
         context: &mut Context<'_>,
     ) {
         if rejection.poll_end(context).is_ready() {
-            return rejection.answer(&self.edge);
+            return rejection.answer(&self.scope);
         }
-        let edge = self.edge.clone();
-        self.edge.env().spawn(async move {
-            rejection.wait_for_end(edge.env()).await;
-            rejection.answer(&edge);
+        let scope = self.scope.clone();
+        self.scope.env().spawn(async move {
+            rejection.wait_for_end(scope.env()).await;
+            rejection.answer(&scope);
             drop(active);
         });
     }
@@ -445,13 +468,13 @@ where
             false => session.terminate(Code::NoError),
         }
         drop(session);
-        self.set_timer(self.edge.env().now());
+        self.set_timer(self.scope.env().now());
     }
 
     /// Handles expired timers. Ready when the connection has to be closed.
     fn poll_timers(&mut self, context: &mut Context<'_>) -> Poll<End> {
         while self.timer.as_mut().poll(context).is_ready() {
-            let now = self.edge.env().now();
+            let now = self.scope.env().now();
             let has_client_settings = self.channel.session().has_client_settings();
             if self.drain_deadline.is_some_and(|drain_deadline| drain_deadline <= now) {
                 let mut session = self.channel.session();
@@ -476,7 +499,7 @@ where
     /// counts, not only the answer to the ping: the answer may be queued behind much data of the client,
     /// and the ping behind much output.
     fn keep_alive(&mut self, now: Instant) -> bool {
-        let limits = *self.edge.limits();
+        let limits = *self.scope.limits();
         let mut session = self.channel.session();
         match self.keepalive {
             Keepalive::Idle(due) | Keepalive::PingSent(due) if now < due => return true,
@@ -509,13 +532,13 @@ where
             && !session.is_shutting_down()
         {
             session.start_shutdown();
-            self.final_go_away_due = Some(now + self.edge.limits().handshake_timeout);
+            self.final_go_away_due = Some(now + self.scope.limits().handshake_timeout);
         }
     }
 
     /// The time when the idle timeout of a connection without streams expires.
     fn idle_due(&self) -> Option<Instant> {
-        self.activity.idle_since().map(|since| since + self.edge.limits().idle_timeout)
+        self.activity.idle_since().map(|since| since + self.scope.limits().idle_timeout)
     }
 
     /// Sets the timer to the next event.
@@ -526,12 +549,12 @@ where
             Keepalive::Idle(due) | Keepalive::PingSent(due) => due,
         };
         // A connection with streams is checked again when it could have been idle for long enough.
-        let idle_due = self.idle_due().unwrap_or(now + self.edge.limits().idle_timeout);
+        let idle_due = self.idle_due().unwrap_or(now + self.scope.limits().idle_timeout);
         let idle_due = (session.has_client_settings() && !session.is_shutting_down()).then_some(idle_due);
         let dues = [self.drain_deadline, self.final_go_away_due, idle_due, self.moves_by];
         let due = dues.into_iter().flatten().fold(keepalive_due, Instant::min);
         drop(session);
         let wait = due.since(now).max(Duration::from_millis(1));
-        self.timer = Box::pin(self.edge.env().sleep(wait));
+        self.timer = Box::pin(self.scope.env().sleep(wait));
     }
 }

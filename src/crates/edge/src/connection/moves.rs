@@ -23,14 +23,15 @@ use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use tokio::sync::{mpsc, oneshot};
 
+use super::admission::admit_http2;
 use super::placement::{Load, Placement};
 use super::transport::{Accepted, MovingIo, TcpIo};
 use super::web_streams::WebStreams;
-use super::{Paused, serve};
+use super::{Edge, Paused, serve};
+use crate::access::ClientInfo;
 use crate::keyspace::Store;
 use crate::scope::binding::Choice;
 use crate::scope::port::Role;
-use crate::{ClientInfo, Edge};
 
 /// The connections on their way to one core.
 const ARRIVALS_MAX: usize = 256;
@@ -56,7 +57,7 @@ impl Passage {
 
 /// The state of one core.
 #[derive(Default)]
-pub(crate) struct Moves {
+pub(super) struct Moves {
     senders: OnceCell<Arc<[mpsc::Sender<Arrival>]>>,
     guests: Cell<usize>,
     load: Rc<Load>,
@@ -67,11 +68,34 @@ pub(crate) struct Moves {
 
 impl Moves {
     /// The connections of other cores that this one serves.
-    pub(crate) fn guests(&self) -> usize {
+    pub(super) fn guests(&self) -> usize {
         self.guests.get()
     }
 
-    pub(crate) fn measure(&self, readings: &mut Readings) {
+    fn reserve_arrival(&self, core: CoreId) -> Option<mpsc::Permit<'_, Arrival>> {
+        self.senders.get()?.get(core.0 as usize)?.try_reserve().ok()
+    }
+
+    /// Moves a link to another core before its handshake. Returns it if it has to stay.
+    pub(super) async fn move_link(&self, io: TcpIo, to: CoreId) -> Option<TcpIo> {
+        let Some(arrival) = self.reserve_arrival(to) else { return Some(io) };
+        let (io, accepted) = match io.detach() {
+            Ok(detached) => detached,
+            Err(io) => return Some(*io),
+        };
+        let (place, freed) = oneshot::channel();
+        arrival.send(Arrival::Link {
+            io: Box::new(io),
+            from: accepted.as_ref().and_then(|it| it.from),
+            place,
+        });
+        // Nothing is ever sent.
+        let _ = freed.await;
+        drop(accepted);
+        None
+    }
+
+    pub(super) fn measure(&self, readings: &mut Readings) {
         readings.add(Metric::MovedConnections, &[], self.guests() as u64);
         readings.add(Metric::ReturnedConnections, &[], self.returns.get());
         readings.add(Metric::MovedLinks, &[], self.links.get());
@@ -102,137 +126,122 @@ struct Guest {
     way_back: oneshot::Sender<Moving>,
 }
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// Lets connections move between this core and others, and serves those that arrive.
-    #[doc(hidden)]
-    pub fn open_passage(
-        &self,
-        Passage { senders, mut arrivals }: Passage,
-        on_link: impl Fn(TcpIo) + 'static,
-    ) {
-        assert!(self.inner.moves.senders.set(senders).is_ok(), "a core has one passage");
-        let edge = self.clone();
-        self.env().spawn(async move {
-            while let Some(arrival) = arrivals.recv().await {
-                match arrival {
-                    Arrival::Link { io, from, place } => {
-                        let mut io = TcpIo::from(*io);
-                        io.set_accepted(Some(Accepted { from, _place: Box::new(place) }));
-                        edge.inner.moves.links.update(|links| links + 1);
-                        on_link(io);
-                    }
-                    Arrival::Guest(guest) => edge.env().spawn(edge.clone().receive_guest(*guest)),
+/// Lets connections move between this core and others, and serves those that arrive.
+pub(super) fn open_passage<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    Passage { senders, mut arrivals }: Passage,
+    on_link: impl Fn(TcpIo) + 'static,
+) {
+    assert!(edge.moves().senders.set(senders).is_ok(), "a core has one passage");
+    let (env, edge) = (edge.scope().env(), edge.clone());
+    env.spawn(async move {
+        while let Some(arrival) = arrivals.recv().await {
+            match arrival {
+                Arrival::Link { io, from, place } => {
+                    let mut io = TcpIo::from(*io);
+                    io.set_accepted(Some(Accepted { from, _place: Box::new(place) }));
+                    edge.moves().links.update(|links| links + 1);
+                    on_link(io);
                 }
+                Arrival::Guest(guest) => edge.scope().env().spawn(receive_guest(edge.clone(), *guest)),
             }
-        });
-    }
-
-    fn reserve_arrival(&self, core: CoreId) -> Option<mpsc::Permit<'_, Arrival>> {
-        self.inner.moves.senders.get()?.get(core.0 as usize)?.try_reserve().ok()
-    }
-
-    /// Moves a link to another core before its handshake. Returns it if it has to stay.
-    #[doc(hidden)]
-    pub async fn move_link(&self, io: TcpIo, to: CoreId) -> Option<TcpIo> {
-        let Some(arrival) = self.reserve_arrival(to) else { return Some(io) };
-        let (io, accepted) = match io.detach() {
-            Ok(detached) => detached,
-            Err(io) => return Some(*io),
-        };
-        let (place, freed) = oneshot::channel();
-        arrival.send(Arrival::Link {
-            io: Box::new(io),
-            from: accepted.as_ref().and_then(|it| it.from),
-            place,
-        });
-        // Nothing is ever sent.
-        let _ = freed.await;
-        drop(accepted);
-        None
-    }
-
-    /// Serves an accepted HTTP/2 connection until it ends, here or on the core of its keyspace.
-    pub(super) async fn serve_movable(&self, io: TcpIo, info: ClientInfo, role: Role) {
-        let may_be_probe = io.offers_http1();
-        let Some((mut io, web, _slot)) = self.admit_http2(io, info, role, may_be_probe).await else { return };
-        let (group, web) = (self.keyspace().group(), Rc::new(web));
-        let home = self.store().core_of(group).filter(|_| !self.store().is_core_of(group));
-        let mut placement = home.map_or(Placement::Fixed, |_| Placement::away(self.env().now()));
-        let mut resumed = None;
-        loop {
-            let Some((left, paused)) = serve(self, io, Rc::clone(&web), placement, resumed).await else {
-                return;
-            };
-            let home = home.expect("a fixed connection does not pause");
-            let Some((back, paused)) = Box::pin(self.visit(home, left, paused, &web)).await else { return };
-            (io, resumed, placement) = (back, Some(paused), Placement::returned(self.env().now()));
         }
-    }
+    });
+}
 
-    /// Sends a connection to another core. Returns it when it comes back, or at once if it cannot move.
-    async fn visit(
-        &self,
-        to: CoreId,
-        io: TcpIo,
-        paused: Box<Paused>,
-        web: &WebStreams,
-    ) -> Option<(TcpIo, Box<Paused>)> {
-        // That core may still read its log, and calls such as Status do not need it.
-        let is_running = self.store().serves(self.keyspace().group());
-        let (true, Some(arrival), Some(keyspace)) = (is_running, self.reserve_arrival(to), self.choice())
-        else {
-            return Some((io, paused));
+/// Serves an accepted HTTP/2 connection until it ends, here or on the core of its keyspace.
+pub(super) async fn serve_movable<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    io: TcpIo,
+    info: ClientInfo,
+    role: Role,
+) {
+    let scope = edge.scope();
+    let may_be_probe = io.offers_http1();
+    let Some((mut io, web, _slot)) = admit_http2(edge, io, info, role, may_be_probe).await else { return };
+    let (group, web) = (scope.keyspace().group(), Rc::new(web));
+    let home = scope.store().core_of(group).filter(|_| !scope.store().is_core_of(group));
+    let mut placement = home.map_or(Placement::Fixed, |_| Placement::away(scope.env().now()));
+    let mut resumed = None;
+    loop {
+        let Some((left, paused)) = serve(edge, io, Rc::clone(&web), placement, resumed).await else {
+            return;
         };
-        let (io, accepted) = match io.detach() {
-            Ok(detached) => detached,
-            Err(io) => return Some((*io, paused)),
-        };
-        let (way_back, returned) = oneshot::channel();
-        let ClientInfo { address, common_name, is_tls } = web.client().clone();
-        let (connection, common_name) = ((io, paused), common_name.as_deref().map(str::to_owned));
-        let guest = Guest { connection, keyspace, role: web.role(), address, common_name, is_tls, way_back };
-        arrival.send(Arrival::Guest(Box::new(guest)));
-        let (io, paused) = returned.await.ok()?;
-        let mut io = TcpIo::from(io);
-        io.set_accepted(accepted);
-        Some((io, paused))
+        let home = home.expect("a fixed connection does not pause");
+        let Some((back, paused)) = Box::pin(visit(edge, home, left, paused, &web)).await else { return };
+        (io, resumed, placement) = (back, Some(paused), Placement::returned(scope.env().now()));
     }
+}
 
-    /// Serves a connection of another core if there is room, and sends it back unless it ends here.
-    async fn receive_guest(self, guest: Guest) {
-        let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
-        let Moves { guests, load, .. } = &self.inner.moves;
-        let has_room = guests.get() < GUESTS_MAX && !load.is_busy(self.env());
-        let leaving = if let Some(edge) = self.chosen(keyspace).filter(|_| has_room) {
-            let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
-            guests.update(|guests| guests + 1);
-            let leaving = edge.serve_guest(connection, Rc::new(WebStreams::new(info, role))).await;
-            guests.update(|guests| guests - 1);
-            self.inner.connection_ended.raise();
-            leaving
-        } else {
-            Some(connection)
-        };
-        if let Some(connection) = leaving {
-            // If the accepting core has stopped, the connection is closed.
-            let _ = way_back.send(connection);
-        }
+/// Sends a connection to another core. Returns it when it comes back, or at once if it cannot move.
+async fn visit<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    to: CoreId,
+    io: TcpIo,
+    paused: Box<Paused>,
+    web: &WebStreams,
+) -> Option<(TcpIo, Box<Paused>)> {
+    let scope = edge.scope();
+    // That core may still read its log, and calls such as Status do not need it.
+    let is_running = scope.store().serves(scope.keyspace().group());
+    let (true, Some(arrival), Some(keyspace)) =
+        (is_running, edge.moves().reserve_arrival(to), scope.choice())
+    else {
+        return Some((io, paused));
+    };
+    let (io, accepted) = match io.detach() {
+        Ok(detached) => detached,
+        Err(io) => return Some((*io, paused)),
+    };
+    let (way_back, returned) = oneshot::channel();
+    let ClientInfo { address, common_name, is_tls } = web.client().clone();
+    let (connection, common_name) = ((io, paused), common_name.as_deref().map(str::to_owned));
+    let guest = Guest { connection, keyspace, role: web.role(), address, common_name, is_tls, way_back };
+    arrival.send(Arrival::Guest(Box::new(guest)));
+    let (io, paused) = returned.await.ok()?;
+    let mut io = TcpIo::from(io);
+    io.set_accepted(accepted);
+    Some((io, paused))
+}
+
+/// Serves a connection of another core if there is room, and sends it back unless it ends here.
+async fn receive_guest<E: Env, S: Store>(edge: Edge<E, S>, guest: Guest) {
+    let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
+    let Moves { guests, load, .. } = edge.moves();
+    let has_room = guests.get() < GUESTS_MAX && !load.is_busy(edge.scope().env());
+    let leaving = if let Some(chosen) = edge.chosen(keyspace).filter(|_| has_room) {
+        let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
+        guests.update(|guests| guests + 1);
+        let leaving = serve_guest(&chosen, connection, Rc::new(WebStreams::new(info, role))).await;
+        guests.update(|guests| guests - 1);
+        edge.slots().ended.raise();
+        leaving
+    } else {
+        Some(connection)
+    };
+    if let Some(connection) = leaving {
+        // If the accepting core has stopped, the connection is closed.
+        let _ = way_back.send(connection);
     }
+}
 
-    /// Returns the connection when the core is too busy for it. `None`: it has ended.
-    async fn serve_guest(&self, (io, mut paused): Moving, web: Rc<WebStreams>) -> Option<Moving> {
-        let Moves { load, returns, .. } = &self.inner.moves;
-        let (mut io, mut placement) = (TcpIo::from(io), Placement::guest(Rc::clone(load), self.env().now()));
-        loop {
-            (io, paused) = serve(self, io, Rc::clone(&web), placement, Some(paused)).await?;
-            match io.detach() {
-                Ok((io, _)) => {
-                    returns.update(|returns| returns + 1);
-                    return Some((io, paused));
-                }
-                Err(staying) => io = *staying,
+/// Returns the connection when the core is too busy for it. `None`: it has ended.
+async fn serve_guest<E: Env, S: Store>(
+    edge: &Edge<E, S>,
+    (io, mut paused): Moving,
+    web: Rc<WebStreams>,
+) -> Option<Moving> {
+    let (scope, Moves { load, returns, .. }) = (edge.scope(), edge.moves());
+    let (mut io, mut placement) = (TcpIo::from(io), Placement::guest(Rc::clone(load), scope.env().now()));
+    loop {
+        (io, paused) = serve(edge, io, Rc::clone(&web), placement, Some(paused)).await?;
+        match io.detach() {
+            Ok((io, _)) => {
+                returns.update(|returns| returns + 1);
+                return Some((io, paused));
             }
-            placement = Placement::detained(Rc::clone(load), self.env().now());
+            Err(staying) => io = *staying,
         }
+        placement = Placement::detained(Rc::clone(load), scope.env().now());
     }
 }

@@ -6,159 +6,177 @@
 //! - If clients use TLS, no request in plain text is executed, except on a port that allows it.
 //! - A refused connection is sent the reason in its own protocol, and the reason is logged.
 //!
-//! The caller limits the time and the number of negotiations.
+//! The caller limits the number of negotiations.
 
 use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
+use std::time::Duration;
 
 use distribkv_base::keyspace::{PREAMBLE_MAGIC, with_length};
-use distribkv_client::tls::{Expiry, NodeTls, PLAIN_TEXT_ALERT, Remote, TlsError, Turn};
+use distribkv_client::tls::{PLAIN_TEXT_ALERT, Remote, TlsError, Turn};
 use distribkv_env::Env;
+use distribkv_env::os::net::has_unread;
+use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::Edge;
 use super::handshakes::{Handshake, Stage};
 use super::protocol::{Protocol, classify};
 use super::refusal::Refusal;
 use super::transport::TcpIo;
+use crate::access::ClientInfo;
 use crate::keyspace::Store;
 use crate::scope::port::{Entrance, Role};
 use crate::scope::selection::Selection;
-use crate::{ClientInfo, Edge};
 
 /// The most bytes that are read from a refused connection.
 const REFUSED_BYTES_MAX: u64 = 256 << 10;
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// Sets the certificates for new connections. The default is plain text.
-    pub fn set_tls(&self, tls: NodeTls) {
-        self.inner.tls.replace(tls);
-    }
+/// How long an evicted connection is kept if its first bytes have just arrived.
+const LATE_BYTES_PAUSE: Duration = Duration::from_millis(100);
 
-    /// Whether clients must use TLS.
-    #[must_use]
-    pub fn has_client_tls(&self) -> bool {
-        self.inner.tls.borrow().is_for_clients()
-    }
+/// The shortest time between two checks of a handshake's timeout, which stands still while the node signs.
+const TIMEOUT_CHECK_MIN: Duration = Duration::from_millis(10);
 
-    /// Whether links must use TLS.
-    #[must_use]
-    pub fn has_peer_tls(&self) -> bool {
-        self.inner.tls.borrow().is_for_peers()
-    }
+/// A new connection whose protocol is not known yet.
+pub(super) struct Negotiation<'a, E: Env, S: Store> {
+    pub(super) edge: &'a Edge<E, S>,
+    pub(super) io: &'a mut TcpIo,
+    pub(super) from: IpAddr,
+    pub(super) handshake: &'a Handshake,
+}
 
-    /// The expiry of each certificate file that is in use.
-    #[must_use]
-    pub fn certificate_expiries(&self) -> Vec<Expiry> {
-        self.inner.tls.borrow().expiries()
-    }
+/// The protocol and the client of a connection, and the edge of its keyspace.
+type Identified<E, S> = (Protocol, ClientInfo, Edge<E, S>);
 
-    /// The protocol, the client and the keyspace of a connection. `None`: it has ended, or was refused.
-    pub(crate) async fn negotiate(
-        &self,
-        io: &mut TcpIo,
-        from: IpAddr,
-        Entrance { port, keyspace }: Entrance,
-        handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo, Self)> {
-        let is_served = |protocol| {
-            if !port.role.serves(protocol) {
-                self.log_refused_connection(from, port.role.refusal().into());
+impl<E: Env, S: Store> Negotiation<'_, E, S> {
+    /// `None` after a refusal, the timeout, an eviction, or the start of a shutdown.
+    pub(super) async fn identify(mut self, entrance: Entrance) -> Option<Identified<E, S>> {
+        let (scope, handshake, socket) = (self.edge.scope(), self.handshake, self.io.as_raw_fd());
+        let remaining =
+            || scope.limits().handshake_timeout.saturating_sub(handshake.silence(scope.env().now()));
+        let expired = async {
+            while !handshake.is_evicted() && !remaining().is_zero() {
+                handshake.evicted.wait_until(scope.env().sleep(remaining().max(TIMEOUT_CHECK_MIN))).await;
+                // If bytes arrived while the executor was busy, the read below gets a chance to see them.
+                if has_unread(socket) {
+                    scope.env().sleep(LATE_BYTES_PAUSE).await;
+                }
             }
-            port.role.serves(protocol)
+            if handshake.is_evicted() {
+                scope.log_refusal("closing silent connections to accept new ones");
+            }
+            None
         };
-        let protocol = read_protocol(io).await.filter(|protocol| is_served(*protocol))?;
+        let drained = async {
+            scope.closing().begun().await;
+            None
+        };
+        or(self.negotiate(entrance), or(expired, drained)).await
+    }
+
+    fn log_refused(&self, reason: String) {
+        let scope = self.edge.scope();
+        scope.refusals().log_connection(self.from, reason, scope.env().now());
+    }
+
+    fn is_served(&self, protocol: Protocol, role: Role) -> bool {
+        if !protocol.is_served_by(role) {
+            self.log_refused(role.refusal().into());
+        }
+        protocol.is_served_by(role)
+    }
+
+    async fn negotiate(&mut self, Entrance { port, keyspace }: Entrance) -> Option<Identified<E, S>> {
+        let protocol =
+            read_protocol(self.io).await.filter(|protocol| self.is_served(*protocol, port.role))?;
         let mut selection = Selection { port: keyspace, ..Selection::default() };
         if protocol == Protocol::Tls {
-            let (protocol, info, server_name) = Box::pin(self.negotiate_tls(io, from, handshake))
+            let (protocol, info, server_name) = Box::pin(self.negotiate_tls())
                 .await
-                .filter(|(inner, ..)| is_served(*inner))?;
+                .filter(|(inner, ..)| self.is_served(*inner, port.role))?;
             if protocol != Protocol::Other && port.role != Role::Metrics {
                 selection.server_name = server_name;
             }
-            return Some((protocol, info, self.negotiate_keyspace(io, from, protocol, selection).await?));
+            return Some((protocol, info, self.negotiate_keyspace(protocol, selection).await?));
         }
         let needs_tls = match protocol {
-            Protocol::Other => self.has_peer_tls(),
-            _ => self.has_client_tls() && !port.allows_plain_text,
+            Protocol::Other => self.edge.has_peer_tls(),
+            _ => self.edge.has_client_tls() && !port.allows_plain_text,
         };
         if needs_tls {
-            Box::pin(self.refuse_plain_text(io, from, protocol)).await;
+            Box::pin(self.refuse_plain_text(protocol)).await;
             return None;
         }
-        let edge = self.negotiate_keyspace(io, from, protocol, selection).await?;
-        Some((protocol, ClientInfo { address: Some(from), ..ClientInfo::default() }, edge))
+        let edge = self.negotiate_keyspace(protocol, selection).await?;
+        Some((protocol, ClientInfo { address: Some(self.from), ..ClientInfo::default() }, edge))
     }
 
     async fn negotiate_keyspace(
-        &self,
-        io: &mut TcpIo,
-        from: IpAddr,
+        &mut self,
         protocol: Protocol,
         mut selection: Selection,
-    ) -> Option<Self> {
+    ) -> Option<Edge<E, S>> {
         if protocol == Protocol::Preamble {
-            selection.preamble = Some(read_preamble(io).await.ok()?);
+            selection.preamble = Some(read_preamble(self.io).await.ok()?);
         }
-        match self.selected(selection).await {
+        match self.edge.selected(selection).await {
             Ok(edge) if protocol == Protocol::Preamble => {
-                io.write_all(&with_length("")).await.ok().map(|()| edge)
+                self.io.write_all(&with_length("")).await.ok().map(|()| edge)
             }
             Ok(edge) => Some(edge),
             Err(reason) => {
-                self.log_refused_connection(from, reason.clone());
-                Box::pin(Refusal::Selection(&reason).send(io, protocol)).await.ok()?;
-                Box::pin(close(io)).await;
+                self.log_refused(reason.clone());
+                Box::pin(Refusal::Selection(&reason).send(self.io, protocol)).await.ok()?;
+                Box::pin(close(self.io)).await;
                 None
             }
         }
     }
 
     /// Returns the server name too.
-    async fn negotiate_tls(
-        &self,
-        io: &mut TcpIo,
-        from: IpAddr,
-        handshake: &Handshake,
-    ) -> Option<(Protocol, ClientInfo, Option<String>)> {
-        let tls = self.inner.tls.borrow().clone();
+    async fn negotiate_tls(&mut self) -> Option<(Protocol, ClientInfo, Option<String>)> {
+        let (scope, handshake) = (self.edge.scope(), self.handshake);
+        let tls = scope.tls().borrow().clone();
         let on_turn = |turn| {
             let stage = if turn == Turn::Local { Stage::Signing } else { Stage::Tls };
-            handshake.enter(stage, self.env().now());
+            handshake.enter(stage, scope.env().now());
         };
-        let (session, remote) = match tls.accept_reporting(io, on_turn).await {
+        let (session, remote) = match tls.accept_reporting(self.io, on_turn).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Connections that just end are not worth a log line.
-                self.log_refused_connection(from, TlsError::of_io(&error)?.to_string());
-                close(io).await;
+                self.log_refused(TlsError::of_io(&error)?.to_string());
+                close(self.io).await;
                 return None;
             }
         };
         let server_name = session.server_name();
-        io.encrypt(session);
-        let info = ClientInfo { address: Some(from), common_name: None, is_tls: true };
+        self.io.encrypt(session);
+        let info = ClientInfo { address: Some(self.from), common_name: None, is_tls: true };
         let Remote::Client { common_name, is_http2 } = remote else {
             return Some((Protocol::Other, info, None));
         };
         // An HTTP/2 client may wait for the server's SETTINGS, as the sign that it was accepted.
-        let protocol = if is_http2 { Protocol::Http2 } else { read_protocol(io).await? };
+        let protocol = if is_http2 { Protocol::Http2 } else { read_protocol(self.io).await? };
         let is_for_clients = !matches!(protocol, Protocol::Tls | Protocol::Other);
         is_for_clients
             .then(|| (protocol, ClientInfo { common_name: common_name.map(Rc::from), ..info }, server_name))
     }
 
-    async fn refuse_plain_text(&self, io: &mut TcpIo, from: IpAddr, protocol: Protocol) {
+    async fn refuse_plain_text(&mut self, protocol: Protocol) {
         let reason = match protocol {
             Protocol::Other => "a peer uses plain text, but this node requires TLS (--peer-cert-file)",
             _ => "a client uses plain text, but this node requires TLS (--cert-file)",
         };
-        self.log_refused_connection(from, reason.into());
+        self.log_refused(reason.into());
         let answered = match protocol {
-            Protocol::Other => io.write_all(PLAIN_TEXT_ALERT).await,
-            _ => Refusal::PlainText.send(io, protocol).await,
+            Protocol::Other => self.io.write_all(PLAIN_TEXT_ALERT).await,
+            _ => Refusal::PlainText.send(self.io, protocol).await,
         };
         if answered.is_ok() {
-            close(io).await;
+            close(self.io).await;
         }
     }
 }

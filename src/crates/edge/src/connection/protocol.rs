@@ -4,6 +4,8 @@
 use distribkv_base::keyspace::PREAMBLE_MAGIC;
 use distribkv_client::tls::HANDSHAKE_PREFIX;
 
+use crate::scope::port::Role;
+
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -17,6 +19,17 @@ pub(crate) enum Protocol {
     Http1,
     /// A link of another node, or an unknown protocol. The links check the bytes.
     Other,
+}
+
+impl Protocol {
+    pub(super) fn is_served_by(self, role: Role) -> bool {
+        match self {
+            Self::Preamble => role.serves_grpc(),
+            Self::Http1 | Self::Http2 => role != Role::Peers,
+            Self::Other => matches!(role, Role::All | Role::Peers),
+            Self::Tls => true,
+        }
+    }
 }
 
 /// The first bytes of each protocol. None is a prefix of another.

@@ -1,14 +1,6 @@
-//! The created keyspaces on one core: which one a connection gets, and when it loses it.
+//! The keyspaces of one core: which one a connection gets, and when it loses it.
 //!
-//! | module | content |
-//! |---|---|
-//! | `selection` | by port, TLS server name or preamble |
-//! | `binding` | an open connection loses its keyspace when its selection changes its meaning |
-//! | `ports` | their listeners |
-//!
-//! Invariants:
-//! - A connection has one keyspace, which its [`Edge`] handle carries. No handler names another one.
-//! - A selection that finds no keyspace is refused.
+//! Invariant: a selection that finds no keyspace is refused.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,115 +16,124 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
-use super::keyspace_ports::{KeyspacePorts, Ports};
-use crate::Edge;
+use super::Edge;
+use super::keyspace_ports::Ports;
+use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::heap_level;
 use crate::limits::meter::Meter;
-use crate::limits::rate_limit::RateLimiters;
-use crate::scope::binding::Bindings;
-use crate::scope::served_keyspace::{ServedKeyspace, Tenant};
+use crate::scope::Scope;
+use crate::scope::binding::{Binding, Bindings, CLOSE_TIMEOUT, Choice, Selected};
+use crate::scope::selection::Selection;
+use crate::scope::served_keyspace::Tenant;
 
-/// The time in which a client that has lost its keyspace gets the ends of its streams.
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a port is bound again.
 const BIND_RETRY_AFTER: Duration = Duration::from_millis(250);
+/// How long an unknown name waits, because another node may have just created it.
+const CATALOG_WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// The created keyspaces that have had a connection on this core, and their ports.
-pub(crate) struct Tenants<E: Env, S: Store> {
-    served: RefCell<BTreeMap<ShardId, Rc<ServedKeyspace<E, S>>>>,
-    pub(crate) bindings: Bindings,
-    pub(crate) ports: Ports,
+pub(super) struct Tenants<E: Env, S: Store> {
+    /// The keyspace `etcd`.
+    default: Rc<Dispatcher<E, S>>,
+    /// The created keyspaces that have had a connection on this core.
+    created: RefCell<BTreeMap<ShardId, Rc<Dispatcher<E, S>>>>,
+    bindings: Bindings,
+    ports: Ports,
 }
 
 impl<E: Env, S: Store> Tenants<E, S> {
-    pub(crate) fn new(handshakes_max: usize) -> Self {
-        Self { served: RefCell::default(), bindings: Bindings::default(), ports: Ports::new(handshakes_max) }
+    pub(super) fn new(default: Rc<Dispatcher<E, S>>) -> Self {
+        let ports = Ports::new(default.scope.limits().handshakes_max);
+        Self { default, created: RefCell::default(), bindings: Bindings::default(), ports }
     }
 
-    pub(crate) fn drain(&self, deadline: Instant) {
+    pub(super) fn drain(&self, deadline: Instant) {
+        self.default.scope.served().drain.begin(deadline);
         self.bindings.drain(deadline);
-        for served in self.served.borrow().values() {
-            served.drain.begin(deadline);
+        for created in self.created.borrow().values() {
+            created.scope.served().drain.begin(deadline);
         }
     }
 
-    /// Updates the settings, and closes the connections to groups that no longer serve.
-    fn follow(&self, catalog: &Catalog, limiters: &RateLimiters, now: Instant) {
-        self.served.borrow_mut().retain(|group, served| {
-            let listed = served.tenant.as_ref().and_then(|tenant| catalog.keyspaces().named(&tenant.name));
-            let listed = listed.filter(|keyspace| keyspace.served_group() == Some(*group));
-            match listed {
-                Some(keyspace) => configure(served, &keyspace.settings, limiters),
-                None => served.drain.begin(now + CLOSE_TIMEOUT),
-            }
-            listed.is_some()
-        });
-    }
-}
-
-fn configure<E: Env, S: Store>(
-    served: &ServedKeyspace<E, S>,
-    settings: &KeyspaceSettings,
-    limiters: &RateLimiters,
-) {
-    served.quota_bytes.set(settings.quota_bytes);
-    if let Some(tenant) = &served.tenant {
-        tenant.meter.set_limits(limiters, tenant.id, limits_of(settings));
-    }
-}
-
-fn limits_of(settings: &KeyspaceSettings) -> RateLimits {
-    RateLimits { calls: settings.calls_per_second, bytes: settings.bytes_per_second }
-}
-
-#[doc(hidden)]
-impl<E: Env, S: Store> Edge<E, S> {
-    /// The handle for the connections to a keyspace. `None`: the adopted catalog has none that serves.
-    #[must_use]
-    pub fn select(&self, name: &str) -> Option<Self> {
-        let falls_back = || self.store().planted().is(PlantedBug::SelectionFallsBack);
-        let served = self
-            .created(name)
-            .or_else(|| (name == DEFAULT_NAME || falls_back()).then(|| Rc::clone(&self.inner.default)))?;
-        Some(Self { inner: Rc::clone(&self.inner), served, binding: None })
+    /// `None`: the adopted catalog has no such keyspace that serves.
+    pub(super) fn named(&self, name: &str) -> Option<Rc<Dispatcher<E, S>>> {
+        let falls_back = || self.default.scope.store().planted().is(PlantedBug::SelectionFallsBack);
+        self.open(name).or_else(|| (name == DEFAULT_NAME || falls_back()).then(|| Rc::clone(&self.default)))
     }
 
-    fn created(&self, name: &str) -> Option<Rc<ServedKeyspace<E, S>>> {
-        let (catalog, default) = (self.store().catalog(), &self.inner.default);
+    fn open(&self, name: &str) -> Option<Rc<Dispatcher<E, S>>> {
+        let default = &self.default.scope;
+        let (env, catalog) = (default.env(), default.store().catalog());
         let keyspace = catalog.keyspaces().named(name)?;
         let (group, start) = (keyspace.served_group()?, keyspace.group.as_ref()?.start);
         let open = || {
-            let handle = Keyspace::of_group(self.env().clone(), self.store().clone(), group, Planted::NONE);
+            let handle = Keyspace::of_group(env.clone(), default.store().clone(), group, Planted::NONE);
             handle.set_start(Revision(start));
-            handle.set_delete_memory(self.inner.options.etcd.delete_bytes_max());
-            let served = default.sibling(
-                Tenant { id: keyspace.id, name: name.into(), meter: Meter::new(self.env().clone()) },
-                handle,
-                self.store().planted(),
-            );
-            configure(&served, &keyspace.settings, &self.inner.memory.rate_limiters);
-            if let Some(deadline) = default.drain.deadline() {
-                served.drain.begin(deadline);
-            }
-            Rc::new(served)
+            let tenant = Tenant { id: keyspace.id, name: name.into(), meter: Meter::new(env.clone()) };
+            let scope = default.sibling(tenant, handle);
+            configure(&scope, &keyspace.settings);
+            self.default.sibling(scope)
         };
-        Some(Rc::clone(self.inner.tenants.served.borrow_mut().entry(group).or_insert_with(open)))
+        Some(Rc::clone(self.created.borrow_mut().entry(group).or_insert_with(open)))
     }
 
-    /// Follows the keyspaces of the catalog, and listens on their ports. Runs until the core shuts down.
-    pub async fn serve_keyspaces(self, ports: KeyspacePorts) {
-        let (tenants, store, env) = (&self.inner.tenants, self.store(), self.env());
-        tenants.ports.configure(ports);
+    /// The services for a new connection, or the reason to refuse it.
+    pub(super) async fn selected(&self, selection: Selection) -> Result<Rc<Dispatcher<E, S>>, String> {
+        let (env, store) = (self.default.scope.env(), self.default.scope.store());
+        let until = env.now() + CATALOG_WAIT_MAX;
+        loop {
+            let (seen, catalog) = (store.health_version(), store.catalog());
+            let (name, by) = selection.name(&catalog)?;
+            if let Some(found) = self.named(name) {
+                let (group, doubt) = (created_group(&found.scope), selection.doubt(&found.scope));
+                let selected = Selected { name: name.into(), group, by, doubt };
+                return Ok(self.bind(&found, Binding::new(selection, selected, &catalog)));
+            }
+            if env.now() >= until {
+                return Err(match catalog.keyspaces().named(name) {
+                    Some(keyspace) => format!("keyspace {name} is {}", keyspace.state_name()),
+                    None => format!("there is no keyspace {name}"),
+                });
+            }
+            or(async { _ = store.health_changed(seen).await }, env.sleep(until.since(env.now()))).await;
+        }
+    }
+
+    /// The services for a connection of another core. `None`: this core has another catalog, or shuts down.
+    pub(super) fn chosen(&self, Choice(bound): Choice) -> Option<Rc<Dispatcher<E, S>>> {
+        let chosen = match bound {
+            None => Rc::clone(&self.default),
+            Some((selection, selected, revision)) => {
+                let catalog = self.default.scope.store().catalog();
+                let found = self.named(&selected.name)?;
+                if catalog.revision != revision || created_group(&found.scope) != selected.group {
+                    return None;
+                }
+                self.bind(&found, Binding::new(selection, selected, &catalog))
+            }
+        };
+        chosen.scope.settle_selection();
+        chosen.scope.closing().deadline().is_none().then_some(chosen)
+    }
+
+    fn bind(&self, found: &Dispatcher<E, S>, binding: Binding) -> Rc<Dispatcher<E, S>> {
+        let binding = Rc::new(binding);
+        self.bindings.add(&binding);
+        found.with_scope(found.scope.bound(binding))
+    }
+
+    /// Follows the catalog until the core shuts down. `edge` serves the ports of the keyspaces.
+    pub(super) async fn follow(&self, edge: &Edge<E, S>) {
+        let (store, env) = (edge.scope().store(), edge.scope().env());
         let (mut revision, mut retry_at) = (0, None);
-        while self.inner.default.drain.deadline().is_none() {
+        while self.default.scope.closing().deadline().is_none() {
             let (seen, catalog) = (store.health_version(), store.catalog());
             if revision != catalog.revision || retry_at.is_some_and(|at| at <= env.now()) {
                 revision = catalog.revision;
                 heap_level::set_keyspaces(catalog.keyspaces().all().len());
-                tenants.follow(&catalog, &self.inner.memory.rate_limiters, env.now());
-                tenants.bindings.follow(&catalog, env);
-                let are_bound = tenants.ports.follow(&self, &catalog);
+                self.adopt(&catalog, env.now());
+                self.bindings.follow(&catalog, env);
+                let are_bound = self.ports.follow(edge, &catalog);
                 retry_at = (!are_bound).then(|| env.now() + BIND_RETRY_AFTER);
             }
             let changed = async { _ = store.health_changed(seen).await };
@@ -143,33 +144,53 @@ impl<E: Env, S: Store> Edge<E, S> {
         }
     }
 
-    /// The created keyspace of this handle.
-    pub(crate) fn tenant(&self) -> Option<&Tenant> {
-        self.served.tenant.as_ref()
+    /// Updates the settings, and closes the connections to groups that no longer serve.
+    fn adopt(&self, catalog: &Catalog, now: Instant) {
+        self.created.borrow_mut().retain(|group, created| {
+            let listed = created.scope.tenant().and_then(|tenant| catalog.keyspaces().named(&tenant.name));
+            let listed = listed.filter(|keyspace| keyspace.served_group() == Some(*group));
+            match listed {
+                Some(keyspace) => configure(&created.scope, &keyspace.settings),
+                None => created.scope.served().drain.begin(now + CLOSE_TIMEOUT),
+            }
+            listed.is_some()
+        });
     }
 
-    pub(crate) fn quota_bytes(&self) -> Option<u64> {
-        self.served.quota_bytes.get().or(self.inner.options.etcd.quota_bytes)
-    }
-
-    pub(crate) fn measure_keyspaces(&self, readings: &mut Readings) {
-        let tenants = &self.inner.tenants;
-        for keyspace in self.store().catalog().keyspaces().all() {
+    pub(super) fn measure(&self, readings: &mut Readings) {
+        let default = &self.default.scope;
+        for keyspace in default.store().catalog().keyspaces().all() {
             let Some(group) = keyspace.served_group() else { continue };
-            let served = tenants.served.borrow().get(&group).cloned();
-            if served.is_none() && !self.store().is_core_of(group) {
+            let created = self.created.borrow().get(&group).cloned();
+            if created.is_none() && !default.store().is_core_of(group) {
                 continue;
             }
             let own = readings.keyspaces.entry(keyspace.name.clone()).or_default();
             own.quota_bytes =
-                keyspace.settings.quota_bytes.or(self.inner.options.etcd.quota_bytes).unwrap_or(0);
+                keyspace.settings.quota_bytes.or(default.options().etcd.quota_bytes).unwrap_or(0);
             own.limits = limits_of(&keyspace.settings);
-            tenants.ports.measure(keyspace.id, own);
-            if let Some(served) = served {
-                own.watchers = served.watches.watchers() as u64;
-                own.work = served.tenant.as_ref().map(|it| *it.meter.work.borrow()).unwrap_or_default();
-                own.connections = served.connections.get() as u64;
+            self.ports.measure(keyspace.id, default.keyspace_ports().borrow().offset, own);
+            if let Some(created) = created {
+                own.watchers = created.watches().watchers() as u64;
+                own.work = created.scope.tenant().map(|it| *it.meter.work.borrow()).unwrap_or_default();
+                own.connections = created.scope.served().connections.get() as u64;
             }
         }
     }
+}
+
+/// `None`: the keyspace is `etcd`.
+fn created_group<E: Env, S: Store>(scope: &Scope<E, S>) -> Option<ShardId> {
+    scope.tenant().map(|_| scope.keyspace().group())
+}
+
+fn configure<E: Env, S: Store>(scope: &Scope<E, S>, settings: &KeyspaceSettings) {
+    scope.served().quota_bytes.set(settings.quota_bytes);
+    if let Some(tenant) = scope.tenant() {
+        tenant.meter.set_limits(&scope.memory().rate_limiters, tenant.id, limits_of(settings));
+    }
+}
+
+fn limits_of(settings: &KeyspaceSettings) -> RateLimits {
+    RateLimits { calls: settings.calls_per_second, bytes: settings.bytes_per_second }
 }

@@ -31,7 +31,7 @@ pub struct TcpIo {
 }
 
 /// The origin of an accepted connection. Until it is dropped, the connection counts against
-/// [`EdgeLimits::sockets_max`](crate::EdgeLimits::sockets_max).
+/// [`EdgeLimits::sockets_max`](crate::limits::EdgeLimits::sockets_max).
 #[doc(hidden)]
 pub struct Accepted {
     /// `None`: it uses a Unix socket.

@@ -14,24 +14,27 @@ use distribkv_env::Env;
 use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
-use crate::access::Caller;
+use super::Edge;
+use super::slots::HttpSlot;
+use crate::access::{Caller, ClientInfo};
 use crate::call::long_calls;
+use crate::call::messages::ReadError;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use crate::dispatch::gateway::{self, Gateway};
 use crate::dispatch::stream::REQUEST_END_TIMEOUT;
 use crate::grpc::etcd_method::EtcdMethod;
-use crate::grpc::frame::ReadError;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
 use crate::http2::{Body, Gone, RequestFields, Sender};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::pool::Allocation;
+use crate::scope::Scope;
 use crate::scope::port::Role;
+use crate::scope::selection::is_misdirected;
 use crate::web::request::{Framing, Request};
 use crate::web::response::{Code, Response};
-use crate::web::{HttpSlot, routes};
-use crate::{ClientInfo, Edge};
+use crate::web::routes;
 
 /// The concurrent pages of one connection. Further ones wait.
 const PAGES_MAX: usize = 4;
@@ -39,7 +42,7 @@ const PAGES_MAX: usize = 4;
 const TASK_BYTES: usize = 2 << 10;
 
 /// What the requests of one HTTP/2 connection share.
-pub(crate) struct WebStreams {
+pub(super) struct WebStreams {
     client: ClientInfo,
     role: Role,
     /// The connection's own place, if it serves only pages.
@@ -49,44 +52,45 @@ pub(crate) struct WebStreams {
 
 impl WebStreams {
     /// For a connection that has a place among the gRPC connections.
-    pub(crate) fn new(client: ClientInfo, role: Role) -> Self {
+    pub(super) fn new(client: ClientInfo, role: Role) -> Self {
         Self { client, role, slot: None, pages: Semaphore::new(PAGES_MAX) }
     }
 
     /// For any other connection. The error is the reason to refuse it.
-    pub(crate) fn for_pages<E: Env, S: Store>(
+    pub(super) fn for_pages<E: Env, S: Store>(
         edge: &Edge<E, S>,
         client: ClientInfo,
         role: Role,
     ) -> Result<Self, String> {
-        let slot = edge.take_http_slot().ok_or_else(|| edge.log_no_http_slot())?;
+        let slot = edge.slots().take_http(edge.scope())?;
         Ok(Self { client, role, slot: Some(slot), pages: Semaphore::new(1) })
     }
 
-    pub(crate) fn client(&self) -> &ClientInfo {
+    pub(super) fn client(&self) -> &ClientInfo {
         &self.client
     }
 
-    pub(crate) fn role(&self) -> Role {
+    pub(super) fn role(&self) -> Role {
         self.role
     }
 
     /// Whether a new connection has to end after its first requests, so that it keeps no probe out.
-    pub(crate) fn is_brief<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> bool {
-        self.slot.is_some() && !(self.role == Role::Metrics && edge.may_http_slot_idle())
+    pub(super) fn is_brief<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> bool {
+        self.slot.is_some()
+            && !(self.role == Role::Metrics && edge.slots().may_http_idle(edge.scope().limits()))
     }
 
     /// The reason to refuse a gRPC call on this connection. It is logged.
-    pub(crate) fn grpc_refusal<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> Option<String> {
+    pub(super) fn grpc_refusal<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> Option<String> {
         if self.role.serves_grpc() {
-            return self.slot.is_some().then(|| edge.log_no_slot());
+            return self.slot.is_some().then(|| edge.slots().log_full(edge.scope()));
         }
-        edge.log_refusal(self.role.refusal());
+        edge.scope().log_refusal(self.role.refusal());
         Some(self.role.refusal().to_owned())
     }
 
     /// Answers a request for which [`is_web`] holds.
-    pub(crate) async fn serve<E: Env, S: Store>(
+    pub(super) async fn serve<E: Env, S: Store>(
         &self,
         edge: &Edge<E, S>,
         budget: &Budget,
@@ -98,10 +102,14 @@ impl WebStreams {
         }
         let request = Request::of_http2(&fields);
         let is_misdirected = self.role != Role::Metrics
-            && fields.web.authority.as_deref().is_some_and(|authority| edge.is_misdirected(authority));
+            && fields
+                .web
+                .authority
+                .as_deref()
+                .is_some_and(|authority| is_misdirected(edge.scope(), authority));
         drop(fields);
         let mut stream = Http2Exchange {
-            edge,
+            scope: edge.scope(),
             body,
             sender,
             framing: request.body,
@@ -115,26 +123,30 @@ impl WebStreams {
             let reason = "this connection belongs to another keyspace: send the host as the TLS server name";
             return stream.send_page(&Response::text(Code::Misdirected, reason)).await;
         }
-        if !gateway::serves(edge, self.role, &request) {
-            return self.serve_page(&mut stream, request).await;
+        if !edge.is_for_gateway(self.role, &request) {
+            return self.serve_page(edge, &mut stream, request).await;
         }
         if self.slot.is_some() {
             drop(request);
-            return stream.refuse(edge.log_no_slot()).await;
+            return stream.refuse(edge.slots().log_full(edge.scope())).await;
         }
         if stream.in_flight.is_none() {
             drop(request);
             return stream.refuse_for_memory().await;
         }
-        Box::pin(Gateway::new(edge, budget.clone(), self.client.clone()).answer(&mut stream, &request)).await
+        Box::pin(
+            Gateway::new(edge.dispatcher(), budget.clone(), self.client.clone())
+                .answer(&mut stream, &request),
+        )
+        .await
     }
 
     async fn serve_page<E: Env, S: Store>(
         &self,
+        edge: &Edge<E, S>,
         stream: &mut Http2Exchange<'_, E, S>,
         request: Request,
     ) -> Result<(), Gone> {
-        let edge = stream.edge;
         // Only a request that waits needs memory, so probes work on an overloaded core.
         if stream.in_flight.is_none() && self.pages.available_permits() == 0 {
             drop(request);
@@ -145,29 +157,26 @@ impl WebStreams {
             None
         };
         let _turn = or(closed, async { self.pages.acquire().await.ok() }).await.ok_or(Gone)?;
-        let slot = if self.slot.is_some() { None } else { edge.take_http_slot() };
-        if self.slot.is_none() && slot.is_none() {
-            return stream.refuse(edge.log_no_http_slot()).await;
-        }
-        let response = Box::pin(routes::respond(edge, &self.client, self.role, &request)).await;
+        let _slot = match self.slot.is_none().then(|| edge.slots().take_http(edge.scope())).transpose() {
+            Ok(slot) => slot,
+            Err(reason) => return stream.refuse(reason).await,
+        };
+        let response =
+            Box::pin(routes::respond(edge.scope(), edge.probes(), &self.client, self.role, &request)).await;
         stream.send_page(&response).await
     }
 }
 
 /// Whether a request is for the pages or the gateway. The gRPC server rejects oversized headers, and a wrong
 /// content type for one of its methods.
-pub(crate) fn is_web<E: Env, S: Store>(edge: &Edge<E, S>, fields: &RequestFields) -> bool {
+pub(super) fn is_web<E: Env, S: Store>(scope: &Scope<E, S>, fields: &RequestFields) -> bool {
     fields.is_grpc != Some(true)
-        && fields.list_bytes <= edge.limits().header_list_bytes_max as usize
-        && fields
-            .path
-            .as_deref()
-            .and_then(|path| Method::of_path(path, edge.inner.options.services))
-            .is_none()
+        && fields.list_bytes <= scope.limits().header_list_bytes_max as usize
+        && fields.path.as_deref().and_then(|path| Method::of_path(path, scope.options().services)).is_none()
 }
 
 struct Http2Exchange<'a, E: Env, S: Store> {
-    edge: &'a Edge<E, S>,
+    scope: &'a Scope<E, S>,
     body: Body,
     sender: Sender,
     framing: Framing,
@@ -185,14 +194,14 @@ impl<E: Env, S: Store> Http2Exchange<'_, E, S> {
 
     async fn refuse_for_memory(&mut self) -> Result<(), Gone> {
         let status = Status::too_many_bytes_in_flight();
-        self.edge.log_if_overloaded(&status);
+        self.scope.log_if_overloaded(&status);
         Box::pin(gateway::fail(self, ReadError::Status(status))).await
     }
 
     async fn send_page(&mut self, response: &Response) -> Result<(), Gone> {
-        let edge = self.edge;
+        let scope = self.scope;
         let sending = Box::pin(self.respond(response, response.body.as_bytes()));
-        within(edge.env(), edge.limits().http_timeout, sending).await.ok_or(Gone)?
+        within(scope.env(), scope.limits().http_timeout, sending).await.ok_or(Gone)?
     }
 
     fn send_head(&mut self, head: &Response, length: Option<&str>) -> Result<(), Gone> {
@@ -217,7 +226,7 @@ impl<E: Env, S: Store> Http2Exchange<'_, E, S> {
 
     /// Discards the rest of the request, until it ends or pauses for this time.
     async fn discard_body(&mut self, pause: Duration) {
-        let (env, limits) = (self.edge.env(), self.edge.limits());
+        let (env, limits) = (self.scope.env(), self.scope.limits());
         let due = env.now() + limits.close_timeout;
         while env.now() < due {
             let next = within(env, pause, poll_fn(|context| self.body.poll_data(context))).await;
@@ -252,9 +261,9 @@ impl<E: Env, S: Store> Exchange for Http2Exchange<'_, E, S> {
             && method != Method::Etcd(EtcdMethod::LeaseKeepAlive)
             && let Some(in_flight) = self.in_flight.take()
         {
-            self.long_lived.replace(self.edge.keep_request(caller, in_flight)?);
+            self.long_lived.replace(long_calls::keep_request(self.scope, caller, in_flight)?);
             self.sender.mark_long_lived();
-        } else if self.edge.tenant().is_some_and(|tenant| tenant.meter.is_limited()) {
+        } else if self.scope.tenant().is_some_and(|tenant| tenant.meter.is_limited()) {
             // Calls that wait for a rate limit must leave a stream for renewals. Their memory limits them.
             self.sender.mark_long_lived();
         }
@@ -276,9 +285,9 @@ impl<E: Env, S: Store> Exchange for Http2Exchange<'_, E, S> {
     }
 
     async fn send_line(&mut self, line: &[u8]) -> Result<(), Gone> {
-        let edge = self.edge;
+        let scope = self.scope;
         for piece in line.chunks(WRITE_BYTES) {
-            unless_stalled(edge, self.send_piece(piece)).await.ok_or(Gone)??;
+            unless_stalled(scope, self.send_piece(piece)).await.ok_or(Gone)??;
         }
         Ok(())
     }

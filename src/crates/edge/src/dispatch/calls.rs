@@ -17,14 +17,14 @@ use distribkv_shard::route::call::Answered;
 
 use super::activity::ActiveStream;
 use super::stream::{self, Opened};
-use crate::Edge;
+use crate::call::messages::ReadError;
 use crate::call::reply::Reply;
-use crate::grpc::frame::ReadError;
 use crate::grpc::method::{Method, ShardCall, Unary};
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
-use crate::native::{self as service, Answer, PendingCall, Retry};
+use crate::native::{self, Answer, PendingCall, Retry};
+use crate::scope::Scope;
 
 /// The most calls that wait here. Further ones get their own tasks.
 const WAITING_MAX: usize = 256;
@@ -55,7 +55,7 @@ impl<E: Env, S: Store> Calls<E, S> {
     /// own. Only [`Self::poll`] checks for the answer.
     pub(crate) fn begin(
         &mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         budget: &Budget,
         opened: Opened,
         active: ActiveStream<E>,
@@ -80,7 +80,7 @@ impl<E: Env, S: Store> Calls<E, S> {
             Poll::Pending => return Some((Opened::Admitted(accepted), active)),
         };
         let deadline = edge.deadline(accepted.deadline);
-        match service::send_to_shard(edge, budget, &accepted.caller, call, message, deadline) {
+        match native::send_to_shard(edge, budget, &accepted.caller, call, message, deadline) {
             Ok((pending, reserved)) => {
                 let reply = accepted.reply;
                 self.waiting.push(Waiting { call, pending, reply, deadline, active, _reserved: reserved });
@@ -94,7 +94,7 @@ impl<E: Env, S: Store> Calls<E, S> {
     /// there are such calls.
     pub(crate) fn poll(
         &mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         budget: &Budget,
         has_gone: bool,
         context: &mut Context<'_>,
@@ -113,9 +113,9 @@ impl<E: Env, S: Store> Calls<E, S> {
 }
 
 impl<E: Env, S: Store> Waiting<E, S> {
-    fn answer(self, edge: &Edge<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
+    fn answer(self, edge: &Scope<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
         let Self { call, pending, reply, deadline, active, .. } = self;
-        let frame = match service::answer(edge, budget, call, outcome) {
+        let frame = match native::answer(edge, budget, call, outcome) {
             Ok(Answer::Frame(frame)) => frame,
             Ok(Answer::NoRoom(bytes)) => {
                 let retry = Retry { call, read: pending.read, bytes, deadline };

@@ -5,15 +5,15 @@ use std::time::Duration;
 use distribkv_env::Env;
 use futures_lite::future::or;
 
-use crate::Edge;
 use crate::access::Caller;
+use crate::call::messages::ReadError;
 use crate::call::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
-use crate::grpc::frame::ReadError;
 use crate::grpc::method::Method;
 use crate::grpc::status::{Code, Status};
 use crate::http2::Gone;
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
+use crate::scope::Scope;
 use crate::web::response::Response;
 
 /// The part of a response that the client has to accept within the stall timeout.
@@ -79,13 +79,13 @@ impl BodyBuffer {
 /// Runs a write of at most [`WRITE_BYTES`]. `None`: the client has stalled it for too long. As with gRPC, a
 /// keyspace gets less time while others wait for the memory of its answers.
 pub(crate) async fn unless_stalled<E: Env, S: Store, T>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     write: impl Future<Output = T>,
 ) -> Option<T> {
     let displaced = async {
         let Some(tenant) = edge.tenant() else { return std::future::pending().await };
         edge.env().sleep(MEMORY_PATIENCE).await;
-        while !edge.inner.memory.answers.is_in_the_way(tenant.id) {
+        while !edge.memory().answers.is_in_the_way(tenant.id) {
             edge.env().sleep(RIVALS_CHECK_INTERVAL).await;
         }
         None

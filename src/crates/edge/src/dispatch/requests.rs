@@ -82,7 +82,7 @@ pub fn etcd_request_of(method: &str, bytes: Bytes) -> Result<KvRequest, Status> 
     let Some(EtcdMethod::Kv(method)) = EtcdMethod::of("etcdserverpb.KV", method) else {
         return Err(Status::unimplemented("not a call that names keys"));
     };
-    let bytes_max = crate::EdgeLimits::DEFAULT.connection_bytes_max;
+    let bytes_max = crate::limits::EdgeLimits::DEFAULT.connection_bytes_max;
     let reserved = CoreBudget::new(bytes_max).connection(bytes_max).force_reserve(bytes.len());
     Ok(etcd_request::decode(method, RawMessage { bytes, reserved }, &EtcdOptions::DEFAULT)?.0)
 }

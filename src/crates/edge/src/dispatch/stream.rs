@@ -20,16 +20,18 @@ use bytes::Bytes;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 
+use super::Dispatcher;
 use crate::access::audit::Topic;
 use crate::access::{self, AccessError, Caller};
 use crate::call::long_calls;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{BlockedReply, Reply};
 use crate::etcd::call::Call;
-use crate::etcd::refused_watch;
+use crate::etcd::{self, refused_watch};
 use crate::grpc::ends::{Inlet, Outlet};
 use crate::grpc::etcd_error;
 use crate::grpc::etcd_method::{AuthCall, EtcdMethod};
-use crate::grpc::frame::{Deframer, Encoding, Messages, ReadError};
+use crate::grpc::frame::{Deframer, Encoding};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
 use crate::grpc::method::{Method, Services, Unary};
@@ -38,10 +40,9 @@ use crate::http2::RequestFields;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::meter::CallMeter;
-use crate::native::{self as service, Retry};
+use crate::native::{self, Retry};
 use crate::scope::counters::Row;
-use crate::scope::freshness;
-use crate::{Edge, etcd};
+use crate::scope::{Scope, freshness};
 
 /// The time that a rejected stream waits for the end of its request.
 pub(crate) const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
@@ -82,16 +83,16 @@ pub(crate) struct Unchecked {
 }
 
 impl Unchecked {
-    fn admitted<E: Env, S: Store>(self, edge: &Edge<E, S>, budget: &Budget) -> Accepted {
+    fn admitted<E: Env, S: Store>(self, edge: &Scope<E, S>, budget: &Budget) -> Accepted {
         let Self { method, body, encoding, reply, deadline, requires_leader, requires_root_login, caller } =
             self;
         let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
         if let Method::Etcd(_) = method {
             budget.widen();
-            deframer.set_limit(edge.inner.options.etcd.message_bytes_max(), etcd_error::message_too_large);
+            deframer.set_limit(edge.options().etcd.message_bytes_max(), etcd_error::message_too_large);
         } else if matches!(method, Method::Unary(Unary::ImportKeys | Unary::Mirror)) {
             budget.widen();
-            deframer.set_limit(edge.inner.options.etcd.import_bytes_max(), etcd_error::message_too_large);
+            deframer.set_limit(edge.options().etcd.import_bytes_max(), etcd_error::message_too_large);
         }
         Accepted {
             method,
@@ -156,14 +157,14 @@ pub(crate) struct Rejection {
 impl Rejection {
     /// For a call on a connection that serves no gRPC. Clients try another endpoint after this status.
     pub(crate) fn unserved<E: Env, S: Store>(
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         incoming: Incoming<'_>,
         reason: &str,
     ) -> Box<Self> {
         let checked = grpc_metadata::check(incoming.headers, edge.limits().header_list_bytes_max);
         let error =
             checked.err().unwrap_or_else(|| HeaderError::Grpc(etcd_error::etcd(Code::Unavailable, reason)));
-        let reply = Reply::new(incoming.sender, edge.inner.counters.reject());
+        let reply = Reply::new(incoming.sender, edge.counters().reject());
         Box::new(Self { body: incoming.body, reply, error })
     }
 
@@ -181,7 +182,7 @@ impl Rejection {
     }
 
     /// Sends the error.
-    pub(crate) fn answer<E: Env, S: Store>(self, edge: &Edge<E, S>) {
+    pub(crate) fn answer<E: Env, S: Store>(self, edge: &Scope<E, S>) {
         match self.error {
             HeaderError::Http(status) => self.reply.http(status),
             HeaderError::Grpc(status) => self.reply.fail(edge, &status),
@@ -191,19 +192,18 @@ impl Rejection {
 
 /// Checks the headers of a new stream.
 pub(crate) fn accept<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     methods: &mut MethodCache,
     Incoming { headers, caller, body, sender }: Incoming<'_>,
 ) -> Result<Opened, Box<Rejection>> {
-    let (found, counters) =
-        (methods.of(headers.path.as_ref(), edge.inner.options.services), &edge.inner.counters);
+    let (found, counters) = (methods.of(headers.path.as_ref(), edge.options().services), edge.counters());
     let timer = match found {
         Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
             let mut timer = counters.start(row);
             timer.meter = edge.tenant().map(|tenant| CallMeter::new(&tenant.meter));
             if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
-                timer.audit = Some(edge.audit_call(topic, method, path, &caller));
+                timer.audit = Some(edge.auditor().call(topic, method, path, &caller));
             }
             timer
         }
@@ -235,7 +235,7 @@ pub(crate) fn accept<E: Env, S: Store>(
 
 /// Returns the method, the client's deadline and the compression of the messages.
 fn check<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     method: Option<Method>,
     fields: &RequestFields,
 ) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
@@ -286,7 +286,7 @@ fn denial(method: Method, error: AccessError) -> Status {
 
 /// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
 pub(crate) async fn admit_late<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     mut stream: Unchecked,
 ) -> Option<Accepted> {
@@ -319,7 +319,8 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
 }
 
 /// Serves a stream with valid headers.
-pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, opened: Opened) {
+pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budget: &Budget, opened: Opened) {
+    let Dispatcher { scope: edge, etcd: service, native } = dispatcher;
     let accepted = match opened {
         Opened::Admitted(accepted) => Some(accepted),
         Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
@@ -337,7 +338,7 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
         return;
     };
     reply.restart_gateway_timer();
-    let _task = match edge.reserve_task(budget, &caller, method) {
+    let _task = match long_calls::reserve_task(edge, &service.half_closed, budget, &caller, method) {
         Ok(reserved) => reserved,
         Err(status) => return reply.fail(edge, &status),
     };
@@ -349,28 +350,41 @@ pub(crate) async fn serve<E: Env, S: Store>(edge: &Edge<E, S>, budget: &Budget, 
         }
     }
     match method {
-        Method::Unary(unary) => serve_unary(edge, budget, &caller, unary, messages, reply, deadline).await,
+        Method::Unary(unary) => {
+            serve_unary(dispatcher, budget, &caller, unary, messages, reply, deadline).await
+        }
         Method::Etcd(method) => {
-            let call = Call { edge, budget, method, deadline, requires_leader, requires_root_login, caller };
+            let call = Call {
+                edge,
+                service,
+                budget,
+                method,
+                deadline,
+                requires_leader,
+                requires_root_login,
+                caller,
+            };
             Box::pin(etcd::serve(call, method, messages, reply)).await;
         }
-        Method::Scan => {
-            Box::pin(service::scan::serve(edge, budget, &caller, messages, reply, deadline)).await
-        }
+        Method::Scan => Box::pin(native::scan::serve(edge, budget, &caller, messages, reply, deadline)).await,
         Method::Pipeline => {
-            Box::pin(service::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
+            Box::pin(native::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
         }
-        Method::HealthWatch => Box::pin(service::health::watch(edge, messages, reply, deadline)).await,
-        Method::Reflection => Box::pin(service::reflection::serve(edge, messages, reply, deadline)).await,
+        Method::HealthWatch => Box::pin(native::health::watch(edge, messages, reply, deadline)).await,
+        Method::Reflection => {
+            Box::pin(native::reflection::serve(edge, native, messages, reply, deadline)).await
+        }
         Method::Backup | Method::BackupShards => {
-            Box::pin(service::maintenance::backup(edge, budget, &caller, method, messages, reply, deadline))
-                .await
+            Box::pin(native::maintenance::backup(
+                edge, native, budget, &caller, method, messages, reply, deadline,
+            ))
+            .await
         }
     }
 }
 
 async fn serve_unary<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    Dispatcher { scope: edge, native, .. }: &Dispatcher<E, S>,
     budget: &Budget,
     caller: &Caller,
     method: Unary,
@@ -411,7 +425,7 @@ async fn serve_unary<E: Env, S: Store>(
         | Unary::ClusterArchivers
         | Unary::ClusterIdentify => Some(deadline),
     };
-    let answering = pin!(service::answer_unary(edge, budget, caller, method, message, deadline));
+    let answering = pin!(native::answer_unary(edge, native, budget, caller, method, message, deadline));
     match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {
         Guarded::Done(Ok(frame)) => {
             if let Some(blocked) = reply.finish(&frame) {
@@ -427,7 +441,7 @@ async fn serve_unary<E: Env, S: Store>(
 
 /// Repeats a read whose answer exceeded the bytes in flight, as soon as there is room for it.
 pub(crate) async fn retry<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     retry: Retry,
     mut reply: Reply,
@@ -448,7 +462,7 @@ pub(crate) async fn retry<E: Env, S: Store>(
 /// Sends the rest of an answer as the client's windows open. It is dropped after the deadline or the stall
 /// timeout.
 pub(crate) async fn finish<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     _reserved: Reservation,
     blocked: BlockedReply,
     frame: Bytes,

@@ -300,7 +300,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.call.edge.tenant()?;
-        Some(self.call.edge.served.auth_turn.lock().await)
+        Some(self.call.service.auth_turn.lock().await)
     }
 
     fn store(&self) -> PolicyStore<'_, E, S> {

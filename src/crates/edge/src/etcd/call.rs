@@ -1,6 +1,7 @@
 //! What all calls of the etcd API share: deadlines, headers, and the life of a unary call.
 
 use std::pin::pin;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, Term};
@@ -14,23 +15,23 @@ use futures_lite::future::or;
 use prost::Message;
 
 use super::convert::signed;
-use super::{auth_leases, kept_values};
-use crate::Edge;
-use crate::access::Caller;
+use super::{Service, auth_leases, kept_values};
 use crate::access::etcd_error::{of_access, of_stream};
+use crate::access::{Caller, Freshness};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
 use crate::call::uploads;
-use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::{ElectionCall, EtcdMethod};
-use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
+use crate::grpc::{etcd_error as error, frame};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::members::{client_id, wait_for_client_ids};
-use crate::scope::freshness::{Freshness, wait_for_policy};
+use crate::scope::Scope;
+use crate::scope::freshness::wait_for_policy;
 use crate::scope::options::EtcdOptions;
 
 /// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
@@ -38,7 +39,8 @@ const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 /// One call of the etcd API.
 pub(crate) struct Call<'a, E: Env, S: Store> {
-    pub(crate) edge: &'a Edge<E, S>,
+    pub(crate) edge: &'a Scope<E, S>,
+    pub(crate) service: &'a Rc<Service<E, S>>,
     /// The bytes in flight of its connection.
     pub(crate) budget: &'a Budget,
     pub(crate) method: EtcdMethod,
@@ -98,7 +100,7 @@ fn check_for_earlier_versions(command: &Command) -> Result<(), Status> {
 
 impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) fn options(&self) -> &EtcdOptions {
-        &self.edge.inner.options.etcd
+        &self.edge.options().etcd
     }
 
     /// The deadline of a request to the keyspace that starts now.
@@ -246,7 +248,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
         if let Some(quota) = self.edge.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
-            return Ok(Box::pin(kept_values::change(self.edge, quota, command, writable, self.due())).await);
+            return Ok(Box::pin(kept_values::change(self, quota, command, writable)).await);
         }
         self.check_quota(&command).await?;
         Ok(self.edge.keyspace().change_within(command, writable, self.due()).await)
@@ -255,7 +257,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Counts a command that adds data towards the quota, or refuses it.
     pub(super) async fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
-        let admitted = self.edge.served.usage.admit(self.edge, quota, command, self.due());
+        let admitted = self.service.usage.admit(self.edge, quota, command, self.due());
         Box::pin(admitted).await.map_err(|error| self.status_of(&error))
     }
 
@@ -272,7 +274,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     ) -> Result<Served<Answer>, KeyspaceError> {
         let mut due = self.due();
         let is_short = matches!(&query, Query::Range { range, .. } if range.keys.end.is_empty());
-        let turns = &self.edge.served.read_turns[usize::from(is_short)];
+        let turns = &self.service.read_turns[usize::from(is_short)];
         let mut turn = None;
         if self.edge.tenant().is_some() {
             turn = turns.try_acquire().ok();

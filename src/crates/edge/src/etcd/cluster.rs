@@ -13,13 +13,14 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::Query;
 
 use super::call::{Call, Response};
+use crate::access::Freshness;
 use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::MemberCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{KeyspaceError, Store};
 use crate::members::{CatalogStore, MemberError, described, read_missing_urls, urls_of};
-use crate::scope::freshness::Freshness;
+use crate::scope::selection::selecting_urls;
 
 pub(super) async fn member_list<E: Env, S: Store>(
     call: &Call<'_, E, S>,
@@ -97,7 +98,7 @@ fn header<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<pb::ResponseHeader>
 fn members_of<E: Env, S: Store>(call: &Call<'_, E, S>, catalog: &Catalog) -> Vec<pb::Member> {
     let member = |member: &Member| {
         let (peer_ur_ls, client_ur_ls) = urls_of(member, call.caller.client().is_tls);
-        let client_ur_ls = call.edge.selecting_urls(catalog, member, client_ur_ls);
+        let client_ur_ls = selecting_urls(call.edge, catalog, member, client_ur_ls);
         let peer_ur_ls = if call.edge.tenant().is_some() { Vec::new() } else { peer_ur_ls };
         // As in etcd, a member has neither name nor client URLs until it has caught up, so that clients do
         // not use it. They skip a learner anyway, and kubeadm waits for its name.

@@ -2,26 +2,12 @@
 
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::authpb::{self, permission};
+use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::etcdserverpb::response_op::Response;
-use distribkv_client::wire::{etcdserverpb as pb, mvccpb};
 use distribkv_state::auth::Permission;
-use distribkv_state::mvcc::{KeyRange, KeyValue, OpResult};
+use distribkv_state::mvcc::{KeyRange, OpResult};
 
-/// The etcd API has signed numbers.
-pub(crate) fn signed(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
-    mvccpb::KeyValue {
-        key: kv.key,
-        create_revision: signed(kv.create_revision.0),
-        mod_revision: signed(kv.mod_revision.0),
-        version: signed(kv.version),
-        value: kv.value,
-        lease: kv.lease.0,
-    }
-}
+pub(super) use crate::keyspace::key_messages::{key_value, signed};
 
 pub(crate) fn permission_message(keys: &KeyRange, permission: Permission) -> authpb::Permission {
     let kind = match permission {

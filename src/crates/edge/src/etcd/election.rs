@@ -12,10 +12,11 @@ use super::call::{Call, Response, encode};
 use super::convert::{key_value, signed};
 use super::lock_queue::{self as queue, equals, found, only_if};
 use super::lock_waiter::{Claim, Granted, Waiter};
+use crate::call::long_calls;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Reply, SendError};
 use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::ElectionCall;
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
@@ -53,7 +54,7 @@ async fn campaign<E: Env, S: Store>(
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::CampaignRequest { name, lease, value }, reserved) = queue::decode(call, message)?;
-    let _memory = call.edge.keep_request(&call.caller, reserved)?;
+    let _memory = long_calls::keep_request(call.edge, &call.caller, reserved)?;
     let claim = Claim { name: name.clone(), lease: LeaseId(lease), value };
     let Granted { header, key, created, lease } = waiter.acquire(claim).await?;
     let leader = pb::LeaderKey { name, key, rev: signed(created.0), lease: lease.0 };
@@ -106,7 +107,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
         Guarded::TimedOut => Err(error::deadline_exceeded()),
         Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
     };
-    let keep = |(request, reserved)| Ok((request, edge.keep_request(&call.caller, reserved)?));
+    let keep = |(request, reserved)| Ok((request, long_calls::keep_request(edge, &call.caller, reserved)?));
     let (pb::LeaderRequest { name }, _memory) = match request.and_then(keep) {
         Ok(request) => request,
         Err(status) => return reply.fail(edge, &status),

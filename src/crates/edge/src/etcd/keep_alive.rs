@@ -20,13 +20,13 @@ use prost::Message as _;
 use super::auth_leases;
 use super::call::Call;
 use super::convert::signed;
+use crate::access::Freshness;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::etcd_error as error;
-use crate::grpc::frame::{self, Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::status::Status;
+use crate::grpc::{etcd_error as error, frame};
 use crate::keyspace::Store;
-use crate::scope::freshness::Freshness;
 
 /// The most concurrent renewals of one stream.
 const BATCH_MAX: usize = 256;

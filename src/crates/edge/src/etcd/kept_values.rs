@@ -4,15 +4,16 @@
 //! Invariant: a core's running commands keep at most a quarter of the quota, or they are a single one. Each
 //! value is assumed to fill a request.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
-use distribkv_env::{Env, Instant, signal};
+use distribkv_env::{Env, signal};
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_state::mvcc::{Answer, Command, KeySet, Op, Txn};
 use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
-use crate::Edge;
+use super::call::Call;
 use crate::keyspace::{KeyspaceError, Served, Store};
 
 /// The permits of a keyspace on one core. Together they stand for a quarter of its quota.
@@ -47,13 +48,13 @@ fn count_in(txn: &Txn) -> u64 {
 
 /// Runs an authorized command that keeps values in its turn, unless the quota refuses it.
 pub(super) async fn change<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    call: &Call<'_, E, S>,
     quota: u64,
     command: Command,
     writable: Option<KeySet>,
-    deadline: Instant,
 ) -> Result<Served<Answer>, KeyspaceError> {
-    let (env, options) = (edge.env(), &edge.inner.options.etcd);
+    let (edge, service) = (call.edge, call.service);
+    let (env, options, deadline) = (edge.env(), call.options(), call.due());
     let failed = |kind| KeyspaceError::Failed(Failure::of(kind));
     let timeout = async |kind| {
         env.sleep(deadline.since(env.now())).await;
@@ -62,17 +63,18 @@ pub(super) async fn change<E: Env, S: Store>(
     let bytes = count(&command) * options.request_bytes_max as u64;
     let permit_bytes = (quota / 4 / u64::from(PERMITS_MAX)).max(1);
     let permits = bytes.div_ceil(permit_bytes).min(PERMITS_MAX.into()) as u32;
-    let turns = Arc::clone(&edge.served.kept_values.0);
+    let turns = Arc::clone(&service.kept_values.0);
     let waiting = async { Ok(turns.acquire_many_owned(permits).await.expect("it is never closed")) };
     let turn = or(waiting, async { Err(timeout(FailureKind::NoLeader).await) }).await?;
-    edge.served.usage.admit(edge, quota, &command, deadline).await?;
+    service.usage.admit(edge, quota, &command, deadline).await?;
 
     // The log keeps the command of a cancelled or late call, so a task holds the turn until it is applied.
     let (sender, receiver) = signal::answer();
-    let (edge, task_deadline) = (edge.clone(), env.now() + options.request_timeout());
+    let (keyspace, service) = (edge.keyspace().clone(), Rc::clone(service));
+    let task_deadline = env.now() + options.request_timeout();
     env.spawn(async move {
-        sender.send(edge.keyspace().change_within(command, writable, task_deadline).await);
-        edge.served.usage.add(bytes);
+        sender.send(keyspace.change_within(command, writable, task_deadline).await);
+        service.usage.add(bytes);
         drop(turn);
     });
     let answered = async { receiver.await.unwrap_or(Err(failed(FailureKind::OutcomeUnknown))) };

@@ -183,7 +183,7 @@ pub(super) async fn reserve<E: Env, S: Store>(
 }
 
 fn allocation<E: Env, S: Store>(call: &Call<'_, E, S>) -> Allocation {
-    call.edge.allocation(&call.edge.inner.memory.answers, call.budget, &call.caller)
+    call.edge.allocation(&call.edge.memory().answers, call.budget, &call.caller)
 }
 
 #[cfg(test)]

@@ -16,9 +16,8 @@ use crate::grpc::etcd_method::LeaseCall;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::scope::options::TTL_MAX;
 
-/// The longest TTL in seconds.
-pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 /// Longer lists of leases or keys are encoded on another thread.
 const INLINE_ENCODE_BYTES_MAX: usize = 256 << 10;
 
@@ -57,7 +56,7 @@ async fn list_turn<'a, E: Env, S: Store>(
     if call.edge.tenant().is_none() {
         return Ok(None);
     }
-    let turn = call.edge.served.list_turn.lock();
+    let turn = call.service.list_turn.lock();
     Box::pin(lock_queue::interruptible(call, async { Ok(Some(turn.await)) })).await
 }
 

@@ -8,9 +8,10 @@ use distribkv_state::mvcc::LeaseId;
 use super::call::{Call, Response};
 use super::lock_queue as queue;
 use super::lock_waiter::{Claim, Granted, Waiter};
+use crate::call::long_calls;
+use crate::call::messages::Messages;
 use crate::call::reply::Reply;
 use crate::grpc::etcd_method::LockCall;
-use crate::grpc::frame::Messages;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
@@ -37,7 +38,7 @@ async fn lock<E: Env, S: Store>(
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::LockRequest { name, lease }, reserved) = queue::decode(call, message)?;
-    let _memory = call.edge.keep_request(&call.caller, reserved)?;
+    let _memory = long_calls::keep_request(call.edge, &call.caller, reserved)?;
     let claim = Claim { name, lease: LeaseId(lease), value: Bytes::new() };
     let Granted { header, key, .. } = waiter.acquire(claim).await?;
     Response::of(&pb::LockResponse { header, key })

@@ -16,12 +16,12 @@ use prost::Message;
 
 use super::auth_leases;
 use super::call::Call;
+use crate::access::Freshness;
 use crate::grpc::etcd_error as error;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Keyspace, KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
-use crate::scope::freshness::Freshness;
 use crate::watch::{Body, DecodedEvents, WatchStream};
 
 /// The limit of the answer to a read, which has at most one value.

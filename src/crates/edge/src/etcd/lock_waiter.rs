@@ -117,7 +117,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
     }
 
     async fn wait_in_queue(&mut self, Claim { name, mut lease, value }: Claim) -> Result<Granted, Status> {
-        let (call, grants) = (self.call, &self.call.edge.served.recent_grants);
+        let (call, grants) = (self.call, &self.call.service.recent_grants);
         if lease == LeaseId::NONE {
             lease = LeaseId(lease::grant(call, LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id);
         }

@@ -23,8 +23,8 @@ use crate::grpc::etcd_method::MaintenanceCall;
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
+use crate::grpc::table_status::status_of;
 use crate::keyspace::{Store, store};
-use crate::native::maintenance::status_of;
 use crate::scope::options::{CLUSTER_VERSION, ETCD_VERSION};
 
 pub(super) async fn answer<E: Env, S: Store>(
@@ -103,7 +103,7 @@ pub(super) async fn compact<E: Env, S: Store>(
 
 /// Waits until the local replica has merged its changes into a table.
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
-    let waiting = async { Ok(Arc::clone(&call.edge.served.merge_turn).lock_owned().await) };
+    let waiting = async { Ok(Arc::clone(&call.service.merge_turn).lock_owned().await) };
     let turn = Box::pin(lock_queue::interruptible(call, waiting)).await?;
     let (edge, due) = (call.edge.clone(), call.due_late());
     let (sender, receiver) = signal::answer();
@@ -153,7 +153,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         Some(quota) => quota,
         // The room on the disk is no business of a tenant.
         None if call.edge.tenant().is_some() => 0,
-        None => call.edge.served.usage.disk_quota(call.edge).await,
+        None => call.service.usage.disk_quota(call.edge).await,
     };
     Ok(pb::StatusResponse {
         header,

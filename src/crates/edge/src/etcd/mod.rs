@@ -2,30 +2,35 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `method`, `options` | the methods; the settings, and the limits that follow from them |
 //! | `call` | deadlines, headers, the life of a unary call |
-//! | `request`, `convert`, `error` | messages to commands and queries; results to messages; statuses |
+//! | `request`, `convert` | messages to commands and queries; results to messages |
 //! | `kv`, `large_reads` | Range, Put, DeleteRange, Txn; the memory of large answers |
 //! | `range_stream`, `pages` | RangeStream; reading a range in bounded memory |
-//! | `served_keyspace`, `quota` | a core's state for one keyspace; the optional limit of its size |
+//! | `quota` | the optional limit of a keyspace's size |
 //! | `pacing` | the waits for the rate limits of a created keyspace |
 //! | `kept_values` | the turns of puts with `ignore_value` under a quota |
 //! | `lease`, `keep_alive` | leases |
 //! | `watch`, `refused_watch` | watches; their streams without a valid login |
 //! | `lock`, `election`, `lock_queue`, `lock_waiter` | locks; elections; their keys; a call that waits |
-//! | `auth`, `auth_error`, `auth_leases` | users and roles; errors of access control; access to leases |
+//! | `auth`, `auth_leases` | users and roles; access to leases |
 //! | `cluster`, `maintenance` | members; status, alarms, hashes, compaction, leadership |
-//! | `snapshot` | the keyspace as a snapshot file of etcd |
+//! | `snapshot`, `snapshot_files` | the keyspace as a snapshot of etcd; the parts of such files |
+
+use std::sync::Arc;
 
 use distribkv_env::Env;
+use tokio::sync::{Mutex, Semaphore};
 
+use crate::call::long_calls::HalfClosed;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::Reply;
 use crate::grpc::etcd_error as error;
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::status::Status;
-use crate::keyspace::Store;
+use crate::keyspace::{Keyspace, Store};
+use crate::limits::budget::CoreBudget;
+use crate::watch::Hub;
 
-pub(super) mod convert;
+mod convert;
 pub(super) mod request;
 pub(super) mod call;
 mod large_reads;
@@ -34,14 +39,14 @@ mod kv;
 mod pages;
 mod lists;
 mod range_stream;
-pub(crate) mod quota;
-pub(crate) mod kept_values;
-pub(super) mod lease;
+mod quota;
+mod kept_values;
+mod lease;
 mod keep_alive;
 mod watch;
 pub(super) mod refused_watch;
 mod lock_queue;
-pub(crate) mod lock_waiter;
+mod lock_waiter;
 mod lock;
 mod election;
 mod cluster;
@@ -54,6 +59,44 @@ pub mod snapshot_files;
 use crate::grpc::etcd_method::EtcdMethod;
 use call::Call;
 use pacing::Admission;
+
+/// The state of the etcd API for one keyspace on one core.
+pub(crate) struct Service<E: Env, S: Store> {
+    pub(crate) watches: Hub<E, Keyspace<E, S>>,
+    pub(crate) half_closed: HalfClosed,
+    /// A created keyspace has one place in the node's queues for hashes and changes of users.
+    auth_turn: Mutex<()>,
+    /// One list of leases or of their keys is built at a time, because its size is unknown in advance.
+    list_turn: Mutex<()>,
+    /// One request for a merge waits at the replica, whose queue also serves backups.
+    merge_turn: Arc<Mutex<()>>,
+    /// A created keyspace's running reads of ranges, and of single keys. Their first attempts reserve no
+    /// memory, so each kind is limited to answers of a quarter of the core's bytes in flight.
+    read_turns: [Semaphore; 2],
+    usage: quota::Usage,
+    kept_values: kept_values::Turns,
+    recent_grants: lock_waiter::RecentGrants,
+}
+
+impl<E: Env, S: Store> Service<E, S> {
+    pub(crate) fn new(watches: Hub<E, Keyspace<E, S>>, budget: &CoreBudget) -> Self {
+        let (auth_turn, list_turn, merge_turn) = Default::default();
+        let (half_closed, usage, kept_values, recent_grants) = Default::default();
+        let read_turns =
+            [budget.bytes_max().div_ceil(4 * request::SHORT_ANSWER_BYTES); 2].map(Semaphore::new);
+        Self {
+            watches,
+            half_closed,
+            auth_turn,
+            list_turn,
+            merge_turn,
+            read_turns,
+            usage,
+            kept_values,
+            recent_grants,
+        }
+    }
+}
 
 /// Serves a call. All methods but those that name keys are boxed, so that this future stays small.
 pub(super) async fn serve<E: Env, S: Store>(

@@ -21,9 +21,10 @@ use futures_lite::future::or;
 
 use super::call::Call;
 use crate::call::long_calls::SHORT_CALL_BYTES;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::etcd_method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
-use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
+use crate::grpc::frame::PREFIX_BYTES;
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;

@@ -14,8 +14,8 @@ use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Alarm, Answer, Command, LEASE_SIZE_BYTES, Query, Refusal};
 use futures_lite::future::or;
 
-use crate::Edge;
 use crate::keyspace::{KeyspaceError, Store};
+use crate::scope::Scope;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::quota";
 
@@ -41,14 +41,14 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// The size that the disk allows, or 0 if it is unknown. Reading it takes a round of metrics.
-    pub(super) async fn disk_quota<E: Env, S: Store>(&self, edge: &Edge<E, S>) -> u64 {
+    pub(super) async fn disk_quota<E: Env, S: Store>(&self, edge: &Scope<E, S>) -> u64 {
         let now = edge.env().now();
         if now >= self.disk_valid_until.get() {
             let timeout = async {
                 edge.env().sleep(DISK_WAIT_MAX).await;
                 None
             };
-            if let Some(quota) = or(edge.inner.web.total(Metric::EtcdQuotaBytes), timeout).await {
+            if let Some(quota) = or(edge.gatherer().total(Metric::EtcdQuotaBytes), timeout).await {
                 self.disk_quota.set(quota);
             }
             self.disk_valid_until.set(now + DISK_AGE_MAX);
@@ -64,7 +64,7 @@ impl Usage {
     /// Counts a command that adds data, or refuses it.
     pub(super) async fn admit<E: Env, S: Store>(
         &self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         quota: u64,
         command: &Command,
         deadline: Instant,
@@ -89,7 +89,7 @@ impl Usage {
                 let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
                 let audit = is_first.then(|| {
                     tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
-                    edge.audit_quota_alarm()
+                    edge.auditor().quota_alarm(edge.store().identity().node)
                 });
                 let alarm = Alarm { member: edge.store().identity().node.0.into() };
                 keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;

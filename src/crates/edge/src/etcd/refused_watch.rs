@@ -10,19 +10,19 @@ use distribkv_env::Env;
 use futures_lite::future::{or, yield_now};
 
 use super::call::encode;
-use crate::Edge;
 use crate::access::etcd_error::{login_needed, of_access};
 use crate::access::{AccessError, Caller};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::EtcdMethod;
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
 use crate::http2::Library;
 use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::members::client_id;
+use crate::scope::Scope;
 use crate::watch::WatchId;
 
 const WATCH: Method = Method::Etcd(EtcdMethod::Watch);
@@ -43,7 +43,7 @@ pub(crate) fn applies(method: Method, error: &AccessError, library: Library) -> 
 }
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     messages: Messages,
@@ -67,7 +67,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
 
 /// Answers the requests. Returns the status for the end of the stream.
 async fn cancel_all<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     mut messages: Messages,
     answers: &mut Answers<E>,
@@ -91,7 +91,7 @@ async fn cancel_all<E: Env, S: Store>(
     Ok(refusal()?)
 }
 
-fn cancellation<E: Env, S: Store>(edge: &Edge<E, S>, refusal: &Status) -> WatchResponse {
+fn cancellation<E: Env, S: Store>(edge: &Scope<E, S>, refusal: &Status) -> WatchResponse {
     let header = ResponseHeader {
         cluster_id: client_id(edge.store(), edge.keyspace().group()).unwrap_or_default(),
         member_id: edge.store().identity().node.0.into(),

@@ -24,7 +24,7 @@ use pb::range_request::{SortOrder, SortTarget as WireTarget};
 use pb::request_op::Request;
 
 /// The limit of a read that has reserved no memory for its answer.
-pub(crate) const SHORT_ANSWER_BYTES: usize = 32 << 10;
+pub(super) const SHORT_ANSWER_BYTES: usize = 32 << 10;
 /// The largest command in the log. A Txn of many small operations is longer there than its message. With the
 /// writable keys of its user, at most 1 MB, it stays below the limit of a Raft entry.
 const ENTRY_BYTES_MAX: usize = (10 << 20) + (64 << 10);

@@ -31,7 +31,7 @@ use super::snapshot_files::record::Record;
 use super::snapshot_files::sorter::{Place, Sorter};
 use super::snapshot_files::{Plan, SnapshotWriter};
 use crate::access::etcd_error::of_access;
-use crate::access::{AccessError, PolicyStore};
+use crate::access::{AccessError, Freshness, PolicyStore};
 use crate::call::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
 use crate::grpc::etcd_error as error;
 use crate::grpc::message::RawMessage;
@@ -39,7 +39,6 @@ use crate::grpc::status::{Code, Status};
 use crate::keyspace::{KeyspaceError, Store};
 use crate::limits::rate_limit::Cost;
 use crate::limits::snapshot_turns::Turn;
-use crate::scope::freshness::Freshness;
 use crate::scope::options::CLUSTER_VERSION;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::snapshot";
@@ -77,7 +76,7 @@ pub(super) async fn send<E: Env, S: Store>(
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
     let tenant = call.edge.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
-    let waiting = async { Ok(call.edge.inner.memory.snapshots.wait(tenant).await) };
+    let waiting = async { Ok(call.edge.memory().snapshots.wait(tenant).await) };
     let turn = Rc::new(answers.unless_gone(lock_queue::interruptible(call, waiting)).await?);
     // The stream keeps the turn until it ends.
     let kept = Rc::clone(&turn);

@@ -30,17 +30,17 @@ use prost::Message;
 
 use super::call::Call;
 use super::convert::signed;
-use crate::access::AccessError;
 use crate::access::etcd_error::{login_needed, of_stream};
+use crate::access::{AccessError, Freshness};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
 use crate::grpc::etcd_error as error;
-use crate::grpc::frame::{Messages, PREFIX_BYTES, ReadError};
+use crate::grpc::frame::PREFIX_BYTES;
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::rate_limit::Cost;
-use crate::scope::freshness::Freshness;
 use crate::watch::{Body, Create, EncodedEvents, Response, TOO_MANY, WatchId, WatchStream};
 
 /// A client counts as stalled if it does not accept a chunk within this time.
@@ -187,7 +187,7 @@ fn requests<'a, E: Env, S: Store>(
     let edge = call.edge;
     stream::unfold(Some(messages), move |messages| async move {
         let Some(mut messages) = messages else {
-            edge.inner.half_closed.evicted(call.budget).await;
+            call.service.half_closed.evicted(call.budget).await;
             edge.log_refusal(EVICTED);
             return Some((Step::Interrupted(error::etcd(Code::Unavailable, EVICTED)), None));
         };
@@ -201,7 +201,7 @@ fn requests<'a, E: Env, S: Store>(
 impl<E: Env, S: Store> Call<'_, E, S> {
     /// Opens a stream whose watchers count towards the memory of the caller.
     pub(super) fn open_watches(&self) -> WatchStream<E, Keyspace<E, S>> {
-        self.edge.watches().open_with(self.edge.long_call_memory(self.budget, &self.caller))
+        self.service.watches.open_with(self.edge.long_call_memory(self.budget, &self.caller))
     }
 }
 
@@ -317,7 +317,7 @@ async fn send<E: Env, S: Store>(
 }
 
 async fn short_of_memory<E: Env, S: Store>(call: &Call<'_, E, S>) -> Status {
-    while !call.edge.watches().is_short_of_memory() {
+    while !call.service.watches.is_short_of_memory() {
         call.edge.env().sleep(STALL).await;
     }
     call.edge.log_refusal("too many unread watch responses: the streams of stalled clients end");
@@ -343,7 +343,7 @@ fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result
     }
     let length = i32::try_from(head.encoded_len() + events.bytes())
         .map_err(|_| error::etcd(Code::ResourceExhausted, "a revision exceeds 2 GiB: watch with fragment"))?;
-    call.edge.inner.counters.add_events(events.count(), call.edge.tenant().is_none());
+    call.edge.counters().add_events(events.count(), call.edge.tenant().is_none());
     let joined = if events.bytes() <= JOINED_BYTES_MAX { events.bytes() } else { 0 };
     let mut first = BytesMut::with_capacity(1 + size_of_val(&length) + head.encoded_len() + joined);
     first.put_u8(0);

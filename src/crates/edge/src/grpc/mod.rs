@@ -1,16 +1,12 @@
-//! gRPC on one HTTP/2 stream, for both APIs: methods, metadata, messages and statuses.
+//! The gRPC protocol of both APIs: methods, metadata, messages and statuses. It calls no service.
 //!
 //! | module | content |
 //! |---|---|
-//! | `stream`, `metadata`, `method` | checks the headers of a new stream and finds its method |
-//! | `calls` | unary calls to a shard, served by the connection's task; other streams have their own |
-//! | `long_calls`, `refusals` | streams and waiting calls; clients that are refused because of a limit |
-//! | `uploads` | large etcd requests wait for memory, by flow control |
+//! | `method`, `etcd_method`, `metadata` | the tables of methods; headers and trailers |
 //! | `ends` | the transport of a call: HTTP/2, or a pipe to the JSON gateway |
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
-//! | `frame`, `gzip`, `message`, `reply` | received messages; answers |
-//! | [`status`] | the statuses of failed calls |
-//! | `requests` | decoding and encoding without a connection, for fuzz tests and benches |
+//! | `frame`, `gzip`, `message` | the framing, compression and decoding of messages |
+//! | [`status`], `etcd_error`, `table_status` | the statuses of failed calls |
 
 pub(crate) mod ends;
 pub(crate) mod frame;
@@ -20,5 +16,6 @@ pub(crate) mod message;
 pub(crate) mod metadata;
 pub(crate) mod method;
 pub mod status;
+pub(crate) mod table_status;
 pub(crate) mod etcd_error;
 pub(crate) mod etcd_method;

@@ -25,7 +25,7 @@
 //! - [`Session`] uses no clock and no socket: its input is bytes, its output is bytes and new streams.
 //! - All input is checked before use. A protocol error of a stream resets the stream, and an error of the
 //!   connection closes it, both with an error code.
-//! - Everything that a client can make grow is limited in [`EdgeLimits`](crate::EdgeLimits): streams,
+//! - Everything that a client can make grow is limited in [`EdgeLimits`](crate::limits::EdgeLimits): streams,
 //!   unread bodies, headers and output.
 //! - Nothing is sent beyond the client's flow control windows, or on a stream after its end.
 //!

@@ -13,17 +13,14 @@
 
 use std::sync::Arc;
 
-use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 
-use crate::access::Caller;
-use crate::keyspace::Store;
-use crate::limits::budget::Budget;
-use crate::limits::pool::{Allocation, Holder, Pool};
+use super::EdgeLimits;
+use crate::limits::pool::Pool;
 use crate::limits::rate_limit::RateLimiters;
 use crate::limits::snapshot_turns::SnapshotTurns;
+use crate::scope::options::{EdgeOptions, EtcdOptions};
 use crate::watch::WatchLimits;
-use crate::{Edge, EdgeLimits, EdgeOptions, EtcdOptions};
 
 /// The memory of an answer while it is built and encoded, as a multiple of its weight. Short keys take twice
 /// their weight in a list, and the encoding is a further copy.
@@ -94,28 +91,10 @@ impl ClientMemory {
     }
 }
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// An empty allocation for a call on the connection with this budget.
-    pub(crate) fn allocation(&self, pool: &Pool, budget: &Budget, caller: &Caller) -> Allocation {
-        let mut client = Holder::Host(caller.client().address);
-        let checked = self.access().check(caller, |rights| {
-            client = Holder::User(rights.name().into());
-            Ok(())
-        });
-        // With access control on, all callers without a login share one part, however many hosts they have.
-        if checked.is_err() {
-            client = Holder::Host(None);
-        } else if let Some(tenant) = self.tenant() {
-            client = Holder::Keyspace(tenant.id);
-        }
-        pool.open(budget.connection_id(), client)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Services;
+    use crate::grpc::method::Services;
 
     #[test]
     fn the_limits_follow_from_the_memory() {

@@ -17,7 +17,6 @@ use distribkv_state::kv;
 use futures_lite::future::or;
 
 use super::described;
-use crate::access::confirmation_key;
 use crate::keyspace::Store;
 use crate::keyspace::published::Stored;
 
@@ -283,4 +282,9 @@ fn has_change(catalog: &Catalog, change: &Change, id: NodeId) -> bool {
         Change::Remove(_) => member.is_none(),
         Change::Update(..) => false,
     }
+}
+
+/// The key under which a node confirms the access policy. It is deleted with its member.
+pub(crate) fn confirmation_key(node: NodeId) -> Bytes {
+    format!("auth/confirmed/{node}").into()
 }

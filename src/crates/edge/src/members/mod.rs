@@ -6,7 +6,7 @@
 //! | `client_ids` | the cluster ids in etcd's headers |
 //! | `controller` | the task of each node that completes the changes |
 //! | `keyspace_admin` | creates, restores and deletes keyspaces |
-//! | `published` | the names and URLs of the founders, before there is a catalog |
+//! | `archivers` | their last reports, for `kvctl status` and the status page |
 
 mod catalog_store;
 mod client_ids;
@@ -21,6 +21,7 @@ use distribkv_shard::members::{self, Catalog};
 use distribkv_shard::route::call::Consistency;
 
 pub use crate::keyspace::published::{Member, Members};
+pub(crate) use catalog_store::confirmation_key;
 pub use catalog_store::{CatalogStore, MemberError};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;

@@ -7,7 +7,7 @@ use distribkv_shard::members::KEYSPACES_MAX;
 use tokio::sync::MutexGuard;
 
 use super::keyspaces::require_operator;
-use super::{Edge, encode};
+use super::{Scope, Service, encode};
 use crate::access::Caller;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
@@ -19,7 +19,7 @@ const URL_BYTES_MAX: usize = 256;
 const POINTS_MAX: usize = KEYSPACES_MAX as usize + 2;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
@@ -30,7 +30,8 @@ pub(super) async fn list<E: Env, S: Store>(
 }
 
 pub(super) async fn report<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -48,29 +49,30 @@ pub(super) async fn report<E: Env, S: Store>(
     if edge.tenant().is_some_and(|own| request.points.iter().any(|point| point.keyspace != own.name)) {
         return Err(Status::invalid("a report may name only the keyspace of its connection"));
     }
-    let _turn = take_turn(edge)?;
+    let _turn = take_turn(service)?;
     reports(edge, deadline).add(request).await?;
     encode(edge, &v1::ReportArchiverResponse {})
 }
 
 pub(super) async fn forget<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ForgetArchiverRequest { url }, _reserved) = message.decode()?;
     require_operator(edge, caller, deadline).await?;
-    let _turn = take_turn(edge)?;
+    let _turn = take_turn(service)?;
     encode(edge, &v1::ForgetArchiverResponse { found: reports(edge, deadline).remove(&url).await? })
 }
 
 /// All keyspaces need the system group, so none may fill its queue.
-fn take_turn<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<MutexGuard<'_, ()>, Status> {
-    let turn = edge.served.archiver_turn.try_lock();
+fn take_turn(service: &Service) -> Result<MutexGuard<'_, ()>, Status> {
+    let turn = service.archiver_turn.try_lock();
     turn.map_err(|_| Status::overloaded("another report of this keyspace is being stored; try again"))
 }
 
-fn reports<E: Env, S: Store>(edge: &Edge<E, S>, deadline: Instant) -> ReportStore<'_, E, S> {
+fn reports<E: Env, S: Store>(edge: &Scope<E, S>, deadline: Instant) -> ReportStore<'_, E, S> {
     ReportStore { env: edge.env(), store: edge.store(), tenant: edge.access().keyspace(), deadline }
 }

@@ -7,7 +7,7 @@ use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::place::GROUP_NAMES;
 
-use super::{Edge, encode};
+use super::{Scope, encode};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::Store;
@@ -18,7 +18,7 @@ use crate::native::convert::answer;
 const URLS_WAIT_MAX: Duration = Duration::from_millis(250);
 
 pub(crate) async fn status<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::StatusRequest {}, _reserved) = message.decode()?;
@@ -42,7 +42,7 @@ pub(crate) async fn status<E: Env, S: Store>(
 }
 
 pub(crate) async fn groups<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::GroupsRequest {}, _reserved) = message.decode()?;
@@ -55,29 +55,29 @@ pub(crate) async fn groups<E: Env, S: Store>(
 }
 
 pub(crate) async fn problems<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::ProblemsRequest {}, _reserved) = message.decode()?;
-    let source = edge.inner.web.source().map_err(Status::unimplemented)?;
+    let source = edge.gatherer().source().map_err(Status::unimplemented)?;
     let readings = source.readings().await;
     let readings = readings.map_err(|text| Status::new(Code::Unavailable, v1::Reason::Unspecified, text))?;
     let problems =
         readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
-    let tls = edge.inner.tls.borrow();
+    let tls = edge.tls().borrow();
     let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.authenticates_peers();
     let io = distribkv_env::backend::Backend::of_process().name().into();
     encode(edge, &v1::ProblemsResponse { problems, peers_unprotected, io })
 }
 
 /// Reads the client URLs that the node lacks. The call that follows needs no quorum, so the wait is short.
-pub(super) async fn complete_urls<E: Env, S: Store>(edge: &Edge<E, S>, deadline: Instant) {
+pub(super) async fn complete_urls<E: Env, S: Store>(edge: &Scope<E, S>, deadline: Instant) {
     let now = edge.env().now();
     Box::pin(read_missing_urls(edge.store(), now + URLS_WAIT_MAX.min(deadline.since(now) / 2))).await;
 }
 
 pub(crate) async fn shards<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
@@ -93,7 +93,7 @@ pub(crate) async fn shards<E: Env, S: Store>(
     encode(edge, &response)
 }
 
-pub(crate) fn identify<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn identify<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (v1::IdentifyRequest {}, _reserved) = message.decode()?;
     let identity = edge.store().identity();
     let instance = edge.store().instance();
@@ -102,8 +102,8 @@ pub(crate) fn identify<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage)
         instance: instance.map_or(0, |instance| instance.id),
         node_id: identity.node.0,
         is_public: instance.is_some_and(|instance| instance.is_public),
-        keyspace_id: edge.served.tenant.as_ref().map_or(0, |tenant| tenant.id),
-        base_id: base_id(edge.store(), edge.served.handle.group()),
+        keyspace_id: edge.tenant().map_or(0, |tenant| tenant.id),
+        base_id: base_id(edge.store(), edge.keyspace().group()),
     };
     encode(edge, &response)
 }

@@ -14,9 +14,9 @@ use distribkv_client::wire::health::health_check_response::ServingStatus;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 
-use super::{Edge, encode};
+use super::{Scope, encode};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::is_etcd_service;
@@ -30,7 +30,7 @@ const LIVENESS: &str = "liveness";
 /// More than the length of any service name.
 const NAME_CHARS_MAX: usize = 128;
 
-pub(crate) fn check<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn check<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (wire::HealthCheckRequest { service }, _reserved) = message.decode()?;
     match serving(edge, &service) {
         Some(serving) => encode(edge, &response(status_of(serving))),
@@ -42,7 +42,7 @@ pub(crate) fn check<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) ->
     }
 }
 
-pub(crate) fn list<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn list<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (wire::HealthListRequest {}, _reserved) = message.decode()?;
     let names = edge.store().health_names().into_iter().chain([LIVENESS.to_owned()]);
     let statuses = names.filter_map(|name| {
@@ -53,7 +53,7 @@ pub(crate) fn list<E: Env, S: Store>(edge: &Edge<E, S>, message: RawMessage) -> 
 }
 
 pub(crate) async fn watch<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
@@ -82,7 +82,7 @@ pub(crate) async fn watch<E: Env, S: Store>(
 /// Sends each new status of a service. Returns the status for the end of the stream, or `None` if the
 /// client is gone.
 async fn follow<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     service: &str,
     answers: &mut Answers<E>,
     deadline: Option<Instant>,
@@ -115,7 +115,7 @@ async fn follow<E: Env, S: Store>(
 }
 
 /// Waits until the health of the store changes (true) or the core shuts down (false).
-async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> bool {
+async fn changed_or_draining<E: Env, S: Store>(edge: &Scope<E, S>, seen: u64) -> bool {
     let mut changed = pin!(edge.store().health_changed(seen));
     let mut begun = pin!(edge.closing().begun());
     poll_fn(|context| {
@@ -129,7 +129,7 @@ async fn changed_or_draining<E: Env, S: Store>(edge: &Edge<E, S>, seen: u64) -> 
 }
 
 /// The health of a service, or `None` if it is unknown.
-fn serving<E: Env, S: Store>(edge: &Edge<E, S>, service: &str) -> Option<Serving> {
+fn serving<E: Env, S: Store>(edge: &Scope<E, S>, service: &str) -> Option<Serving> {
     if service == LIVENESS {
         Some(Serving::Yes)
     } else if edge.tenant().is_some() {

@@ -19,22 +19,22 @@ use distribkv_shard::members::{
 use distribkv_state::auth::{Policy, Sharing, Terms};
 use distribkv_state::mvcc::{Import, LeaseId, Stage};
 
-use super::{Edge, encode};
+use super::{Scope, encode};
 use crate::access::etcd_error::of_access;
-use crate::access::{Caller, PolicyStore};
-use crate::etcd::lease::TTL_MAX;
+use crate::access::{Caller, Freshness, PolicyStore};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Store, key_messages as imported_key};
 use crate::members::{AdminError, CatalogStore, KeyspaceAdmin, MemberError};
-use crate::scope::freshness::{Freshness, wait_for_policy};
+use crate::scope::freshness::wait_for_policy;
+use crate::scope::options::TTL_MAX;
 
 const LOG_TARGET: &str = "distribkv::edge::keyspaces";
 /// The periods of a retention in milliseconds: from a second to a hundred years.
 const PERIODS: std::ops::RangeInclusive<u64> = 1000..=3_153_600_000_000;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -48,7 +48,7 @@ pub(super) async fn list<E: Env, S: Store>(
         catalogs.wait_until_adopted(&catalog).await;
     }
     edge.access().check(caller, |rights| rights.root())?;
-    let readings = match edge.inner.web.source() {
+    let readings = match edge.gatherer().source() {
         Ok(source) if replicas => source.readings().await.unwrap_or_default(),
         _ => Arc::default(),
     };
@@ -63,7 +63,7 @@ pub(super) async fn list<E: Env, S: Store>(
 }
 
 pub(super) async fn change<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -78,7 +78,7 @@ pub(super) async fn change<E: Env, S: Store>(
         let node = edge.store().identity().node;
         let refused =
             |text| Status::new(Code::FailedPrecondition, Reason::Unspecified, format!("node {node}: {text}"));
-        edge.inner.tenants.ports.check(&catalog, &name, settings.port.flatten()).map_err(refused)?;
+        edge.keyspace_ports().borrow().check(&catalog, &name, settings.port.flatten()).map_err(refused)?;
     }
     let change = match change {
         Change::Check(_) => return encode(edge, &v1::ChangeKeyspaceResponse::default()),
@@ -109,7 +109,7 @@ pub(super) async fn change<E: Env, S: Store>(
 
 /// Verifies the staged group, and gives a new keyspace its users. A repeated request skips both.
 async fn prepare_switch<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     name: &str,
     finish: &FinishRestore,
     deadline: Instant,
@@ -137,7 +137,7 @@ async fn prepare_switch<E: Env, S: Store>(
 }
 
 pub(super) async fn import<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -154,7 +154,7 @@ pub(super) async fn import<E: Env, S: Store>(
 }
 
 pub(super) async fn set_certificate<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -179,7 +179,7 @@ pub(super) async fn set_certificate<E: Env, S: Store>(
 }
 
 pub(super) async fn set_rate_limits<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -201,7 +201,7 @@ pub(super) async fn set_rate_limits<E: Env, S: Store>(
 }
 
 pub(super) fn list_rate_limits<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
@@ -223,7 +223,7 @@ pub(super) fn list_rate_limits<E: Env, S: Store>(
 
 /// The request may arrive long after the check of its headers.
 pub(super) async fn require_operator<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<(), Status> {

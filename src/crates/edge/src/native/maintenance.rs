@@ -7,31 +7,30 @@
 //! - A Backup is sent at the client's pace: at most one chunk is buffered.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
-use distribkv_client::wire::v1::{self, Reason};
+use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::place::{additional_groups, legend};
-use distribkv_shard::{TableFailure, WriteFault};
+use distribkv_shard::route::place::additional_groups;
 
-use super::{Edge, encode};
-use crate::access::Caller;
+use super::{Scope, Service, encode};
+use crate::access::{Caller, Freshness};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Reply, SendError};
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::status::Status;
+use crate::grpc::table_status::status_of;
 use crate::keyspace::Store;
 use crate::keyspace::store::BackupSource;
 use crate::limits::budget::Budget;
-use crate::scope::freshness::{Freshness, wait_for_policy};
-
-const LOG_TARGET: &str = "distribkv::edge::service::maintenance";
+use crate::scope::freshness::wait_for_policy;
 
 pub(crate) async fn snapshot<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
@@ -53,7 +52,8 @@ pub(crate) async fn snapshot<E: Env, S: Store>(
 }
 
 pub(crate) async fn backup<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     budget: &Budget,
     caller: &Caller,
     method: Method,
@@ -73,7 +73,8 @@ pub(crate) async fn backup<E: Env, S: Store>(
         Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
         Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
     }
-    let Some(_slot) = edge.take_backup_slot() else {
+    let has_room = Rc::strong_count(&service.backups) <= edge.limits().backups_max;
+    let Some(_slot) = has_room.then(|| Rc::clone(&service.backups)) else {
         let text = format!(
             "{} backups are running on this core, the maximum; try again later",
             edge.limits().backups_max
@@ -111,35 +112,4 @@ pub(crate) async fn backup<E: Env, S: Store>(
         }
     };
     answers.finish(outcome);
-}
-
-/// Converts the failure of a table. The keys are unchanged in any case, so the client may try another node
-/// immediately.
-pub(crate) fn status_of(failure: &TableFailure, shards: u32) -> Status {
-    let legend = failure.shard().and_then(|shard| legend(shard, shards));
-    let text = legend.map_or_else(|| failure.to_string(), |it| format!("{failure} ({it})"));
-    match failure {
-        TableFailure::InKeyspace { name, failure } => {
-            let status = status_of(failure, shards);
-            let error = status.error();
-            Status::new(status.code(), error.reason(), format!("keyspace {name}: {}", error.message))
-        }
-        TableFailure::Read { failure, .. } => Status::of_failure(failure),
-        TableFailure::Making { .. } => Status::new(Code::DeadlineExceeded, Reason::OutcomeUnknown, text),
-        TableFailure::Unwritten { fault: WriteFault { is_disk_full: true, .. }, .. } => {
-            Status::new(Code::ResourceExhausted, Reason::DiskFull, text)
-        }
-        TableFailure::Unwritten { .. } | TableFailure::Behind { .. } | TableFailure::Closed => {
-            Status::new(Code::Unavailable, Reason::Unspecified, text)
-        }
-        TableFailure::Busy { .. } => Status::overloaded(text),
-        TableFailure::Unreadable { .. } => {
-            tracing::error!(target: LOG_TARGET, failure = %text, "backup failed: a table is damaged");
-            Status::new(
-                Code::Unavailable,
-                Reason::Damaged,
-                "a table of this node is damaged; use another node",
-            )
-        }
-    }
 }

@@ -9,24 +9,24 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
 
 use super::cluster::complete_urls;
-use super::{Edge, encode};
-use crate::access::Caller;
+use super::{Scope, encode};
+use crate::access::{Caller, Freshness};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::Store;
 use crate::members::{CatalogStore, MemberError, described, urls_of};
-use crate::scope::freshness::{Freshness, wait_for_policy};
+use crate::scope::freshness::wait_for_policy;
 use crate::scope::source::NodeView;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::MembersRequest { linearizable, progress }, _reserved) = message.decode()?;
     let store = edge.store();
-    let nodes = if progress { edge.inner.web.nodes().await } else { Vec::new() };
+    let nodes = if progress { edge.gatherer().nodes().await } else { Vec::new() };
     let catalog = match linearizable {
         true => CatalogStore::new(edge.env(), store, deadline).current().await.map_err(status_of)?,
         false => store.catalog(),
@@ -37,7 +37,7 @@ pub(super) async fn list<E: Env, S: Store>(
 }
 
 pub(super) async fn change<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,

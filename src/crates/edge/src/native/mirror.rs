@@ -14,7 +14,7 @@ use distribkv_state::mvcc::{
     Step, encode_outcome,
 };
 
-use super::Edge;
+use super::Scope;
 use super::keyspaces::require_operator;
 use crate::access::etcd_error::of_access;
 use crate::access::{Caller, PolicyStore};
@@ -32,13 +32,13 @@ const PAGE_BYTES: [usize; 2] = [1 << 20, 16 << 20];
 const TENANT_REVISION_MAX: u64 = 1 << 50;
 
 struct Service<'a, E: Env, S: Store> {
-    edge: &'a Edge<E, S>,
+    edge: &'a Scope<E, S>,
     caller: &'a Caller,
     deadline: Instant,
 }
 
 pub(super) async fn answer<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,

@@ -1,9 +1,10 @@
 //! The methods of all services: from a received message to an encoded answer.
 //!
 //! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
-//! HTTP/2 only through [`Messages`](crate::grpc::frame::Messages) and [`Reply`](crate::call::reply::Reply).
+//! HTTP/2 only through [`Messages`](crate::call::messages::Messages) and [`Reply`](crate::call::reply::Reply).
 
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -15,17 +16,18 @@ use distribkv_state::kv::{self, Query};
 use futures_lite::future::or;
 use prost::Message;
 
-use crate::Edge;
 use crate::access::Caller;
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
-use crate::grpc::method::{ShardCall, Unary};
+use crate::grpc::method::{Services, ShardCall, Unary};
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
+use crate::scope::Scope;
 use crate::scope::freshness::{read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
+use reflection::Reflection;
 
 mod archivers;
 pub(crate) mod batch;
@@ -44,9 +46,34 @@ mod settings;
 /// Answers to reads up to this size are sent even if the limits of bytes in flight are reached.
 const ANSWER_BYTES_SHORT: usize = 16 << 10;
 
+/// The state of the native API for one keyspace on one core.
+pub(crate) struct Service {
+    reflection: Rc<Reflection>,
+    /// One reference for each running backup, plus this one. Only the keyspace `etcd` has backups.
+    backups: Rc<()>,
+    /// One report of an archiver is stored at a time.
+    archiver_turn: tokio::sync::Mutex<()>,
+}
+
+impl Service {
+    pub(crate) fn new(services: Services) -> Self {
+        Self::with(Rc::new(Reflection::new(services)))
+    }
+
+    /// The service of a created keyspace on the same core.
+    pub(crate) fn sibling(&self) -> Self {
+        Self::with(Rc::clone(&self.reflection))
+    }
+
+    fn with(reflection: Rc<Reflection>) -> Self {
+        Self { reflection, backups: Rc::default(), archiver_turn: tokio::sync::Mutex::default() }
+    }
+}
+
 /// Serves a unary call.
 pub(super) async fn answer_unary<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     budget: &Budget,
     caller: &Caller,
     method: Unary,
@@ -79,8 +106,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterProblems => Box::pin(cluster::problems(edge, message)).await,
         Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
         Unary::ClusterArchivers => Box::pin(archivers::list(edge, caller, message)).await,
-        Unary::ReportArchiver => Box::pin(archivers::report(edge, caller, message, deadline)).await,
-        Unary::ForgetArchiver => Box::pin(archivers::forget(edge, caller, message, deadline)).await,
+        Unary::ReportArchiver => Box::pin(archivers::report(edge, service, caller, message, deadline)).await,
+        Unary::ForgetArchiver => Box::pin(archivers::forget(edge, service, caller, message, deadline)).await,
         Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
         Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
         Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
@@ -139,7 +166,7 @@ pub(super) struct Read {
 /// Decodes and validates a message, and sends the request to its shard. The bytes of the message stay in
 /// flight until the reservation is dropped.
 pub(super) fn send_to_shard<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     call: ShardCall,
@@ -171,7 +198,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
 
 /// Calls a shard, if a fresh policy permits that.
 async fn call_checked<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     ShardRequest { shard, mut request }: ShardRequest,
@@ -199,7 +226,7 @@ async fn call_checked<E: Env, S: Store>(
 
 /// Decodes and validates a message.
 fn decode_request<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     call: ShardCall,
     message: RawMessage,
 ) -> Result<(ShardRequest, Reservation), Status> {
@@ -232,7 +259,7 @@ pub(super) enum Answer {
 /// ([`Retry`]). A long answer to a write is dropped only far beyond the limits, and leaves the outcome
 /// unknown.
 pub(super) fn answer<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     call: ShardCall,
     outcome: Result<Answered, Status>,
@@ -250,7 +277,7 @@ pub(super) fn answer<E: Env, S: Store>(
 }
 
 fn encode_answer<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     call: ShardCall,
     answered: Answered,
 ) -> Result<Bytes, Status> {
@@ -272,7 +299,7 @@ impl Retry {
     /// Waits for room, asks the shard again, and returns the encoded answer with the bytes that it holds.
     pub(super) async fn when_free<E: Env, S: Store>(
         self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         budget: &Budget,
     ) -> Result<(Bytes, Reservation), Status> {
         let Self { call, read, mut bytes, deadline } = self;
@@ -317,7 +344,7 @@ pub(super) fn answer_message(
 
 /// Decodes a message, and converts it to a request.
 fn decode<E: Env, S: Store, M: Message + Default + 'static>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     message: RawMessage,
     convert: impl FnOnce(M, &Bounds<'_>) -> Result<ShardRequest, Status>,
 ) -> Result<(ShardRequest, Reservation), Status> {
@@ -326,6 +353,6 @@ fn decode<E: Env, S: Store, M: Message + Default + 'static>(
     Ok((convert(message, &bounds)?, reserved))
 }
 
-fn encode<E: Env, S: Store>(edge: &Edge<E, S>, message: &impl Message) -> Result<Bytes, Status> {
+fn encode<E: Env, S: Store>(edge: &Scope<E, S>, message: &impl Message) -> Result<Bytes, Status> {
     frame::encode(message, edge.limits().message_bytes_max)
 }

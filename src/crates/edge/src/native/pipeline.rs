@@ -35,10 +35,11 @@ use futures_lite::future::poll_once;
 use prost::Message as _;
 use slab::Slab;
 
-use super::Edge;
+use super::Scope;
 use crate::access::Caller;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::frame::{self, Messages, ReadError};
+use crate::grpc::frame;
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
@@ -53,7 +54,7 @@ use crate::scope::freshness::PolicyWait;
 use v1::pipeline_response::Outcome;
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     messages: Messages,
@@ -74,7 +75,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
         is_input_finished: Cell::new(false),
         is_full: Cell::new(false),
         round_start: Cell::new(None),
-        counters: Rc::clone(&edge.inner.counters),
+        counters: Rc::clone(edge.counters()),
     };
     let reader = read(edge, caller, &state, messages, deadline);
     if let Some(outcome) = run(reader, &state, &mut answers).await {
@@ -249,7 +250,7 @@ async fn write<E: Env, O: PipelineOrder>(
 /// Reads and submits operations until the client ends the stream, the core shuts down or the deadline
 /// passes.
 async fn read<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     mut messages: Messages,
@@ -293,7 +294,7 @@ async fn read<E: Env, S: Store>(
 /// Adds the operations that have arrived to a batch, within the limits of the stream. Returns the end of the
 /// requests, if it has arrived too.
 async fn gather<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     state: &PipelineState<S::Pipeline>,
     messages: &mut Messages,
     batch: &mut Vec<Decoded>,
@@ -316,7 +317,7 @@ async fn gather<E: Env, S: Store>(
 
 /// Waits for the policy, and submits the permitted operations.
 async fn submit_checked<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     batch: Vec<Decoded>,
@@ -334,7 +335,7 @@ async fn submit_checked<E: Env, S: Store>(
 
 /// Decodes one operation. An invalid one is answered immediately.
 fn decode<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     state: &PipelineState<S::Pipeline>,
     message: RawMessage,
     deadline: Option<Instant>,

@@ -14,9 +14,9 @@ use distribkv_env::{Env, Instant};
 use prost::Message as _;
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
-use super::{Edge, encode};
+use super::{Scope, Service, encode};
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::{SERVICES, Services};
@@ -150,7 +150,8 @@ fn error(code: Code, error_message: String) -> MessageResponse {
 
 /// `ServerReflectionInfo`: one answer for each request, in order.
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     mut messages: Messages,
     reply: Reply,
     deadline: Option<Instant>,
@@ -160,11 +161,13 @@ pub(crate) async fn serve<E: Env, S: Store>(
         // Without a client's deadline, the default limits the wait for each request.
         let due = edge.deadline(deadline);
         match guard(edge.env(), Some(due), |context| answers.poll_gone(context), messages.next()).await {
-            Guarded::Done(Ok(Some(message))) => match answer_one(edge, message, &mut answers).await {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(status) => break Err(status),
-            },
+            Guarded::Done(Ok(Some(message))) => {
+                match answer_one(edge, service, message, &mut answers).await {
+                    Ok(true) => {}
+                    Ok(false) => return,
+                    Err(status) => break Err(status),
+                }
+            }
             Guarded::Done(Ok(None)) => break Ok(()),
             Guarded::Done(Err(ReadError::Status(status))) => break Err(status),
             Guarded::TimedOut => break Err(Status::deadline_exceeded()),
@@ -176,12 +179,13 @@ pub(crate) async fn serve<E: Env, S: Store>(
 
 /// Answers one request. Returns false if the client is gone.
 async fn answer_one<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    service: &Service,
     message: RawMessage,
     answers: &mut Answers<E>,
 ) -> Result<bool, Status> {
     let (request, _reserved) = message.decode()?;
-    let frame = encode(edge, &edge.inner.reflection.answer(request))?;
+    let frame = encode(edge, &service.reflection.answer(request))?;
     match answers.send(frame).await {
         Ok(()) => Ok(true),
         Err(SendError::Failed(status)) => Err(status),

@@ -30,10 +30,10 @@ use distribkv_state::auth::Rights;
 use distribkv_state::kv::{KeyValue, Query, QueryAnswer, ScanKeys};
 use prost::Message as _;
 
-use super::{Edge, encode};
+use super::{Scope, encode};
 use crate::access::Caller;
+use crate::call::messages::{Messages, ReadError};
 use crate::call::reply::{Reply, SendError};
-use crate::grpc::frame::{Messages, ReadError};
 use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
@@ -48,7 +48,7 @@ const PART_BYTES_MIN: usize = 4 << 10;
 const PAIR_OVERHEAD_BYTES: usize = 64;
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     mut messages: Messages,
@@ -129,7 +129,7 @@ impl Scan {
     /// The next page, if the caller may still read the whole range.
     async fn permitted_page<E: Env, S: Store>(
         &mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
@@ -140,7 +140,7 @@ impl Scan {
         self.page(edge, deadline).await
     }
 
-    fn new<E: Env, S: Store>(edge: &Edge<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
+    fn new<E: Env, S: Store>(edge: &Scope<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
         let consistency = request::consistency(message.consistency)?;
         let check = Query::Scan {
             start: message.start.clone(),
@@ -172,7 +172,7 @@ impl Scan {
     /// Returns the next page. An empty one is the end.
     async fn page<E: Env, S: Store>(
         &mut self,
-        edge: &Edge<E, S>,
+        edge: &Scope<E, S>,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
         let limits = *edge.limits();
@@ -200,7 +200,11 @@ impl Scan {
 
     /// Requests parts until every unfinished shard has buffered keys. A part may be empty, if its range
     /// contains only deleted keys.
-    async fn refill<E: Env, S: Store>(&mut self, edge: &Edge<E, S>, deadline: Instant) -> Result<(), Status> {
+    async fn refill<E: Env, S: Store>(
+        &mut self,
+        edge: &Scope<E, S>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         while self.parts.iter().any(Part::needs_more) {
             self.ask(edge, deadline).await?;
         }
@@ -208,7 +212,7 @@ impl Scan {
     }
 
     /// Requests the next part of every unfinished shard without buffered keys, some shards at a time.
-    async fn ask<E: Env, S: Store>(&mut self, edge: &Edge<E, S>, deadline: Instant) -> Result<(), Status> {
+    async fn ask<E: Env, S: Store>(&mut self, edge: &Scope<E, S>, deadline: Instant) -> Result<(), Status> {
         let cluster = edge.store().identity().cluster;
         let wanted: Vec<usize> = (0..self.parts.len()).filter(|at| self.parts[*at].needs_more()).collect();
         for group in wanted.chunks(edge.limits().scan_parallel_max) {
@@ -226,7 +230,7 @@ impl Scan {
         Ok(())
     }
 
-    fn request<E: Env, S: Store>(&self, edge: &Edge<E, S>, part: &Part) -> Request {
+    fn request<E: Env, S: Store>(&self, edge: &Scope<E, S>, part: &Part) -> Request {
         let limits = edge.limits();
         let bytes_max = (limits.scan_bytes_max / self.parts.len()).max(PART_BYTES_MIN);
         let left = self.left.map_or(limits.scan_keys_max, |left| u32::try_from(left).unwrap_or(u32::MAX));
@@ -267,7 +271,7 @@ impl Part {
     }
 }
 
-fn largest_pair<E: Env, S: Store>(edge: &Edge<E, S>) -> usize {
+fn largest_pair<E: Env, S: Store>(edge: &Scope<E, S>) -> usize {
     let limits = edge.kv_limits();
     limits.key_bytes_max + limits.value_bytes_max + PAIR_OVERHEAD_BYTES
 }

@@ -7,7 +7,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, Keyspace};
 use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 
-use super::{Edge, encode};
+use super::{Scope, encode};
 use crate::access::{Caller, PolicyStore};
 use crate::grpc::etcd_error::selection_outdated;
 use crate::grpc::message::RawMessage;
@@ -19,7 +19,7 @@ use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
 const TENANTS_BYTES_MAX: usize = 2_000_000;
 
 pub(super) async fn export<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -49,7 +49,7 @@ pub(super) async fn export<E: Env, S: Store>(
 }
 
 pub(super) async fn export_accounts<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,

@@ -23,12 +23,13 @@ use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind, Request};
 use futures_lite::future::{or, yield_now, zip};
 
+use super::Scope;
 use super::selection::Doubt;
-use crate::Edge;
-use crate::access::methods::Requirement;
-use crate::access::{AccessError, Caller, NodeAccess, PolicyStore};
-use crate::grpc::etcd_method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
-use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::access::{
+    AccessError, Caller, Freshness, NodeAccess, PolicyStore, Requirement, may_be_linearizable,
+};
+use crate::grpc::etcd_method::{AuthCall, EtcdMethod};
+use crate::grpc::method::Method;
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
 use crate::members::{CatalogStore, MemberError};
@@ -46,48 +47,9 @@ const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A wait fails at most this long before its deadline, so that the client learns that nothing was executed.
 const EARLY_MAX: Duration = Duration::from_millis(200);
 
-/// The policy that a request is checked against, from the weakest to the strongest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Freshness {
-    /// The policy that the node has.
-    Local,
-    /// Like `Preferred`, but the wait is shorter than an election. For renewals: leases keep expiring while
-    /// only the system group has no leader.
-    Brief,
-    /// Like `Confirmed` if a leader answers soon, else like `Local`.
-    Preferred,
-    /// A policy with every change that was committed before the request arrived.
-    Confirmed,
-}
-
-impl Freshness {
-    /// The freshness for every request of a method. Handlers raise it for writes and linearizable reads.
-    pub(crate) fn of(method: Method) -> Self {
-        use MaintenanceCall::{Defragment, Hash, HashKV, Status};
-        match method {
-            Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
-            | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
-            | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers)
-            | Method::HealthWatch
-            | Method::Reflection
-            | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
-            _ if may_be_linearizable(method) => Self::Local,
-            // These work without a quorum.
-            Method::Unary(Unary::Snapshot)
-            | Method::Etcd(EtcdMethod::Auth(AuthCall::Authenticate))
-            | Method::Etcd(EtcdMethod::Watch | EtcdMethod::Election(ElectionCall::Observe))
-            | Method::Etcd(EtcdMethod::Maintenance(Defragment | Hash | HashKV) | EtcdMethod::Snapshot) => {
-                Self::Preferred
-            }
-            _ => Self::Confirmed,
-        }
-    }
-}
-
 /// The requests of one core that wait for the next read. Each belongs to an open call.
 #[derive(Default)]
-pub(crate) struct Waiters {
+pub(super) struct Waiters {
     queue: RefCell<Vec<Waiter>>,
     has_task: Cell<bool>,
 }
@@ -107,7 +69,7 @@ struct Waiter {
 ///
 /// Fails if the connection has lost its keyspace in a catalog that is as fresh.
 pub(crate) async fn wait_for_policy<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     freshness: Freshness,
     deadline: Instant,
 ) -> Result<(), AccessError> {
@@ -129,7 +91,7 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
 
 /// One wait for the policy, which native requests share if they have arrived together.
 pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
-    edge: &'a Edge<E, S>,
+    edge: &'a Scope<E, S>,
     caller: &'a Caller,
     waited: Result<(), AccessError>,
 }
@@ -137,7 +99,7 @@ pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
 impl<'a, E: Env, S: Store> PolicyWait<'a, E, S> {
     /// Waits until the policy is fresh enough for each of the requests.
     pub(crate) async fn of(
-        edge: &'a Edge<E, S>,
+        edge: &'a Scope<E, S>,
         caller: &'a Caller,
         requests: impl Iterator<Item = &Request>,
         deadline: Instant,
@@ -186,7 +148,7 @@ pub(crate) async fn read_with_check<T, Error, Read: Future<Output = Result<T, Er
 }
 
 /// The freshness of the catalog for the first calls of a connection. `None`: this call needs no such wait.
-pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Edge<E, S>, method: Method) -> Option<Freshness> {
+pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Scope<E, S>, method: Method) -> Option<Freshness> {
     let freshness = match edge.unsettled_doubt() {
         Doubt::None => return None,
         Doubt::Slight if has_own_wait(method) => return None,
@@ -205,13 +167,13 @@ fn has_own_wait(method: Method) -> bool {
 }
 
 async fn wait_for_read<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     freshness: Freshness,
     deadline: Instant,
     needs_catalog: bool,
 ) -> Outcome {
     // All keyspaces of the core share one read.
-    let (now, waiters) = (edge.env().now(), edge.inner.default.access.waiters());
+    let (now, waiters) = (edge.env().now(), &edge.core.waiters);
     let wait = deadline.since(now);
     let settles_at = match freshness {
         Freshness::Local => now,
@@ -229,17 +191,17 @@ async fn wait_for_read<E: Env, S: Store>(
     receiver.await.unwrap_or_else(|| Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown))))
 }
 
-/// Checks a new call that [`Access::admits_at_once`](super::Access::admits_at_once) did not admit. Before a
+/// Checks a new call that [`Access::admits_at_once`](crate::access::Access::admits_at_once) did not admit. Before a
 /// refusal it reads the policy, because the user or the permission may be new.
 pub(crate) async fn admit_late<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     caller: &Caller,
     method: Method,
     deadline: Instant,
 ) -> Result<(), AccessError> {
     let access = edge.access();
     if let Some(freshness) = first_freshness(edge, method) {
-        let due = deadline.min(edge.env().now() + edge.inner.options.etcd.request_timeout());
+        let due = deadline.min(edge.env().now() + edge.options().etcd.request_timeout());
         wait_for_policy(edge, freshness, due).await?;
         edge.settle_selection();
     }
@@ -249,7 +211,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
             if Requirement::of(method) != Requirement::Status {
                 return std::future::pending().await;
             }
-            while !edge.inner.web.has_peer_without_access_control().await {
+            while !edge.gatherer().has_peer_without_access_control().await {
                 edge.env().sleep(PEERS_POLL_INTERVAL).await;
             }
             Ok(true)
@@ -275,20 +237,9 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     access.admit(caller, method)
 }
 
-/// Whether only the request shows that it needs a confirmed policy.
-fn may_be_linearizable(method: Method) -> bool {
-    matches!(
-        method,
-        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch)
-            | Method::Scan
-            | Method::Pipeline
-            | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
-    )
-}
-
 /// Reads the policy until no request waits.
-async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
-    let (env, node, waiters) = (edge.env(), edge.access().node(), edge.inner.default.access.waiters());
+async fn read_for_waiters<E: Env, S: Store>(edge: Scope<E, S>) {
+    let (env, node, waiters) = (edge.env(), edge.access().node(), &edge.core.waiters);
     let mut covered: Vec<Waiter> = Vec::new();
     loop {
         // The other requests of this round of the event loop share the read.
@@ -324,7 +275,7 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Edge<E, S>) {
 }
 
 /// Reads the policy, and the catalog at the same time.
-async fn read<E: Env, S: Store>(edge: &Edge<E, S>, needs_catalog: bool) -> Outcome {
+async fn read<E: Env, S: Store>(edge: &Scope<E, S>, needs_catalog: bool) -> Outcome {
     let (env, node, deadline) = (edge.env(), edge.access().node(), edge.env().now() + READ_TIMEOUT);
     let policies = PolicyStore::new(env, edge.store(), node, deadline);
     if !needs_catalog {

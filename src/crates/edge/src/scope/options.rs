@@ -1,9 +1,12 @@
-//! The settings of the etcd API.
+//! The settings of an edge, and those of the etcd API.
 
 use std::time::Duration;
 
+use distribkv_state::kv;
 use distribkv_state::mvcc::TXN_OPS_MAX;
 
+use crate::grpc::method::Services;
+use crate::limits::EdgeLimits;
 use crate::watch::WatchLimits;
 
 /// The etcd release whose behaviour is served.
@@ -11,10 +14,26 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// Its cluster version and storage version.
 pub(crate) const CLUSTER_VERSION: &str = "3.7.0";
 
+/// The longest TTL in seconds.
+pub(crate) const TTL_MAX: i64 = 9_000_000_000;
+
 /// The bytes that etcd adds to a request before it compares the size with its limit.
 const ENVELOPE_BYTES: usize = 18;
 /// A message that exceeds the limit of requests by more than this is refused before it is received.
 const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
+
+/// The configuration of an [`Edge`](crate::Edge).
+#[derive(Clone, Copy, Debug)]
+pub struct EdgeOptions {
+    /// The limits of connections, streams and messages.
+    pub limits: EdgeLimits,
+    /// The limits of keys, values and Txns. They have to be the same on every node.
+    pub kv_limits: kv::Limits,
+    /// The settings of the etcd API.
+    pub etcd: EtcdOptions,
+    /// The services that it offers.
+    pub services: Services,
+}
 
 /// The settings of the etcd API on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

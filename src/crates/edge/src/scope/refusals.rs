@@ -20,16 +20,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use distribkv_base::http2::frame::{self, Code};
-use distribkv_client::wire::v1::Reason;
-use distribkv_env::{Env, Instant};
-use futures_lite::future::{or, poll_once};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-
-use crate::Edge;
-use crate::connection::graceful_close::close_gracefully;
-use crate::grpc::status::Status;
-use crate::keyspace::Store;
+use distribkv_env::Instant;
 
 const LOG_TARGET: &str = "distribkv::edge::refusals";
 
@@ -40,18 +31,10 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// is a separate reason.
 const REASONS_MAX: usize = 32;
 
-/// Refused connections that stay open until the client has read its GOAWAY. Further ones are closed right
-/// after it is written, because each takes a file descriptor.
-const GO_AWAYS_MAX: usize = 64;
-
-/// The size of the buffer that discards the data of a refused client.
-const READ_BYTES: usize = 4 << 10;
-
 /// The refusals of a core, counted by reason.
 #[derive(Default)]
 pub(crate) struct Refusals {
     by_reason: RefCell<BTreeMap<Cow<'static, str>, RefusalCount>>,
-    go_aways: Cell<usize>,
     total: Cell<u64>,
     /// How often a connection has reached its limit of concurrent calls.
     full_connections: Cell<u64>,
@@ -101,77 +84,28 @@ impl Refusals {
             }
         }
     }
-}
 
-impl<E: Env, S: Store> Edge<E, S> {
     /// Counts a refused client, and logs the reason if a log line is due.
-    pub(crate) fn log_refusal(&self, reason: impl Into<Cow<'static, str>>) {
-        let reason = reason.into();
-        if let Some(refused) = self.inner.refusals.count(reason.clone(), self.env().now()) {
+    pub(super) fn log(&self, reason: Cow<'static, str>, now: Instant) {
+        if let Some(refused) = self.count(reason.clone(), now) {
             tracing::warn!(target: LOG_TARGET, refused, "refusing clients: {reason}");
         }
     }
 
-    /// Logs that the core has too many connections, and returns the reason for the client.
-    pub(crate) fn log_no_slot(&self) -> String {
-        let reason = format!("{} connections on this core: no more are accepted", self.connections());
-        self.log_refusal(reason.clone());
-        reason
-    }
-
-    /// Like [`Self::log_refusal`], for a client or a peer whose TLS settings do not fit.
-    pub(crate) fn log_refused_connection(&self, from: IpAddr, reason: String) {
-        if let Some(refused) = self.inner.refusals.count(reason.clone().into(), self.env().now()) {
+    /// Like [`Self::log`], for a client or a peer whose TLS settings do not fit.
+    pub(crate) fn log_connection(&self, from: IpAddr, reason: String, now: Instant) {
+        if let Some(refused) = self.count(reason.clone().into(), now) {
             tracing::warn!(target: LOG_TARGET, refused, %from, "connection failed: {reason}");
         }
     }
 
     /// Counts and logs a connection that has reached its limit of concurrent calls. Nothing is refused.
-    pub(crate) fn log_full_connection(&self) {
+    pub(crate) fn log_full_connection(&self, limit: u32, now: Instant) {
         const TEXT: &str = "a connection is at its limit of concurrent calls: its client queues further ones";
-        let refusals = &self.inner.refusals;
-        refusals.full_connections.set(refusals.full_connections.get() + 1);
-        if let Some(times) = refusals.count_for_log(TEXT.into(), self.env().now()) {
-            tracing::info!(target: LOG_TARGET, times, limit = self.limits().streams_max, "{TEXT}");
+        self.full_connections.update(|full| full + 1);
+        if let Some(times) = self.count_for_log(TEXT.into(), now) {
+            tracing::info!(target: LOG_TARGET, times, limit, "{TEXT}");
         }
-    }
-
-    /// Counts and logs the answer to a write that is dropped, because the budget is overdrawn.
-    pub(crate) fn log_dropped_answer(&self) {
-        self.log_refusal("too many unread answers: long answers to writes are dropped");
-    }
-
-    /// Logs a failure if a limit of this node is its cause.
-    pub(crate) fn log_if_overloaded(&self, status: &Status) {
-        if status.error().reason() == Reason::Overloaded {
-            self.log_refusal(status.error().message.clone());
-        }
-    }
-
-    /// Closes a connection with a GOAWAY that contains the reason.
-    pub(crate) async fn refuse_connection<IO>(&self, mut io: IO, code: Code, reason: &str)
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + 'static,
-    {
-        let mut out = Vec::new();
-        frame::write_settings(&[], &mut out);
-        frame::write_go_away(0, code, reason.as_bytes(), &mut out);
-        let go_aways = &self.inner.refusals.go_aways;
-        if go_aways.get() >= GO_AWAYS_MAX.min(self.limits().spare_sockets().div_ceil(4)) {
-            // Neither call waits. Unread bytes would turn the close into a reset.
-            let _ = poll_once(io.write_all(&out)).await;
-            let _ = poll_once(io.read_exact(&mut vec![0; READ_BYTES])).await;
-            return;
-        }
-        go_aways.set(go_aways.get() + 1);
-        let timeout = async {
-            self.env().sleep(self.limits().close_timeout).await;
-            Err(std::io::ErrorKind::TimedOut.into())
-        };
-        if or(io.write_all(&out), timeout).await.is_ok() {
-            close_gracefully(self, io, vec![0; READ_BYTES].into()).await;
-        }
-        go_aways.set(go_aways.get() - 1);
     }
 }
 

@@ -3,20 +3,13 @@
 //! The port comes first, because the URLs of one Kubernetes API server may differ only in it. A preamble that
 //! contradicts one of the other two is refused.
 
-use std::time::Duration;
-
 use distribkv_base::keyspace::{DEFAULT_NAME, NAME_RULE, is_name};
 use distribkv_env::Env;
 use distribkv_shard::members::{Catalog, Member, address_of};
-use futures_lite::future::or;
 
-use super::binding::Selected;
-use crate::Edge;
+use super::Scope;
 use crate::keyspace::Store;
 use crate::members::described;
-
-/// How long an unknown name waits, because another node may have just created it.
-const CATALOG_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// How a client has reached its keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,100 +68,70 @@ impl Selection {
             Ok((name, selected_by))
         }
     }
-}
 
-impl<E: Env, S: Store> Edge<E, S> {
-    /// The handle for a new connection, or the reason to refuse it.
-    pub(crate) async fn selected(&self, selection: Selection) -> Result<Self, String> {
-        if let Selection { port: None, server_name: None, preamble: None } = selection {
-            return Ok(self.clone());
-        }
-        let (store, until) = (self.store(), self.env().now() + CATALOG_WAIT_MAX);
-        loop {
-            let (seen, catalog) = (store.health_version(), store.catalog());
-            let (name, by) = selection.name(&catalog)?;
-            if let Some(edge) = self.select(name) {
-                let group = edge.tenant().map(|_| edge.keyspace().group());
-                let selected = Selected { name: name.into(), group, by, doubt: edge.doubt(&selection) };
-                return Ok(edge.bound(selection, selected, &catalog));
-            }
-            if self.env().now() >= until {
-                return Err(match catalog.keyspaces().named(name) {
-                    Some(keyspace) => format!("keyspace {name} is {}", keyspace.state_name()),
-                    None => format!("there is no keyspace {name}"),
-                });
-            }
-            or(
-                async { _ = store.health_changed(seen).await },
-                self.env().sleep(until.since(self.env().now())),
-            )
-            .await;
-        }
-    }
-
-    /// The doubt about a selection that has resulted in this handle.
-    fn doubt(&self, selection: &Selection) -> Doubt {
-        match selection {
-            Selection { port: Some(_), preamble: None, .. } => Doubt::Serious,
-            _ if self.tenant().is_some() => Doubt::Slight,
-            Selection { server_name: Some(host), preamble: None, .. } if self.may_select(host) => {
-                if self.store().catalog().keyspaces().are_enabled() { Doubt::Serious } else { Doubt::Slight }
+    /// The doubt about a selection that has resulted in this scope.
+    pub(crate) fn doubt<E: Env, S: Store>(&self, edge: &Scope<E, S>) -> Doubt {
+        match self {
+            Self { port: Some(_), preamble: None, .. } => Doubt::Serious,
+            _ if edge.tenant().is_some() => Doubt::Slight,
+            Self { server_name: Some(host), preamble: None, .. } if may_select(edge, host) => {
+                if edge.store().catalog().keyspaces().are_enabled() { Doubt::Serious } else { Doubt::Slight }
             }
             _ => Doubt::None,
         }
     }
+}
 
-    /// Whether some domain would make a server name select a created keyspace.
-    fn may_select(&self, host: &str) -> bool {
-        let label = host.trim_end_matches('.').split_once('.').map(|(label, _)| label);
-        if !label.is_some_and(|label| is_name(label) && label != DEFAULT_NAME) {
-            return false;
+/// Whether some domain would make a server name select a created keyspace.
+fn may_select<E: Env, S: Store>(edge: &Scope<E, S>, host: &str) -> bool {
+    let label = host.trim_end_matches('.').split_once('.').map(|(label, _)| label);
+    if !label.is_some_and(|label| is_name(label) && label != DEFAULT_NAME) {
+        return false;
+    }
+    let catalog = described(edge.store(), edge.store().catalog());
+    let own = catalog.member(edge.store().identity().node);
+    !own.into_iter().flat_map(Member::client_hosts).any(|it| it == host)
+}
+
+/// Whether the `:authority` of a request names another keyspace than that of its connection. Browsers and
+/// some libraries use one HTTP/2 connection for all hosts in its certificate.
+pub(crate) fn is_misdirected<E: Env, S: Store>(edge: &Scope<E, S>, authority: &str) -> bool {
+    let selection = edge.binding.as_ref().map(|binding| &binding.selection);
+    if selection.is_some_and(|it| it.port.is_some()) {
+        return false;
+    }
+    let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    let catalog = edge.store().catalog();
+    let Some(name) = selected_by_host(&catalog, &host) else { return false };
+    // A proxy that sends no server name may have its own host below the domain.
+    let is_meant = selection.is_some() || catalog.keyspaces().named(name).is_some();
+    is_meant && name != edge.binding.as_ref().map_or(DEFAULT_NAME, |it| it.selected.name.as_str())
+}
+
+/// Turns the client URLs of a member into those that select this keyspace as this client has.
+pub(crate) fn selecting_urls<E: Env, S: Store>(
+    edge: &Scope<E, S>,
+    catalog: &Catalog,
+    member: &Member,
+    urls: Vec<String>,
+) -> Vec<String> {
+    let selected_by = edge.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
+    let Some(tenant) = edge.tenant().filter(|_| selected_by != SelectedBy::Name) else {
+        return urls;
+    };
+    let (all, name) = (catalog.keyspaces(), &tenant.name);
+    let label = if is_name(&member.name) { member.name.clone() } else { format!("node-{}", member.id) };
+    let selecting = |url: &String| {
+        let (scheme, address) = (url.split_once("://")?.0, address_of(url)?);
+        if selected_by == SelectedBy::Port {
+            let port = all.named(name)?.settings.port?.checked_add(member.port_offset)?;
+            return Some(format!("{scheme}://{}:{port}", address.rsplit_once(':')?.0));
         }
-        let catalog = described(self.store(), self.store().catalog());
-        let own = catalog.member(self.store().identity().node);
-        !own.into_iter().flat_map(Member::client_hosts).any(|it| it == host)
-    }
-
-    /// Whether the `:authority` of a request names another keyspace than that of its connection. Browsers and
-    /// some libraries use one HTTP/2 connection for all hosts in its certificate.
-    pub(crate) fn is_misdirected(&self, authority: &str) -> bool {
-        let selection = self.binding.as_ref().map(|binding| &binding.selection);
-        if selection.is_some_and(|it| it.port.is_some()) {
-            return false;
-        }
-        let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
-        let catalog = self.store().catalog();
-        let Some(name) = selected_by_host(&catalog, &host) else { return false };
-        // A proxy that sends no server name may have its own host below the domain.
-        let is_meant = selection.is_some() || catalog.keyspaces().named(name).is_some();
-        is_meant && name != self.binding.as_ref().map_or(DEFAULT_NAME, |it| it.selected.name.as_str())
-    }
-
-    /// Turns the client URLs of a member into those that select this keyspace as this client has.
-    pub(crate) fn selecting_urls(
-        &self,
-        catalog: &Catalog,
-        member: &Member,
-        urls: Vec<String>,
-    ) -> Vec<String> {
-        let selected_by = self.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
-        let Some(tenant) = self.tenant().filter(|_| selected_by != SelectedBy::Name) else {
-            return urls;
-        };
-        let (all, name) = (catalog.keyspaces(), &tenant.name);
-        let label = if is_name(&member.name) { member.name.clone() } else { format!("node-{}", member.id) };
-        let selecting = |url: &String| {
-            let (scheme, address) = (url.split_once("://")?.0, address_of(url)?);
-            if selected_by == SelectedBy::Port {
-                let port = all.named(name)?.settings.port?.checked_add(member.port_offset)?;
-                return Some(format!("{scheme}://{}:{port}", address.rsplit_once(':')?.0));
-            }
-            let port = address.rsplit_once(':')?.1;
-            (scheme == "https" && !all.domain.is_empty())
-                .then(|| format!("https://{name}.{label}.{}:{port}", all.domain))
-        };
-        let mut urls: Vec<_> = urls.iter().filter_map(selecting).collect();
-        urls.dedup();
-        urls
-    }
+        let port = address.rsplit_once(':')?.1;
+        (scheme == "https" && !all.domain.is_empty())
+            .then(|| format!("https://{name}.{label}.{}:{port}", all.domain))
+    };
+    let mut urls: Vec<_> = urls.iter().filter_map(selecting).collect();
+    urls.dedup();
+    urls
 }

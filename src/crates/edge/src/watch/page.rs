@@ -19,7 +19,7 @@ use super::batch::Batch;
 use super::coverage::{Coverage, Scope};
 use super::memory::Memory;
 use super::span::Span;
-use crate::etcd::convert::key_value;
+use crate::keyspace::key_messages::key_value;
 
 /// The number of the field `events` in a `WatchResponse`.
 const EVENTS_FIELD: u32 = 11;

@@ -5,16 +5,16 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use distribkv_env::Env;
 
 use super::response::{Code, Response};
-use crate::access::{AccessError, Caller, Login};
+use crate::access::{AccessError, Caller, ClientInfo, Login};
 use crate::grpc::method::{Method, Unary};
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
+use crate::scope::Scope;
 use crate::scope::freshness::admit_late;
-use crate::{ClientInfo, Edge};
 
 /// Checks that a client may call a method. Returns whether it is an operator, or else the response.
 pub(super) async fn admit<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
     method: Unary,
@@ -32,7 +32,7 @@ pub(super) async fn admit<E: Env, S: Store>(
 }
 
 async fn check<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
     method: Method,
@@ -43,7 +43,7 @@ async fn check<E: Env, S: Store>(
         return Ok(by_certificate);
     };
     let refuse = |caller: &Caller, error: AccessError| {
-        edge.audit_page_login(caller, None).end(Some(&error.clone().into()));
+        edge.auditor().page_login(caller, None).end(Some(&error.clone().into()));
         error
     };
     let token = match authorization.and_then(|header| header.split_once(' ')) {
@@ -51,7 +51,7 @@ async fn check<E: Env, S: Store>(
         Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
             let login = login_of(client, encoded)
                 .ok_or_else(|| refuse(&by_certificate, AccessError::WrongPassword))?;
-            let audit = edge.audit_page_login(&by_certificate, Some(&login.user));
+            let audit = edge.auditor().page_login(&by_certificate, Some(&login.user));
             let token = access.node().log_in(edge.env(), login).await;
             audit.end(token.clone().err().map(Status::from).as_ref());
             token?

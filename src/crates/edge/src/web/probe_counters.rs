@@ -7,7 +7,7 @@ use distribkv_env::Instant;
 use distribkv_env::metrics::{Metric, Readings};
 
 #[derive(Default)]
-pub(super) struct ProbeCounters {
+pub(crate) struct ProbeCounters {
     healthy: Cell<u64>,
     unhealthy: Cell<u64>,
     /// By the names of the check and of its probe.
@@ -36,7 +36,7 @@ impl ProbeCounters {
         (counts.last_at, counts.has_last_passed) = (now, has_passed);
     }
 
-    pub(super) fn measure(&self, readings: &mut Readings) {
+    pub(crate) fn measure(&self, readings: &mut Readings) {
         readings.add(Metric::EtcdHealthSuccesses, &[], self.healthy.get());
         readings.add(Metric::EtcdHealthFailures, &[], self.unhealthy.get());
         for (&[name, probe], counts) in self.checks.borrow().iter() {

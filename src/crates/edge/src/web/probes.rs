@@ -18,12 +18,13 @@ use distribkv_state::mvcc::{self, Answer};
 use futures_lite::future::zip;
 use serde_json::json;
 
+use super::probe_counters::ProbeCounters;
 use super::request::Request;
 use super::response::{Code, Response};
-use crate::Edge;
 use crate::grpc::status::Status;
 use crate::keyspace::store::Serving;
 use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::scope::Scope;
 
 /// The most shards that one check reads.
 const SHARDS_READ_MAX: u32 = 16;
@@ -75,7 +76,7 @@ impl Check {
         }
     }
 
-    async fn run<E: Env, S: Store>(self, edge: &Edge<E, S>, node: &NodeState) -> Result<(), String> {
+    async fn run<E: Env, S: Store>(self, edge: &Scope<E, S>, node: &NodeState) -> Result<(), String> {
         let readings = node.as_ref()?;
         match self {
             Self::Alive => read_shards(edge, Consistency::Stale).await,
@@ -103,10 +104,10 @@ fn unbound_ports(readings: &Readings) -> usize {
 }
 
 /// Whether another voter is ready and serves all keyspaces, so that it can take the clients of this node.
-async fn has_substitute<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
+async fn has_substitute<E: Env, S: Store>(edge: &Scope<E, S>) -> bool {
     let is_obstacle = |problem: &&Problem| problem.prevents_readiness() || **problem == Problem::Unavailable;
     let own = edge.store().identity().node.0;
-    let others = edge.inner.web.nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
+    let others = edge.gatherer().nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
     others
         .filter_map(|node| node.summary)
         .any(|summary| Problem::ALL.iter().filter(is_obstacle).all(|it| it.count_in(&summary.totals) == 0))
@@ -129,7 +130,7 @@ fn expect_complete(readings: &Readings) -> Result<(), String> {
     if texts.is_empty() { Ok(()) } else { Err(texts.join(", ")) }
 }
 
-fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
+fn expect_no_lag<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<(), String> {
     let count = if edge.tenant().is_some() {
         usize::from(!is_serving(edge))
     } else {
@@ -143,7 +144,8 @@ fn expect_no_lag<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<(), String> {
 
 /// Answers `/livez`, `/readyz` and the paths below them. A failure always lists the checks.
 pub(super) async fn run<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    counters: &ProbeCounters,
     checks: &[Check],
     request: &Request,
 ) -> Response {
@@ -163,7 +165,7 @@ pub(super) async fn run<E: Env, S: Store>(
         has_failed |= outcome.is_err();
         if edge.tenant().is_none() {
             let probe = if matches!(check, Check::Alive) { "livez" } else { "readyz" };
-            edge.inner.web.probes.count_check([check.name(), probe], outcome.is_ok(), edge.env().now());
+            counters.count_check([check.name(), probe], outcome.is_ok(), edge.env().now());
         }
         lines += &match outcome {
             Ok(()) => format!("[+]{} ok\n", check.name()),
@@ -178,10 +180,14 @@ pub(super) async fn run<E: Env, S: Store>(
 }
 
 /// Answers `/health`.
-pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Response {
+pub(super) async fn health<E: Env, S: Store>(
+    edge: &Scope<E, S>,
+    counters: &ProbeCounters,
+    request: &Request,
+) -> Response {
     let outcome = check_health(edge, request).await;
     if edge.tenant().is_none() {
-        edge.inner.web.probes.count_health(outcome.is_ok());
+        counters.count_health(outcome.is_ok());
     }
     match outcome {
         Ok(()) => Response::json(Code::Ok, &json!({ "health": "true", "reason": "" })),
@@ -189,7 +195,7 @@ pub(super) async fn health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Reques
     }
 }
 
-async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) -> Result<(), String> {
+async fn check_health<E: Env, S: Store>(edge: &Scope<E, S>, request: &Request) -> Result<(), String> {
     let read_error = |reason| format!("RANGE ERROR:{reason}");
     let readings = node_state(edge).await.map_err(read_error)?;
     for (alarm, problem) in [("NOSPACE", Problem::DiskFull), ("CORRUPT", Problem::Damaged)] {
@@ -213,9 +219,9 @@ async fn check_health<E: Env, S: Store>(edge: &Edge<E, S>, request: &Request) ->
     if has_alarm && !is_excluded(request, "NOSPACE") { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
 }
 
-async fn node_state<E: Env, S: Store>(edge: &Edge<E, S>) -> NodeState {
+async fn node_state<E: Env, S: Store>(edge: &Scope<E, S>) -> NodeState {
     if edge.tenant().is_none() {
-        return edge.inner.web.source()?.readings().await;
+        return edge.gatherer().source()?.readings().await;
     }
     let status = edge.store().group_status(edge.keyspace().group()).await;
     let (replica, mut readings) = (status.groups.first().ok_or("the keyspace is gone")?, Readings::default());
@@ -236,7 +242,7 @@ fn is_excluded(request: &Request, name: &str) -> bool {
     request.parameter("exclude").any(|excluded| excluded == name)
 }
 
-fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
+fn is_serving<E: Env, S: Store>(edge: &Scope<E, S>) -> bool {
     let serves = match edge.tenant() {
         Some(_) => edge.store().serves(edge.keyspace().group()),
         None => edge.store().health("") == Some(Serving::Yes),
@@ -245,14 +251,14 @@ fn is_serving<E: Env, S: Store>(edge: &Edge<E, S>) -> bool {
 }
 
 /// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
-async fn read<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<bool, String> {
+async fn read<E: Env, S: Store>(edge: &Scope<E, S>, consistency: Consistency) -> Result<bool, String> {
     let (shards, keyspace) = zip(read_shards(edge, consistency), read_keyspace(edge, consistency)).await;
     shards.and(keyspace)
 }
 
 /// Reads the local replica of the etcd keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
 async fn read_keyspace<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     consistency: Consistency,
 ) -> Result<bool, String> {
     // A node is healthy without a leader of the keyspace only during an upgrade.
@@ -270,7 +276,7 @@ async fn read_keyspace<E: Env, S: Store>(
 }
 
 /// Reads a key from consecutive shards, beginning with a random one, and from the system group.
-async fn read_shards<E: Env, S: Store>(edge: &Edge<E, S>, consistency: Consistency) -> Result<(), String> {
+async fn read_shards<E: Env, S: Store>(edge: &Scope<E, S>, consistency: Consistency) -> Result<(), String> {
     if edge.tenant().is_some() {
         return Ok(());
     }

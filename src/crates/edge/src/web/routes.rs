@@ -3,16 +3,18 @@
 use distribkv_env::Env;
 use distribkv_env::metrics::{keyspaces, text};
 
+use super::probe_counters::ProbeCounters;
 use super::probes::{self, Check};
 use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
+use crate::access::ClientInfo;
 use crate::grpc::method::Unary;
 use crate::keyspace::Store;
 use crate::members::archivers::{self, Viewer};
-use crate::scope::options::CLUSTER_VERSION;
+use crate::scope::Scope;
+use crate::scope::options::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::scope::port::Role;
-use crate::{ClientInfo, ETCD_VERSION, Edge};
 
 enum Route {
     StatusPage,
@@ -37,7 +39,8 @@ impl Route {
 }
 
 pub(crate) async fn respond<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
+    counters: &ProbeCounters,
     client: &ClientInfo,
     role: Role,
     request: &Request,
@@ -70,25 +73,25 @@ pub(crate) async fn respond<E: Env, S: Store>(
             Err(refusal) => Ok(refusal),
         },
         Route::Metrics => metrics(edge).await,
-        Route::Health => Ok(probes::health(edge, request).await),
-        Route::Checks(checks) => Ok(probes::run(edge, checks, request).await),
+        Route::Health => Ok(probes::health(edge, counters, request).await),
+        Route::Checks(checks) => Ok(probes::run(edge, counters, checks, request).await),
         Route::Version => Ok(version()),
     };
     response.unwrap_or_else(|reason| Response::text(Code::Unavailable, reason))
 }
 
 async fn status_page<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     request: &Request,
     is_operator: bool,
 ) -> Result<Response, String> {
     if request.path == "/" {
         return Ok(page::document());
     }
-    let (identity, nodes) = (edge.store().identity(), edge.inner.web.source()?.nodes().await?);
+    let (identity, nodes) = (edge.store().identity(), edge.gatherer().source()?.nodes().await?);
     let catalog = edge.store().catalog();
     let has_keyspaces = is_operator && !catalog.keyspaces().all().is_empty();
-    let readings = if has_keyspaces { Some(edge.inner.web.source()?.readings().await?) } else { None };
+    let readings = if has_keyspaces { Some(edge.gatherer().source()?.readings().await?) } else { None };
     // The page must also work while the replica of the system group cannot be read.
     let viewer = Viewer { tenant: None, is_root: is_operator };
     let listed = Box::pin(archivers::list(edge.env(), edge.store(), viewer)).await.unwrap_or_default();
@@ -99,14 +102,14 @@ async fn status_page<E: Env, S: Store>(
     Ok(edge.env().offload(data).await)
 }
 
-async fn keyspace_metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String> {
-    let readings = edge.inner.web.source()?.readings().await?;
+async fn keyspace_metrics<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<Response, String> {
+    let readings = edge.gatherer().source()?.readings().await?;
     let body = edge.env().offload(move || keyspaces::encode(&readings.keyspaces)).await;
     Ok(Response::new(Code::Ok, text::CONTENT_TYPE, body))
 }
 
-async fn metrics<E: Env, S: Store>(edge: &Edge<E, S>) -> Result<Response, String> {
-    let readings = edge.inner.web.source()?.readings().await?;
+async fn metrics<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<Response, String> {
+    let readings = edge.gatherer().source()?.readings().await?;
     Ok(Response::new(Code::Ok, text::CONTENT_TYPE, edge.env().offload(|| text::encode(readings)).await))
 }
 

@@ -1,7 +1,7 @@
 //! The audit log: changes of users, roles, members, keyspaces and alarms, snapshots, and failed logins.
 //!
 //! ```text
-//! grpc::stream::accept ─► Entry ◄─ its request, from `Messages`
+//!     stream::accept ───► Entry ◄─ its request, from `Messages`
 //!                           └────◄─ its status, from `Reply`, or the drop of the call ─► limiter ─► line
 //! ```
 //!
@@ -16,15 +16,14 @@
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
+use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 
-use super::Caller;
-use crate::Edge;
+use super::{Access, Caller};
 use crate::grpc::message::RawMessage;
-use crate::grpc::method::Method;
+use crate::grpc::method::{Method, Services};
 use crate::grpc::status::{Code, Status};
-use crate::keyspace::Store;
 
 mod limiter;
 mod line;
@@ -50,57 +49,64 @@ pub(crate) struct Entry {
     keyspace: String,
     /// `None`: the node itself.
     caller: Option<Caller>,
-    is_user: Box<dyn Fn(&str) -> bool>,
+    access: Rc<Access>,
     /// Set when the request has arrived. Before that, the call has no effect.
     request: OnceCell<Request>,
     has_ended: Cell<bool>,
 }
 
-impl<E: Env, S: Store> Edge<E, S> {
+/// Begins the entries of one keyspace on one core.
+pub(crate) struct Auditor<'a, E> {
+    pub(crate) env: &'a E,
+    pub(crate) limiter: &'a Rc<Limiter>,
+    pub(crate) access: &'a Rc<Access>,
+    /// The name of a created keyspace.
+    pub(crate) keyspace: Option<&'a str>,
+}
+
+impl<E: Env> Auditor<'_, E> {
     /// Begins the entry of a gRPC call.
     #[cold]
-    pub(crate) fn audit_call(&self, topic: Topic, method: Method, path: &str, caller: &Caller) -> Rc<Entry> {
+    pub(crate) fn call(&self, topic: Topic, method: Method, path: &str, caller: &Caller) -> Rc<Entry> {
         // Verifies the token, so that the line names the user even if another check refuses the call first.
-        _ = self.access().admit(caller, method);
-        let mut entry = self.audit_entry(topic, path.rsplit('/').next().unwrap_or_default(), Some(caller));
+        _ = self.access.admit(caller, method);
+        let mut entry = self.entry(topic, path.rsplit('/').next().unwrap_or_default(), Some(caller));
         entry.method = Some(method);
         Rc::new(entry)
     }
 
     /// Logs a request that the gateway refuses before it becomes a call of this gRPC path.
-    pub(crate) fn audit_refusal(&self, path: &str, caller: &Caller, status: &Status) {
-        if let Some(method) = Method::of_path(path, self.inner.options.services)
+    pub(crate) fn refusal(&self, path: &str, services: Services, caller: &Caller, status: &Status) {
+        if let Some(method) = Method::of_path(path, services)
             && let Some(topic) = Topic::of(method)
         {
-            self.audit_call(topic, method, path, caller).end(Some(status));
+            self.call(topic, method, path, caller).end(Some(status));
         }
     }
 
     /// Begins the entry of a login to the status page. `user` is the name that came with a password.
-    pub(crate) fn audit_page_login(&self, caller: &Caller, user: Option<&str>) -> Entry {
-        let mut entry = self.audit_entry(Topic::Logins, "PageLogin", Some(caller));
+    pub(crate) fn page_login(&self, caller: &Caller, user: Option<&str>) -> Entry {
+        let mut entry = self.entry(Topic::Logins, "PageLogin", Some(caller));
         entry.request = user.map(request::named).unwrap_or_default().into();
         entry
     }
 
     /// Begins the entry of the alarm that this node raises at the quota.
-    pub(crate) fn audit_quota_alarm(&self) -> Entry {
-        let mut entry = self.audit_entry(Topic::Alarms, "Alarm", None);
-        let node = self.store().identity().node.to_string();
-        entry.request = request::named(&node).with("ACTIVATE NOSPACE").into();
+    pub(crate) fn quota_alarm(&self, node: NodeId) -> Entry {
+        let mut entry = self.entry(Topic::Alarms, "Alarm", None);
+        entry.request = request::named(&node.to_string()).with("ACTIVATE NOSPACE").into();
         entry
     }
 
-    fn audit_entry(&self, topic: Topic, call: &str, caller: Option<&Caller>) -> Entry {
-        let edge = self.clone();
+    fn entry(&self, topic: Topic, call: &str, caller: Option<&Caller>) -> Entry {
         Entry {
-            limiter: self.inner.audit.handle(self.env()),
+            limiter: self.limiter.handle(self.env),
             topic,
             call: call.to_owned(),
             method: None,
-            keyspace: self.tenant().map_or(DEFAULT_KEYSPACE, |tenant| &tenant.name).to_owned(),
+            keyspace: self.keyspace.unwrap_or(DEFAULT_KEYSPACE).to_owned(),
             caller: caller.cloned(),
-            is_user: Box::new(move |name| edge.access().has_user(name)),
+            access: Rc::clone(self.access),
             request: OnceCell::new(),
             has_ended: Cell::new(false),
         }
@@ -170,7 +176,7 @@ impl Entry {
         };
         if self.topic == Topic::Logins && line.name.is_some() {
             // An unknown name may be a password in the wrong field.
-            line.user = line.name.take().filter(|name| (self.is_user)(name));
+            line.user = line.name.take().filter(|name| self.access.has_user(name));
             line.credential = "password";
         }
         line

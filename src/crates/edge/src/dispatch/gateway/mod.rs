@@ -2,7 +2,7 @@
 //! services, access control, limits and metrics.
 //!
 //! ```text
-//! login ─► body ─► json ─► messages ─► grpc::stream, in a task of its own ─► Pipe ─► json ─► response
+//! login ─► body ─► json ─► messages ─► stream, in a task of its own ─► Pipe ─► json ─► response
 //! ```
 //!
 //! Invariants:
@@ -19,20 +19,20 @@ use distribkv_env::Env;
 use futures_lite::future::or;
 use serde_json::json;
 
+use super::Dispatcher;
 use super::exchange::{BodyBuffer, Exchange, within};
 use super::stream::{self, Accepted, Incoming, MethodCache, Opened};
-use crate::access::{Caller, Callers};
+use crate::access::{Caller, Callers, ClientInfo};
+use crate::call::messages::ReadError;
 use crate::grpc::ends::{Inlet, Pipe};
 use crate::grpc::etcd_error as error;
-use crate::grpc::frame::{PREFIX_BYTES, ReadError};
+use crate::grpc::frame::PREFIX_BYTES;
 use crate::grpc::status::{Code, Status};
 use crate::http2::{Gone, RequestFields};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
-use crate::scope::port::Role;
 use crate::web::request::Request;
 use crate::web::response::{Code as HttpCode, Response};
-use crate::{ClientInfo, Edge};
 
 mod json;
 mod paths;
@@ -49,16 +49,14 @@ const MEMORY_PER_BYTE: usize = 4;
 /// The longest answer to a write or a watcher that may exceed the bytes in flight.
 const FORCED_BYTES_MAX: usize = 16 << 20;
 
-/// Whether a request to a listener with this role belongs to the gateway.
-pub(crate) fn serves<E: Env, S: Store>(edge: &Edge<E, S>, role: Role, request: &Request) -> bool {
-    role != Role::Metrics
-        && !edge.inner.web.is_gateway_off.get()
-        && paths::below_prefix(&request.path).is_some()
+/// Whether a path belongs to the gateway.
+pub(crate) fn serves(path: &str) -> bool {
+    paths::below_prefix(path).is_some()
 }
 
 /// The state of an HTTP/1 connection or an HTTP/2 stream that uses the gateway.
 pub(crate) struct Gateway<E: Env, S: Store> {
-    edge: Edge<E, S>,
+    dispatcher: Rc<Dispatcher<E, S>>,
     budget: Budget,
     callers: Callers,
     methods: MethodCache,
@@ -78,9 +76,9 @@ type Converted = (Vec<u8>, Reservation);
 
 impl<E: Env, S: Store> Gateway<E, S> {
     /// The budget is that of the connection.
-    pub(crate) fn new(edge: &Edge<E, S>, budget: Budget, client: ClientInfo) -> Self {
+    pub(crate) fn new(dispatcher: Rc<Dispatcher<E, S>>, budget: Budget, client: ClientInfo) -> Self {
         budget.widen();
-        Self { edge: edge.clone(), budget, callers: Callers::new(client), methods: MethodCache::default() }
+        Self { dispatcher, budget, callers: Callers::new(client), methods: MethodCache::default() }
     }
 
     /// Answers a request whose head was read.
@@ -105,7 +103,13 @@ impl<E: Env, S: Store> Gateway<E, S> {
     async fn start(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<Answers, ReadError> {
         let route = route_of(request).map_err(|status| {
             if let Some(route) = Route::of(&request.path) {
-                self.edge.audit_refusal(&route.grpc_path, &self.callers.of(None), &status);
+                let edge = &self.dispatcher.scope;
+                edge.auditor().refusal(
+                    &route.grpc_path,
+                    edge.options().services,
+                    &self.callers.of(None),
+                    &status,
+                );
             }
             ReadError::Status(status)
         })?;
@@ -114,11 +118,12 @@ impl<E: Env, S: Store> Gateway<E, S> {
             Err(ReadError::Gone)
         };
         let (answers, accepted) = or(async { Ok(self.admit(route, request).await) }, closed).await?;
-        let (edge, budget) = (self.edge.clone(), self.budget.clone());
+        let (dispatcher, budget) = (Rc::clone(&self.dispatcher), self.budget.clone());
+        let edge = &self.dispatcher.scope;
         let mut body = BodyBuffer {
             bytes: Vec::new(),
             // Base64 takes a third more, and the names of the fields need some room.
-            bytes_max: edge.inner.options.etcd.message_bytes_max() * 3 / 2,
+            bytes_max: edge.options().etcd.message_bytes_max() * 3 / 2,
             discarded: accepted.is_none().then_some(0),
             reserved: budget.force_reserve(0),
         };
@@ -130,12 +135,12 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let Some(mut accepted) = accepted else { return Ok(answers) };
         let converted = self.convert(route, &accepted.caller, body).await;
         match converted.and_then(|body| wire.begin_call(accepted.method, &accepted.caller).map(|()| body)) {
-            Ok((frames, reserved)) => self.edge.env().spawn(async move {
+            Ok((frames, reserved)) => edge.env().spawn(async move {
                 accepted.messages.set_body(frames);
-                stream::serve(&edge, &budget, Opened::Admitted(accepted)).await;
+                stream::serve(&dispatcher, &budget, Opened::Admitted(accepted)).await;
                 drop(reserved);
             }),
-            Err(status) => accepted.reply.fail(&edge, &status),
+            Err(status) => accepted.reply.fail(edge, &status),
         }
         Ok(answers)
     }
@@ -153,7 +158,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         } else {
             let _memory =
                 self.reserve(caller, json::memory_for(&bytes)).ok_or_else(error::too_many_requests)?;
-            self.edge.env().offload(move || route.requests_of(&bytes)).await
+            self.dispatcher.scope.env().offload(move || route.requests_of(&bytes)).await
         };
         // The call counts each message that it takes. Only a stream has others that wait.
         reserved.shrink_to(if route.streams_answers() { frames.as_ref().map_or(0, Bytes::len) } else { 0 });
@@ -170,7 +175,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         (headers.is_post, headers.is_grpc) = (Some(true), Some(true));
         (headers.path, headers.requires_leader) =
             (Some(route.grpc_path.as_str().into()), request.requires_leader);
-        let (edge, (pipe, sender)) = (&self.edge, Pipe::open());
+        let (edge, (pipe, sender)) = (&self.dispatcher.scope, Pipe::open());
         let incoming =
             Incoming { headers: &headers, caller: caller.clone(), body: Inlet::Whole(None), sender };
         let accepted = match stream::accept(edge, &self.budget, &mut self.methods, incoming) {
@@ -223,7 +228,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let (Some((message, memory)), route) = (next, answers.route) else { return Ok(None) };
         let json = match message.len() <= SHORT_BYTES_MAX {
             true => route.json_of(&message),
-            false => self.edge.env().offload(move || route.json_of(&message)).await,
+            false => self.dispatcher.scope.env().offload(move || route.json_of(&message)).await,
         };
         Ok(Some((json.ok_or_else(|| ReadError::Status(error::mismatch()))?, memory)))
     }
@@ -255,8 +260,8 @@ impl<E: Env, S: Store> Gateway<E, S> {
     /// Reserves memory for a conversion, if it is free.
     fn reserve(&self, caller: &Caller, bytes: usize) -> Option<Reservation> {
         self.budget.try_reserve_spare(bytes).or_else(|| {
-            let edge = &self.edge;
-            let mut memory = edge.allocation(&edge.inner.memory.answers, &self.budget, caller);
+            let edge = &self.dispatcher.scope;
+            let mut memory = edge.allocation(&edge.memory().answers, &self.budget, caller);
             memory.try_grow(bytes).then(|| self.budget.of_pool(memory))
         })
     }

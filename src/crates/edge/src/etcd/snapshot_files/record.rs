@@ -9,7 +9,7 @@ use distribkv_client::wire::mvccpb;
 use distribkv_state::mvcc::{KeyValue, REFERENCE_BYTES, ValueRef};
 use prost::Message as _;
 
-use crate::etcd::convert::key_value;
+use crate::keyspace::key_messages::key_value;
 
 pub(crate) enum Record {
     /// An encoded `mvccpb.KeyValue`.

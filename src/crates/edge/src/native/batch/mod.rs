@@ -21,7 +21,6 @@ use distribkv_shard::route::call::Request;
 use distribkv_state::kv::Command;
 use futures_lite::future::or;
 
-use crate::Edge;
 use crate::access::Caller;
 use crate::grpc::frame;
 use crate::grpc::message::RawMessage;
@@ -31,6 +30,7 @@ use crate::keyspace::store::PipelineOrder as _;
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::scope::Scope;
 use crate::scope::counters::{Begun, Row};
 use crate::scope::freshness::PolicyWait;
 use outcomes::Outcomes;
@@ -58,7 +58,7 @@ pub(crate) fn decode(message: RawMessage) -> Result<(v1::BatchRequest, Reservati
 
 /// Serves a call.
 pub(super) async fn answer<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     message: RawMessage,
@@ -111,7 +111,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     // The store notices a deadline only at its next tick.
     or(collect, edge.env().sleep(deadline.since(edge.env().now()))).await;
 
-    let counters = &edge.inner.counters;
+    let counters = edge.counters();
     let response = outcomes.finish(|number, failure| match failure {
         None => counters.succeed(begun[number]),
         Some(code) => counters.fail(begun[number], code),
@@ -123,7 +123,7 @@ pub(super) async fn answer<E: Env, S: Store>(
 
 /// Converts the valid operations, and fails the others.
 fn convert<E: Env, S: Store>(
-    edge: &Edge<E, S>,
+    edge: &Scope<E, S>,
     batch: v1::BatchRequest,
     outcomes: &mut Outcomes,
 ) -> Vec<Decoded> {
