@@ -94,6 +94,21 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
+/// The layers inside `edge`, from the top. A module may use only those of later rows.
+const EDGE_LAYERS: &[&[&str]] = &[
+    &["connection"],
+    &["dispatch"],
+    &["native", "etcd", "web"],
+    &["call"],
+    &["scope"],
+    &["access"],
+    &["members", "watch"],
+    &["keyspace"],
+    &["grpc"],
+    &["http2"],
+    &["limits"],
+];
+
 /// The files that only re-export the layers.
 const EXEMPT: [&str; 2] = ["src/lib.rs", "src/released.rs"];
 
@@ -105,6 +120,13 @@ fn imports_respect_the_layers() {
 fn layer_of(module: &[&str]) -> Option<&'static (&'static str, &'static str)> {
     let contains = |layer: &str| module.starts_with(&Vec::from_iter(layer.split("::")));
     LAYERS.iter().filter(|(layer, _)| contains(layer)).max_by_key(|(layer, _)| layer.len())
+}
+
+/// Whether a path inside `edge` points up or sideways. The exports of its root belong to no layer.
+fn breaks_edge_layers(module: &[&str], item: &[&str]) -> bool {
+    let (["edge", from, ..], ["edge", to, ..]) = (module, item) else { return false };
+    let row = |name: &str| EDGE_LAYERS.iter().position(|row| row.contains(&name));
+    row(from).zip(row(to)).is_none_or(|(upper, lower)| from != to && upper >= lower)
 }
 
 fn layer_violations(source: &Source, found: &mut Found) {
@@ -121,6 +143,8 @@ fn layer_violations(source: &Source, found: &mut Found) {
         let Some(item) = absolute(&module, &path).filter(|item| item.len() > 1) else { continue };
         if !layer_of(&item).is_some_and(|(used, _)| may_use(used)) {
             found.push((number, format!("{layer} must not use {path}")));
+        } else if breaks_edge_layers(&module, &item) {
+            found.push((number, format!("edge::{} must not use {path}: see EDGE_LAYERS", module[1])));
         }
     }
 }
@@ -141,4 +165,14 @@ fn a() {
     assert_eq!(found("src/crates/strange/src/lib.rs"), [1]);
     assert_eq!(found("src/bin/x.rs"), [0; 0]);
     assert_eq!(lines_found("src/host/x.rs", "use crate::shard::Runner;\n", layer_violations), [1]);
+}
+
+#[test]
+fn violations_inside_edge_are_found() {
+    let text = "use crate::grpc::A;\nuse crate::etcd::B;\nuse crate::dispatch::C;\nuse crate::Edge;\n";
+    let found = |part| lines_found(&format!("src/crates/edge/src/{part}/x.rs"), text, layer_violations);
+    assert_eq!(found("connection"), [4]);
+    assert_eq!(found("etcd"), [3, 4]);
+    assert_eq!(found("native"), [2, 3, 4]);
+    assert_eq!(found("strange"), [1, 2, 3, 4]);
 }
