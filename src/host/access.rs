@@ -139,7 +139,7 @@ impl<E: Env> PolicyPoller<E> {
             }
         }
         self.access.publish(NodePolicy::Missing);
-        let loaded = futures_lite::future::or(self.load_from_leader(), self.load_during_upgrade()).await?;
+        let loaded = self.load_from_leader().await?;
         self.access.learn(&loaded, Linearizable);
         Ok(())
     }
@@ -157,14 +157,6 @@ impl<E: Env> PolicyPoller<E> {
                 read => return read.map(Option::unwrap_or_default),
             }
         }
-    }
-
-    /// While most nodes run a version without the system group, it has no leader and no policy.
-    async fn load_during_upgrade(&self) -> Result<Stored, AccessError> {
-        while !self.runner.awaits_upgrade(system_group(self.store.identity().shards)).await {
-            self.env.sleep(POLL_INTERVAL).await;
-        }
-        Ok(Stored::default())
     }
 
     async fn refresh(&self) -> Result<Stored, AccessError> {

@@ -328,7 +328,7 @@ pub fn refused_text(
         }
         Rejection::Settings { .. } => format!(
             "{refuser} has other cluster settings: {}. lease_reads must be the same on all nodes. So must \
-             --election-timeout-ms and --heartbeat-ms with lease_reads, --recover or version 0.1. This node \
+             --election-timeout-ms and --heartbeat-ms with lease_reads or --recover. This node \
              has {}",
             settings.other_differences(cluster, refuser).join(", "),
             cluster.agreement()

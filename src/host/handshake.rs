@@ -3,7 +3,7 @@
 //! ```text
 //! link                 "DKVLINK1" | hello 64 B                       ──►
 //! link, if activated   "DKVLINK2" | hello 64 B | to u32 | catalog    ──►
-//!   from minor version 9 on                                          ◄── "DKVI" | introduction 24 B
+//!                                                                    ◄── "DKVI" | introduction 24 B
 //!                      introduction 24 B                             ──►
 //!                                                                    ◄── verdict 68 B [ catalog ]
 //! invitation           "DKVJOIN1"                                    ──►
@@ -13,8 +13,8 @@
 //! address              length u32 | host:port
 //! ```
 //!
-//! A catalog follows the verdict only for the reason "members". Nodes exchange introductions if the receiver
-//! knows them and the hello shows that the sender does. So no failure can make two such nodes omit them.
+//! A catalog follows the verdict only for the reason "members". Only a node that is refused for its version
+//! gets no introduction, and sends none.
 
 use std::io;
 use std::sync::Arc;
@@ -23,10 +23,8 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_client::tls::{PLAIN_TEXT_ALERT, TlsError};
 use distribkv_edge::connection::transport::TcpIo;
 use distribkv_shard::admission::{
-    Greeting, HELLO_BYTES, Hello, Introduction, Invitation, LINK_FORMAT, Refusal, Rejection, VERDICT_BYTES,
-    Verdict,
+    Greeting, HELLO_BYTES, Hello, Introduction, Invitation, Refusal, Rejection, VERDICT_BYTES, Verdict,
 };
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog, address_of};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -114,13 +112,13 @@ pub(super) async fn send_verdict(
     send(stream, &[&verdict.encode()[..], &catalog].concat()).await
 }
 
-/// Exchanges introductions with the sender of a hello, if its version knows them.
+/// Exchanges introductions with the sender of a hello, unless its version is refused.
 pub(super) async fn introduce(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     hello: &Hello,
     own: Introduction,
 ) -> io::Result<Option<Introduction>> {
-    if hello.format != LINK_FORMAT || !hello.knows(Feature::Instance) {
+    if !hello.is_supported() {
         return Ok(None);
     }
     send(stream, &[&MAGIC_OF_INTRODUCTION[..], &own.encode()].concat()).await?;
@@ -134,7 +132,7 @@ async fn receive_introduction(stream: &mut (impl AsyncRead + Unpin)) -> io::Resu
 
 /// The answer to the opening of a link.
 pub(super) struct Answer {
-    /// `None`: it runs an earlier version.
+    /// `None`: one of the nodes refuses the version of the other.
     pub(super) sender: Option<Introduction>,
     pub(super) verdict: Verdict,
     pub(super) catalog: Option<Arc<Catalog>>,

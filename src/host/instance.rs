@@ -83,8 +83,7 @@ impl<E: Env> InstanceTask<E> {
             return local;
         }
         let found = self.read(Consistency::Linearizable).await?;
-        // A leader of an earlier version creates no instance, so a follower may create a private one.
-        if found.is_none() && (leads || !self.is_unused()) {
+        if found.is_none() && leads {
             return self.propose(Some(Revision(0))).await;
         }
         Ok(found)

@@ -26,8 +26,6 @@ pub struct Contacts(Vec<(String, Connector)>);
 /// No contact has answered.
 pub struct Unanswered {
     pub reasons: String,
-    /// Whether one has closed the connection, as a node does that does not know the question.
-    pub may_be_earlier_version: bool,
 }
 
 impl Contacts {
@@ -56,7 +54,7 @@ impl Contacts {
         env: &RingEnv,
         is_stray: impl Fn(&Invitation) -> bool,
     ) -> Result<Invitation, Unanswered> {
-        let (mut answers, mut errors, mut may_be_earlier_version) = (Vec::new(), Vec::new(), false);
+        let (mut answers, mut errors) = (Vec::new(), Vec::new());
         for (address, connector) in &self.0 {
             let asked = async { ask_invitation(&mut connector.connect(address).await?).await };
             let late = async {
@@ -69,7 +67,6 @@ impl Contacts {
                 }
                 Ok(invitation) => answers.push(invitation),
                 Err(error) if is_closed(&error) => {
-                    may_be_earlier_version = true;
                     errors.push(format!(
                         "{address} closed the connection: it is no port for peers, or runs an earlier version"
                     ));
@@ -78,7 +75,7 @@ impl Contacts {
             }
         }
         let newest = answers.into_iter().max_by_key(|answer| answer.catalog.revision);
-        newest.ok_or_else(|| Unanswered { reasons: errors.join("; "), may_be_earlier_version })
+        newest.ok_or_else(|| Unanswered { reasons: errors.join("; ") })
     }
 
     /// Offers the answers to a running node. The first one may be outdated too.

@@ -33,10 +33,8 @@ use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
-    Greeting, Hello, Introduction, Invitation, LINK_MINOR, PeerSettings, Refusal, Rejection, Standing,
-    Verdict,
+    Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
 };
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -218,7 +216,7 @@ pub struct Outgoing<H> {
 /// An outgoing link after its handshake.
 struct OpenLink<IO> {
     stream: IO,
-    /// The hello of the receiving node, with its minor version.
+    /// The hello of the receiving node.
     peer: Hello,
     introduction: Option<Introduction>,
     /// The time after which an empty frame is sent. The peer waits for three of its own election timeouts.
@@ -375,16 +373,11 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     let send = async {
         let mut out = Vec::new();
         loop {
-            if let Err(error) = check_peer(links, &peer, introduction) {
+            if let Err(error) = check_instance(links, introduction) {
                 return error;
             }
-            // A peer closes the link on a message that it does not know.
-            let is_known = |parcel: &Parcel| {
-                let has_group = peer.has_additional_groups() || !links.runner.is_for_additional_group(parcel);
-                has_group && parcel.minor_version() <= peer.minor
-            };
-            let mut parcels = links.runner.take_link(peer.node).into_iter().filter(is_known).peekable();
-            let is_idle = parcels.peek().is_none() && peer.knows(Feature::Scheduling);
+            let mut parcels = links.runner.take_link(peer.node).into_iter().peekable();
+            let is_idle = parcels.peek().is_none();
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
                 frame::encode(&mut parcels, &mut out);
@@ -480,29 +473,21 @@ async fn receive_parcels<E: Env>(
         if read == 0 {
             return Ok(());
         }
-        check_peer(links, from, introduction)?;
-        is_idle = deliver_frames(links, from.node, &mut buffer)? && from.knows(Feature::Scheduling);
+        check_instance(links, introduction)?;
+        is_idle = deliver_frames(links, from.node, &mut buffer)?;
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
         }
     }
 }
 
-/// Ends a link that was opened before the members or the instance changed, if its peer cannot follow.
-fn check_peer<E: Env>(links: &Links<E>, peer: &Hello, introduction: Option<Introduction>) -> io::Result<()> {
-    let catalog = links.runner.members();
-    // `required_feature` scans the keyspaces, which no read from a current peer should pay for.
-    if peer.minor < LINK_MINOR && catalog.is_activated() && !peer.knows(catalog.required_feature()) {
-        return Err(invalid("members or keyspaces have changed, and the peer runs an earlier version"));
-    }
+/// Ends a link that was opened before this node learned its instance, if the peer has another one.
+fn check_instance<E: Env>(links: &Links<E>, introduction: Option<Introduction>) -> io::Result<()> {
     // The published instance needs no lock.
     let own = links.runner.instance().or_else(|| links.runner.node_instance().state().known());
     let theirs = introduction.and_then(|it| it.state.known());
     if own.zip(theirs).is_some_and(|(own, theirs)| own.id != theirs.id) {
         return Err(invalid("the peer belongs to another cluster"));
-    }
-    if !peer.knows(Feature::Instance) && own.is_some_and(|own| own.is_public) {
-        return Err(invalid("the cluster was founded with a later version than the peer runs"));
     }
     Ok(())
 }

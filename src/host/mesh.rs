@@ -61,10 +61,6 @@ pub enum NodeItem {
     CaughtUp,
     /// To core 0: a replica of this core has the record of a mirror.
     MirrorFound,
-    /// From core 0: an admitted node, and whether it has the additional groups.
-    PeerVersion(NodeId, bool),
-    /// From core 0: the minor version of the link protocol that an admitted node knows.
-    PeerMinor(NodeId, u16),
     /// From core 0: the catalog that the node has adopted.
     Members(Arc<Catalog>),
     /// From core 0: this node may vote and acknowledge.
@@ -254,7 +250,6 @@ impl<E: Env> Mesh<E> {
                     decision.closes.into_iter().for_each(|link| mesh.close(link));
                     let text = peers.borrow_mut().hello_judged(&hello, &decision.verdict);
                     text.inspect(|text| tracing::warn!("{text}"));
-                    mesh.note_version(&hello, &decision.verdict);
                     then(decision.verdict);
                 });
             }
@@ -262,25 +257,10 @@ impl<E: Env> Mesh<E> {
                 let verdict = service.admission.welcomed(by);
                 self.env.spawn(async move {
                     if let Some(verdict) = verdict.await {
-                        mesh.note_version(&by, &verdict);
                         then(verdict);
                     }
                 });
             }
-        }
-    }
-
-    /// Core 0: informs every core of the version of an admitted node.
-    fn note_version(&self, hello: &Hello, verdict: &Verdict) {
-        let (node, is_upgraded) = (hello.node, hello.has_additional_groups());
-        if !matches!(verdict, Verdict::Welcome(_)) {
-            return;
-        }
-        if self.runner.note_peer_version(node, is_upgraded) {
-            self.broadcast(|| NodeItem::PeerVersion(node, is_upgraded));
-        }
-        if self.runner.note_minor(node, hello.minor) {
-            self.broadcast(|| NodeItem::PeerMinor(node, hello.minor));
         }
     }
 
@@ -311,14 +291,8 @@ impl<E: Env> Mesh<E> {
         Incoming { place, closed, state: Rc::clone(&self.state) }
     }
 
-    /// Reports the status of this core's link to another node.
-    pub fn report_link(&self, of: NodeId, status: LinkStatus) {
-        self.runner.note_link(of, status == LinkStatus::Up);
-        self.track_link(of, status);
-    }
-
     /// Passes the status of any core's link to the services of core 0.
-    fn track_link(&self, of: NodeId, status: LinkStatus) {
+    pub fn report_link(&self, of: NodeId, status: LinkStatus) {
         let Some(AdmissionService { admission, peers }) = &self.admission_service else {
             return self.send_or_drop(NodeItem::LinkStatus(of, status));
         };
@@ -524,13 +498,7 @@ impl<E: Env> Mesh<E> {
                     closed.raise();
                 }
             }
-            NodeItem::LinkStatus(of, status) => self.track_link(of, status),
-            NodeItem::PeerVersion(node, is_upgraded) => {
-                self.runner.note_peer_version(node, is_upgraded);
-            }
-            NodeItem::PeerMinor(node, minor) => {
-                self.runner.note_minor(node, minor);
-            }
+            NodeItem::LinkStatus(of, status) => self.report_link(of, status),
             NodeItem::Members(catalog) => {
                 self.state.links.borrow_mut().retain(|node, _| catalog.node(*node).is_some());
                 self.runner.set_members(&catalog);

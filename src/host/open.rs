@@ -69,10 +69,10 @@ pub struct NodeConfig {
     /// The most created keyspaces that the limit on open files allows.
     #[doc(hidden)]
     pub keyspaces_max: Option<usize>,
-    /// Whether the node reads or creates the instance. The simulator imitates earlier versions without it.
+    /// Whether the node reads or creates the instance. Tests get old directories without it.
     #[doc(hidden)]
     pub asks_for_instance: bool,
-    /// Whether a new directory is spread. Tests imitate earlier versions without it.
+    /// Whether a new directory is spread. Tests get the layout of old directories without it.
     #[doc(hidden)]
     pub spreads_groups: bool,
     /// Permits for work that only a limited number of cores may do at the same time.
@@ -208,7 +208,7 @@ async fn upgrade_directory<E: Env>(
     let layout = stored_layout(identity, node.cores);
     let mut added: BTreeMap<LaneId, Vec<ShardId>> = BTreeMap::new();
     // A directory that was never admitted may replace a lost one of version 2, whose replicas have voted.
-    // Peers that knew such a directory do not admit one of version 1.
+    // Peers that knew such a directory admit no program that creates one of version 1.
     if identity.entitled && !identity.has_additional_groups() {
         for group in additional_groups(identity.shards) {
             added.entry(layout.lane_of(group)).or_default().push(group);
@@ -354,12 +354,6 @@ pub async fn open_core<E: Env>(
     runner.set_identity(identity.clone());
     runner.watch_cores(node.next_turns.clone());
     runner.set_recorded(node.starts.clone());
-    for peer in identity.peers.keys() {
-        runner.note_peer_version(*peer, identity.upgraded.contains(peer));
-    }
-    for (peer, minor) in &identity.minors {
-        runner.note_minor(*peer, *minor);
-    }
     let cache_bytes = usize::try_from(settings.node.block_cache_bytes).ok().filter(|bytes| *bytes > 0);
     runner.set_memory_budget(node.budget.clone(), cache_bytes);
     Ok((runner, report))

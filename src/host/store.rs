@@ -213,10 +213,6 @@ impl<E: Env> Store for NodeStore<E> {
         Status { groups: replicas, lanes, ..Status::default() }
     }
 
-    fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
-        self.runner.linked_without_minor(minor)
-    }
-
     fn scratch_dir(&self) -> Option<&Path> {
         self.scratch_dir.as_deref()
     }
@@ -231,14 +227,6 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn leader(&self, group: ShardId) -> shard::ShardLeader {
         self.runner.known(group)
-    }
-
-    fn knows_minor_3(&self, node: NodeId) -> bool {
-        self.runner.knows_minor_3(node)
-    }
-
-    fn all_know_minor(&self, minor: u16) -> bool {
-        self.runner.all_know_minor(minor)
     }
 
     async fn status(&self) -> Status {
@@ -310,11 +298,7 @@ impl<E: Env> Store for NodeStore<E> {
                 let shard = number.parse().ok().filter(|shard| *shard < self.facts.shards)?;
                 self.serves(ShardId(shard))
             }
-            // During a rolling upgrade the node is healthy before the etcd keyspace has a leader.
-            None if is_etcd_service(service) => {
-                self.serves_all() && self.serves(etcd_group(self.facts.shards))
-            }
-            None if service.is_empty() => self.serves_all(),
+            None if service.is_empty() || is_etcd_service(service) => self.serves_all(),
             None if SERVICES.contains(&service) => self.serves_native_api(),
             None => return None,
         };

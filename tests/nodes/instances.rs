@@ -8,7 +8,7 @@ use distribkv::wire::v1;
 
 use crate::processes::etcd::{self};
 use crate::processes::wait::{observe, wait_until};
-use crate::processes::{Cluster, KVSERVER, Node, WAIT_MAX};
+use crate::processes::{Cluster, Node, WAIT_MAX};
 use crate::upgrade::{earlier_cluster, earlier_kvserver};
 
 async fn identify(node: &Node) -> v1::IdentifyResponse {
@@ -88,37 +88,24 @@ async fn two_restores_of_one_file_differ_and_do_not_mix() {
 
 #[tokio::test]
 #[ignore = "needs the last kvserver without instances in EARLIER_KVSERVER"]
-async fn a_rolling_upgrade_keeps_the_ids() {
+async fn an_upgrade_keeps_the_ids() {
     let mut cluster = earlier_cluster().await;
     create_red(&cluster).await;
     let ids = header_ids(cluster.node(1)).await;
-    let (current, earlier) = (&KVSERVER.into(), &earlier_kvserver());
-    for (id, program) in [(1, current), (2, current), (1, earlier), (3, current), (1, current)] {
-        cluster.terminate(id).await.assert_prints(&[]);
-        cluster.start_program(id, program, &[]);
-        cluster.wait_until_ready(id).await;
-        if program == current {
-            wait_until("it has an instance", async || {
-                observe(identify(cluster.node(id)).await.instance, |it| *it != 0)
-            })
-            .await;
-        }
-        for node in &cluster.nodes {
-            assert_eq!(header_ids(node).await, ids, "after the restart of node {id}");
-        }
-    }
-    assert_eq!(identify(cluster.node(1)).await.instance, identify(cluster.node(3)).await.instance);
-}
-
-#[tokio::test]
-#[ignore = "needs the last kvserver without instances in EARLIER_KVSERVER"]
-async fn a_node_that_recovers_among_earlier_versions_keeps_the_id() {
-    let mut cluster = earlier_cluster().await;
-    let id = etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id;
+    (1..=3).for_each(|id| cluster.kill(id));
+    cluster.start_ready(&[1, 2]).await;
+    assert_eq!(header_ids(cluster.node(1)).await, ids);
+    cluster.start_ready(&[3]).await;
+    // A new directory takes the ids of the upgraded ones.
     cluster.wipe(1);
     cluster.start_with(1, "--recover");
     cluster.wait_until_ready(1).await;
-    assert_eq!(etcd::status(cluster.node(1)).await.header.expect("a header").cluster_id, id);
+    let instance = identify(cluster.node(1)).await.instance;
+    for node in &cluster.nodes {
+        assert_eq!(header_ids(node).await, ids, "node {}", node.id);
+        let has_instance = async || observe(identify(node).await.instance, |it| *it != 0);
+        assert_eq!(wait_until("it has an instance", has_instance).await, instance);
+    }
 }
 
 #[tokio::test]

@@ -200,6 +200,17 @@ async fn loadgen_writes_nothing_to_a_stranger() {
 #[tokio::test]
 #[ignore = "needs a kvserver of an earlier version with access control in EARLIER_KVSERVER"]
 async fn watches_pass_between_versions() {
+    watch_through_restarts(crate::processes::KVSERVER.as_ref()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a kvserver of an earlier version with access control in EARLIER_KVSERVER"]
+async fn watches_follow_restarts_of_earlier_servers() {
+    watch_through_restarts(&crate::upgrade::earlier_kvserver()).await;
+}
+
+/// Restarts the nodes of an earlier version with this program, while kvctl watches a key.
+async fn watch_through_restarts(kvserver: &std::path::Path) {
     let mut cluster = Cluster::new_quick(3);
     for id in 1..=3 {
         cluster.start_program(id, crate::upgrade::earlier_kvserver(), &[]);
@@ -217,6 +228,7 @@ async fn watches_pass_between_versions() {
         cluster.terminate(id).await;
         kvctl_at(&cluster, id % 3 + 1).text(&format!("{flags} put k step-{step}"));
         watch.wait_for_line(&format!("step-{step}")).await;
-        cluster.start_all().await;
+        cluster.start_program(id, kvserver, &[]);
+        cluster.wait_until_ready(id).await;
     }
 }

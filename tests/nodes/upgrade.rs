@@ -1,8 +1,8 @@
 //! Upgrades from earlier versions. The simulator has further cases.
 //!
 //! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
-//! with `version_1` in their names need the version without the additional groups, and the others need a
-//! later one. `.ci/long upgrade` builds every release and runs the tests that fit it.
+//! with `between_versions` in their names need the previous release, and those with `older` one before it.
+//! `.ci/long upgrade` builds every release and runs the tests that fit it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,16 +11,18 @@ use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::host::open::stable_hash;
 use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv::wire::etcdserverpb::TxnRequest;
 use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
+use tokio::task::LocalSet;
 
 use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::stored::noise;
 use crate::processes::tools::fixture;
 use crate::processes::wait::{observe, wait_until};
-use crate::processes::{Cluster, KVCTL, KVSERVER, put, sample, web};
+use crate::processes::{Cluster, KVSERVER, put, sample, web};
 
 /// Gives a node a copy of the fixture `directory-1`, whose identity is changed to a recovered directory of
 /// that node. Its version stays 1.
@@ -64,21 +66,10 @@ async fn directories_of_version_1_get_the_keyspace() {
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_cluster_of_version_1_is_upgraded_under_load() {
-    tokio::task::LocalSet::new().run_until(upgrade_under_load()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_node_recovers_with_either_version_among_those_of_version_1() {
+async fn a_node_recovers_between_versions() {
     let mut cluster = earlier_cluster().await;
     for kvserver in [KVSERVER.into(), earlier_kvserver()] {
         cluster.wipe(1);
-        // Until they restart, the peers remember the high start ids of the current version.
-        for id in [2, 3].into_iter().filter(|_| kvserver == earlier_kvserver()) {
-            cluster.kill(id);
-            cluster.start_program(id, &kvserver, &[]);
-        }
         cluster.start_program(1, kvserver, &["--recover"]);
         cluster.wait_until_ready(1).await;
         wait_until("node 1 recovers", async || observe(cluster.recovering_replicas(1).await, |it| *it == 0))
@@ -90,7 +81,7 @@ async fn a_node_recovers_with_either_version_among_those_of_version_1() {
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
+async fn nodes_change_between_versions_under_load() {
     let rolling_upgrade = async {
         let mut cluster = earlier_cluster().await;
         sample::write(cluster.node(1)).await;
@@ -100,11 +91,100 @@ async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
             upgrade(&mut cluster, id, &load).await;
             sample::check(cluster.node(id)).await;
             assert_eq!(cluster.back_up(id).await, 2);
+            write_large_txn(&cluster, id).await;
+        }
+        // A node can go back, and replays the entries of the current version.
+        restart(&mut cluster, 1, &earlier_kvserver(), &load).await;
+        sample::check(cluster.node(1)).await;
+        load.stop_and_check().await;
+        cluster.wait_until_converged().await;
+    };
+    LocalSet::new().run_until(rolling_upgrade).await;
+}
+
+/// Writes a Txn through one node, and reads its key from every replica.
+async fn write_large_txn(cluster: &Cluster, id: u32) {
+    let (key, value) = (format!("txn/{id}"), noise(id as usize, 1 << 20));
+    let txn = TxnRequest { success: vec![etcd::put_op(etcd::put(&key, &value))], ..TxnRequest::default() };
+    wait_until("the Txn is applied", async || etcd::kv(cluster.node(id)).txn(txn.clone()).await).await;
+    for node in &cluster.nodes {
+        let found = wait_until("the key is read", async || etcd::kv(node).range(etcd::get(&key)).await).await;
+        assert!(found.into_inner().kvs[0].value == value, "node {}", node.id);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
+async fn an_older_cluster_is_upgraded_after_a_stop_and_its_backup_restores() {
+    let journey = async {
+        let mut cluster = earlier_cluster().await;
+        // The first release has no etcd API.
+        let has_keyspace = sample::read(cluster.node(1), 0).await.is_ok();
+        if has_keyspace {
+            sample::write(cluster.node(1)).await;
+        }
+        cluster.node(1).kv().put(put("native", "early")).await.expect("the key is put");
+        let load = Load::start(cluster.addresses(), 2);
+        cluster.wipe(2);
+        cluster.start_program(2, earlier_kvserver(), &["--recover"]);
+        cluster.wait_until_ready(2).await;
+        wait_until("node 2 recovers", async || observe(cluster.recovering_replicas(2).await, |it| *it == 0))
+            .await;
+        assert_eq!(cluster.back_up(1).await, 1 + u8::from(has_keyspace));
+
+        // The late node has missed writes of both versions.
+        cluster.kill(3);
+        load.wait_for_writes(100).await;
+        [1, 2].into_iter().for_each(|id| cluster.kill(id));
+        cluster.start_ready(&[1, 2]).await;
+        if !has_keyspace {
+            sample::write(cluster.node(1)).await;
+        }
+        load.wait_for_writes(100).await;
+        cluster.start_ready(&[3]).await;
+        write_large_txn(&cluster, 3).await;
+        for node in &cluster.nodes {
+            sample::check(node).await;
+        }
+        load.stop_and_check().await;
+        cluster.wait_until_converged().await;
+
+        (1..=3).for_each(|id| cluster.kill(id));
+        for id in 1..=3 {
+            cluster.verify(id).assert_prints(&["clean: 0 damaged"]);
+            cluster.restore_node(id, &cluster.backup_file(), &[]).await.assert_prints(&[]);
+        }
+        cluster.start_all().await;
+        cluster.kvctl("get native").await.assert_prints(&["early"]);
+        if has_keyspace {
+            sample::check_restored(cluster.node(1)).await;
+        }
+    };
+    LocalSet::new().run_until(journey).await;
+}
+
+#[tokio::test]
+#[ignore = "needs an older release in EARLIER_KVSERVER, and the previous one in PREVIOUS_KVSERVER"]
+async fn older_nodes_are_refused_and_the_upgrade_passes_through_the_previous_release() {
+    let journey = async {
+        let previous = PathBuf::from(std::env::var_os("PREVIOUS_KVSERVER").expect("it is set"));
+        let mut cluster = earlier_cluster().await;
+        let load = Load::start(cluster.addresses(), 2);
+        load.wait_for_writes(100).await;
+        cluster.terminate(1).await.assert_prints(&[]);
+        cluster.start(1);
+        println!("{}", cluster.node(1).process().wait_for_line("Upgrade all nodes to 0.3.0 first").await);
+        // No node ends, and the older ones keep their quorum.
+        load.wait_for_writes(100).await;
+        for program in [&previous, Path::new(KVSERVER)] {
+            for id in 1..=3 {
+                restart(&mut cluster, id, program, &load).await;
+            }
         }
         load.stop_and_check().await;
         cluster.wait_until_converged().await;
     };
-    tokio::task::LocalSet::new().run_until(rolling_upgrade).await;
+    LocalSet::new().run_until(journey).await;
 }
 
 #[tokio::test]
@@ -112,9 +192,7 @@ async fn a_cluster_with_a_keyspace_is_upgraded_under_load() {
 async fn snapshots_pass_between_versions_in_both_directions() {
     let rolling_upgrade = async {
         let (earlier, current) = (&earlier_kvserver(), Path::new(KVSERVER));
-        // A setting that is named here gets no default.
-        let settings = "snapshot_bytes_max = 262144\n# Earlier versions refuse segment_bytes_min.\n";
-        let mut cluster = Cluster::with_small_files(3, settings, &[]);
+        let mut cluster = Cluster::with_small_files(3, "snapshot_bytes_max = 262144\n", &[]);
         (1..=3).for_each(|id| cluster.start_program(id, earlier, &[]));
         for id in 1..=3 {
             cluster.wait_until_ready(id).await;
@@ -123,16 +201,14 @@ async fn snapshots_pass_between_versions_in_both_directions() {
         transfer(&mut cluster, &load, (1, current), ([2, 3], earlier)).await;
         upgrade(&mut cluster, 2, &load).await;
         transfer(&mut cluster, &load, (3, earlier), ([1, 2], current)).await;
-        let of_earlier = web::wait_for(cluster.node(3), "/metrics", 200, |_| true).await;
-        let all_know_value_files = of_earlier.contains("distribkv_table_value_files");
-        assert_eq!(metric(&cluster, 1, "distribkv_table_value_files").await > 0, all_know_value_files);
+        assert!(metric(&cluster, 3, "distribkv_table_value_files").await > 0);
         upgrade(&mut cluster, 3, &load).await;
         transfer(&mut cluster, &load, (2, current), ([1, 3], current)).await;
         assert!(metric(&cluster, 2, "distribkv_table_value_files").await > 0);
         load.stop_and_check().await;
         cluster.wait_until_converged().await;
     };
-    tokio::task::LocalSet::new().run_until(rolling_upgrade).await;
+    LocalSet::new().run_until(rolling_upgrade).await;
 }
 
 /// Makes a node miss so many writes that it needs the snapshots of the others.
@@ -181,60 +257,19 @@ pub async fn earlier_cluster() -> Cluster {
     cluster
 }
 
-async fn upgrade_under_load() {
-    let earlier = &earlier_kvserver();
-    let kvctl = earlier.with_file_name("kvctl");
-    let mut cluster = earlier_cluster().await;
-    let load = Load::start(cluster.addresses(), 2);
-    cluster.wipe(2);
-    cluster.start_program(2, earlier, &["--recover"]);
-    cluster.wait_until_ready(2).await;
-    wait_until("node 2 recovers", async || observe(cluster.recovering_replicas(2).await, |it| *it == 0))
-        .await;
-
-    upgrade(&mut cluster, 1, &load).await;
-    let refused = sample::put(cluster.node(1), "a", "early", 0).await.expect_err("one node is no majority");
-    assert_eq!(refused.message(), "etcdserver: no leader");
-    assert_eq!([cluster.back_up(1).await, cluster.back_up(2).await], [1, 1]);
-    upgrade(&mut cluster, 2, &load).await;
-    cluster.back_up_with(&kvctl, 2).await.assert_prints(&["ok bytes="]);
-    sample::write(cluster.node(2)).await;
-    assert_eq!(cluster.back_up(1).await, 2);
-    let refused = cluster.back_up_with(&kvctl, 1).await;
-    assert!(refused.code != Some(0) && refused.output.contains("format 2"), "{refused:?}");
-    let current = PathBuf::from(KVCTL);
-    let refused = cluster.back_up_with(&current, 3).await;
-    assert!(refused.code == Some(3) && refused.output.contains("is not upgraded"), "{refused:?}");
-    upgrade(&mut cluster, 3, &load).await;
-    sample::check(cluster.node(3)).await;
-    load.stop_and_check().await;
-    cluster.wait_until_converged().await;
-
-    // There is no way back, with the directory or without it.
-    cluster.kill(3);
-    // In that version, the report of the second core may overtake the cause from the first one.
-    let names_cause = async || {
-        cluster.start_program(3, earlier, &[]);
-        let exit = cluster.exit_of(3).await;
-        let is_named = !exit.output.contains("ended while it started");
-        if is_named {
-            exit.assert_error(16, &["identity"]);
-        }
-        is_named
-    };
-    wait_until("the earlier version names the cause", names_cause).await;
-    cluster.wipe(3);
-    cluster.start_program(3, earlier, &["--recover"]);
-    cluster.exit_of(3).await.assert_error(16, &["link format"]);
+pub async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
+    restart(cluster, id, Path::new(KVSERVER), load).await;
 }
 
-pub async fn upgrade(cluster: &mut Cluster, id: u32, load: &Load) {
+/// Restarts a node with a program, and waits until it is healthy.
+pub async fn restart(cluster: &mut Cluster, id: u32, kvserver: &Path, load: &Load) {
     cluster.terminate(id).await.assert_prints(&[]);
-    cluster.start_all().await;
+    cluster.start_program(id, kvserver, &[]);
+    cluster.wait_until_ready(id).await;
     let is_serving = async || {
         let health = cluster.node(id).health().check(HealthCheckRequest::default()).await;
         health.expect("the node answers").into_inner().status() == ServingStatus::Serving
     };
-    wait_until("the upgraded node is healthy", is_serving).await;
+    wait_until("the node is healthy", is_serving).await;
     load.wait_for_writes(100).await;
 }

@@ -263,18 +263,3 @@ fn a_link_of_version_1_can_be_read_and_written() {
     assert_eq!(frame::decode(&mut rest), Ok(Some(parcels())));
     assert!(rest.is_empty());
 }
-
-#[test]
-fn only_requests_for_entries_are_withheld_from_nodes_of_minor_version_0() {
-    assert!(parcels().iter().all(|parcel| parcel.minor_version() == 0));
-    let body = raft::Body::EntriesAsk { commit: Index(1), term_ends: Vec::new() };
-    let message = raft::Message {
-        from: NodeId(2),
-        to: NodeId(1),
-        term: Term(3),
-        voice: QuorumStatus::Whole,
-        envelope: <_>::default(),
-        body,
-    };
-    assert_eq!(Parcel::Raft { shard: ShardId(1), message }.minor_version(), 1);
-}

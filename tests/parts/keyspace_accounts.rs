@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use distribkv_state::auth::{
     Certificate, Change, Claims, Head, Mode, POLICY_KEY, PasswordHash, Permission, Policy, ROOT, Refusal,
-    Rights, Secret, Sharing, Tenants, Terms, part_key,
+    Rights, Secret, Sharing, Tenants, part_key,
 };
 use distribkv_state::mvcc::KeyRange;
 
@@ -101,7 +101,7 @@ fn large_tenants_leave_room_for_all_others_during_an_upgrade() {
     for id in 3..9 {
         policy = policy.with_accounts(id, accounts(63, 1000)).expect("it fits");
     }
-    assert!(matches!(policy.with_accounts(9, accounts(63, 1000)), Err(Refusal::Limit { max: 400_000, .. })));
+    assert!(policy.with_accounts(9, accounts(63, 1000)).is_ok(), "it gets a part of its own");
     policy.tenants.extend((9..1000).map(|id| (id, accounts(1, 430))));
     assert!(policy.with_accounts(1000, accounts(1, 430)).is_ok());
     assert!(policy.with_accounts(3, accounts(62, 1000)).is_ok(), "a large one may shrink");
@@ -138,16 +138,16 @@ fn a_snapshot_brings_neither_an_operator_nor_a_foreign_certificate() {
 
 #[test]
 fn a_tenant_cannot_take_a_certificate_that_an_operator_has_shared() {
-    let terms = Terms { sharing: Sharing::Allowed, ..Terms::default() };
     let add = Change::AddUser { user: "app".into(), password: Some(PasswordHash::default()) };
-    let shared = (1..=2).try_fold(policy(), |it, id| add.apply_on(terms, Some(id), &it)).expect("new users");
+    let shared = (1..=2)
+        .try_fold(policy(), |it, id| add.apply_on(Sharing::Allowed, Some(id), &it))
+        .expect("new users");
     assert_eq!(holders(&with_root(&shared, Some(3), "app"), "app"), [1, 2]);
 }
 
 /// Tenants change their users in a seeded order, and each policy is stored and read again.
 #[test]
 fn tenants_never_share_a_certificate_and_the_stored_parts_stay_whole() {
-    let terms = Terms { may_divide: true, ..Terms::default() };
     let keys = KeyRange::single(vec![1; 60_000].into());
     let grant = Change::GrantPermission { role: "r".into(), keys, permission: Permission::Read };
     let role = Change::AddRole { role: "r".into() };
@@ -157,15 +157,14 @@ fn tenants_never_share_a_certificate_and_the_stored_parts_stay_whole() {
     for _ in 0..1000 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let (id, user, password) = ((seed >> 33) % 24, "app".to_owned(), PasswordHash::default());
-        let apply =
-            |change: Change| change.apply_on(terms, Some(id), &policy).unwrap_or_else(|_| policy.clone());
+        let apply = |change: Change| change.apply_in(Some(id), &policy).unwrap_or_else(|_| policy.clone());
         let next = match seed >> 61 {
             0 => apply(add_user(&user)),
             1 | 2 => apply(Change::AddUser { user, password: Some(password) }),
             3 => apply(Change::SetPassword { user, password }),
             4 => apply(Change::DeleteUser { user }),
             5 => policy.without_tenants(&[id]),
-            _ => policy.with_restored(id, large.clone(), terms).expect("its space is its own"),
+            _ => policy.with_accounts(id, large.clone()).expect("its space is its own"),
         };
         let (before, after) = (holders(&policy, "app"), holders(&next, "app"));
         assert!(after.len() <= 1 && after.iter().all(|it| *it == id || before.contains(it)), "{after:?}");

@@ -6,7 +6,6 @@ use std::num::NonZeroU64;
 use distribkv_base::ids::{ClusterId, ShardId};
 use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_shard::config::Cluster;
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::KeyspaceChange::{
     Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
 };
@@ -162,7 +161,7 @@ fn a_catalog_without_keyspaces_keeps_its_released_bytes() {
 }
 
 #[test]
-fn only_a_catalog_with_a_rate_limit_or_a_weight_needs_a_later_version() {
+fn catalogs_with_and_without_rate_limits_keep_their_bytes() {
     let update = |catalog: &Catalog, calls: Option<u64>, bytes: Option<u64>| {
         let [calls_per_second, bytes_per_second] = [calls, bytes].map(|rate| rate.map(NonZeroU64::new));
         let change = SettingsChange { calls_per_second, bytes_per_second, ..SettingsChange::default() };
@@ -172,9 +171,9 @@ fn only_a_catalog_with_a_rate_limit_or_a_weight_needs_a_later_version() {
         include_bytes!("../fuzz/corpus/manifest/keyspaces"),
         include_bytes!("../fuzz/corpus/manifest/rate-limits"),
     ];
-    for (bytes, feature) in [(earlier, Feature::Keyspaces), (limited, Feature::RateLimits)] {
+    for bytes in [earlier, limited] {
         let catalog = Catalog::decode(bytes).expect("it is valid");
-        assert_eq!((&catalog.encode()[..], catalog.required_feature()), (bytes, feature));
+        assert_eq!(catalog.encode(), bytes);
         assert_eq!(
             Keyspaces::decode_list(&catalog.keyspaces().encode(), 2).as_ref(),
             Some(catalog.keyspaces())
@@ -183,11 +182,7 @@ fn only_a_catalog_with_a_rate_limit_or_a_weight_needs_a_later_version() {
     let both = update(&update(&two_keyspaces(), Some(5), None), None, Some(7));
     let settings = both.keyspaces().named("a").expect("it exists").settings;
     assert_eq!([settings.calls_per_second, settings.bytes_per_second], [5, 7].map(NonZeroU64::new));
-    assert_eq!(update(&both, Some(0), None).required_feature(), Feature::RateLimits);
     assert_eq!(update(&both, Some(0), Some(0)).keyspaces(), two_keyspaces().keyspaces());
-    let weight = SettingsChange { weight: Some(300.try_into().ok()), ..SettingsChange::default() };
-    let weighted = both.changed_keyspace("a", &Update(weight)).expect("it exists");
-    assert_eq!(weighted.required_feature(), Feature::Scheduling);
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn plan_of(dir: &Path, settings: &str) -> Option<Plan> {
     let recovers = flags.iter().any(|flag| flag == "--recover");
     given.recovery = recovers.then_some(LostDirectory { at: RecoveredAt(1), cluster: None });
     let (directory, mut answers) = (Directory::peek(&Directory::store_of(&given), None), Answers::default());
-    let silence = || Err(Unanswered { reasons: "no answer".into(), may_be_earlier_version: false });
+    let silence = || Err(Unanswered { reasons: "no answer".into() });
     loop {
         match plan(&given, &directory, &answers) {
             Plan { step: Step::Ask(all), .. } => {

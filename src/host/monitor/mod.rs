@@ -180,13 +180,11 @@ impl<E: Env> Monitor<E> {
         }
     }
 
-    /// The problems that delay the `ready` line. It does not wait for those that need an operator, who may
-    /// wait for that line: for a full disk, and for the upgrade of the other nodes.
+    /// The problems that delay the `ready` line. It does not wait for a full disk, because that needs an
+    /// operator, who may wait for that line.
     pub(super) async fn unready_reasons(&self) -> Vec<String> {
-        let node = &self.0.node;
-        let is_upgrading = node.runner.required_groups().count() == node.identity.shards as usize;
         match self.readings().await {
-            Ok(readings) if is_upgrading || readings.problem_count(Problem::DiskFull) > 0 => Vec::new(),
+            Ok(readings) if readings.problem_count(Problem::DiskFull) > 0 => Vec::new(),
             Ok(readings) => {
                 readings.problems().filter(|(it, _)| it.prevents_readiness()).map(|(_, text)| text).collect()
             }

@@ -18,12 +18,9 @@ pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
         let free = catalog.listed().filter(|it| !catalog.has_started(it) || it.is_at(&setup.own.address));
         setup.own.address = answers.spelling(&setup.own.address, free.flat_map(Member::addresses))?;
     }
-    // Until the members change, these settings describe a cluster that was not restored, also to nodes of
-    // earlier versions.
-    let is_as_founded = match answer {
-        Some(it) => !it.catalog.is_activated() && it.catalog.cluster().0 == it.origin,
-        None => answers.failures(&setup.contacts).any(|it| it.may_be_earlier_version),
-    };
+    // Until the members change, these settings describe a cluster that was not restored.
+    let is_as_founded =
+        answer.is_some_and(|it| !it.catalog.is_activated() && it.catalog.cluster().0 == it.origin);
     let has_founders = setup.origin == Origin::Existing && setup.settings.cluster.peers.len() > 1;
     if has_founders && is_as_founded && setup.recovery.is_some() {
         return Ok(Step::Recover);

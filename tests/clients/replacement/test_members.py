@@ -56,9 +56,6 @@ def test_upgrade_and_replacement_of_all_nodes(kvserver, directory):
 
         for node in old if earlier else []:
             writer.wait_for_more()
-            if node is old[-1]:
-                refused = attempt(kvctl[0], f"--endpoints={old[0].address}", "member", "remove", "3")
-                assert "node 3 runs a version that cannot change members" in refused.stderr
             node.store = current
             node.restart()
 

@@ -2,14 +2,15 @@
 
 use bytes::Bytes;
 use distribkv_edge::{KvRequest, etcd_request_of};
-use distribkv_state::mvcc::{Command, WORK_MAX};
+use distribkv_state::mvcc::{Command, Limits};
 
 /// Decodes the input as a message of each method. Every replica must be able to decode an accepted command
 /// from the log, or it would stop.
 pub fn run(data: &[u8]) {
     for method in ["Range", "Put", "DeleteRange", "Txn"] {
         if let Ok(KvRequest::Change(command)) = etcd_request_of(method, Bytes::copy_from_slice(data)) {
-            for command in [command.clone().limited(WORK_MAX, Some(<_>::default())), command] {
+            let limits = Limits { writable: Some(<_>::default()), ..Limits::default() };
+            for command in [command.clone().with_limits(limits), command] {
                 let mut entry = Vec::new();
                 command.encode(&mut entry);
                 assert_eq!(entry.len(), command.encoded_len());

@@ -97,8 +97,9 @@ impl Upgrade {
     fn upgrade_nodes(&mut self) {
         for id in 1..=3 {
             self.site.runtime.block_on(self.site.cluster.terminate(id)).assert_prints(&[]);
-            self.write();
-            self.site.runtime.block_on(self.site.cluster.start_all());
+        }
+        for ids in [&[1, 2][..], &[3]] {
+            self.site.runtime.block_on(self.site.cluster.start_ready(ids));
             self.add_point();
         }
     }

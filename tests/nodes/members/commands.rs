@@ -263,7 +263,7 @@ async fn loadgen_follows_a_replacement_of_its_only_endpoint() {
 }
 
 #[tokio::test]
-#[ignore = "needs a kvserver that changes members in EARLIER_KVSERVER"]
+#[ignore = "needs the previous release in EARLIER_KVSERVER"]
 async fn members_change_between_versions() {
     let mut cluster = Cluster::new_elastic(3, &QUICK_FLAGS);
     let (current, earlier) = (cluster.kvserver.clone(), crate::upgrade::earlier_kvserver());

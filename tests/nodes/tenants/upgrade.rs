@@ -1,4 +1,4 @@
-//! A cluster of the last release without created keyspaces gets some. `.ci/long upgrade` runs these tests.
+//! Clusters get keyspaces during and after an upgrade. `.ci/long upgrade` runs these tests.
 
 use distribkv::client::keyspace::Keyspace;
 use distribkv::client::{Clerk, Options, Security};
@@ -10,7 +10,7 @@ use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, WAIT_MAX, web};
-use crate::upgrade::{earlier_cluster, earlier_kvserver, upgrade};
+use crate::upgrade::{earlier_cluster, earlier_kvserver, restart, upgrade};
 
 fn keyspace(cluster: &Cluster, security: Security) -> Keyspace {
     Clerk::connect_secure(cluster.addresses(), Options::default(), security).expect("endpoints").keyspace()
@@ -34,38 +34,20 @@ async fn wait_for_writes(cluster: &Cluster, id: u32, name: &str) {
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
+async fn keyspaces_pass_between_versions() {
     let journey = async {
         let mut cluster = earlier_cluster().await;
         let native = Load::start(cluster.addresses(), 2);
         let default = KeyspaceLoad::start(keyspace(&cluster, Security::default())).await;
         upgrade(&mut cluster, 1, &native).await;
+        let red = create_with_load(&cluster, "red").await;
         upgrade(&mut cluster, 2, &native).await;
-        let refused = cluster.kvctl("keyspace create early").await;
-        assert!(
-            refused.code != Some(0) && refused.output.contains("version without keyspaces"),
-            "{refused:?}"
-        );
-        assert!(cluster.nodes.iter().all(|node| !node.data_dir.join("members-a").exists()));
-        // The refusal has left the way back open.
-        cluster.terminate(1).await.assert_prints(&[]);
-        cluster.start_program(1, earlier_kvserver(), &[]);
-        cluster.wait_until_ready(1).await;
-        native.wait_for_writes(100).await;
-        upgrade(&mut cluster, 3, &native).await;
-        upgrade(&mut cluster, 1, &native).await;
-
-        let (red, blue) = (create_with_load(&cluster, "red").await, create_with_load(&cluster, "blue").await);
-        let list = cluster.kvctl("keyspace list").await.output;
-        assert!(list.contains("blue") && !list.contains("early"), "{list}");
+        let blue = create_with_load(&cluster, "blue").await;
         wait_for_writes(&cluster, 3, "blue").await;
-        assert!(cluster.node(3).data_dir.join("members-a").exists());
-        cluster.kill(3);
-        cluster.start_program(3, earlier_kvserver(), &[]);
-        cluster.exit_of(3).await.assert_error(16, &["identity"]);
-        cluster.start_all().await;
+        upgrade(&mut cluster, 3, &native).await;
+        restart(&mut cluster, 1, &earlier_kvserver(), &native).await;
         for name in ["red", "blue"] {
-            wait_for_writes(&cluster, 3, name).await;
+            wait_for_writes(&cluster, 1, name).await;
         }
         for load in [default, red, blue] {
             load.stop_and_check().await;
@@ -77,13 +59,15 @@ async fn a_cluster_is_upgraded_under_load_and_then_gets_keyspaces() {
 
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
-async fn a_member_that_missed_the_first_keyspace_is_upgraded_later() {
+async fn an_older_member_that_missed_the_first_keyspace_is_upgraded_later() {
     let journey = async {
         let mut cluster = earlier_cluster().await;
         let native = Load::start(cluster.addresses(), 2);
-        upgrade(&mut cluster, 1, &native).await;
-        upgrade(&mut cluster, 2, &native).await;
-        cluster.terminate(3).await.assert_prints(&[]);
+        native.wait_for_writes(100).await;
+        for id in 1..=3 {
+            cluster.terminate(id).await.assert_prints(&[]);
+        }
+        cluster.start_ready(&[1, 2]).await;
         let red = create_with_load(&cluster, "red").await;
         wait_for_writes(&cluster, 2, "red").await;
         cluster.start_program(3, earlier_kvserver(), &[]);

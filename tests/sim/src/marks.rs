@@ -116,8 +116,6 @@ pub enum Mark {
     RecoveredStrayHeldBack,
     /// The same, and its first catalog has arrived after the check of the greeting.
     RecoveredStrayBehindCatalog,
-    /// A running node is upgraded from the last version without instances.
-    NodeUpgraded,
     /// A member restarts at a new address.
     MemberMoved,
     /// A new member starts on a copy of another's directory.

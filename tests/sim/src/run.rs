@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv::inspect::{Finding, Severity};
-use distribkv_base::ids::NodeId;
 use distribkv_base::planted::Planted;
 use distribkv_shard::CoreStatus;
 
@@ -167,15 +166,10 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         tenants: None,
         access: None,
         strays: None,
-        upgrades: Vec::new(),
         is_healed: false,
     };
     if options.has_mistakes {
         run.prepare_mistakes();
-        // The edge of an imitated version would wait for the instance.
-        if !options.creates_keyspaces() && !options.changes_policy {
-            run.mix_versions();
-        }
     }
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
@@ -318,8 +312,6 @@ struct Run {
     access: Option<AccessWorkload>,
     operator: Option<Operator>,
     strays: Option<Strays>,
-    /// The founders that still run the last version without instances, and when they are upgraded.
-    upgrades: Vec<(NodeId, WorldTime)>,
     is_healed: bool,
 }
 
@@ -336,27 +328,6 @@ impl Run {
         if let Some(operator) = &mut self.operator {
             // Strays are hardest to recognize before the first change of members.
             operator.make_mistakes(Duration::from_secs([0, 4][random.index(2)]));
-        }
-    }
-
-    /// In every second run, most founders begin with the last version without instances.
-    fn mix_versions(&mut self) {
-        let mut random = self.world.random(0x6d69_7865_6400);
-        let is_mixed = random.index(2) == 0;
-        for node in self.cluster.nodes() {
-            if is_mixed && random.index(4) > 0 {
-                self.cluster.install_version_without_instance(node);
-                self.upgrades.push((node, self.world.time() + Duration::from_millis(random.below(8000))));
-            }
-        }
-    }
-
-    fn upgrade_nodes(&mut self) {
-        let now = self.world.time();
-        let is_due = |at| self.is_healed || (at <= now && !self.nemesis.has_outage());
-        for (node, _) in self.upgrades.extract_if(.., |(_, at)| is_due(*at)) {
-            self.world.record("upgrade", &[node.0.into()]);
-            self.cluster.upgrade_to_instance(node);
         }
     }
 
@@ -458,7 +429,6 @@ impl Run {
                 strays.check().map_err(Failure::Strays)?;
                 strays.step(!self.is_healed && !self.nemesis.has_outage());
             }
-            self.upgrade_nodes();
             let nemesis = &mut self.nemesis;
             self.operator
                 .iter_mut()

@@ -56,7 +56,6 @@ pub mod admission;
 pub mod config;
 #[doc(hidden)]
 pub mod fair_queue;
-pub mod feature;
 pub mod members;
 pub mod route;
 pub mod tables;

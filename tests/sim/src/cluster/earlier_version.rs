@@ -1,7 +1,7 @@
-//! Imitates the version without the additional groups, for tests of rolling upgrades.
+//! Creates directories of the version without the additional groups, for upgrades of stopped clusters.
 //!
-//! Such a node announces minor version 1 and exchanges no parcels of these groups, so its replicas of them
-//! never enter a term. Its directory is set to version 1 just before the upgrade.
+//! All nodes of such a cluster exchange no parcels of these groups, so their replicas never enter a term.
+//! A directory is set to version 1 just before its upgrade.
 //!
 //! Any node can also create its directory with the layout of earlier versions.
 
@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_log::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
-use distribkv_shard::admission::Hello;
 
 use super::Cluster;
 use crate::disk::Crash;
@@ -63,16 +62,5 @@ impl Cluster {
 
     pub(super) fn is_earlier_version(&self, node: NodeId) -> bool {
         self.node(node).is_earlier_version.get()
-    }
-
-    /// A hello as the version of its node sends it.
-    pub(super) fn hello_of_version(&self, hello: Hello) -> Hello {
-        if self.is_earlier_version(hello.node) {
-            Hello { minor: 1, ..hello }
-        } else if self.lacks_instance(hello.node) {
-            Hello { minor: 8, ..hello }
-        } else {
-            hello
-        }
     }
 }

@@ -1,7 +1,8 @@
 //! The instance of a simulated cluster: its invariant, restores, and the last version without it.
 //!
-//! A node that imitates that version announces minor version 8, exchanges no introductions, and never asks
-//! the system group. Its file `instance` is deleted at the upgrade.
+//! A node that imitates that version exchanges no introductions, and never asks the system group. Its file
+//! `instance` is deleted at the upgrade. It announces the current version, so as a stray it is not refused
+//! for its version alone.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +14,6 @@ use distribkv_log::metadata::mirrored_file::MirroredKind;
 use super::Cluster;
 use crate::disk::Crash;
 use crate::executor::World;
-use crate::marks::Mark;
 use crate::observer::InvariantViolation;
 
 /// The time limit of a restore.
@@ -51,24 +51,16 @@ impl Cluster {
         self.node(node).lacks_instance.set(true);
     }
 
-    /// Upgrades a node of that version, and restarts it if it runs. Any other node stays as it is.
+    /// Upgrades a stopped node of that version. Any other node stays as it is.
     pub fn upgrade_to_instance(&self, node: NodeId) {
         if !self.node(node).lacks_instance.take() {
             return;
-        }
-        let was_running = self.is_running(node);
-        if was_running {
-            self.crash(node, Crash::Process);
         }
         let disk = self.machine(node).disk();
         for path in MirroredKind::Instance.names().map(|name| self.data_dir(node).join(name)) {
             if disk.contents(&path).is_some() {
                 disk.lose_file(&path);
             }
-        }
-        if was_running {
-            self.marks().set(Mark::NodeUpgraded);
-            self.boot(node);
         }
     }
 

@@ -180,7 +180,7 @@ impl CoreLinks {
             self.report_failure(attempt.to, "connection refused");
         }
         if let Some(host) = self.cluster.inner.site.listener(&attempt.address) {
-            let hello = self.cluster.hello_of_version(Hello::decode(&hello.encode()));
+            let hello = Hello::decode(&hello.encode());
             let greeting = Greeting::new(attempt.to, self.core.runner.members());
             self.send(host, Body::Hello(attempt, hello, greeting));
         }
@@ -189,13 +189,9 @@ impl CoreLinks {
     fn send_verdict(&self, attempt: Attempt, verdict: Verdict) {
         let is_refusal = matches!(verdict, Verdict::Rejected(_));
         self.cluster.marks().set_if(Mark::StrayRefused, is_refusal && self.is_stray(attempt.by.node));
-        let (verdict, catalog) = match verdict {
-            Verdict::Welcome(by) => (Verdict::Welcome(self.cluster.hello_of_version(by)), None),
-            Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }) => {
-                (verdict, Some(self.core.runner.members()))
-            }
-            Verdict::Rejected(_) => (verdict, None),
-        };
+        let needs_catalog =
+            matches!(verdict, Verdict::Rejected(Refusal { rejection: Rejection::Members { .. }, .. }));
+        let catalog = needs_catalog.then(|| self.core.runner.members());
         self.send(attempt.by.node, Body::Verdict(attempt, verdict, catalog));
     }
 
@@ -226,7 +222,7 @@ impl CoreLinks {
         loop {
             pending.wait().await;
             let is_open = self.open().borrow().outgoing.contains_key(&to) || self.ignores_admission();
-            let lacks_groups = [self.node, to].iter().any(|it| self.cluster.is_earlier_version(*it));
+            let lacks_groups = self.cluster.is_earlier_version(self.node);
             for parcel in self.core.runner.take_link(to) {
                 if lacks_groups && self.core.runner.is_for_additional_group(&parcel) {
                     continue;
@@ -366,9 +362,6 @@ impl CoreLinks {
         if matches!(verdict, Some(Verdict::Welcome(_))) && self.cluster.inner.world.is_alive(sender) {
             self.core.runner.node_instance().linked(peer);
             self.open().borrow_mut().outgoing.insert(by.node, sender);
-            for core in self.cluster.node(self.node).cores.borrow().iter() {
-                core.runner.note_link(by.node, true);
-            }
         }
     }
 

@@ -213,8 +213,7 @@ impl Cluster {
                 node.config.borrow().as_ref()?.invitation(&core.identity, &core.runner.members());
             Invitation::decode(&invitation.encode())
         };
-        let silence =
-            || Unanswered { reasons: format!("no answer from {address}"), may_be_earlier_version: false };
+        let silence = || Unanswered { reasons: format!("no answer from {address}") };
         self.inner.nodes.values().filter_map(of).max_by_key(|it| it.catalog.revision).ok_or_else(silence)
     }
 

@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
-use distribkv_edge::Store;
 use distribkv_edge::keyspace::{KeyspaceError, Served};
-use distribkv_shard::feature::Feature;
-use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
+use distribkv_shard::route::call::{Consistency, FailureKind};
 use distribkv_state::mvcc::{
     Answer, Command, Compare, DeleteRange, EventsQuery, KeyRange, KeySet, LeaseId, Op, Operand, Position,
     Put, Query, Range, Refusal, Relation, Sort, Txn,
@@ -46,7 +44,7 @@ fn draw_op(random: &mut Random, token: &str, observed: Revision) -> Op {
     let delete = Op::DeleteRange(DeleteRange { keys: draw_keys(random), wants_previous: true });
     let range = Range { keys: draw_keys(random), limit: random.below(3), ..Range::default() };
     let older = observed.0.saturating_sub(random.below(12)).max(1);
-    // In a Txn, a limit in either direction makes the command a revised one.
+    // In a Txn, a Range ends at its limit in either direction.
     let range = Range { sort: Sort { is_descending: older.is_multiple_of(2), ..Sort::default() }, ..range };
     match random.below(10) {
         0..3 => put(random.below(KEYS)),
@@ -62,19 +60,6 @@ fn draw_op(random: &mut Random, token: &str, observed: Revision) -> Op {
             })
         }
     }
-}
-
-/// Sends a command of a user with these writable keys, or with all. A recovered node that has not met all its
-/// peers yet cannot protect such a user from races, so it gets no command.
-async fn change_as(
-    edge: &Edge,
-    writable: Option<KeySet>,
-    command: Command,
-) -> Result<Served<Answer>, KeyspaceError> {
-    if writable.is_some() && !edge.store.all_know(Feature::LimitedCommands) {
-        return Err(KeyspaceError::Failed(Failure::of(FailureKind::NotProposed)));
-    }
-    edge.keyspace.change_within(command, writable, edge.deadline()).await
 }
 
 /// Sends a request, and records it. Returns whether it was answered.
@@ -111,7 +96,7 @@ pub(super) async fn execute_on(
             Op::DeleteRange(delete) => Command::DeleteRange(delete),
             Op::Txn(txn) => Command::Txn(txn),
         };
-        change_as(&edge, writable, command).await
+        edge.keyspace.change_within(command, writable, edge.deadline()).await
     });
     let outcome = match result.await {
         Some(Ok(Served { revision, value: Answer::Op(result), .. })) => {
@@ -252,8 +237,9 @@ pub(super) async fn race_for_leases(mut client: Client) {
                 return execute(&mut rival, attach("b"), writable("b")).await;
             }
             let writable = writable("b");
-            let revoked =
-                rival.call(async move |edge| change_as(&edge, writable, Command::Revoke { lease }).await);
+            let revoked = rival.call(async move |edge| {
+                edge.keyspace.change_within(Command::Revoke { lease }, writable, edge.deadline()).await
+            });
             matches!(revoked.await, Some(Ok(_)))
         };
         let first = execute(&mut client, attach("a"), writable("a"));

@@ -51,7 +51,6 @@ pub(super) struct Context {
 pub(super) struct Edge {
     process: Process,
     pub(super) env: SimEnv,
-    pub(super) store: NodeStore<SimEnv>,
     pub(super) keyspace: SimKeyspace,
     pub(super) hub: Hub<SimEnv, SimKeyspace>,
 }
@@ -117,12 +116,12 @@ impl Context {
             let config = self.cluster.config();
             let group =
                 if side == Side::First { etcd_group(config.shards) } else { self.record().pair.group? };
-            let keyspace = Keyspace::of_group(env.clone(), store.clone(), group, config.planted);
+            let keyspace = Keyspace::of_group(env.clone(), store, group, config.planted);
             let limits = if at.node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
             let hub = Hub::new(env.clone(), keyspace.clone(), limits, config.planted);
             (keyspace, hub)
         };
-        let edge = Edge { process: self.world.process_of(at.node)?, env, store, keyspace, hub };
+        let edge = Edge { process: self.world.process_of(at.node)?, env, keyspace, hub };
         edges.insert(place, edge.clone());
         Some(edge)
     }

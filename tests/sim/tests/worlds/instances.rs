@@ -68,6 +68,12 @@ fn found_without_instance(story: &Scenario) {
     story.pass(2 * SECOND);
 }
 
+/// Stops the founders, and upgrades their directories.
+fn upgrade(story: &Scenario) {
+    cut_power(&story.cluster);
+    FOUNDERS.into_iter().for_each(|node| story.cluster.upgrade_to_instance(node));
+}
+
 /// Founds the cluster, and keeps one founder from the system group.
 fn found_without(story: &Scenario, late: NodeId) {
     story
@@ -176,11 +182,14 @@ fn each_restore_of_a_file_has_its_own_instance() {
 }
 
 #[test]
-fn a_rolling_upgrade_keeps_the_id_of_the_headers() {
+fn an_upgrade_keeps_the_id_of_the_headers() {
     detects("UpgradeChangesTimeline", |story| {
         found_without_instance(story);
-        FOUNDERS.into_iter().all(|node| {
-            story.cluster.upgrade_to_instance(node);
+        upgrade(story);
+        story.cluster.boot(A);
+        // The last founder starts after the instance is created.
+        [B, C].into_iter().all(|node| {
+            story.cluster.boot(node);
             let early = header_id(story, node);
             story.wait(|story| story.cluster.instance_of(node).is_some());
             [early, header_id(story, node)] == [Some(CLUSTER_ID); 2]
@@ -192,35 +201,9 @@ fn a_rolling_upgrade_keeps_the_id_of_the_headers() {
 fn an_upgraded_node_answers_without_a_quorum() {
     let story = Scenario::prepared(3, None);
     found_without_instance(&story);
-    cut_power(&story.cluster);
-    story.cluster.upgrade_to_instance(A);
+    upgrade(&story);
     story.cluster.boot(A);
     assert_eq!((header_id(&story, A), story.cluster.instance_of(A)), (Some(CLUSTER_ID), None));
-}
-
-#[test]
-fn new_directories_among_earlier_versions_keep_the_id() {
-    for earlier in [&[A][..], &[B], &[C], &[A, B], &[A, C], &[B, C]] {
-        let story = Scenario::prepared(3, None);
-        earlier.iter().for_each(|node| story.cluster.install_version_without_instance(*node));
-        boot(&story.cluster);
-        for node in FOUNDERS.into_iter().filter(|node| !earlier.contains(node)) {
-            assert_eq!(header_id(&story, node), Some(CLUSTER_ID), "{earlier:?}");
-        }
-    }
-}
-
-#[test]
-fn a_late_founder_needs_a_version_that_knows_the_public_instance() {
-    let (story, late) = (Scenario::prepared(5, None), NodeId(5));
-    [A, B, C, D].into_iter().for_each(|node| story.cluster.boot(node));
-    story.pass(2 * SECOND);
-    story.cluster.install_version_without_instance(late);
-    story.boot(late.0);
-    assert_eq!(story.exit_code(late.0), Some(16));
-    story.cluster.upgrade_to_instance(late);
-    story.cluster.boot(late);
-    assert_eq!(header_id(&story, late), story.cluster.instance_of(A).map(|it| it.id));
 }
 
 #[test]
@@ -235,7 +218,10 @@ fn the_catalog_and_a_joiner_have_the_instance_whichever_comes_first() {
         }
         assert_eq!(change(&story, add(D)), Ok(()));
         story.pass(SECOND);
-        FOUNDERS.into_iter().for_each(|node| story.cluster.upgrade_to_instance(node));
+        if is_upgraded {
+            upgrade(&story);
+            FOUNDERS.into_iter().for_each(|node| story.cluster.boot(node));
+        }
         story.cluster.set_presence(D, Presence::Member);
         story.cluster.boot(D);
         let instance = agreed(&story, &story.cluster);
@@ -267,7 +253,8 @@ fn old_copies_that_drew_another_instance_are_still_detected() {
     let story = Scenario::prepared(3, None);
     found_without_instance(&story);
     let copies = [A, B].map(|node| OldCopy::of(&story.cluster, node));
-    FOUNDERS.into_iter().for_each(|node| story.cluster.upgrade_to_instance(node));
+    upgrade(&story);
+    boot(&story.cluster);
     let first = agreed(&story, &story.cluster);
     story.pass(SECOND);
     cut_power(&story.cluster);

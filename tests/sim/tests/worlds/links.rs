@@ -157,29 +157,20 @@ fn admission_closes_the_older_link_of_a_core_on_any_core() {
 }
 
 #[test]
-fn a_start_must_name_the_recorded_one_unless_an_earlier_version_runs() {
+fn a_start_must_name_the_recorded_one_and_an_older_version_is_refused() {
     let scene = Scene::of(1);
-    // A node is upgraded, downgraded and upgraded again. From minor version 2 there is no way back.
     let steps = [
-        (0, 5, 0, true),
-        (0, 4, 0, false),
-        (1, 20, 4, false),
-        (1, 20, 5, true),
-        (1, 20, 0, true),
-        (1, 21, 5, false),
-        (0, 6, 0, false),
-        (0, 22, 0, true),
-        (1, 40, 22, true),
-        (2, 50, 40, true),
-        (1, 60, 50, false),
-        (2, 70, 50, true),
-        (3, 80, 70, true),
-        (2, 90, 80, false),
-        (3, 100, 80, true),
-        // The only exception is the way from 7 to 6.
-        (7, 110, 100, true),
-        (5, 120, 110, false),
-        (6, 130, 110, true),
+        (13, 5, 0, true),
+        (13, 4, 0, false),
+        (13, 20, 4, false),
+        (13, 20, 5, true),
+        (13, 20, 0, true),
+        (13, 21, 5, false),
+        // The refusal of an older version does not record its start.
+        (12, 30, 20, false),
+        (0, 30, 0, false),
+        (14, 40, 20, true),
+        (13, 50, 40, true),
     ];
     for (minor, start, predecessor, is_accepted) in steps {
         let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };

@@ -36,12 +36,7 @@ fn visit(
 ) -> Result<(), String> {
     let story = Scenario::with_spares(3, 1, planted, |_| {});
     let mut strays = Strays::found(&story.world, &story.cluster, past);
-    // A cluster with a public instance refuses such strays for their version alone.
-    if past.lacks_instance {
-        story.cluster.install_version_without_instance(C);
-    }
     begin(&story);
-    story.cluster.upgrade_to_instance(C);
     story.pass(SECOND);
     if is_activated {
         assert_eq!(change(&story, add(D)), Ok(()));
@@ -100,9 +95,7 @@ fn a_recovered_stray_is_held_back_while_the_first_catalog_is_stored() {
     let story = Scenario::with_spares(3, 1, None, |_| {});
     let past = Past { has_recovered: true, lacks_instance: true, ..Past::default() };
     let strays = Strays::found(&story.world, &story.cluster, past);
-    story.cluster.install_version_without_instance(C);
     begin(&story);
-    story.cluster.upgrade_to_instance(C);
     story.pass(SECOND);
     strays.start_elsewhere(C);
     story.cluster.machine(B).disk().stall(Stall::Writes);

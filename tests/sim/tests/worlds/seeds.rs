@@ -114,7 +114,7 @@ fn runs_with_changes_of_members_are_correct() {
 
 #[test]
 fn runs_with_strays_are_correct() {
-    run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode, NodeUpgraded]);
+    run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode]);
 }
 
 #[test]

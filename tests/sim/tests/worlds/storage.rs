@@ -9,13 +9,10 @@ use distribkv_state::engine::table::{Footer, PAGE_BYTES};
 use distribkv_state::mvcc::{Command, LeaseId, Put};
 use sim::cluster::ClusterConfig;
 use sim::disk::{Crash, Latencies, Stall};
-use sim::marks::Mark;
 use sim::random::Random;
 use sim::run::Options;
-use sim::scenario::{LONG, SHARD, Scenario};
-use sim::storage::{
-    self, Checked, Driver, ETCD, EtcdClient, FileKind, NativeClient, key, table_files, value,
-};
+use sim::scenario::{LONG, Scenario};
+use sim::storage::{self, Checked, Driver, ETCD, EtcdClient, FileKind, key, table_files, value};
 
 /// Long enough for the jobs that are due to end.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -257,42 +254,4 @@ fn a_slow_follower_throttles_writers_until_it_is_stopped() -> Checked {
     assert_eq!(story.throttled_of_bursts()?, 0);
     assert!(revision(&story) > before);
     Ok(())
-}
-
-#[test]
-fn values_stay_inline_beside_an_earlier_version_which_catches_up_by_snapshot() -> Checked {
-    let (scenario, earlier) = (prepared(None, |_| {}), NodeId(3));
-    scenario.cluster.install_earlier_version(earlier);
-    let (mut driver, mut native) = (Driver::start(scenario)?, NativeClient::default());
-    let mut random = Random::new(1);
-    let mut overwrite = |driver: &mut Driver, native: &mut NativeClient| {
-        (0..60).try_for_each(|number| native.put(driver, key(number), value(&mut random, 200)))
-    };
-    // The imitation only announces the earlier version. Its own files are those of the current one.
-    let has_inline_values = |driver: &Driver| {
-        let files = [NodeId(1), NodeId(2)].map(|node| table_files(driver.cluster(), node));
-        files.iter().all(|files| {
-            !files.is_empty() && files.iter().all(|file| matches!(file.kind, FileKind::Run { .. }))
-        })
-    };
-    overwrite(&mut driver, &mut native)?;
-    assert!(has_inline_values(&driver));
-    driver.cluster().crash(earlier, Crash::Power);
-    driver.pass(Duration::from_secs(1))?;
-    overwrite(&mut driver, &mut native)?;
-    driver.cluster().boot(earlier);
-    driver.converge_group(SHARD)?;
-    assert!(native.read_all(&mut driver, earlier)?);
-    assert!(has_inline_values(&driver));
-    let fetched = [Mark::RunFetched, Mark::ValueFileFetched].map(|mark| driver.cluster().marks().count(mark));
-    assert_eq!(fetched, [1, 0]);
-
-    driver.cluster().install_current_version(&driver.scenario.world, earlier);
-    driver.cluster().boot(earlier);
-    driver.converge()?;
-    overwrite(&mut driver, &mut native)?;
-    driver.converge()?;
-    assert!(driver.cluster().nodes().into_iter().all(|node| driver.value_bytes(node) > 0));
-    assert!(native.read_all(&mut driver, earlier)?);
-    driver.verify_data_dirs()
 }

@@ -1,12 +1,10 @@
-//! Rolling upgrades from the version without the additional groups.
+//! Upgrades of stopped clusters from the version without the additional groups.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
-use distribkv_edge::Store;
 use distribkv_shard::ReplicaStatus;
-use distribkv_shard::feature::Feature;
 use sim::disk::Crash;
 use sim::old_copy::OldCopy;
 use sim::outage::lanes;
@@ -43,10 +41,9 @@ fn serves(replica: &ReplicaStatus) -> bool {
     replica.is_whole && replica.leader.is_some() && replica.applied_index.0 > 0
 }
 
-fn upgrade(story: &Scenario, node: NodeId) {
-    story.cluster.install_current_version(&story.world, node);
-    story.cluster.boot(node);
-    story.wait(|story| story.cluster.is_healthy(node));
+/// Stops all nodes, and leaves them with directories of version 1.
+fn stop(story: &Scenario) {
+    [A, B, C].into_iter().for_each(|node| story.cluster.install_current_version(&story.world, node));
 }
 
 fn wipe(story: &Scenario, node: NodeId) {
@@ -69,46 +66,27 @@ fn backs_up(story: &Scenario, node: NodeId) -> bool {
 }
 
 #[test]
-fn the_groups_start_with_a_majority_while_the_shards_serve() {
+fn the_groups_start_with_a_majority_and_a_late_node_follows() {
     let story = earlier_cluster();
-    upgrade(&story, A);
+    stop(&story);
+    story.cluster.boot(A);
     story.pass(A_WHILE);
     assert!(both_groups(&story, A, |replica| replica.is_whole && replica.term.0 == 0));
-    assert!(backs_up(&story, A));
     for node in [B, C] {
-        assert!(matches!(story.append(A, "x"), Some(Ok(_))));
-        upgrade(&story, node);
-        story.wait(|story| both_groups(story, node, serves));
+        story.cluster.boot(node);
+        story.wait(|story| story.cluster.is_healthy(node) && both_groups(story, node, serves));
         story.pass(A_WHILE);
+        assert!(matches!(story.append(A, "x"), Some(Ok(_))));
         assert!(backs_up(&story, node));
     }
     assert_eq!(story.value(C).as_deref(), Some(&b"xxx"[..]));
 }
 
 #[test]
-fn a_node_remembers_that_all_members_are_upgraded_while_they_are_down() {
-    let story = earlier_cluster();
-    let store = |story: &Scenario| story.cluster.store(A.into()).map(|(_, store)| store);
-    [A, B].into_iter().for_each(|node| upgrade(&story, node));
-    #[expect(deprecated, reason = "the method is released")]
-    let knows = |story: &Scenario, node| store(story).is_some_and(|store| store.knows_minor_3(node));
-    story.wait(|story| knows(story, B));
-    assert!(
-        store(&story).is_some_and(|store| !knows(&story, C) && !store.all_know(Feature::LimitedCommands))
-    );
-    upgrade(&story, C);
-    story.wait(|story| store(story).is_some_and(|store| store.all_know(Feature::LimitedCommands)));
-    [A, B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
-    story.cluster.boot(A);
-    story.wait(|story| store(story).is_some());
-    assert!(store(&story).is_some_and(|store| store.all_know(Feature::LimitedCommands)));
-}
-
-#[test]
 fn recovered_directories_and_logs_with_holes_get_whole_replicas() {
     let story = earlier_cluster();
     recover(&story, A);
-    story.cluster.install_current_version(&story.world, B);
+    stop(&story);
     let mut lane = lanes(&story.cluster, B).remove(0);
     let batch = lane.batches().remove(0);
     lane.file(&batch.file)[batch.bytes].fill(0);
@@ -118,8 +96,9 @@ fn recovered_directories_and_logs_with_holes_get_whole_replicas() {
     story.boot(B.0);
     story.cluster.crash(B, Crash::Power);
     story.boot(B.0);
-    upgrade(&story, A);
+    story.cluster.boot(A);
     story.wait(|story| both_groups(story, A, serves) && both_groups(story, B, serves));
+    story.cluster.boot(C);
     assert_eq!(story.value(B).as_deref(), Some(&b"x"[..]));
 }
 
@@ -127,8 +106,7 @@ fn recovered_directories_and_logs_with_holes_get_whole_replicas() {
 fn crash_first_start(mut points: Range<u64>) -> bool {
     let story = earlier_cluster();
     recover(&story, A);
-    story.cluster.install_current_version(&story.world, A);
-    [B, C].into_iter().for_each(|node| story.cluster.crash(node, Crash::Power));
+    stop(&story);
     let (disk, directory) = (story.cluster.machine(A).disk(), OldCopy::of(&story.cluster, A));
     let starts = || {
         story.cluster.boot(A);
@@ -155,16 +133,20 @@ fn the_first_start_survives_a_power_failure_at_any_point() {
 #[test]
 fn a_replica_that_may_have_voted_does_not_become_whole_by_an_upgrade() {
     let story = earlier_cluster();
-    [A, B].into_iter().for_each(|node| upgrade(&story, node));
+    stop(&story);
+    [A, B].into_iter().for_each(|node| story.cluster.boot(node));
     story.wait(|story| both_groups(story, A, serves));
+    // No peer admits the earlier version.
+    story.cluster.crash(B, Crash::Power);
     wipe(&story, A);
     story.cluster.install_earlier_version(A);
     story.cluster.boot_to_recover(A);
     story.pass(A_WHILE);
-    assert!(!story.cluster.may_vote(A), "B has seen A with the current version");
-    upgrade(&story, A);
+    assert!(!story.cluster.may_vote(A));
+    story.cluster.install_current_version(&story.world, A);
+    [A, B].into_iter().for_each(|node| story.cluster.boot(node));
     story.pass(A_WHILE);
     assert!(both_groups(&story, A, |replica| !replica.is_whole));
-    upgrade(&story, C);
+    story.cluster.boot(C);
     story.wait(|story| both_groups(story, A, serves));
 }

@@ -183,13 +183,8 @@ impl NodeAccess {
     }
 
     /// Hashes a new password on another thread.
-    pub(crate) async fn hash(
-        &self,
-        env: &impl Env,
-        password: String,
-        may_use_bcrypt: bool,
-    ) -> Result<PasswordHash, AccessError> {
-        self.passwords.hash(env, password, may_use_bcrypt).await
+    pub(crate) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
+        self.passwords.hash(env, password).await
     }
 
     /// Whether the certificate with this name counts for a user with this password. Only for operators.
@@ -207,10 +202,10 @@ impl NodeAccess {
     /// Verifies a password, and returns a token. This needs no quorum.
     pub(crate) async fn log_in(&self, env: &impl Env, login: Login) -> Result<String, AccessError> {
         let (account, secret) = self.account_of(&login)?;
-        let (user, is_upgraded) = (login.user.clone(), login.is_upgraded);
+        let user = login.user.clone();
         let stored = self.passwords.verify(env, account, login).await?;
-        // Earlier versions compare all bits, but a client should not see the state of the certificate.
-        let generation = if is_upgraded { User::plain_generation(stored) } else { stored };
+        // A client should not see the state of the certificate.
+        let generation = User::plain_generation(stored);
         Ok(Claims { user, generation, expires_ms: self.tokens.first_expiry_ms() }.sign(&secret))
     }
 

@@ -82,8 +82,6 @@ pub(crate) struct Login {
     pub(crate) keyspace: Option<u64>,
     pub(crate) user: String,
     pub(crate) password: String,
-    /// Whether all nodes that may get the token know the states of certificates.
-    pub(crate) is_upgraded: bool,
 }
 
 /// The part of the policy that a login is checked against.
@@ -142,15 +140,9 @@ impl Passwords {
         Self { threads: Arc::new(Semaphore::new(HASHES_MAX)), state: Arc::default() }
     }
 
-    /// Hashes a new password. All of these share one queue. `may_use_bcrypt`: all members can verify that.
-    pub(super) async fn hash(
-        &self,
-        env: &impl Env,
-        password: String,
-        may_use_bcrypt: bool,
-    ) -> Result<PasswordHash, AccessError> {
-        let hash = if may_use_bcrypt { PasswordHash::portable } else { PasswordHash::new };
-        self.run_for_change(env, move || hash(&password, random_bytes())).await
+    /// Hashes a new password. All of these share one queue.
+    pub(super) async fn hash(&self, env: &impl Env, password: String) -> Result<PasswordHash, AccessError> {
+        self.run_for_change(env, move || PasswordHash::portable(&password, random_bytes())).await
     }
 
     pub(super) async fn run_for_change<T: Send + 'static>(

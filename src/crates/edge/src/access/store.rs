@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Member, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::auth::{
@@ -172,9 +171,9 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
         Ok(matches!(answer, Body::Command(kv::Answer::Txn { succeeded: true, .. })))
     }
 
-    /// Hashes a new password in a form that all members can verify.
+    /// Hashes a new password.
     pub(crate) async fn hash(&self, password: String) -> Result<PasswordHash, AccessError> {
-        self.node.hash(self.env, password, self.store.all_know(Feature::ExtendedCommands)).await
+        self.node.hash(self.env, password).await
     }
 
     /// Sets the password of root without a login, on behalf of the operator of this node.

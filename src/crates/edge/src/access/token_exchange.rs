@@ -1,6 +1,4 @@
 //! The task that exchanges the renewed tokens of a node with the system group. See `tokens`.
-//!
-//! The table is a plain value, so nodes of earlier versions replicate it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

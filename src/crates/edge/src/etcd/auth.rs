@@ -13,10 +13,9 @@ use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::{
-    self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights, Sharing, Terms,
+    self, Change, Denied, Mode, PasswordHash, Permission, Policy, ROOT, Refusal, Rights, Sharing,
 };
 use distribkv_state::mvcc::{KeyRange, Query};
 
@@ -123,8 +122,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     async fn authenticate(&self, message: RawMessage) -> Result<Response, Status> {
         let (pb::AuthenticateRequest { name, password }, _reserved) = message.decode()?;
         let (edge, address) = (self.call.edge, self.call.caller.client().address);
-        let is_upgraded = edge.store().all_know(Feature::Isolation);
-        let login = Login { address, is_upgraded, keyspace: edge.access().keyspace(), user: name, password };
+        let login = Login { address, keyspace: edge.access().keyspace(), user: name, password };
         let token = edge.access().node().log_in(edge.env(), login).await;
         let token = token.map_err(of_access)?;
         Response::of(&pb::AuthenticateResponse { header: self.header().await, token })
@@ -179,7 +177,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         Response::of(&pb::AuthRoleGetResponse { header: self.header().await, perm })
     }
 
-    /// The first step shows that every node is running and can enforce the policy. Older versions cannot.
+    /// The first step shows that every node is running and can enforce the policy.
     async fn enable(&self, _: pb::AuthEnableRequest) -> Result<Response, Status> {
         // Tools for etcd enable access control first, and give root a certificate afterwards.
         let has_root_certificate =
@@ -224,8 +222,8 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let Some(nodes) = names_of(&missing) else { return Ok(()) };
         self.change(&Change::AbortEnable).await?;
         let text = format!(
-            "access control stays off: no confirmation from {nodes}; every node must be running, and must \
-             have a version with access control; after the removal of a member, try again in 15 s"
+            "access control stays off: no confirmation from {nodes}; every node must be running; after \
+             the removal of a member, try again in 15 s"
         );
         Err(error::etcd(Code::FailedPrecondition, &text))
     }
@@ -233,9 +231,8 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
     async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
         let (id, edited) = (self.call.edge.access().keyspace(), change.clone());
-        let terms =
-            Terms { sharing: self.sharing, may_divide: self.call.edge.store().all_know(Feature::Isolation) };
-        let edit = Arc::new(move |policy: &Policy| edited.apply_on(terms, id, policy));
+        let sharing = self.sharing;
+        let edit = Arc::new(move |policy: &Policy| edited.apply_on(sharing, id, policy));
         let keyspace = self.call.edge.tenant().map(|tenant| &tenant.name);
         let turn = self.turn().await;
         let changed =

@@ -8,7 +8,6 @@ use distribkv_base::ids::{Revision, Term};
 use distribkv_client::wire::etcdserverpb::ResponseHeader;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Consistency, FailureKind};
-use distribkv_shard::route::etcd::PLAIN_ENTRY_BYTES_MAX;
 use distribkv_state::auth::{Denied, Rights};
 use distribkv_state::mvcc::{Answer, Command, Pin, Query};
 use futures_lite::future::or;
@@ -90,14 +89,6 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     frame::encode(message, i32::MAX as usize)
 }
 
-/// Refuses a command that a member of an earlier version could not store or apply.
-fn check_for_earlier_versions(command: &Command) -> Result<(), Status> {
-    if command.encoded_len() > PLAIN_ENTRY_BYTES_MAX {
-        return Err(error::request_too_large());
-    }
-    command.check().map_err(error::of_refusal)
-}
-
 impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) fn options(&self) -> &EtcdOptions {
         &self.edge.options().etcd
@@ -144,7 +135,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         match error {
             KeyspaceError::Refused(refusal) => error::of_refusal(*refusal),
             KeyspaceError::Failed(_) if is_late => error::deadline_exceeded(),
-            // The keyspace has never had a leader: it waits for a majority of upgraded nodes.
+            // The keyspace has never had a leader: it waits for a majority of the founders.
             KeyspaceError::Failed(failure)
                 if failure.kind == FailureKind::NoLeader && self.edge.keyspace().leader().term.0 == 0 =>
             {
@@ -243,9 +234,6 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             self.confirm().await?;
         }
         let writable = auth_leases::authorize(self, &command)?;
-        if !self.edge.keyspace().is_extended() {
-            check_for_earlier_versions(&command)?;
-        }
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
         if let Some(quota) = self.edge.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
             return Ok(Box::pin(kept_values::change(self, quota, command, writable)).await);

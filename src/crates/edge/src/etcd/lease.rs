@@ -60,14 +60,14 @@ async fn list_turn<'a, E: Env, S: Store>(
     Box::pin(lock_queue::interruptible(call, async { Ok(Some(turn.await)) })).await
 }
 
-/// Lists the leases in the order of their expiry, or of their ids during an upgrade.
+/// Lists the leases in the order of their expiry.
 async fn leases<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Served<Vec<LeaseId>>, Status> {
     let _memory = large_reads::reserve_for_list(call).await?;
     let query = auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
     let Served { revision, term, value } = call.read(query, Consistency::Linearizable).await?;
     let Answer::Leases(by_id) = value else { return Err(error::mismatch()) };
     let keyspace = call.edge.keyspace();
-    if by_id.len() < 2 || !keyspace.is_extended() {
+    if by_id.len() < 2 {
         return Ok(Served { revision, term, value: by_id });
     }
     let mut value =

@@ -9,7 +9,6 @@ use std::task::Poll;
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::{Env, signal};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Alarm, Answer, Command, Query, Refusal};
 use pb::AlarmType;
@@ -71,10 +70,6 @@ async fn advance<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::AdvanceRevisionRequest,
 ) -> Result<pb::AdvanceRevisionResponse, Status> {
-    if !call.edge.store().all_know(Feature::LimitedCommands) {
-        let text = "the revision cannot advance until this node has seen every member with a current version";
-        return Err(error::etcd(Code::Unavailable, text));
-    }
     // A restore of the keyspace needs room above it.
     if call.edge.tenant().is_some() && request.revision > 1 << 50 {
         return Err(error::of_refusal(Refusal::FutureRevision));

@@ -22,12 +22,11 @@ use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::ShardLeader;
 use distribkv_shard::fair_queue::{Account, Cost};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::{self, Consistency, Failure, FailureKind};
 use distribkv_shard::route::etcd::{self, After, Body, Question, Request};
 use distribkv_state::mvcc::{
-    Answer, Command, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, Events, EventsQuery, KeySet, LeaseId,
-    MirrorQuery, Query, Refusal, WORK_MAX,
+    Answer, Command, DELETE_COST_MAX, Events, EventsQuery, KeySet, LeaseId, Limits, MirrorQuery, Query,
+    Refusal,
 };
 use futures_lite::future::or;
 
@@ -86,7 +85,7 @@ struct Inner<E, S> {
     group: ShardId,
     account: Option<Account>,
     planted: Planted,
-    /// The limit of the writes of a revised command.
+    /// The limit of the writes of a large delete.
     cost_max: Cell<u32>,
     /// The last change that this core has answered.
     changed: Cell<Index>,
@@ -198,11 +197,6 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         self.0.store.leader(self.0.group)
     }
 
-    /// Whether all members know extended commands and large entries.
-    pub(crate) fn is_extended(&self) -> bool {
-        self.0.store.all_know(Feature::ExtendedCommands)
-    }
-
     /// Executes a command at most once.
     ///
     /// An overloaded leader refuses it at once, for example while writes outrun the merges. The Clerk retries
@@ -239,8 +233,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     /// Like [`Self::change_within`], but does not wait for the local replica.
     ///
-    /// The replicas check `writable`, and the work of a Txn, when they apply the entry. While a member does
-    /// not know such limits, the keys are checked only before the proposal.
+    /// The replicas check `writable`, and the work of a Txn, when they apply the entry.
     pub(crate) async fn execute(
         &self,
         mut command: Command,
@@ -253,7 +246,6 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             other => matches!(other, Command::Txn(_)),
         };
         let has_limits = (writable.is_some() || may_answer_much)
-            && self.0.store.all_know(Feature::LimitedCommands)
             && !self.0.planted.is(PlantedBug::LeaseCheckedOnlyBeforeProposal);
         // A Revoke in the log delays the renewals of its lease, even if it is refused later.
         if let Some(writable) = &writable
@@ -262,21 +254,17 @@ impl<E: Env, S: Store> Keyspace<E, S> {
             let query = Query::CheckLeases { leases: command.leases(), permitted: writable.clone() };
             Box::pin(self.read(query, Consistency::Linearizable, deadline)).await?;
         }
-        if has_limits && may_answer_much && self.is_extended() {
-            command = command.extended(WORK_MAX, writable, EXTENDED_ANSWER_BYTES_MAX);
-        } else if has_limits {
-            command = command.limited(WORK_MAX, writable);
-        }
-        // A command is revised only if it needs that, because the previous version cannot replay it.
-        let can_revise = || self.0.store.all_know(Feature::RevisedCommands);
-        if command.has_short_range() && can_revise() {
-            return self.propose(&command.revised(self.0.cost_max.get()), deadline).await;
+        let mut limits = Limits { writable, ..Limits::default() };
+        if has_limits {
+            command = command.with_limits(limits.clone());
         }
         match self.propose(&command, deadline).await {
-            Err(KeyspaceError::Refused(Refusal::ChangeTooLarge)) if can_revise() => {}
+            Err(KeyspaceError::Refused(Refusal::ChangeTooLarge)) => {}
             outcome => return outcome,
         }
-        self.propose(&command.revised(self.0.cost_max.get()), deadline + LARGE_DELETE_TIME).await
+        // The refusal has changed nothing. Only such a delete gets more memory and time.
+        limits.deletes = Some(self.0.cost_max.get());
+        self.propose(&command.with_limits(limits), deadline + LARGE_DELETE_TIME).await
     }
 
     async fn propose(&self, command: &Command, deadline: Instant) -> Outcome<Answer> {
@@ -421,7 +409,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
         served(answering.await)?.try_map(|body| lease_time(&body))
     }
 
-    /// All leases in the order of their expiry. The keyspace must [be extended](Self::is_extended).
+    /// All leases in the order of their expiry.
     pub(crate) async fn leases_by_expiry(&self, deadline: Instant) -> Outcome<Vec<LeaseId>> {
         served(self.call(Request::Leader(Question::Leases), deadline).await)?.try_map(|body| match body {
             Body::Leases(leases) => Ok(leases),
@@ -431,9 +419,7 @@ impl<E: Env, S: Store> Keyspace<E, S> {
 
     /// Keeps automatic compactions from passing a revision for some time, if the leader is reached.
     pub(crate) async fn keep_history(&self, revision: Revision, deadline: Instant) {
-        if self.is_extended() {
-            drop(self.call(Request::Leader(Question::KeepHistory(revision)), deadline).await);
-        }
+        drop(self.call(Request::Leader(Question::KeepHistory(revision)), deadline).await);
     }
 
     /// Makes a node the leader.

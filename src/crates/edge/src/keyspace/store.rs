@@ -22,7 +22,6 @@ use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::place::{etcd_group, system_group};
@@ -108,11 +107,6 @@ pub trait Store: Clone + 'static {
         self.leader(group).is_serving
     }
 
-    /// A peer with an open link that does not know a minor version.
-    #[doc(hidden)]
-    fn linked_without_minor(&self, _minor: u16) -> Option<NodeId> {
-        None
-    }
     /// A directory for temporary files, on the disk of the data.
     #[doc(hidden)]
     fn scratch_dir(&self) -> Option<&Path> {
@@ -141,24 +135,13 @@ pub trait Store: Clone + 'static {
         ShardLeader::default()
     }
 
-    /// Whether a node is known to have minor version 3 of the link protocol. Once true, it stays true.
+    /// Whether a node has minor version 3 of the link protocol, as every member does.
     #[doc(hidden)]
-    #[deprecated(note = "use `all_know`")]
+    #[deprecated(note = "it is always true")]
     fn knows_minor_3(&self, _node: NodeId) -> bool {
-        false
-    }
-    /// Whether every member is known to have a minor version, so that its commands and requests may be used.
-    /// Up to version 6 it then stays true. [`Store::health_changed`] signals the change.
-    #[doc(hidden)]
-    fn all_know_minor(&self, _minor: u16) -> bool {
-        false
+        true
     }
 
-    /// [`Self::all_know_minor`] for the version of a feature.
-    #[doc(hidden)]
-    fn all_know(&self, feature: Feature) -> bool {
-        self.all_know_minor(feature.minor())
-    }
     /// The state of this node.
     async fn status(&self) -> Status;
     /// Like [`Self::status`], but it needs only the replica and the lane of one keyspace.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, State};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::kv;
@@ -33,9 +32,6 @@ pub enum MemberError {
     /// Nothing was changed.
     #[error("{0}")]
     Refused(ChangeError),
-    /// Nothing was changed.
-    #[error("node {0} runs a version that cannot change members: upgrade it first, or stop it")]
-    EarlierVersion(NodeId),
     #[error("the list of members has a format that this version cannot read")]
     Unreadable,
     #[error("keyspace {0} has no leader; see `kvctl keyspace list`")]
@@ -137,11 +133,6 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         let stored = self.read(Consistency::Linearizable).await?;
         if let Some(id) = attempted.filter(|id| has_change(&stored.catalog, change, *id)) {
             return Ok(Some((id, stored.catalog)));
-        }
-        if !stored.catalog.is_activated()
-            && let Some(node) = self.store.linked_without_minor(Feature::Members.minor())
-        {
-            return Err(MemberError::EarlierVersion(node));
         }
         let catalog = self.activated(&stored).await?;
         // A request that is refused in any case does not wait for all groups.

@@ -9,10 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_base::ids::{Revision, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{self, Catalog, KeyspaceChange, KeyspaceRefusal};
 use distribkv_shard::route::call::{Consistency, Failure, FailureKind};
 use distribkv_state::mvcc::{Answer, Command, Import, KeyRange, OpResult, Query, Range, Refusal, Returned};
@@ -35,12 +34,6 @@ const CLOSING_INTERVAL: Duration = Duration::from_millis(50);
 pub enum AdminError {
     #[error("{0}")]
     Refused(#[from] KeyspaceRefusal),
-    #[error("node {0} runs a version without keyspaces: upgrade it first, or stop it")]
-    EarlierVersion(NodeId),
-    #[error(
-        "rate limits and weights need a version with them on every member: upgrade or start the others first"
-    )]
-    RateLimitsUnknown,
     #[error("the keys or leases cannot be imported: {0:?}")]
     InvalidImport(Refusal),
     #[error("the restored keyspace has {found} keys instead of {expected}")]
@@ -118,14 +111,7 @@ impl<'a, E: Env, S: Store> KeyspaceAdmin<'a, E, S> {
         if next.revision == catalog.revision {
             return Ok(Some(stored.catalog));
         }
-        let [before, needed] = [&catalog, &next].map(|it| it.required_feature().minor());
-        if needed > before.max(Feature::Keyspaces.minor()) && !self.store.all_know_minor(needed) {
-            return Err(AdminError::RateLimitsUnknown);
-        }
         if !catalog.keyspaces().are_enabled() {
-            if let Some(node) = self.store.linked_without_minor(Feature::Keyspaces.minor()) {
-                return Err(AdminError::EarlierVersion(node));
-            }
             catalogs.write(&stored, catalog.with_keyspaces_enabled()).await?;
             *bound_by = self.env.now() + BINDINGS_WAIT;
             return Ok(None);

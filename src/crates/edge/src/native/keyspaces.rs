@@ -12,11 +12,10 @@ use distribkv_client::wire::v1::{self, Reason};
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::fair_queue::WEIGHT_MAX;
-use distribkv_shard::feature::Feature;
 use distribkv_shard::members::{
     KeptHistory, Keyspace, KeyspaceChange, KeyspaceRefusal, NewGroup, SettingsChange,
 };
-use distribkv_state::auth::{Policy, Sharing, Terms};
+use distribkv_state::auth::Policy;
 use distribkv_state::mvcc::{Import, LeaseId, Stage};
 
 use super::{Scope, encode};
@@ -129,8 +128,7 @@ async fn prepare_switch<E: Env, S: Store>(
             policies.read().await.map_err(of_access)?;
             policies.purge().await.map_err(of_access)?;
         }
-        let terms = Terms { sharing: Sharing::Unasked, may_divide: store.all_know(Feature::Isolation) };
-        let edit = Arc::new(move |policy: &Policy| policy.with_restored(id, accounts.clone(), terms));
+        let edit = Arc::new(move |policy: &Policy| policy.with_accounts(id, accounts.clone()));
         policies.edit(edit, &|_| Ok(())).await.map_err(of_access)?;
     }
     Ok(())
@@ -162,10 +160,6 @@ pub(super) async fn set_certificate<E: Env, S: Store>(
     let (v1::SetCertificateRequest { keyspace, user, allowed }, _reserved) = message.decode()?;
     require_operator(edge, caller, deadline).await?;
     let (env, store) = (edge.env(), edge.store());
-    if let Some(node) = store.linked_without_minor(Feature::Isolation.minor()) {
-        let text = format!("node {node} accepts every certificate of a user: upgrade it first");
-        return Err(Status::new(Code::FailedPrecondition, Reason::Unspecified, text));
-    }
     let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
     let id = catalog.keyspaces().named(&keyspace).map(|it| it.id);
     if id.is_none() && keyspace != DEFAULT_NAME {

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use distribkv_client::wire::v1::mirror_request::{Call, Users};
 use distribkv_client::wire::v1::{self, Reason};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::feature::Feature;
 use distribkv_shard::route::call::Consistency;
-use distribkv_state::auth::{Denied, Policy, Sharing, Terms};
+use distribkv_state::auth::{Denied, Policy};
 use distribkv_state::mvcc::{
     Answer, Command, KeyValue, LeaseId, MirrorCommand, MirrorQuery, MirrorStatus, OpResult, Query, Refusal,
     Step, encode_outcome,
@@ -118,12 +117,6 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     }
 
     async fn propose(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, Status> {
-        let (store, minor) = (self.edge.store(), Feature::Mirrors.minor());
-        // A restarted node lacks the version of a member that is down. The record of a mirror proves it.
-        let all_know = store.all_know_minor(minor) || self.status(Some(Vec::new())).await?.mirror.epoch > 0;
-        if !all_know || store.linked_without_minor(minor).is_some() {
-            return Err(refused("every member must run a version with mirrors: upgrade and start all nodes"));
-        }
         let command = Command::Mirror(Box::new(command));
         if let Err(refusal) = command.check() {
             return Ok(Err(refusal));
@@ -177,10 +170,9 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         if tenant.is_some() && !accounts.users.is_empty() {
             policies.purge().await.map_err(of_access)?;
         }
-        let terms = Terms { sharing: Sharing::Unasked, may_divide: true };
         let edit = Arc::new(move |policy: &Policy| match tenant {
-            Some(id) => policy.with_restored(id, accounts.clone(), terms),
-            None => policy.with_mirrored(accounts.clone(), &copied, terms),
+            Some(id) => policy.with_accounts(id, accounts.clone()),
+            None => policy.with_mirrored(accounts.clone(), &copied),
         });
         let authorize = |policy: &Arc<Policy>| match tenant {
             Some(_) => Ok(()),

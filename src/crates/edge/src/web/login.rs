@@ -68,11 +68,5 @@ async fn check<E: Env, S: Store>(
 fn login_of(client: &ClientInfo, encoded: &str) -> Option<Login> {
     let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
     let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
-    Some(Login {
-        address: client.address,
-        keyspace: None,
-        is_upgraded: true,
-        user: user.into(),
-        password: password.into(),
-    })
+    Some(Login { address: client.address, keyspace: None, user: user.into(), password: password.into() })
 }

@@ -261,7 +261,7 @@ async fn read_keyspace<E: Env, S: Store>(
     edge: &Scope<E, S>,
     consistency: Consistency,
 ) -> Result<bool, String> {
-    // A node is healthy without a leader of the keyspace only during an upgrade.
+    // The health of the node already reports a missing leader.
     let leader = edge.keyspace().leader();
     if leader.term.0 == 0 || (consistency == Consistency::Linearizable && !leader.is_serving) {
         return Ok(false);

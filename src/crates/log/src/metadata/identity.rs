@@ -9,6 +9,7 @@
 //! Versions 7 to 9 are versions 4 to 6 of a directory whose groups are *spread* over its lanes. Earlier
 //! programs would look for a group's log in another lane, so they must refuse it. Versions 10 to 15 are 4 to
 //! 9 after the first mirror, whose tables they would take for damaged. Only the store knows that difference.
+//! Each such flag doubles the versions, so the next format must list its required features instead.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -67,7 +68,7 @@ const FORMAT_WITH_MINORS: u32 = 3;
 pub const FORMAT_WITH_MEMBERS: u32 = 5;
 /// The version of a directory whose cluster has created keyspaces.
 pub const FORMAT_WITH_KEYSPACES: u32 = 6;
-/// A spread directory stores its version plus this number.
+/// A spread directory stores its version plus this number. Add no third offset: see the docs of the module.
 const SPREAD_OFFSET: u32 = 3;
 /// A directory that has had a mirror adds this number too.
 const MIRROR_OFFSET: u32 = 6;

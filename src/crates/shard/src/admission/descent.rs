@@ -16,7 +16,6 @@
 //! A copy is not detected:
 //! - by a node that has met none of the starts since the copy was made, or has lost its record of them;
 //! - if it was made while the node ran, and no start followed: it has the latest id;
-//! - reliably by or on a node of minor version 0, for which only the order of the ids counts;
 //! - with a probability of 2⁻²⁰, if it draws the same id.
 //!
 //! Pure.
@@ -24,7 +23,6 @@
 use distribkv_log::metadata::starts::{Ancestors, PeerStart};
 
 use super::hello::{Hello, Rejection};
-use crate::feature::Feature;
 
 /// The reason to refuse a hello, given the last accepted start of its node.
 pub(super) fn check(recorded: Option<PeerStart>, hello: &Hello) -> Option<Rejection> {
@@ -32,13 +30,11 @@ pub(super) fn check(recorded: Option<PeerStart>, hello: &Hello) -> Option<Reject
     let applies =
         |it: &PeerStart| it.of.directory == hello.directory && it.of.recovered_at >= hello.recovered_at;
     let (newest, theirs) = (recorded.filter(applies)?.start, hello.incarnation);
-    let is_descendant = theirs > newest && (hello.predecessor == newest || !hello.knows(Feature::Copying));
+    let is_descendant = theirs > newest && hello.predecessor == newest;
     (theirs != newest && !is_descendant).then_some(Rejection::Incarnation { newest, theirs })
 }
 
 /// The hello for a second attempt, if `hello` was refused only because the peer has missed starts.
-///
-/// A node of minor version 0 never receives it: it refuses only for a larger id, which is not an ancestor.
 #[must_use]
 pub fn second_hello(hello: Hello, rejection: Rejection, ancestors: &Ancestors) -> Option<Hello> {
     let Rejection::Incarnation { newest, .. } = rejection else { return None };

@@ -35,8 +35,8 @@ impl Greeting {
         members: &Catalog,
     ) -> Option<Rejection> {
         let outdated = Rejection::Members { ours: members.revision };
-        // Admission has the better reasons for these.
-        if hello.cluster != members.cluster() || !hello.knows(members.required_feature()) {
+        // Admission has the better reason for this.
+        if hello.cluster != members.cluster() {
             return None;
         }
         let Some(Self { to, catalog }) = greeting else { return members.is_activated().then_some(outdated) };

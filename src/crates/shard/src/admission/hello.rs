@@ -15,10 +15,9 @@
 //! Reasons: 1 format, 2 cluster, 3 settings, 4 node, 5 directory, 6 incarnation, 7 recovery, 8 no witness,
 //! 9 members, 10 instance. All numbers are little-endian.
 //!
-//! Nodes of different minor versions serve together. Minor version 0 sends zeros for `minor` and
-//! `predecessor`. It reads `minor` as part of `core`, which it uses only to tell the links of a node apart.
-//! It reads any bit of the last word as "may vote", so a node that may not vote names a predecessor only
-//! when a peer asks for it. [`Feature`] lists the later versions.
+//! A node serves beside the minor versions from `LINK_MINOR_MIN` on, which is that of the previous release.
+//! So a rolling upgrade passes through each release. A later minor version may use a new parcel or command
+//! only when its receivers know it.
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -27,14 +26,17 @@ use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 
 use super::settings::PeerSettings;
-use crate::feature::Feature;
 use crate::members::Catalog;
 
 /// The version of the protocol between nodes.
 pub const LINK_FORMAT: u32 = 1;
 
-/// The minor version of the protocol. A node sends a peer only messages that the peer's minor version knows.
-pub const LINK_MINOR: u16 = Feature::Mirrors.minor();
+/// The minor version of the protocol.
+pub const LINK_MINOR: u16 = 13;
+
+/// The oldest minor version that this one serves beside, and its release.
+const LINK_MINOR_MIN: u16 = 13;
+const OLDEST_RELEASE: &str = "0.3.0";
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -75,7 +77,7 @@ pub struct Hello {
 /// that of the refused node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// Another protocol version.
+    /// Another protocol version, or a minor version that is too old. It then has the minor versions.
     Format {
         /// The version of the refusing node.
         ours: u32,
@@ -165,7 +167,7 @@ pub struct Refusal {
     /// The standing of the refusing node.
     pub standing: Standing,
     /// The settings of the node that refuses, as they came over the link. Only a rejection for the cluster or
-    /// its settings has them, and none from an earlier version.
+    /// its settings has them.
     pub settings: Option<PeerSettings>,
 }
 
@@ -180,15 +182,17 @@ pub enum Verdict {
 
 impl Hello {
     /// Whether the sender has replicas of the additional groups.
+    #[deprecated(note = "every admitted node has them")]
     #[must_use]
     pub fn has_additional_groups(&self) -> bool {
-        self.knows(Feature::AdditionalGroups)
+        self.minor >= 2
     }
 
-    /// Whether the sender knows a feature.
+    /// Whether this version can serve beside that of the sender.
     #[doc(hidden)]
-    pub fn knows(&self, feature: Feature) -> bool {
-        self.minor >= feature.minor()
+    #[must_use]
+    pub fn is_supported(&self) -> bool {
+        self.format == LINK_FORMAT && self.minor >= LINK_MINOR_MIN
     }
 
     /// The hello of the node with this identity, from core 0.
@@ -222,6 +226,9 @@ impl Hello {
             Some(Rejection::Format { ours: self.format, theirs: other.format })
         } else if other.cluster != self.cluster {
             Some(Rejection::Cluster { ours: self.cluster, theirs: other.cluster })
+        } else if !other.is_supported() {
+            // The cluster comes first, because that refusal does not end a voter of another cluster.
+            Some(Rejection::Format { ours: self.minor.into(), theirs: other.minor.into() })
         } else if other.settings != self.settings || other.nodes != self.nodes {
             Some(Rejection::Settings { ours: self.settings, theirs: other.settings })
         } else if other.node == self.node
@@ -235,9 +242,6 @@ impl Hello {
     }
 
     fn compare_member(&self, other: &Self, members: &Catalog) -> Option<Rejection> {
-        if !other.knows(members.required_feature()) {
-            return Some(Rejection::Format { ours: self.minor.into(), theirs: other.minor.into() });
-        }
         let Some(member) = members.node(other.node) else {
             return Some(Rejection::Members { ours: members.revision });
         };
@@ -389,7 +393,11 @@ impl Rejection {
     /// report the same values for the same node.
     #[must_use]
     pub fn text(&self, refuser: &str, refused: &str) -> String {
+        let oldest = u32::from(LINK_MINOR_MIN);
         match self {
+            Self::Format { ours, theirs } if *theirs < oldest && oldest <= *ours => {
+                too_old_text(*theirs, refuser, refused)
+            }
             Self::Format { ours, theirs } => format!(
                 "{refuser} speaks link format {ours}, {refused} speaks {theirs}: run one version on all nodes"
             ),
@@ -457,6 +465,15 @@ impl Rejection {
     }
 }
 
+fn too_old_text(minor: u32, refuser: &str, refused: &str) -> String {
+    format!(
+        "{refused} speaks link format {LINK_FORMAT}.{minor}, but {refuser} serves only beside distribKV \
+         {OLDEST_RELEASE} ({LINK_FORMAT}.{LINK_MINOR_MIN}) or later. Upgrade all nodes to {OLDEST_RELEASE} \
+         first; it also opens the data directory of {refuser}. Or stop all older nodes, and then start them \
+         with the new version"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -516,6 +533,17 @@ mod tests {
         assert!(at_refuser.contains("node 2 with 0000000000000002"));
         assert!(at_refused.contains("node 1 has cluster settings with hash 0000000000000001"));
         assert!(at_refused.contains("this node with 0000000000000002"));
+    }
+
+    #[test]
+    fn a_node_older_than_the_previous_release_is_refused_before_its_settings() {
+        let (mine, other) = (hello_with_settings(1), Hello { minor: 12, ..hello_with_settings(2) });
+        let rejection = mine.compare(&other, None).expect("it is too old");
+        assert_eq!(rejection, Rejection::Format { ours: LINK_MINOR.into(), theirs: 12 });
+        let text = rejection.text("this node", "node 2");
+        assert!(text.contains("format 1.12") && text.contains("Upgrade all nodes to 0.3.0 first"), "{text}");
+        let stray = Hello { cluster: ClusterId(9), ..other };
+        assert!(matches!(mine.compare(&stray, None), Some(Rejection::Cluster { .. })));
     }
 
     fn hello_with_settings(settings: u64) -> Hello {

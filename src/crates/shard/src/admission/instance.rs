@@ -16,8 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use distribkv_base::ids::{DirectoryId, Instance};
 use distribkv_log::metadata::instance::InstanceState;
 
-use super::hello::{Hello, Rejection};
-use crate::feature::Feature;
+use super::hello::Rejection;
 
 /// The directory and the instance of one end of a link. Both ends send it before the verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +101,7 @@ impl NodeInstance {
         *state = InstanceState::Known(state.known().unwrap_or(instance));
     }
 
-    /// Notes a peer that this node has welcomed. One of an earlier version has no introduction.
+    /// Notes a peer that this node has welcomed.
     pub fn admitted(&self, peer: Option<Introduction>) {
         let mut state = self.lock();
         if *state == InstanceState::Unused && peer.is_none_or(|peer| peer.state != InstanceState::Unused) {
@@ -124,12 +123,6 @@ impl NodeInstance {
         let ours = self.state().known()?.id;
         let theirs = peer?.state.known()?.id;
         (ours != theirs).then_some(Rejection::Instance { ours, theirs })
-    }
-
-    /// Whether a node runs a version that would show clients another id than this one does.
-    #[must_use]
-    pub fn excludes(&self, peer: &Hello) -> bool {
-        !peer.knows(Feature::Instance) && self.published().is_some_and(|instance| instance.is_public)
     }
 
     fn lock(&self) -> MutexGuard<'_, InstanceState> {

@@ -26,10 +26,6 @@
 //! exits. Ordering a recovery is a promise by the operator that the lost directory is not in use: a node that
 //! knows only the old directory could otherwise count both.
 //!
-//! A node that has had the additional groups is refused if it returns without them. Otherwise a directory
-//! that an earlier version recovered would get whole replicas at its upgrade, although the lost ones have
-//! voted.
-//!
 //! An old copy of a directory has the right id. Its starts expose it: see [`descent`].
 //!
 //! # After the members have changed
@@ -76,7 +72,6 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::metadata::starts::{Ancestors, PeerStart, Superseded};
 use distribkv_log::{IdentityStore, LogFailure, PeerDirectory, RecordPeerError, RecoveredAt};
 
-use crate::feature::Feature;
 use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
@@ -98,6 +93,10 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The most queued hellos. A node has few peers, each with few cores.
 const QUEUE_MAX: usize = 1024;
+
+/// The minor version that is recorded for every peer. Only the previous release reads it: after a way back,
+/// it would stop using value files and limited commands until it has met every member.
+const RECORDED_MINOR: u16 = 6;
 
 /// The settings of admission.
 #[derive(Clone, Copy, Debug, Default)]
@@ -257,7 +256,7 @@ impl<E: Env> Admission<E> {
         self.wake.raise();
     }
 
-    /// Reports a mirror. Versions that cannot read its tables are then refused, and refuse the directory.
+    /// Reports a mirror. Versions that cannot read its tables then refuse the directory.
     #[doc(hidden)]
     pub fn mirror_found(&self) {
         self.inner.borrow_mut().has_mirrors = true;
@@ -324,10 +323,7 @@ impl<E: Env> Admission<E> {
             && !is_recovering(&inner.own());
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
-        let outdated = Rejection::Format { ours: inner.own.minor.into(), theirs: hello.minor.into() };
-        let lacks_mirrors = inner.has_mirrors && hello.minor < Feature::Mirrors.minor();
-        let outdated = (inner.starts.instance().excludes(hello) || lacks_mirrors).then_some(outdated);
-        inner.own.compare(hello, inner.members.as_deref()).or(outdated).map(|it| inner.rejected(it))
+        inner.own.compare(hello, inner.members.as_deref()).map(|it| inner.rejected(it))
     }
 
     /// Queues work. If the queue is full the work is dropped, and its sender with it: there is no answer.
@@ -430,10 +426,8 @@ impl<E: Env> Admission<E> {
             }
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
-                // A downgraded node can never prove its recovery, and its refusal records nothing.
                 Some(Work::Admit(hello, ..))
                     if strays::is_unproven_recovery(store.identity(), &hello)
-                        && !is_downgraded(store, &hello)
                         && !self.config.planted.is(PlantedBug::StrayRecoveryRecorded) =>
                 {
                     Ok(())
@@ -677,13 +671,6 @@ impl Inner {
     }
 }
 
-/// Whether a node has returned to a version that lacks what its peers rely on.
-fn is_downgraded<E: Env>(store: &IdentityStore<E>, hello: &Hello) -> bool {
-    let identity = store.identity();
-    (identity.upgraded.contains(&hello.node) && !hello.has_additional_groups())
-        || identity.minors.get(&hello.node) > Some(&hello.minor)
-}
-
 /// Durably records the directory of another node, or returns the reason to refuse it.
 async fn record_directory<E: Env>(
     store: &mut IdentityStore<E>,
@@ -694,18 +681,10 @@ async fn record_directory<E: Env>(
     if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
         return Ok(Some(rejection));
     }
-    if is_downgraded(store, hello) {
-        return Ok(Some(Rejection::Format { ours: own.minor.into(), theirs: hello.minor.into() }));
-    }
     match store.record_peer(hello.node, hello.peer_directory()).await {
         Ok(()) => {
             log_replacement(before, hello);
-            // A node may return to minor version 6. Later ones only add what a cluster uses on request.
-            if hello.knows(Feature::LimitedCommands) {
-                store.record_minor(hello.node, hello.minor.min(Feature::Members.minor())).await?;
-            } else if hello.has_additional_groups() {
-                store.record_upgraded(hello.node).await?;
-            }
+            store.record_minor(hello.node, RECORDED_MINOR).await?;
             Ok(None)
         }
         Err(RecordPeerError::AnotherKnown { known }) => Ok(Some(hello.other_directory(known))),

@@ -9,7 +9,7 @@
 //! | message | counts if |
 //! |---|---|
 //! | a catalog in a handshake | it names or comes from a recorded directory, or names the own one |
-//! | a refusal | its introduction has a recorded directory; earlier versions send none |
+//! | a refusal | its introduction has a recorded directory |
 //! | the hello of a recovered directory | it has welcomed this node at the address of that peer |
 //!
 //! A node that may not vote yet believes all of them, because its directory may be a wiped one. For

@@ -8,8 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use distribkv_base::ids::{NodeId, ShardId, Term};
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 
-use crate::calls::peer_versions::PeerVersions;
-
 /// The leader of a shard, as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardLeader {
@@ -30,7 +28,7 @@ pub struct LeaderUpdate {
     pub known: ShardLeader,
 }
 
-/// The known leaders of all shards, and the versions of the other nodes.
+/// The known leaders of all shards.
 pub struct Directory {
     shards: Vec<ShardLeader>,
     /// The groups of created keyspaces. An update may arrive before the catalog that lists its group.
@@ -38,7 +36,6 @@ pub struct Directory {
     lagging: BTreeSet<ShardId>,
     /// The groups that have had a known leader since the start of the node.
     led: BTreeSet<ShardId>,
-    peers: PeerVersions,
     version: u64,
     watchers: Vec<AnswerSender<u64>>,
 }
@@ -53,18 +50,9 @@ impl Directory {
             created: BTreeMap::new(),
             lagging: BTreeSet::new(),
             led: BTreeSet::new(),
-            peers: PeerVersions::default(),
             version: 1,
             watchers: Vec::new(),
         }
-    }
-
-    pub(crate) fn peers(&self) -> &PeerVersions {
-        &self.peers
-    }
-
-    pub(crate) fn peers_mut(&mut self) -> &mut PeerVersions {
-        &mut self.peers
     }
 
     /// Applies an update. Returns whether it changed anything.

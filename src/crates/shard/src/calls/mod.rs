@@ -22,7 +22,6 @@
 
 pub(crate) mod outgoing_streams;
 pub(crate) mod directory;
-pub(crate) mod peer_versions;
 pub(crate) mod term_end;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};

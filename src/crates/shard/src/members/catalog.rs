@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::keyspaces::{Keyspaces, first_group};
 use crate::config::Cluster;
-use crate::feature::Feature;
 
 /// The versions of the encoding. A reader of the first one would ignore the keyspaces.
 const FORMAT: u32 = 1;
@@ -259,20 +258,6 @@ impl Catalog {
         let created = first_group(self.founding.shards)..self.keyspaces.next_group;
         let listed: BTreeSet<_> = self.keyspaces.groups().map(|(_, group)| group.id()).collect();
         move |group| created.contains(&group.0) && !listed.contains(&group)
-    }
-
-    /// What a node has to know to follow this catalog.
-    #[must_use]
-    pub fn required_feature(&self) -> Feature {
-        if self.keyspaces.all().iter().any(|keyspace| keyspace.settings.weight.is_some()) {
-            Feature::Scheduling
-        } else if self.keyspaces.all().iter().any(|keyspace| keyspace.settings.has_rate_limit()) {
-            Feature::RateLimits
-        } else if self.keyspaces.are_enabled() {
-            Feature::Keyspaces
-        } else {
-            Feature::Members
-        }
     }
 
     /// Whether members or keyspaces have ever changed.

@@ -129,7 +129,7 @@ impl Catalog {
             previous_urls: if own.is_at(&start.address) { Vec::new() } else { own.previous_urls.clone() },
             client_urls: start.client_urls.clone().map(|urls| within_limit(&urls).to_vec()),
             binding: Some(start.directory.into()),
-            // Earlier versions would drop it with each of their changes.
+            // Only the format with keyspaces has this field.
             port_offset: if self.keyspaces().are_enabled() { start.port_offset } else { 0 },
             ..own.clone()
         };

@@ -24,8 +24,9 @@
 //!
 //! # Activation
 //! A cluster that never changed its members has no stored catalog. Its nodes use revision 0, which lists the
-//! founders, and write only formats that earlier versions read. The first change *activates* the cluster for
-//! good. A node **adopts** a catalog by storing it, and only then passes its target to the replicas. It gets
+//! founders. The first change *activates* the cluster for good.
+//!
+//! A node **adopts** a catalog by storing it, and only then passes its target to the replicas. It gets
 //! catalogs from the system group, from its peers and in handshakes; all of them are committed, so the higher
 //! revision wins.
 
@@ -50,9 +51,6 @@ pub use keyspaces::{
     Closing, KEYSPACES_MAX, KeptHistory, Keyspace, KeyspaceGroup, KeyspaceSettings, Keyspaces,
     keyspace_number,
 };
-
-#[deprecated(note = "use `Feature::Members`")]
-pub const MINOR_WITH_MEMBERS: u16 = crate::feature::Feature::Members.minor();
 
 /// The adopted catalog, as one core knows it. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug)]

@@ -321,7 +321,6 @@ fn reports_round_trip_up_to_their_limit_and_are_withheld_from_old_nodes() {
     for length in [0, 1, SUMMARY_BYTES_MAX, SUMMARY_BYTES_MAX + 1] {
         let summary = (length > 0).then(|| vec![b' '; length].into());
         let parcel = Parcel::Report(Report { from: NodeId(1), core: CoreId(2), number: 3, summary });
-        assert_eq!(parcel.minor_version(), 2);
         let mut encoded = Vec::new();
         parcel.encode(&mut encoded);
         assert!((0..17).all(|end| Parcel::decode(encoded[..end].to_vec().into()).is_err()));

@@ -8,12 +8,8 @@ use std::time::Duration;
 use distribkv_base::ids::{Index, Revision};
 use distribkv_state::mvcc::{Answer, Command, LeaseId, Query, Refusal};
 
-use crate::feature::Feature;
-
-#[deprecated(note = "use `Feature::ExtendedCommands`")]
-pub const MINOR_EXTENDED: u16 = Feature::ExtendedCommands.minor();
-/// The largest command for nodes of earlier versions.
-pub const PLAIN_ENTRY_BYTES_MAX: usize = 4 << 20;
+/// The largest command that may use the reserved end of a full log.
+pub(crate) const PLAIN_ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// The time for which a leader follows a [`Question::KeepHistory`].
 pub const HISTORY_KEPT_FOR: Duration = Duration::from_secs(15);

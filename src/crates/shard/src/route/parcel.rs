@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
-use distribkv_raft::{Body, Entry, Envelope, Message};
+use distribkv_raft::{Body, Entry, Message};
 use distribkv_state::mvcc::LeaseId;
 
-use crate::feature::Feature;
 use crate::members::Catalog;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 use crate::route::hint::Hint;
@@ -143,8 +142,8 @@ pub struct TableAsk {
     /// The salt of the requested table. If the receiver has another table, it answers with that one, from its
     /// beginning.
     pub generation: u64,
-    /// The lowest index that the table must cover. From minor version 4 on, 0 requests the file with this
-    /// salt of the snapshot that the receiver has listed last, and nothing else.
+    /// The lowest index that the table must cover. 0 requests the file with this salt of the
+    /// snapshot that the receiver has listed last, and nothing else.
     pub index_min: Index,
     /// The start of the part in the file.
     pub offset: u64,
@@ -268,24 +267,11 @@ impl Parcel {
         }
     }
 
-    /// The first minor version of the link protocol that knows this parcel.
+    /// A minor version of the link protocol that knows this parcel.
+    #[deprecated(note = "every admitted node knows every parcel")]
     #[must_use]
     pub fn minor_version(&self) -> u16 {
-        let feature = match self {
-            Self::Members(catalog) => catalog.required_feature(),
-            Self::Call(Call { request: Request::Members, .. }) => Feature::Members,
-            Self::Raft { message, .. } if message.envelope != Envelope::default() => Feature::Members,
-            Self::Hint(_) => Feature::Scheduling,
-            Self::ApplyLag(_) => Feature::Runs,
-            Self::LeaseTimes(_) => Feature::LimitedCommands,
-            Self::Report(_) => Feature::AdditionalGroups,
-            Self::Raft {
-                message: Message { body: Body::EntriesAsk { .. } | Body::EntriesReply(_), .. },
-                ..
-            } => Feature::Copying,
-            _ => return 0,
-        };
-        feature.minor()
+        13
     }
 
     /// The approximate size in bytes, for queue limits.

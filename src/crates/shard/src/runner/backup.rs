@@ -23,7 +23,7 @@
 //! A mirror whose table is in the middle of a load gets an [omitted part](BackupPart::omitted).
 //!
 //! The part of a shard with several files has all of them, then their
-//! [listing](crate::storage::transfer::listing). Until all nodes are upgraded, each part is one full run.
+//! [listing](crate::storage::transfer::listing).
 //!
 //! Invariants:
 //! - Each shard is captured at one revision, that of its table. Different shards are at different revisions.
@@ -405,9 +405,6 @@ impl<E: Env> Backup<E> {
     /// Whether the etcd keyspace has ever had a key, or has a lease.
     async fn is_keyspace_used(&self) -> Result<bool, TableFailure> {
         let shard = etcd_group(self.header.shards);
-        if self.runner.awaits_upgrade(shard).await {
-            return Ok(false);
-        }
         let after = After::Applied(self.read_index(shard, self.read_deadline()).await?);
         let read = etcd::Request::Read { query: mvcc::Query::Summary, after };
         let Answered { revision, body, .. } =
@@ -421,9 +418,6 @@ impl<E: Env> Backup<E> {
     /// keeps, and the keyspaces of the newest catalog.
     async fn read_system_group(&self) -> Result<(bool, Keyspaces), TableFailure> {
         let (shard, adopted) = (system_group(self.header.shards), self.runner.members());
-        if !adopted.keyspaces().are_enabled() && self.runner.awaits_upgrade(shard).await {
-            return Ok((false, Keyspaces::default()));
-        }
         let then = [Catalog::key, Catalog::instance_key].map(|key| key(adopted.cluster()).into()).into();
         let query = Query::Txn(ReadTxn { then, ..ReadTxn::default() });
         let request = Request::Query { query, consistency: Consistency::Linearizable };

@@ -16,8 +16,6 @@ use super::presence::{Presence, silence_at_absence};
 use super::routes::Routes;
 use super::stalls::{NextTurns, StallWatch};
 use crate::calls::Calls;
-use crate::calls::peer_versions::PeerVersions;
-use crate::feature::Feature;
 use crate::replica::Replica;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
@@ -264,7 +262,7 @@ impl<E: Env> Core<E> {
         let Config { incarnation, layout, .. } = *self.config;
         let (shard, from) = (system_group(layout.shards), self.config.node());
         let is_alive = self.is_entitled && !self.stalls.suspects();
-        if to != from && is_alive && self.routes.directory().peers().knows(to, Feature::Scheduling) {
+        if to != from && is_alive {
             self.routes
                 .try_link(to, Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } }));
         }
@@ -428,10 +426,6 @@ impl<E: Env> Replicas<E> for Core<E> {
 
     fn groups(&mut self) -> Vec<GroupWork<'_, E>> {
         self.shards.iter_mut().map(|(_, replica)| replica.storage_work()).collect()
-    }
-
-    fn peers(&self) -> &PeerVersions {
-        self.routes.directory().peers()
     }
 
     fn send(&mut self, to: NodeId, parcel: Parcel) {

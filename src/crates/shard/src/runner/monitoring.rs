@@ -89,18 +89,16 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
         if is_created && !directory.known(status.shard).is_serving {
             continue;
         }
-        // A rolling upgrade continues only if its first node is healthy without the additional groups.
-        let is_required = kind == GroupKind::Hashed || !directory.peers().is_upgrading();
         let is_fetching = status.fetch.is_some() || replica.awaits_table();
         let is_explained = is_fetching || status.is_state_damaged || !status.is_whole;
         let is_behind = (directory.is_lagging(status.shard) && !is_created) || replica.is_filling();
         for (problem, applies) in [
-            (Problem::NoLeader, is_required && !directory.known(status.shard).is_serving),
+            (Problem::NoLeader, !directory.known(status.shard).is_serving),
             (Problem::Damaged, status.is_state_damaged),
             (Problem::Recovering, !status.is_whole),
             (Problem::NoVote, should_vote && status.is_learner && status.is_whole),
             (Problem::Fetching, is_fetching),
-            (Problem::Lagging, is_required && is_behind && !is_explained),
+            (Problem::Lagging, is_behind && !is_explained),
         ] {
             if !is_created {
                 readings.add_problem(problem, kind.name(), applies.into());

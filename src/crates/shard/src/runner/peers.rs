@@ -1,5 +1,5 @@
-//! The runner's view of the other nodes: it passes the adopted catalog to its replicas, collects the newer
-//! ones that arrive, and follows the versions of the peers in a rolling upgrade.
+//! The runner's view of the other nodes: it passes the adopted catalog to its replicas, and collects the
+//! newer ones that arrive.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use distribkv_env::signal::Signal;
 use super::Runner;
 use super::core::LOG_TARGET;
 use crate::admission::{Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection};
-use crate::feature::Feature;
 use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::parcel::{Parcel, Reply};
@@ -162,6 +161,10 @@ impl<E: Env> Runner<E> {
         greeting: Option<Greeting>,
         sender: Option<Introduction>,
     ) -> Option<Rejection> {
+        // Admission refuses a node that is too old, so its catalog does not count.
+        if !hello.is_supported() {
+            return None;
+        }
         if self.planted().is(PlantedBug::InstanceTakenFromStray) {
             self.node_instance().linked(sender);
         }
@@ -244,79 +247,38 @@ impl<E: Env> Runner<E> {
 }
 
 impl<E: Env> Runner<E> {
-    /// Records whether an admitted peer has the additional groups. Returns whether this changes anything.
-    pub fn note_peer_version(&self, node: NodeId, is_upgraded: bool) -> bool {
-        let mut core = self.core.borrow_mut();
-        let directory = core.routes.directory_mut();
-        let has_changed = directory.peers_mut().note_version(node, is_upgraded);
-        if has_changed {
-            directory.touch();
-        }
-        has_changed
-    }
-
-    /// Records the minor version of an admitted peer. Returns whether this changes anything.
-    pub fn note_minor(&self, node: NodeId, minor: u16) -> bool {
-        let mut core = self.core.borrow_mut();
-        let directory = core.routes.directory_mut();
-        let has_changed = directory.peers_mut().note_minor(node, minor);
-        if has_changed {
-            directory.touch();
-        }
-        has_changed
-    }
-
-    /// Whether a node, which may be this one, knows minor version 3 of the link protocol. Once true, it stays
-    /// true, also after a restart.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn knows_minor_3(&self, node: NodeId) -> bool {
-        let core = self.core.borrow();
-        node == core.config.place.node
-            || core.routes.directory().peers().knows(node, Feature::LimitedCommands)
-    }
-
-    /// Whether every member knows a minor version, so that its commands may enter a log. Once true, it stays
-    /// true, also after a restart.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn all_know_minor(&self, minor: u16) -> bool {
-        let core = self.core.borrow();
-        core.routes.directory().peers().all_know(minor, core.config.members.get().members.len() as u32)
-    }
-
-    /// A peer with an open link that does not know a minor version.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn linked_without_minor(&self, minor: u16) -> Option<NodeId> {
-        self.core.borrow().routes.directory().peers().linked_without(minor)
-    }
-
-    /// Records whether the link to a peer is open.
-    pub fn note_link(&self, node: NodeId, is_up: bool) {
-        self.core.borrow_mut().routes.directory_mut().peers_mut().note_link(node, is_up);
-    }
-
-    /// The groups that need a leader for this node to be ready and healthy. The additional groups do not
-    /// count during a rolling upgrade, which would otherwise stop at its first node. Created keyspaces never
-    /// do.
+    /// The groups that need a leader for this node to be ready and healthy: all but those of created
+    /// keyspaces.
     pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
-        let core = self.core.borrow();
-        let (layout, is_upgrading) = (core.config.layout, core.routes.directory().peers().is_upgrading());
-        (0..if is_upgrading { layout.shards } else { layout.groups() }).map(ShardId)
+        (0..self.core.borrow().config.layout.groups()).map(ShardId)
     }
 
-    /// Whether an additional group is certainly empty, because too few nodes are upgraded for a quorum.
-    pub async fn awaits_upgrade(&self, group: ShardId) -> bool {
-        let mut replicas = self.status().await.into_iter().flat_map(|core| core.replicas);
-        let is_unused_here = replicas.any(|own| own.shard == group && own.is_whole && own.last_index.0 == 0);
-        let core = self.core.borrow();
-        core.routes.directory().peers().rules_out_quorum(core.config.layout.nodes, is_unused_here)
-    }
-
-    /// Whether a parcel is for an additional group. A node without these groups may not be able to decode it.
+    /// Whether a parcel is for an additional group.
     #[must_use]
     pub fn is_for_additional_group(&self, parcel: &Parcel) -> bool {
         parcel.group().is_some_and(|group| group.0 >= self.core.borrow().config.layout.shards)
+    }
+}
+
+/// Released methods without an effect.
+#[doc(hidden)]
+#[deprecated(note = "all admitted nodes have the same features")]
+impl<E: Env> Runner<E> {
+    pub fn note_peer_version(&self, _node: NodeId, _is_upgraded: bool) -> bool {
+        false
+    }
+
+    pub fn note_minor(&self, _node: NodeId, _minor: u16) -> bool {
+        false
+    }
+
+    pub fn note_link(&self, _node: NodeId, _is_up: bool) {}
+
+    pub fn knows_minor_3(&self, _node: NodeId) -> bool {
+        true
+    }
+
+    pub fn awaits_upgrade(&self, _group: ShardId) -> impl Future<Output = bool> {
+        std::future::ready(false)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The core of the system group sends a sign of life to each peer about four times in an election timeout.
 //! It reports to all cores of its node when a peer becomes silent, restarts or returns. A group sleeps only
-//! while its members are present, and a peer of an earlier version never is.
+//! while its members are present.
 //!
 //! One message for each pair of cores would wake every core, and would depend on the peer's layout. Instead,
 //! a call that gets no answer wakes a group whose leader has only lost its core or its link.

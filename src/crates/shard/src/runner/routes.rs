@@ -147,7 +147,6 @@ impl Routes {
     /// Follows the catalog of an activated cluster.
     pub(super) fn note_members(&mut self, members: &Catalog) {
         self.links.retain(|node| members.node(node).is_some());
-        self.directory.peers_mut().note_members(members);
         self.directory.forget(members.deleted_groups());
         self.calls.set_created(members.keyspaces().groups().map(|(_, group)| group.id()));
         self.directory.touch();

@@ -46,8 +46,6 @@ pub(crate) struct JobContext<'a> {
     pub(crate) pace: &'a Rc<Pace>,
     /// Not zero.
     pub(crate) salt: u64,
-    /// Whether every member reads value files, so that values may be separated.
-    pub(crate) is_upgraded: bool,
 }
 
 /// The result of a job, in the manifest.
@@ -296,9 +294,7 @@ impl<E: Env> GroupWork<'_, E> {
         let (separation, marks) =
             self.storage.merges.plan_values(context.salt, &frozen, &stored, context.config);
         let mut merge = Merge::new(frozen, None, context.salt);
-        if context.is_upgraded
-            && let Some(separation) = separation
-        {
+        if let Some(separation) = separation {
             merge.separate(separation);
         }
         if let Some(marks) = marks {
@@ -374,19 +370,13 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that
     /// does not `read_listings` gets only a full run with inline values.
-    pub(crate) fn serve(
-        &mut self,
-        ask: &TableAsk,
-        reads_listings: bool,
-        config: &Config,
-        now: Instant,
-    ) -> Option<Source<E>> {
+    pub(crate) fn serve(&mut self, ask: &TableAsk, config: &Config, now: Instant) -> Option<Source<E>> {
         if self.is_damaged() {
             return None;
         }
         let stored = Stored { state: self.state, files: &self.storage.files };
         let served = &mut self.storage.served;
-        if reads_listings && let Requested::File { salt } = Requested::of(ask) {
+        if let Requested::File { salt } = Requested::of(ask) {
             let is_dropped =
                 config.planted.is(PlantedBug::ServedFileNotPinned) && stored.table(salt).is_none();
             return served.file(ask.node, salt, now).filter(|_| !is_dropped);
@@ -394,21 +384,19 @@ impl<E: Env> GroupWork<'_, E> {
         if served.continues(ask) {
             return served.start(ask.node, now);
         }
-        let mut runs: Vec<_> = stored.runs().collect();
+        let runs: Vec<_> = stored.runs().collect();
         let values: Vec<_> = self.storage.files.values().iter().map(ValueFile::shared).collect();
-        runs.drain(..if reads_listings { 0 } else { runs.len().saturating_sub(1) });
         let Some(newest) =
             runs.first().map(|run| run.file.named()).filter(|named| named.index >= ask.index_min)
         else {
             // The state covers the required index, but no file does yet: write one.
             if self.state.applied() >= ask.index_min {
-                self.request(ask.index_min, !reads_listings);
+                self.storage.flushes.request();
             }
             return None;
         };
-        let is_listed =
-            runs.len() + values.len() > 1 || (reads_listings && newest.bytes > UNLISTED_BYTES_MAX);
-        (reads_listings || !is_listed).then(|| served.pin(ask.node, runs, values, is_listed, now))?;
+        let is_listed = runs.len() + values.len() > 1 || newest.bytes > UNLISTED_BYTES_MAX;
+        served.pin(ask.node, runs, values, is_listed, now);
         served.start(ask.node, now)
     }
 
@@ -460,21 +448,18 @@ impl<E: Env> GroupWork<'_, E> {
     }
 
     /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.
-    /// `is_core_merging`: this core writes a table. Unless the cluster `is_upgraded`, a snapshot is one full
-    /// run.
+    /// `is_core_merging`: this core writes a table.
     pub(crate) fn settle_requests(
         &mut self,
         config: &Config,
         now: Instant,
         is_core_merging: bool,
-        is_upgraded: bool,
     ) -> Vec<SnapshotReply> {
         if self.storage.requests.is_empty() {
             return Vec::new();
         }
         // The operator's request is also etcd's Defragment, which has to drop the compacted history.
-        let needs_full =
-            !is_upgraded || (self.kind == GroupKind::Etcd && self.storage.requests.has_operator());
+        let needs_full = self.kind == GroupKind::Etcd && self.storage.requests.has_operator();
         let of_full =
             if needs_full { self.stored().full_run_bytes() + self.storage.lane.wanted_bytes() } else { 0 };
         let needed = self.storage.flush_bytes(self.state, &config.snapshots).max(of_full);
@@ -489,7 +474,11 @@ impl<E: Env> GroupWork<'_, E> {
         };
         let stored = Stored { state: self.state, files: &self.storage.files };
         let (replies, wanted) = self.storage.requests.settle(&stored, &conditions, now);
-        wanted.into_iter().for_each(|index| self.request(index, needs_full));
+        match wanted {
+            Some(index) if needs_full => self.storage.flushes.request_full(index),
+            Some(_) => self.storage.flushes.request(),
+            None => {}
+        }
         replies
     }
 
@@ -498,10 +487,5 @@ impl<E: Env> GroupWork<'_, E> {
         let is_awaited = kind == JobKind::Flush
             || (kind == JobKind::FullMerge && self.storage.flushes.wants_full_merge(&self.stored()));
         if is_awaited { self.storage.requests.fail(fault) } else { Vec::new() }
-    }
-
-    /// Requests a snapshot that includes an applied index.
-    fn request(&mut self, index: Index, is_full: bool) {
-        if is_full { self.storage.flushes.request_full(index) } else { self.storage.flushes.request() }
     }
 }

@@ -48,7 +48,6 @@ use distribkv_raft::SnapshotOffer;
 
 use self::files::load;
 use self::space::Level;
-use crate::feature::Feature;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
 use crate::storage::fetcher::Fetcher;
@@ -224,9 +223,9 @@ impl<E: Env> Storage<E> {
         }
         // A check visits every group, so a backup of a thousand keyspaces must not cause one for each.
         // Assuming a merge leaves the report of a full disk to the next check.
-        let (now, is_merging, is_upgraded) = (shared.env.now(), true, shared.is_upgraded());
-        let replies = shared
-            .try_with(ask.shard, |group| group.settle_requests(&shared.config, now, is_merging, is_upgraded));
+        let (now, is_merging) = (shared.env.now(), true);
+        let replies =
+            shared.try_with(ask.shard, |group| group.settle_requests(&shared.config, now, is_merging));
         shared.replicas.borrow_mut().answer(replies.unwrap_or_default());
     }
 
@@ -317,9 +316,8 @@ impl<E: Env> Storage<E> {
     fn serve(&self, ask: TableAsk, now: Instant) {
         let (shared, shard, to) = (Rc::clone(&self.shared), ask.shard, ask.node);
         let mut replicas = self.shared.replicas.borrow_mut();
-        let reads_listings = replicas.peers().knows(to, Feature::Runs);
         let Some(mut group) = replicas.group(shard) else { return };
-        let Some(from) = group.serve(&ask, reads_listings, &shared.config, now) else {
+        let Some(from) = group.serve(&ask, &shared.config, now) else {
             return replicas.send(to, Parcel::TablePart(no_part(&ask)));
         };
         drop(replicas);

@@ -15,9 +15,7 @@ use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{MergeError, Retired};
 
-use crate::calls::peer_versions::PeerVersions;
 use crate::counters::TableCounters;
-use crate::feature::Feature;
 use crate::route::parcel::Parcel;
 use crate::runner_config::Config;
 use crate::storage::files::cache::SharedCache;
@@ -44,7 +42,6 @@ pub(crate) trait Replicas<E: Env> {
     fn drop_deleted(&mut self, shard: ShardId) -> Retired;
     /// All groups that are not deleted, in the order of their ids.
     fn groups(&mut self) -> Vec<GroupWork<'_, E>>;
-    fn peers(&self) -> &PeerVersions;
     /// Queues a parcel for another node, or drops it if the queue is full.
     fn send(&mut self, to: NodeId, parcel: Parcel);
     fn answer(&mut self, replies: Vec<SnapshotReply>);
@@ -145,30 +142,19 @@ impl<E: Env> Shared<E> {
         self.try_with(shard, |group| Arc::clone(&group.storage.name)).unwrap_or_default()
     }
 
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.replicas.borrow().peers().all_know(Feature::Runs.minor(), self.config.layout.nodes)
-    }
-
     /// What this core contributes to a job with a random salt.
     pub(super) fn job_context(&self, salt: u64) -> JobContext<'_> {
-        JobContext {
-            config: &self.config,
-            pace: &self.pace,
-            salt: salt.max(1),
-            is_upgraded: self.is_upgraded(),
-        }
+        JobContext { config: &self.config, pace: &self.pace, salt: salt.max(1) }
     }
 
     /// Answers the requests for snapshots whose result is known now, and schedules the jobs for the others.
     pub(super) fn settle_requests(&self, now: Instant) {
-        let is_upgraded = self.is_upgraded();
         let mut replicas = self.replicas.borrow_mut();
         let mut groups = replicas.groups();
         let is_merging = groups
             .iter()
             .any(|it| it.storage.flushes.is_busy() || it.storage.merges.kinds().next().is_some());
-        let replies =
-            groups.iter_mut().flat_map(|it| it.settle_requests(&self.config, now, is_merging, is_upgraded));
+        let replies = groups.iter_mut().flat_map(|it| it.settle_requests(&self.config, now, is_merging));
         let replies = replies.collect();
         replicas.answer(replies);
     }

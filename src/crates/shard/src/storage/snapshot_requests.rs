@@ -139,7 +139,7 @@ pub(crate) struct SnapshotConditions {
     pub(crate) fits_disk: bool,
     /// This core writes a table, which frees the space of the table that it replaces.
     pub(crate) is_core_merging: bool,
-    /// Only the full run counts, for example because earlier versions have to restore the backup.
+    /// Only the full run counts, because the request has to drop compacted history.
     pub(crate) needs_full: bool,
     /// The free disk space, for the error message.
     pub(crate) free_bytes: u64,

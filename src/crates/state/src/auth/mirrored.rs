@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use super::Sharing;
 use super::change::{Refusal, require};
 use super::policy::{Certificate, Mode, Policy, ROOT};
-use super::tenants::{Terms, check_cost};
+use super::tenants::check_cost;
 
 #[doc(hidden)]
 impl Policy {
@@ -24,7 +25,7 @@ impl Policy {
     }
 
     /// Replaces the users and roles of `etcd`, except for the operators that are not `copied`.
-    pub fn with_mirrored(&self, accounts: Self, copied: &[String], terms: Terms) -> Result<Self, Refusal> {
+    pub fn with_mirrored(&self, accounts: Self, copied: &[String]) -> Result<Self, Refusal> {
         let mut next = Self { revision: self.revision + 1, ..self.clone() };
         next.users.retain(|name, _| self.is_own_operator(name, copied));
         next.roles.retain(|role, _| next.users.values().any(|user| user.roles.contains(role)));
@@ -52,7 +53,7 @@ impl Policy {
             }
             next.users.insert(name, user);
         }
-        next.assign_certificates(None, &new, terms.sharing);
+        next.assign_certificates(None, &new, Sharing::Unasked);
         if (&next.users, &next.roles) == (&self.users, &self.roles) {
             return Ok(self.clone());
         }

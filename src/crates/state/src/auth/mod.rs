@@ -45,7 +45,6 @@ pub use renewals::{Renewals, TokenId};
 pub use rights::{Denied, Rights};
 pub use role::{Action, Permission, Role};
 pub use session::SessionKey;
-pub use tenants::Terms;
 pub use throttle::Throttle;
 pub use token::{Claims, password_tag};
 

@@ -1,6 +1,6 @@
 //! Divides a large policy into a *head* and *parts*. A part has the users and roles of one keyspace.
 //!
-//! A policy stays one value, which earlier versions read, until its tenants outgrow that.
+//! A policy stays one value until its tenants outgrow that.
 //!
 //! Invariants:
 //! - A part is written or deleted in one transaction with the head, and never returns into the head.

@@ -1,8 +1,7 @@
 //! Password hashes. A hash takes tens of milliseconds, so it never runs on an executor.
 //!
 //! etcd verifies only bcrypt, so that is the hash of a password that has to work after a move to etcd.
-//! Earlier versions know only Argon2id, and bcrypt reads only 72 bytes. In these two cases a new hash is
-//! Argon2id.
+//! bcrypt reads only 72 bytes, so a longer password gets Argon2id.
 
 use std::fmt;
 

@@ -22,14 +22,6 @@ const SHARED_BYTES_MAX: usize = 400_000;
 /// The costliest hash of a snapshot's user. It takes one of the node's threads for logins for a second.
 const BCRYPT_COST_MAX: usize = 14;
 
-/// The circumstances of a change.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Terms {
-    pub sharing: Sharing,
-    /// Whether all members can read a policy with parts.
-    pub may_divide: bool,
-}
-
 pub(super) fn check_cost(user: &User) -> Result<(), Refusal> {
     let cost = user.password.as_ref().and_then(|hash| hash.bcrypt_cost).unwrap_or(0);
     within(cost.into(), BCRYPT_COST_MAX, "as the bcrypt cost of a password")
@@ -110,13 +102,8 @@ impl Policy {
         self.operators().filter(collides).map(|(name, _)| name).collect()
     }
 
-    /// [`Self::with_restored`] on the default terms.
-    pub fn with_accounts(&self, keyspace: u64, accounts: Self) -> Result<Self, Refusal> {
-        self.with_restored(keyspace, accounts, Terms::default())
-    }
-
     /// Replaces the users and roles of a created keyspace by restored ones. Denied certificates stay so.
-    pub fn with_restored(&self, keyspace: u64, mut accounts: Self, terms: Terms) -> Result<Self, Refusal> {
+    pub fn with_accounts(&self, keyspace: u64, mut accounts: Self) -> Result<Self, Refusal> {
         require(self.operators_among(&accounts).is_empty(), Refusal::NameOfOperator)?;
         let mut new = BTreeSet::new();
         for (name, user) in &mut accounts.users {
@@ -129,8 +116,8 @@ impl Policy {
             }
             check_cost(user)?;
         }
-        let mut next = self.with_tenant(keyspace, accounts, terms)?;
-        next.assign_certificates(Some(keyspace), &new, terms.sharing);
+        let mut next = self.with_tenant(keyspace, accounts)?;
+        next.assign_certificates(Some(keyspace), &new, Sharing::Unasked);
         Ok(next)
     }
 
@@ -173,12 +160,7 @@ impl Policy {
         next
     }
 
-    fn with_tenant(
-        &self,
-        keyspace: u64,
-        Self { users, roles, .. }: Self,
-        terms: Terms,
-    ) -> Result<Self, Refusal> {
+    fn with_tenant(&self, keyspace: u64, Self { users, roles, .. }: Self) -> Result<Self, Refusal> {
         let (before, mut next) = (self.stored_accounts(Some(keyspace)), self.clone());
         if (&before.users, &before.roles) == (&users, &roles) {
             return Ok(next);
@@ -187,44 +169,42 @@ impl Policy {
         let bytes = own.encode().len();
         next.revision += 1;
         next.put_tenant(keyspace, own);
-        let mut fits = next.check();
+        let mut fits = next.check().is_ok();
         if bytes > before.encode().len().max(GUARANTEED_BYTES) {
             within(bytes, TENANT_BYTES_MAX, "bytes of users and roles in one keyspace")?;
             let inline = next.tenants.values().filter(|tenant| tenant.part.is_none());
-            let shared = inline.map(|tenant| tenant.encoded.len()).sum();
-            let unit = "bytes of users and roles in all keyspaces, until every member is upgraded";
-            fits = within(shared, SHARED_BYTES_MAX, unit).and(fits);
+            fits &= inline.map(|tenant| tenant.encoded.len()).sum::<usize>() <= SHARED_BYTES_MAX;
         }
-        if fits.is_err() && (terms.may_divide || !self.parts().is_empty()) {
+        if !fits {
             next.tenants.get_mut(&keyspace).expect("it was just added").part = Some(next.revision);
-            fits = next.check();
+            next.check()?;
         }
-        fits.map(|()| next)
+        Ok(next)
     }
 }
 
 #[doc(hidden)]
 impl Change {
-    /// [`Self::apply_on`] the default terms.
+    /// [`Self::apply_on`] without a request to share certificates.
     pub fn apply_in(&self, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
-        self.apply_on(Terms::default(), keyspace, current)
+        self.apply_on(Sharing::default(), keyspace, current)
     }
 
     /// Like [`Self::apply`], for the users and roles of one keyspace. Only `etcd` changes the mode.
-    pub fn apply_on(&self, terms: Terms, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
-        let mut next = self.edit_accounts(terms, keyspace, current)?;
+    pub fn apply_on(
+        &self,
+        sharing: Sharing,
+        keyspace: Option<u64>,
+        current: &Policy,
+    ) -> Result<Policy, Refusal> {
+        let mut next = self.edit_accounts(keyspace, current)?;
         if let Self::AddUser { user, .. } = self {
-            next.assign_certificates(keyspace, &[user.clone()].into(), terms.sharing);
+            next.assign_certificates(keyspace, &[user.clone()].into(), sharing);
         }
         Ok(next)
     }
 
-    fn edit_accounts(
-        &self,
-        terms: Terms,
-        keyspace: Option<u64>,
-        current: &Policy,
-    ) -> Result<Policy, Refusal> {
+    fn edit_accounts(&self, keyspace: Option<u64>, current: &Policy) -> Result<Policy, Refusal> {
         // The certificate of a tenant's user would become an operator's.
         if let (None, Self::GrantRole { user, role }) = (keyspace, self)
             && role == ROOT
@@ -239,6 +219,6 @@ impl Change {
         let mut own = current.stored_accounts(Some(keyspace));
         // No operator has this generation, so a token stays invalid if one takes its name later.
         self.clone().edit(&mut own, current.revision + 1)?;
-        current.with_tenant(keyspace, own, terms)
+        current.with_tenant(keyspace, own)
     }
 }

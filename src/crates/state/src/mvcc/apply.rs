@@ -15,7 +15,7 @@ use super::mirror::{MirrorCommand, Stage, Step};
 use super::mirror_writes::MirrorWrites;
 use super::plan::{WRITE_COST, Write};
 use super::reader::{Reader, Stop};
-use super::request::{Alarm, Command, Import, KeyRange, LeaseId, Limited, Op, Put};
+use super::request::{Alarm, Command, Import, KeyRange, LeaseId, Limits, Op, Put};
 use super::store::Store;
 use super::writing::Writing;
 use crate::engine::BlockSource;
@@ -208,11 +208,11 @@ fn admit(
     // The keys of a lease are checked here, because an entry between the proposal and this one may have
     // attached a key that the caller must not write.
     if let Command::Limited(limited) = command
-        && let Limited { writable: Some(writable), work_max, .. } = &**limited
+        && let Limits { writable: Some(writable), work, .. } = &limited.limits
     {
         if checking.is_none() {
             let leases = command.leases();
-            Meter::of_entry(*work_max).take(LeaseCheck::work(ledger, &leases, writable))?;
+            Meter::of_entry(*work).take(LeaseCheck::work(ledger, &leases, writable))?;
             *checking = Some(Box::new((leases, LeaseCheck::default())));
         }
         let (leases, check) = &mut **checking.get_or_insert_default();

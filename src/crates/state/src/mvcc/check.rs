@@ -22,7 +22,7 @@ impl Command {
             Self::Import(import) => import.check(),
             Self::Mirror(command) => command.check(),
             Self::Limited(limited) => {
-                limited.command.check_within(limited.answer_bytes_max.map_or(ops_max, |_| TXN_PARTS_MAX))
+                limited.command.check_within(limited.limits.answer.map_or(ops_max, |_| TXN_PARTS_MAX))
             }
             Self::Grant { .. } | Self::Revoke { .. } | Self::Compact { .. } | Self::Alarm { .. } => Ok(()),
         }

@@ -77,7 +77,7 @@ impl Execution {
     /// Starts a command, with the limits and rules that it names. Its plan holds about `plan_bytes`.
     pub(super) fn of_entry(command: &Command, ledger: &Ledger, plan_bytes: usize) -> Self {
         let (meter, cost_max) = match command {
-            Command::Limited(limited) => (Meter::of_entry(limited.work_max), limited.cost_max),
+            Command::Limited(limited) => (Meter::of_entry(limited.limits.work), limited.limits.deletes),
             _ => (Meter::default(), None),
         };
         Self {

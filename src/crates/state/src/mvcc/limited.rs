@@ -1,57 +1,41 @@
 //! Commands with limits that every replica enforces when it applies them.
 
 use super::key_set::KeySet;
-use super::limits::{ANSWER_BYTES_MAX, EXTENDED_ANSWER_BYTES_MAX, WORK_MAX};
-use super::request::{Command, LeaseId, Limited, Op, Returned, SortTarget, Txn};
+use super::limits::{ANSWER_BYTES_MAX, DELETE_COST_MAX, EXTENDED_ANSWER_BYTES_MAX, WORK_MAX};
+use super::request::{Command, LeaseId, Limited, Limits, Op, Txn};
+
+impl Default for Limits {
+    /// The limits of new entries.
+    fn default() -> Self {
+        let (answer, deletes) = (Some(EXTENDED_ANSWER_BYTES_MAX), Some(DELETE_COST_MAX as u32));
+        Self { work: WORK_MAX, writable: None, answer, deletes }
+    }
+}
 
 impl Command {
+    /// Replaces the limits of a command.
+    ///
+    /// # Panics
+    /// They have `deletes` without `answer`, for which no encoding exists.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_limits(self, limits: Limits) -> Self {
+        assert!(limits.deletes.is_none() || limits.answer.is_some(), "{limits:?} cannot be encoded");
+        Self::Limited(Box::new(Limited { command: self.into_inner(), limits }))
+    }
+
     /// Replaces the limits of a command. It is refused if its [work](super::WORK_MAX) exceeds `work_max`, or
     /// if one of its [leases](Self::leases) has a key outside of `writable`.
+    #[deprecated(note = "use `with_limits`")]
     #[must_use]
     pub fn limited(self, work_max: u64, writable: Option<KeySet>) -> Self {
-        let command = self.into_inner();
-        Self::Limited(Box::new(Limited {
-            command,
-            work_max,
-            writable,
-            answer_bytes_max: None,
-            cost_max: None,
-        }))
-    }
-
-    /// Like [`Self::limited`], with another limit of the answer. Only [`TXN_PARTS_MAX`](super::TXN_PARTS_MAX)
-    /// limits the lists of its Txn. Only nodes with minor version 5 of the link protocol can decode it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn extended(self, work_max: u64, writable: Option<KeySet>, answer_bytes_max: u32) -> Self {
-        let (command, answer_bytes_max) = (self.into_inner(), Some(answer_bytes_max));
-        Self::Limited(Box::new(Limited { command, work_max, writable, answer_bytes_max, cost_max: None }))
-    }
-
-    /// [Extends](Self::extended) a command, with the rules of minor version 7 of the link protocol: a Range
-    /// in the order of the keys always ends at its limit, and `cost_max` replaces
-    /// [`DELETE_COST_MAX`](super::DELETE_COST_MAX), towards which large values no longer count.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn revised(self, cost_max: u32) -> Self {
-        let Self::Limited(mut limited) = self else { return self.limited(WORK_MAX, None).revised(cost_max) };
-        limited.answer_bytes_max.get_or_insert(EXTENDED_ANSWER_BYTES_MAX);
-        limited.cost_max = Some(cost_max);
-        Self::Limited(limited)
-    }
-
-    /// Whether it is a Txn with a Range that the [revised](Self::revised) rules may end early.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_short_range(&self) -> bool {
-        let Self::Txn(txn) = self.inner() else { return false };
-        ends_range_early(txn, false)
+        self.with_limits(Limits { work: work_max, writable, answer: None, deletes: None })
     }
 
     /// The limit of its answer.
     pub(super) fn answer_bytes_max(&self) -> usize {
         match self {
-            Self::Limited(limited) if let Some(bytes) = limited.answer_bytes_max => bytes as usize,
+            Self::Limited(limited) if let Some(bytes) = limited.limits.answer => bytes as usize,
             _ => ANSWER_BYTES_MAX,
         }
     }
@@ -82,26 +66,6 @@ impl Command {
         leases.dedup();
         leases
     }
-}
-
-fn ends_range_early(txn: &Txn, follows_write: bool) -> bool {
-    [&txn.then, &txn.otherwise].into_iter().any(|branch| {
-        let mut follows_write = follows_write;
-        for op in branch {
-            match op {
-                Op::Range(range) => {
-                    let ends_at_limit = range.limit > 0 && range.sort.target == SortTarget::Key;
-                    let is_short = ends_at_limit || range.returned == Returned::Count;
-                    if is_short && !range.keys.end.is_empty() && (follows_write || range.sort.is_descending) {
-                        return true;
-                    }
-                }
-                Op::Txn(nested) if ends_range_early(nested, follows_write) => return true,
-                Op::Txn(_) | Op::Put(_) | Op::DeleteRange(_) => follows_write = true,
-            }
-        }
-        false
-    })
 }
 
 fn collect_leases(txn: &Txn, leases: &mut Vec<LeaseId>) {

@@ -9,7 +9,7 @@ pub const TXN_OPS_MAX: usize = 128;
 pub const TXN_PARTS_MAX: usize = 16_384;
 /// The largest [weight](super::Answer::weight) of the answer to a command.
 pub const ANSWER_BYTES_MAX: usize = 12 << 20;
-/// The same for an [extended](super::Command::extended) command. Such an answer fits into a frame of a link.
+/// The same for a command with the default [`Limits`](super::Limits). It fits into a frame of a link.
 pub const EXTENDED_ANSWER_BYTES_MAX: u32 = 15 << 20;
 /// The weight of a key or a result in an answer, in addition to its key and value.
 pub const ITEM_BYTES: usize = 64;
@@ -17,8 +17,8 @@ pub const ITEM_BYTES: usize = 64;
 /// its own length, and 520 bytes: the limit is about 1.2 million keys with values of 256 bytes. The keys of a
 /// lease have the same limit, so that a revoke always fits.
 pub const DELETE_COST_MAX: u64 = 1 << 30;
-/// The part of a replaced value that a [revised](super::Command::revised) command counts. The history shares
-/// a longer one with its memtable or value file.
+/// The part of a replaced value that counts towards [`Limits::deletes`](super::Limits). The history
+/// shares a longer one with its memtable or value file.
 pub(super) const INLINE_VALUE_BYTES_MAX: usize = 512;
 /// The most work of a Txn. Each key that a condition or a Range examines counts 1, and 1 more for each KiB
 /// of its key and value. It counts 3 more if it is sorted, and 3 more if it is read at an older revision.

@@ -96,7 +96,7 @@ pub use request::{
     Query, Range, Relation, Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 #[doc(hidden)]
-pub use request::{Limited, PinnedRead};
+pub use request::{Limited, Limits, PinnedRead};
 pub use state::{Progress, State};
 pub use window::WINDOW_BYTES_MIN;
 

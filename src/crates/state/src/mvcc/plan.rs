@@ -172,7 +172,7 @@ pub(super) struct Plan {
     counted: usize,
     has_sweeps: bool,
     cost: u64,
-    /// The limit of a [revised](super::Command::revised) command.
+    /// See [`Limits::deletes`](super::Limits).
     cost_max: Option<u64>,
     /// The number of keys that are put.
     put_count: usize,

@@ -28,7 +28,7 @@ pub(super) struct View<'a> {
     /// Writes on top of that revision.
     pub(super) plan: Option<&'a Plan>,
     /// Whether a Range that descends or follows writes visits all keys. The work of an entry decides its
-    /// outcome, so entries that are not [revised](super::Command::revised) have to keep that.
+    /// outcome, so entries without [`Limits::deletes`](super::Limits) have to keep that.
     pub(super) visits_all: bool,
 }
 

@@ -67,7 +67,7 @@ pub enum Command {
         revision: Revision,
     },
     /// Continues at a higher revision and discards the history below it. Does nothing if the keyspace has
-    /// reached that revision. It is proposed only if all members know minor version 3 of the link protocol.
+    /// reached that revision.
     Advance {
         /// The new revision.
         revision: Revision,
@@ -86,24 +86,35 @@ pub enum Command {
     /// Makes a created keyspace refuse all later commands and queries, before it is replaced or deleted.
     #[doc(hidden)]
     Close,
-    /// Changes a mirror. Only nodes with minor version 13 of the link protocol can decode it.
+    /// Changes a mirror.
     #[doc(hidden)]
     Mirror(Box<MirrorCommand>),
 }
 
-/// A command with its limits. Only nodes with minor version 3 of the link protocol can decode it.
+/// A command with its limits.
 ///
 /// The limits are part of the entry, so a later version can change them and still replay it alike.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limited {
     /// It is not limited itself.
     pub(super) command: Command,
-    pub(super) work_max: u64,
-    pub(super) writable: Option<KeySet>,
-    /// The limit of the answer of an [extended](Command::extended) command.
-    pub(super) answer_bytes_max: Option<u32>,
-    /// The limit of the writes of a [revised](Command::revised) command.
-    pub(super) cost_max: Option<u32>,
+    pub(super) limits: Limits,
+}
+
+/// What every replica enforces when it applies a command. Only the entries of old logs lack `answer` or
+/// `deletes`. They keep their own rules, because every replay must have the same outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The most [work](super::WORK_MAX).
+    pub work: u64,
+    /// The command is refused if one of its [leases](Command::leases) has a key outside of these.
+    pub writable: Option<KeySet>,
+    /// The largest weight of the answer. `None`: [`ANSWER_BYTES_MAX`](super::ANSWER_BYTES_MAX), and the lists
+    /// of a Txn are limited to [`TXN_OPS_MAX`](super::TXN_OPS_MAX).
+    pub answer: Option<u32>,
+    /// The largest [cost](super::DELETE_COST_MAX) of the writes, without that of large values. `None`: large
+    /// values count, and a Range that descends or follows a write visits all its keys.
+    pub deletes: Option<u32>,
 }
 
 /// A NOSPACE alarm that an operator raised. It blocks the commands that add data.

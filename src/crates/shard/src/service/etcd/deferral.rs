@@ -1,7 +1,7 @@
 //! Spares a follower without readers the heartbeats that only announce a commit.
 //!
 //! Each of them would wake its core. It learns the commit index from the next append or regular heartbeat
-//! instead. The follower asks for that, so a leader serves peers of earlier versions at once.
+//! instead. The follower asks for that.
 //!
 //! A read ends the deferral. Until the leader can have answered, stale reads wait for the entries that the
 //! follower had then. So their results are as new as without a deferral.

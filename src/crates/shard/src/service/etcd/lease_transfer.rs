@@ -2,7 +2,7 @@
 //!
 //! The old leader sends them to the target of its transfer once it is deposed, and so renews nothing any
 //! more. The new leader does not wait for them: it starts every lease at its full time, and shortens that
-//! when they arrive. So a lost parcel, or a peer of an earlier version, only lets leases live longer. After
+//! when they arrive. So a lost parcel only lets leases live longer. After
 //! an election nothing is sent, because clients could not renew their leases while there was no leader.
 //!
 //! Invariants:

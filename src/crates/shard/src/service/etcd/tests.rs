@@ -142,7 +142,7 @@ fn a_keep_alive_does_not_wait_for_unrelated_entries() {
 #[test]
 fn a_keep_alive_waits_for_a_revoke_with_limits() {
     let mut leader = Leader::with_lease();
-    leader.commit(&Command::Revoke { lease: LEASE }.limited(mvcc::WORK_MAX, None));
+    leader.commit(&Command::Revoke { lease: LEASE }.with_limits(mvcc::Limits::default()));
     assert!(leader.keep_alive().is_empty());
 }
 

@@ -4,7 +4,7 @@
 //! command  1 put   2 delete   3 txn   4 grant: lease: i64 │ ttl: u64   5 revoke: lease: i64
 //!          6 compact: revision: u64   7 alarm: member: u64 │ raised: flag   8 advance: revision: u64
 //!          9 limited: work: u64 │ writable: option of list of span │ any other command
-//!          10 extended: answer: u32 │ the fields of limited   11 revised: cost: u32 │ the fields of extended
+//!          10 limited: answer: u32 │ the fields of 9   11 limited: deletes: u32 │ the fields of 10
 //!          12 import: revision: u64 │ list of (lease: i64 │ ttl: u64) │ list of version   13 close
 //!          14 mirror: see [`super::mirror`]
 //! span     start: blob │ end: option of blob; ascending, not empty, and with keys between them
@@ -27,8 +27,8 @@ use super::outcome::{put_version, take_version};
 use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
 use crate::mvcc::key_set::{End, KeySet};
 use crate::mvcc::request::{
-    Alarm, Command, Compare, DeleteRange, Import, KeyRange, Op, Operand, Put, Range, Relation, Returned,
-    RevisionBounds, Sort, SortTarget, Txn,
+    Alarm, Command, Compare, DeleteRange, Import, KeyRange, Limits, Op, Operand, Put, Range, Relation,
+    Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 
 // The variants in the order of their tags.
@@ -55,22 +55,15 @@ impl Command {
     /// Decodes a command, which must fill `bytes`. Keys and values are slices of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         decode(bytes, |reader| match reader.u8()? {
-            9 => {
-                let (work_max, writable) = (reader.u64()?, reader.option(take_key_set)?);
-                Ok(Self::take_plain(reader.u8()?, reader)?.limited(work_max, writable))
-            }
-            10 => Self::take_extended(reader),
-            11 => {
-                let cost_max = reader.u32()?;
-                Ok(Self::take_extended(reader)?.revised(cost_max))
+            tag @ 9..=11 => {
+                let deletes = (tag >= 11).then(|| reader.u32()).transpose()?;
+                let answer = (tag >= 10).then(|| reader.u32()).transpose()?;
+                let (work, writable) = (reader.u64()?, reader.option(take_key_set)?);
+                let limits = Limits { work, writable, answer, deletes };
+                Ok(Self::take_plain(reader.u8()?, reader)?.with_limits(limits))
             }
             tag => Self::take_plain(tag, reader),
         })
-    }
-
-    fn take_extended(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (answer, work_max, writable) = (reader.u32()?, reader.u64()?, reader.option(take_key_set)?);
-        Ok(Self::take_plain(reader.u8()?, reader)?.extended(work_max, writable, answer))
     }
 
     /// Takes a command without limits.
@@ -104,13 +97,14 @@ fn put_command(sink: &mut impl Sink, command: &Command) {
 fn put_body(sink: &mut impl Sink, command: &Command) {
     match command {
         Command::Limited(limited) => {
-            let limits = limited.cost_max.into_iter().chain(limited.answer_bytes_max);
+            let Limits { work, writable, answer, deletes } = &limited.limits;
+            let limits = deletes.iter().chain(answer);
             sink.u8(9 + limits.clone().count() as u8);
             for limit in limits {
-                sink.u32(limit);
+                sink.u32(*limit);
             }
-            sink.u64(limited.work_max);
-            sink.option(limited.writable.as_ref(), put_key_set);
+            sink.u64(*work);
+            sink.option(writable.as_ref(), put_key_set);
             put_body(sink, &limited.command);
         }
         Command::Put(put) => put_put(sink, put),

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
 
+use super::oldest_limits;
 use super::replica::{Loaded, Replica};
 use crate::engine::table::{Data, Row};
 use crate::mvcc::entries::{Version, data_of};
@@ -224,7 +225,8 @@ fn repeated(op: &Op, times: usize) -> Command {
 #[test]
 fn a_check_of_a_lease_reads_few_blocks_and_finds_a_single_foreign_key() {
     let mut replica = filled(10_000, 1);
-    let within = |ranges: [KeyRange; 2]| put(0, 1).limited(WORK_MAX, Some(ranges.iter().collect()));
+    let within =
+        |ranges: [KeyRange; 2]| put(0, 1).with_limits(oldest_limits(WORK_MAX, Some(ranges.iter().collect())));
     replica.loads = 0;
     assert_eq!(replica.apply(&within([span(0, 5000), span(5001, 10_000)])), Err(Refusal::NotPermitted));
     let delete = DeleteRange { keys: KeyRange::single(key(5000)), wants_previous: false };
@@ -239,10 +241,16 @@ fn only_an_entry_with_limits_is_refused_for_its_work() {
     let sort = Sort { target: SortTarget::Mod, is_descending: false };
     let sorted = Op::Range(Range { keys: KeyRange::all(), sort, limit: 1, ..Range::default() });
     let command = repeated(&sorted, 10);
-    assert_eq!(replica.apply(&command.clone().limited(3999, None)), Err(Refusal::TooMuchWork));
-    assert!(replica.apply(&command.clone().limited(4000, None)).is_ok());
+    assert_eq!(
+        replica.apply(&command.clone().with_limits(oldest_limits(3999, None))),
+        Err(Refusal::TooMuchWork)
+    );
+    assert!(replica.apply(&command.clone().with_limits(oldest_limits(4000, None))).is_ok());
     assert!(replica.apply(&command).is_ok());
-    assert!(replica.apply(&delete_all(false).limited(0, None)).is_ok(), "a delete has its own limit");
+    assert!(
+        replica.apply(&delete_all(false).with_limits(oldest_limits(0, None))).is_ok(),
+        "a delete has its own limit"
+    );
 }
 
 #[test]
@@ -256,7 +264,9 @@ fn an_entry_passes_over_deleted_keys_once() {
         let scan = Op::Range(Range { keys: KeyRange::all(), revision, ..Range::default() });
         let mut steps = |times| {
             let before = replica.pauses + replica.loads;
-            replica.apply(&repeated(&scan, times).limited(WORK_MAX, None)).expect("it is accepted");
+            replica
+                .apply(&repeated(&scan, times).with_limits(oldest_limits(WORK_MAX, None)))
+                .expect("it is accepted");
             replica.pauses + replica.loads - before
         };
         let (few, many) = (steps(10), steps(200));
@@ -271,6 +281,9 @@ fn an_entry_reads_ranges_at_few_older_revisions() {
         |revision| Range { keys: KeyRange::all(), revision: Some(Revision(revision)), ..Range::default() };
     for (revisions, refusal) in [(15, None), (16, Some(Refusal::TooMuchWork))] {
         let txn = Txn { then: (1..=revisions).map(at).map(Op::Range).collect(), ..Txn::default() };
-        assert_eq!(replica.apply(&Command::Txn(txn).limited(WORK_MAX, None)).err(), refusal);
+        assert_eq!(
+            replica.apply(&Command::Txn(txn).with_limits(oldest_limits(WORK_MAX, None))).err(),
+            refusal
+        );
     }
 }

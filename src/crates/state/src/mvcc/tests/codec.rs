@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::generate::Generator;
 use super::model::Model;
+use super::oldest_limits;
 use crate::mvcc::*;
 
 fn encoded(command: &Command) -> Bytes {
@@ -54,12 +55,18 @@ fn commands_and_outcomes_survive_their_codecs() {
 fn limits_have_one_encoding_and_are_not_nested() {
     let (revoke, keys) =
         (Command::Revoke { lease: LeaseId(1) }, ["x", "z"].map(|key| KeyRange::single(key.into())));
-    let limited = revoke.clone().limited(7, Some(keys.iter().collect()));
-    assert_eq!(revoke.clone().limited(1, None).limited(7, Some(keys.iter().collect())), limited);
+    let limited = revoke.clone().with_limits(oldest_limits(7, Some(keys.iter().collect())));
+    assert_eq!(
+        revoke
+            .clone()
+            .with_limits(oldest_limits(1, None))
+            .with_limits(oldest_limits(7, Some(keys.iter().collect()))),
+        limited
+    );
     let mut unsorted = encoded(&limited).to_vec();
     unsorted.iter_mut().filter(|byte| **byte == b'z').for_each(|byte| *byte = b'a');
     assert!(Command::decode(unsorted.into()).is_err());
-    let once = encoded(&revoke.clone().limited(7, None));
+    let once = encoded(&revoke.clone().with_limits(oldest_limits(7, None)));
     let twice = [&once[..=once.len() - encoded(&revoke).len()], &once[1..]].concat();
     assert!(Command::decode(twice.into()).is_err());
     check_codec(&mut Generator::new(3), &Err(Refusal::TooMuchWork), encoded_outcome, decode_outcome);

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::Planted;
 
+use super::oldest_limits;
 use super::replica::Replica;
 use crate::mvcc::*;
 
@@ -99,23 +100,29 @@ fn a_watcher_of_a_quiet_key_skips_other_changes() {
 }
 
 #[test]
-fn only_a_revised_txn_ends_its_range_at_the_limit() {
+fn a_txn_of_an_old_log_does_not_end_its_range_at_the_limit() {
     let replica = &mut filled(0..KEYS, 1);
     for is_descending in [false, true] {
         let range = Range { limit: 1, sort: Sort { target: SortTarget::Key, is_descending }, ..all() };
         let txn = Txn { then: vec![Op::Put(put(1, 1)), Op::Range(range)], ..Txn::default() };
-        let command = Command::Txn(txn).limited(20, None);
-        assert!(command.has_short_range());
+        let command = Command::Txn(txn).with_limits(oldest_limits(20, None));
         assert_eq!(replica.apply(&command), Err(Refusal::TooMuchWork));
-        assert!(replica.apply(&command.revised(u32::MAX)).is_ok());
+        assert!(replica.apply(&command.with_limits(Limits { work: 20, ..Limits::default() })).is_ok());
     }
 }
 
 #[test]
-fn a_revised_delete_has_its_own_limit_and_does_not_count_large_values() {
+fn a_delete_has_its_own_limit_and_does_not_count_large_values() {
     let replica = &mut filled(0..10, 100_000);
-    assert_eq!(replica.apply(&delete(0..10).revised(10_000)), Err(Refusal::ChangeTooLarge));
-    assert!(replica.apply(&delete(0..10).revised(11_000)).is_ok());
+    assert_eq!(
+        replica.apply(&delete(0..10).with_limits(Limits { deletes: Some(10_000), ..Limits::default() })),
+        Err(Refusal::ChangeTooLarge)
+    );
+    assert!(
+        replica
+            .apply(&delete(0..10).with_limits(Limits { deletes: Some(11_000), ..Limits::default() }))
+            .is_ok()
+    );
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::oldest_limits;
 use crate::mvcc::ledger::chain;
 use crate::mvcc::*;
 
@@ -132,8 +133,11 @@ impl Generator {
             return command;
         }
         let work_max = if self.one_in(2) { self.below(60) } else { WORK_MAX };
-        let command = command.limited(work_max, self.one_in(3).then(|| self.key_set()));
-        if self.one_in(2) { command.revised(u32::MAX) } else { command }
+        let mut limits = oldest_limits(work_max, self.one_in(3).then(|| self.key_set()));
+        if self.one_in(2) {
+            (limits.answer, limits.deletes) = (Limits::default().answer, Some(u32::MAX));
+        }
+        command.with_limits(limits)
     }
 
     fn plain_command(&mut self) -> Command {

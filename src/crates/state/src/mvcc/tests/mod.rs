@@ -13,3 +13,10 @@ mod random;
 mod replica;
 mod spills;
 mod values;
+
+use super::{KeySet, Limits};
+
+/// The limits of an entry in the oldest encoding.
+fn oldest_limits(work: u64, writable: Option<KeySet>) -> Limits {
+    Limits { work, writable, answer: None, deletes: None }
+}

@@ -60,7 +60,11 @@ impl Model {
     /// It has no limit of work.
     pub(super) fn apply(&mut self, command: &Command) -> Result<Answer, Refusal> {
         if let Command::Limited(limited) = command {
-            limited.writable.as_ref().map_or(Ok(()), |keys| self.check_leases(&command.leases(), keys))?;
+            limited
+                .limits
+                .writable
+                .as_ref()
+                .map_or(Ok(()), |keys| self.check_leases(&command.leases(), keys))?;
             return self.apply(&limited.command);
         }
         command.check()?;

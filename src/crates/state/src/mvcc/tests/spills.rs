@@ -23,7 +23,8 @@ fn delete(numbers: std::ops::Range<u64>) -> DeleteRange {
 }
 
 fn txn(then: Vec<Op>) -> Command {
-    Command::Txn(Txn { then, ..Txn::default() }).revised(u32::MAX)
+    Command::Txn(Txn { then, ..Txn::default() })
+        .with_limits(Limits { deletes: Some(u32::MAX), ..Limits::default() })
 }
 
 fn filled(step_cost: usize, value_bytes_min: Option<usize>) -> Replica {
