@@ -33,7 +33,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("shard::runner_config", "raft state::kv shard::members shard::route"),
     ("shard::counters", "raft env::metrics"),
     ("shard::fair_queue", "env"),
-    ("shard::calls", "raft env state::kv shard::members shard::route shard::runner_config"),
+    ("shard::share", ""),
+    ("shard::calls", "raft env state::kv shard::members shard::route shard::runner_config shard::share"),
     (
         "shard::storage::files",
         "log env env::metrics state::engine state::kv state::mvcc state::machine shard::runner_config",
@@ -41,7 +42,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "shard::storage",
         "raft log env env::metrics state::engine state::machine shard::route shard::runner_config \
-         shard::counters shard::calls shard::storage::files",
+         shard::counters shard::calls shard::storage::files shard::share",
     ),
     ("shard::tables", "shard::runner_config shard::storage shard::storage::files"),
     ("shard::status", "raft log env shard::storage"),
@@ -72,7 +73,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "edge",
         "env env::metrics state::kv state::mvcc state::auth client::wire client::tls shard shard::route \
-         shard::config shard::members shard::fair_queue state::etcd_snapshot",
+         shard::config shard::members shard::fair_queue shard::share state::etcd_snapshot",
     ),
     (
         "archive",

@@ -45,6 +45,7 @@
 //! | `storage` | flushes, merges, transfers, the scrub, the cache, memory and disk space |
 //! | `calls` | the calls of this core's edge on their way to a leader; the known leaders and versions |
 //! | `fair_queue` | the shares of keyspaces in the time of the core |
+//! | `share` | the part of a limit that one keyspace or client may have |
 //! | `runner_config`, `counters` | the configuration of a runner; counters for the metrics |
 //! | [`route`] | the table of groups, placement, and the messages between cores and nodes (pure) |
 //! | [`admission`], [`members`] | which nodes may join and vote; the catalog and its changes |
@@ -58,6 +59,8 @@ pub mod config;
 pub mod fair_queue;
 pub mod members;
 pub mod route;
+#[doc(hidden)]
+pub mod share;
 pub mod tables;
 
 mod runner_config;

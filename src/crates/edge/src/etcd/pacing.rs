@@ -119,9 +119,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         reply: &mut Reply,
     ) -> Result<Option<u64>, ReadError> {
         let env = self.edge.env();
-        let bytes = SHORT_CALL_BYTES + WAITER_BYTES + cost.request_bytes;
-        let Some(_delayed) = self.budget.try_delay(bytes) else { return Ok(None) };
-        let Some(_memory) = self.budget.try_reserve_spare(WAITER_BYTES) else { return Ok(None) };
+        let bytes = SHORT_CALL_BYTES + cost.request_bytes;
+        let Some(_delayed) = self.budget.try_delay(bytes, WAITER_BYTES) else { return Ok(None) };
         message.reserved.keep_permit(None);
         reply.mark_long_lived();
         let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;

@@ -28,6 +28,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use distribkv_shard::share::Share;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::heap_level;
@@ -96,8 +97,8 @@ impl Counter {
         self.excess.set(of_others + keyspace.above_limit());
     }
 
-    fn has_room(&self, bytes: usize) -> bool {
-        bytes <= self.bytes_max.get().saturating_sub(self.counted())
+    fn free(&self) -> usize {
+        self.bytes_max.get().saturating_sub(self.counted())
     }
 
     /// Wakes the first waiting task. That task wakes the next one after its reservation.
@@ -210,11 +211,15 @@ impl Budget {
 
     /// Reserves bytes if both limits permit it.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        let keyspace = self.connection.keyspace.as_ref();
-        let left_free = keyspace.map_or(0, |own| own.above_limit() + (own.reserved.get() + bytes) / 3);
-        let has_room = self.connection.has_room(bytes)
-            && ((self.core.has_room(bytes + left_free) && !self.strains_heap()) || self.guarantees(bytes));
+        let has_room = bytes <= self.connection.free() && (self.core_admits(bytes) || self.guarantees(bytes));
         has_room.then(|| self.force_reserve(bytes))
+    }
+
+    fn core_admits(&self, bytes: usize) -> bool {
+        let Some(own) = &self.connection.keyspace else { return bytes <= self.core.free() };
+        // The others do not count its bytes above half of the core's limit, but its own share does.
+        let free = self.core.free().saturating_sub(own.above_limit());
+        Share::THREE_QUARTERS.admits(own.reserved.get(), bytes, free) && !self.strains_heap()
     }
 
     /// Whether the heap is almost full, and its created keyspace has a quarter of the core's limit.
@@ -264,16 +269,19 @@ impl Budget {
         (has_room(&self.connection) && has_room(&self.core)).then(|| self.force_reserve(bytes))
     }
 
-    /// Counts the reserved bytes of a call that waits for a rate limit. Such calls get a quarter of the
-    /// limits of their connection, keyspace and core, so they leave half of the spare bytes.
-    pub(crate) fn try_delay(&self, bytes: usize) -> Option<Delayed<'_>> {
+    /// Admits a call that waits for a rate limit. It has `bytes` in flight, and its wait adds `more` spare
+    /// ones. Such calls get a quarter of the limits of their connection, keyspace and core, so they leave
+    /// half of the spare bytes.
+    pub(crate) fn try_delay(&self, bytes: usize, more: usize) -> Option<Delayed> {
+        let bytes = bytes + more;
         if self.counters().any(|counter| counter.delayed.get() + bytes > counter.bytes_max.get() / 4) {
             return None;
         }
+        let reserved = self.try_reserve_spare(more)?;
         for counter in self.counters() {
             counter.delayed.update(|all| all + bytes);
         }
-        Some(Delayed { budget: self, bytes })
+        Some(Delayed { reserved, bytes })
     }
 
     fn counters(&self) -> impl Iterator<Item = &Rc<Counter>> {
@@ -298,14 +306,14 @@ impl Budget {
 }
 
 /// The bytes of [`Budget::try_delay`].
-pub(crate) struct Delayed<'a> {
-    budget: &'a Budget,
+pub(crate) struct Delayed {
+    reserved: Reservation,
     bytes: usize,
 }
 
-impl Drop for Delayed<'_> {
+impl Drop for Delayed {
     fn drop(&mut self) {
-        for counter in self.budget.counters() {
+        for counter in self.reserved.budget.counters() {
             counter.delayed.update(|all| all - self.bytes);
         }
     }
@@ -337,7 +345,7 @@ impl Future for ReserveFuture {
             return Poll::Ready(reserved);
         }
         let Budget { connection, core } = &self.budget;
-        let full = Rc::clone(if connection.has_room(self.bytes) { core } else { connection });
+        let full = Rc::clone(if self.bytes <= connection.free() { core } else { connection });
         if self.ticket.as_ref().is_some_and(|(queued, _)| !Rc::ptr_eq(queued, &full)) {
             self.leave_queue();
         }
@@ -513,12 +521,15 @@ mod tests {
     fn delayed_calls_get_a_quarter_of_each_limit() {
         let core = CoreBudget::new(800);
         let [small, second, third] = [200, 800, 800].map(|bytes| core.of_keyspace().connection(bytes));
-        let first = small.try_delay(50);
-        assert!(first.is_some() && small.try_delay(1).is_none(), "the limit of a connection");
-        let other = second.try_delay(100);
-        assert!(other.is_some() && second.try_delay(1).is_none(), "the limit of a keyspace");
-        assert!(third.try_delay(50).is_some() && third.try_delay(51).is_none(), "the limit of the core");
+        let first = small.try_delay(50, 0);
+        assert!(first.is_some() && small.try_delay(1, 0).is_none(), "the limit of a connection");
+        let other = second.try_delay(100, 0);
+        assert!(other.is_some() && second.try_delay(1, 0).is_none(), "the limit of a keyspace");
+        assert!(
+            third.try_delay(50, 0).is_some() && third.try_delay(51, 0).is_none(),
+            "the limit of the core"
+        );
         drop(first);
-        assert!(third.try_delay(100).is_some());
+        assert!(third.try_delay(100, 0).is_some());
     }
 }

@@ -1,14 +1,12 @@
 //! Memory that the clients of all cores share, such that no client can take all of it.
 //!
-//! An allocation is admitted only if its client then holds at most a multiple of the free memory:
+//! An allocation is admitted only if each of its holders then has at most its [`Share`]:
 //!
-//! | holder | multiple | its part of an otherwise empty pool |
-//! |---|---|---|
-//! | a connection | 3 | 3/4 |
-//! | a user, or without access control a host | 7 | 7/8 |
-//! | in their place, a created keyspace | 3 | 3/4 |
-//!
-//! So a single client can use most of a pool, and each further one still gets most of the rest.
+//! | holder | its share of the memory that the others leave |
+//! |---|---|
+//! | a connection | 3/4 |
+//! | a user, or without access control a host | 7/8 |
+//! | in their place, a created keyspace | 3/4 |
 //!
 //! A created keyspace with more than a quarter of a pool is *in the way* while another client waits, or
 //! the heap is almost full. It then gets nothing more, and its stalled answers end.
@@ -21,12 +19,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use distribkv_shard::share::Share;
 use tokio::sync::oneshot;
 
 use crate::limits::heap_level;
 
-/// The multiples of the free memory for a connection and for its user or host.
-const FREE_MULTIPLES_MAX: [usize; 2] = [3, 7];
+/// The shares of a connection and of its user or host.
+const SHARES: [Share; 2] = [Share::THREE_QUARTERS, Share::SEVEN_EIGHTHS];
 
 /// An owner of allocations.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,11 +60,10 @@ struct Waiting {
 }
 
 impl State {
-    fn admits(&self, holders: &Holders, bytes: usize, multiples: [usize; 2]) -> bool {
-        let Some(free) = self.free.checked_sub(bytes) else { return false };
-        let held = |holder| self.held.get(holder).unwrap_or(&0) + bytes;
-        let multiples = if let Holder::Keyspace(_) = holders[1] { [multiples[0]; 2] } else { multiples };
-        holders.iter().zip(multiples).all(|(holder, multiple)| held(holder) <= free.saturating_mul(multiple))
+    fn admits(&self, holders: &Holders, bytes: usize, shares: [Share; 2]) -> bool {
+        let held = |holder| self.held.get(holder).copied().unwrap_or(0);
+        let shares = if let Holder::Keyspace(_) = holders[1] { [shares[0]; 2] } else { shares };
+        holders.iter().zip(shares).all(|(holder, share)| share.admits(held(holder), bytes, self.free))
     }
 
     fn is_in_the_way(&self, client: &Holder) -> bool {
@@ -76,7 +74,7 @@ impl State {
     }
 
     fn try_take(&mut self, holders: &Holders, bytes: usize) -> bool {
-        if !self.admits(holders, bytes, FREE_MULTIPLES_MAX) || self.is_in_the_way(&holders[1]) {
+        if !self.admits(holders, bytes, SHARES) || self.is_in_the_way(&holders[1]) {
             return false;
         }
         (self.free, self.used) = (self.free - bytes, self.used + bytes);
@@ -197,7 +195,7 @@ impl Allocation {
     /// Whether the client nears its limit: the connection has half of an otherwise empty pool, or its user or
     /// host three quarters.
     pub(crate) fn is_tight(&self) -> bool {
-        !self.pool.state().admits(&self.holders, 0, FREE_MULTIPLES_MAX.map(|multiple| multiple / 2))
+        !self.pool.state().admits(&self.holders, 0, [Share::HALF, Share::THREE_QUARTERS])
     }
 }
 

@@ -45,6 +45,7 @@ use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
 use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::runner_config::Config;
+use crate::share::Share;
 
 /// The result of a call.
 pub(crate) type Outcome = Result<Answered, Failure>;
@@ -218,21 +219,14 @@ impl Calls {
         let has_parking = self.has_parking() && !is_over_share;
         let is_stale = || matches!(request, Request::Query { consistency: Consistency::Stale, .. });
         let waits = || !is_stale() && moment.directory.known(shard).leader.is_none();
-        let is_refused = stream.is_some() && !has_parking && waits();
-        if is_refused || self.count >= self.config.limits.calls_max {
+        if stream.is_some() && !has_parking && waits() {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
-        if let Err(kind) = self.count_for_keyspace(shard) {
+        if let Err(kind) = self.take_place(shard) {
             return sender.send(Err(Failure::of(kind)));
         }
-        self.count += 1;
         self.polls += usize::from(is_poll(&request));
         let member = stream.map(|stream| self.streams.join(stream, shard));
-        assert!(
-            self.count <= self.config.limits.calls_max,
-            "{} calls are held, more than calls_max",
-            self.count
-        );
         let pending = Box::new(Pending {
             shard,
             request,
@@ -262,16 +256,20 @@ impl Calls {
         }
     }
 
-    /// Counts a new call if it is for a created keyspace, or refuses it.
-    fn count_for_keyspace(&mut self, shard: ShardId) -> Result<(), FailureKind> {
-        if shard.0 < self.config.layout.groups() {
-            return Ok(());
-        }
-        let own = self.created.get_mut(&shard).ok_or(FailureKind::ShuttingDown)?;
-        if *own >= 3 * (self.config.limits.calls_max - self.count) {
+    /// Counts a new call towards `calls_max`, and towards the share of its created keyspace, or refuses it.
+    fn take_place(&mut self, shard: ShardId) -> Result<(), FailureKind> {
+        let free = self.config.limits.calls_max - self.count;
+        if free == 0 {
             return Err(FailureKind::Overloaded);
         }
-        *own += 1;
+        if shard.0 >= self.config.layout.groups() {
+            let own = self.created.get_mut(&shard).ok_or(FailureKind::ShuttingDown)?;
+            if !Share::THREE_QUARTERS.admits(*own, 1, free) {
+                return Err(FailureKind::Overloaded);
+            }
+            *own += 1;
+        }
+        self.count += 1;
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use distribkv_state::machine::WINDOW_BYTES_MIN;
 
 use crate::route::place::{FULL_SHARES, GroupKind};
 use crate::runner_config::Config;
+use crate::share::Share;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
 use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_rate};
@@ -237,7 +238,7 @@ fn share_leases<E: Env>(groups: &mut [GroupWork<'_, E>], budget: &MemoryBudget, 
     let total: usize = budget.leases.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
     for group in groups {
         let left = (budget.bytes / LEASE_SHARE).saturating_sub(total - group.state.lease_bytes());
-        group.storage.lease_bytes_max = (left / 4 * 3).max(LEASE_BYTES_MIN);
+        group.storage.lease_bytes_max = Share::THREE_QUARTERS.of(left).max(LEASE_BYTES_MIN);
     }
 }
 
