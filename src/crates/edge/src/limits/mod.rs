@@ -1,4 +1,19 @@
-//! The limits of a core's gRPC server: connections, streams, bytes and timeouts.
+//! The limits of a core's gRPC server: connections, streams, bytes and timeouts. This is the bottom layer.
+//!
+//! `tuning/gates.md` has the table of all gates in the order in which a Put meets them, each with what it
+//! protects, its setting, the client's error and its metric.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`budget`] | the bytes in flight of a connection, a keyspace and a core |
+//! | `backlog` | the bytes that are stuck in the connections of a keyspace |
+//! | `memory`, `pool` | the limits that follow from the node's memory; memory that all cores share |
+//! | `heap_level` | whether the heap is almost full |
+//! | `rate_limit`, `meter` | a keyspace's limits on calls and bytes a second; the counters of its work |
+//! | `snapshot_turns` | the order in which etcd snapshots run |
+//! | `per_keyspace` | the rate limiters and snapshot queues by keyspace |
+//!
+//! A created keyspace gets a [`Share`](distribkv_shard::share::Share) of what the others leave.
 //!
 //! Invariants:
 //! - The limits that are announced to clients are enforced, except for reduced initial windows.
@@ -13,6 +28,7 @@ use distribkv_base::http2::frame::HEAD_BYTES;
 
 #[doc(hidden)]
 pub mod heap_level;
+mod per_keyspace;
 pub(crate) mod pool;
 pub mod budget;
 pub(crate) mod backlog;

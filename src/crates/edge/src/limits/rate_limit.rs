@@ -13,15 +13,16 @@
 //!
 //! Invariant: each kind of work waits in order of arrival. Only the first of each has a timer.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use distribkv_env::metrics::keyspaces::RateLimits;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 use tokio::sync::Notify;
+
+use super::per_keyspace::PerKeyspace;
 
 const MICROS_PER_SECOND: u128 = 1_000_000;
 /// The time in which a full bucket drains.
@@ -233,18 +234,7 @@ impl RateLimiter {
 }
 
 /// The limiters of a node by the ids of their keyspaces. A keyspace without limits has none.
-#[derive(Default)]
-pub(crate) struct RateLimiters(Mutex<BTreeMap<u64, Weak<RateLimiter>>>);
-
-impl RateLimiters {
-    pub(crate) fn of(&self, keyspace: u64) -> Arc<RateLimiter> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, limiter| limiter.strong_count() > 0);
-        let limiter = all.get(&keyspace).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(keyspace, Arc::downgrade(&limiter));
-        limiter
-    }
-}
+pub(crate) type RateLimiters = PerKeyspace<RateLimiter>;
 
 #[cfg(test)]
 mod tests {

@@ -7,11 +7,12 @@
 //!
 //! Each queue is served in order of arrival. So the backlog of one tenant delays no other snapshot.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::per_keyspace::PerKeyspace;
 
 /// The running snapshots of all tenants, and again those of operators.
 const RUNNING_MAX: usize = 3;
@@ -24,8 +25,15 @@ struct Queue {
 }
 
 impl Queue {
-    fn new(turns_max: usize) -> Arc<Self> {
-        Arc::new(Self { turns: Arc::new(Semaphore::new(turns_max)), turns_max, places: AtomicUsize::new(0) })
+    fn new(turns_max: usize) -> Self {
+        Self { turns: Arc::new(Semaphore::new(turns_max)), turns_max, places: AtomicUsize::new(0) }
+    }
+}
+
+/// The queue of one keyspace.
+impl Default for Queue {
+    fn default() -> Self {
+        Self::new(1)
     }
 }
 
@@ -71,13 +79,13 @@ impl Turn {
 pub(crate) struct SnapshotTurns {
     operators: Arc<Queue>,
     tenants: Arc<Queue>,
-    keyspaces: Mutex<BTreeMap<u64, Weak<Queue>>>,
+    keyspaces: PerKeyspace<Queue>,
 }
 
 impl Default for SnapshotTurns {
     fn default() -> Self {
-        let [operators, tenants] = [RUNNING_MAX; 2].map(Queue::new);
-        Self { operators, tenants, keyspaces: Mutex::default() }
+        let [operators, tenants] = [RUNNING_MAX; 2].map(Queue::new).map(Arc::new);
+        Self { operators, tenants, keyspaces: PerKeyspace::default() }
     }
 }
 
@@ -85,16 +93,8 @@ impl SnapshotTurns {
     /// Waits for a turn of the tenant with this keyspace id, or else of an operator.
     pub(crate) async fn wait(&self, tenant: Option<u64>) -> Turn {
         let Some(id) = tenant else { return Turn(vec![Place::wait_in(Arc::clone(&self.operators)).await]) };
-        let own = Place::wait_in(self.queue_of(id)).await;
+        let own = Place::wait_in(self.keyspaces.of(id)).await;
         Turn(vec![Place::wait_in(Arc::clone(&self.tenants)).await, own])
-    }
-
-    fn queue_of(&self, keyspace: u64) -> Arc<Queue> {
-        let mut keyspaces = self.keyspaces.lock().unwrap_or_else(PoisonError::into_inner);
-        keyspaces.retain(|_, queue| queue.strong_count() > 0);
-        let queue = keyspaces.get(&keyspace).and_then(Weak::upgrade).unwrap_or_else(|| Queue::new(1));
-        keyspaces.insert(keyspace, Arc::downgrade(&queue));
-        queue
     }
 }
 
