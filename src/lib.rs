@@ -97,6 +97,7 @@
 //! | corruption, damage | bytes that were durable and read back wrong; they are never truncated |
 //! | hole | the part of a log that damage made unreadable |
 //! | fragment | intact entries of a shard between or after holes |
+//! | two-copy file | a small file, such as the manifest, whose copies are replaced one after the other |
 //! | manifest | the file that names the segments and tables in use |
 //! | instance | the random id of one founded or restored cluster |
 //! | identity | the file that binds a data directory to a node and a cluster |

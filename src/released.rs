@@ -287,9 +287,9 @@ pub mod log {
         };
     }
     pub mod mirrored_file {
-        pub use distribkv_log::metadata::mirrored_file::{
-            Copies, Copy, CopyState, FORMAT, MirrorReport, MirroredFile, MirroredKind, PAYLOAD_BYTES_MAX,
-            decode,
+        pub use distribkv_log::metadata::two_copy_file::{
+            Copies, CopiesReport as MirrorReport, Copy, CopyState, FORMAT, PAYLOAD_BYTES_MAX,
+            TwoCopyFile as MirroredFile, TwoCopyKind as MirroredKind, decode,
         };
     }
     pub mod reach {

@@ -22,7 +22,7 @@ use distribkv_env::Env;
 use distribkv_env::os::cgroup;
 use distribkv_log::metadata::identity::DIRECTORY_FORMAT;
 use distribkv_log::metadata::identity::FreshIdentity;
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::read::read_only::read_identity;
 use distribkv_log::{
     self as log, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
@@ -154,7 +154,7 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
     }
     let (mut store, identity) = opened.map_err(|source| Exit::Open { dir, source })?;
     if let Some(payload) = store.members() {
-        let file = settings.data_dir().join(MirroredKind::Members.names()[0]);
+        let file = settings.data_dir().join(TwoCopyKind::Members.names()[0]);
         let text = || format!("{} has a format that this version cannot read", file.display());
         let catalog = Catalog::decode(payload).ok_or_else(|| Exit::Message { code: 16, text: text() })?;
         if node.members.get_or_init(|| catalog).has_removed(identity.node) {

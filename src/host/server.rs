@@ -32,7 +32,7 @@ use distribkv_env::os::cgroup;
 use distribkv_env::os::signal::Notification;
 use distribkv_env::ring::{RingEnv, blocking};
 use distribkv_env::{Env, Instant};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{Identity, IdentityStore, LostDirectory};
 use distribkv_shard::admission::PeerSettings;
 use distribkv_shard::members::Start;
@@ -212,7 +212,7 @@ pub fn run_on(
 }
 
 fn is_deleted(dir: &Path) -> bool {
-    MirroredKind::Identity.names().into_iter().all(|name| matches!(dir.join(name).try_exists(), Ok(false)))
+    TwoCopyKind::Identity.names().into_iter().all(|name| matches!(dir.join(name).try_exists(), Ok(false)))
 }
 
 fn start_cores(

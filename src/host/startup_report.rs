@@ -172,7 +172,7 @@ impl StartupReport {
 mod tests {
     use std::collections::BTreeSet;
 
-    use distribkv_log::metadata::mirrored_file::{CopyState, MirrorReport};
+    use distribkv_log::metadata::two_copy_file::{CopiesReport, CopyState};
 
     use super::*;
 
@@ -189,7 +189,7 @@ mod tests {
             segments: 2,
             bytes: 8192,
             batches: 2,
-            manifest: MirrorReport { copies: [whole, whole] },
+            manifest: CopiesReport { copies: [whole, whole] },
             damages: Vec::new(),
             survivors: Vec::new(),
             kept: Vec::new(),
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn an_intact_lane_has_no_notes() {
         assert_eq!(notes(recovery()), []);
-        let missing = MirrorReport { copies: [CopyState::Missing; 2] };
+        let missing = CopiesReport { copies: [CopyState::Missing; 2] };
         assert_eq!(notes(Recovery { manifest: missing, ..recovery() }), [], "a new lane has no manifest");
     }
 
@@ -228,7 +228,7 @@ mod tests {
             (CopyState::Missing, false),
             (CopyState::Damaged, true),
         ] {
-            let manifest = MirrorReport { copies: [whole, copy] };
+            let manifest = CopiesReport { copies: [whole, copy] };
             let kept = vec!["/lane/table-1".into()];
             let notes = notes(Recovery { manifest, kept, ..recovery() });
             assert_eq!(notes[0].0, is_unexpected, "{notes:?}");

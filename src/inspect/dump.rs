@@ -30,7 +30,7 @@ use distribkv_log::format::segment::{SEGMENT_DATA_AT, segment_name};
 use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
 use distribkv_shard::route::place::GroupKind;
@@ -42,9 +42,9 @@ use super::files::Files;
 use super::groups::StoredGroups;
 use super::instance::check_instance;
 use super::members::{check_members, identity_of};
-use super::mirrored_file::{CopyFound, MirroredCopies, join};
 use super::segment::SegmentReader;
 use super::table::TableReader;
+use super::two_copy_file::{CopyFound, FileCopies, join};
 use super::values::Values;
 use super::verify::{lanes, manifest_of};
 
@@ -164,13 +164,13 @@ pub fn dump(
 ) -> io::Result<()> {
     let names = files.list("")?;
     let mut dump = Dump { files, selection, groups: StoredGroups::read(files), sink };
-    let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
-    dump.copies(&mirrored)?;
-    let identity = identity_of(&mirrored);
+    let copies = FileCopies::read(files, "", TwoCopyKind::Identity);
+    dump.copies(&copies)?;
+    let identity = identity_of(&copies);
     match &identity {
-        Ok(Some(identity)) => dump.identity(identity, mirrored.newest().unwrap_or_default())?,
+        Ok(Some(identity)) => dump.identity(identity, copies.newest().unwrap_or_default())?,
         Ok(None) => {}
-        Err(what) => dump.problem(&mirrored.names[0], what)?,
+        Err(what) => dump.problem(&copies.names[0], what)?,
     }
     let known = identity.ok().flatten();
     for (lane, _) in lanes(&names, known.as_ref()).into_iter().filter(|(_, is_there)| *is_there) {
@@ -223,8 +223,8 @@ impl<F: Files> Dump<'_, F> {
         }
     }
 
-    fn copies(&mut self, mirrored: &MirroredCopies) -> io::Result<()> {
-        for (name, copy) in mirrored.names.iter().zip(&mirrored.copies) {
+    fn copies(&mut self, copies: &FileCopies) -> io::Result<()> {
+        for (name, copy) in copies.names.iter().zip(&copies.copies) {
             let fact = Fact::of("copy").text("file", name);
             self.emit(match copy {
                 CopyFound::Whole { generation, .. } => {
@@ -283,12 +283,12 @@ impl<F: Files> Dump<'_, F> {
 
     fn lane(&mut self, lane: LaneId) -> io::Result<()> {
         let dir = format!("{}{lane}", distribkv_log::LANE_DIR_PREFIX);
-        let mirrored = MirroredCopies::read(self.files, &dir, MirroredKind::Manifest);
-        self.copies(&mirrored)?;
-        let manifest = match manifest_of(&mirrored) {
+        let copies = FileCopies::read(self.files, &dir, TwoCopyKind::Manifest);
+        self.copies(&copies)?;
+        let manifest = match manifest_of(&copies) {
             Ok(Some(manifest)) => manifest,
             Ok(None) => return Ok(()),
-            Err(what) => return self.problem(&mirrored.names[0], what),
+            Err(what) => return self.problem(&copies.names[0], what),
         };
         let fact = Fact::of("lane")
             .number("lane", manifest.lane.0)

@@ -5,14 +5,14 @@ use std::io;
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_log::Identity;
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::groups::Groups;
 use distribkv_shard::route::place::{GroupKind, Layout, legend};
 
 use super::files::Files;
 use super::members::{check_members, identity_of};
-use super::mirrored_file::MirroredCopies;
+use super::two_copy_file::FileCopies;
 
 /// Stands for the name of a keyspace that was deleted or replaced. No keyspace can have it.
 const DELETED: &str = "(deleted)";
@@ -37,7 +37,7 @@ impl StoredGroups {
 
     /// `None`: the identity cannot be read.
     pub(super) fn read(files: &impl Files) -> Option<Self> {
-        let identity = identity_of(&MirroredCopies::read(files, "", MirroredKind::Identity)).ok()??;
+        let identity = identity_of(&FileCopies::read(files, "", TwoCopyKind::Identity)).ok()??;
         Some(Self::new(&identity, check_members(files, &identity, &mut Vec::new()).as_ref()))
     }
 

@@ -2,11 +2,11 @@
 
 use distribkv_log::Identity;
 use distribkv_log::metadata::instance::{InstanceRecord, InstanceState};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
-use super::mirrored_file::{MirroredCopies, finding};
+use super::two_copy_file::{FileCopies, finding};
 
 /// Adds the problems of the file, and returns its state. Restored directories and those of earlier versions
 /// have no such file.
@@ -15,7 +15,7 @@ pub(super) fn check_instance(
     identity: Option<&Identity>,
     findings: &mut Vec<Finding>,
 ) -> Option<InstanceState> {
-    let copies = MirroredCopies::read(files, "", MirroredKind::Instance);
+    let copies = FileCopies::read(files, "", TwoCopyKind::Instance);
     if copies.are_missing() {
         return None;
     }

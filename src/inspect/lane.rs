@@ -33,8 +33,8 @@ use distribkv_log::recovery::scan::NoBatch;
 use super::files::Files;
 use super::finding::{BatchFault, Finding, Problem, Proof, Severity};
 use super::groups::StoredGroups;
-use super::mirrored_file::join;
 use super::segment::SegmentReader;
+use super::two_copy_file::join;
 
 /// The contents of a lane's log.
 #[derive(Debug, Default)]

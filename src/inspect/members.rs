@@ -4,17 +4,17 @@ use std::path::Path;
 
 use distribkv_log::OpenError;
 use distribkv_log::metadata::identity::{self, Identity};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_shard::members::Catalog;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
-use super::mirrored_file::MirroredCopies;
+use super::two_copy_file::FileCopies;
 
 /// The identity that a start would use.
-pub(super) fn identity_of(mirrored: &MirroredCopies) -> Result<Option<Identity>, Problem> {
-    let Some(payload) = mirrored.newest() else { return Ok(None) };
-    match identity::decode(payload, Path::new(&mirrored.names[0])) {
+pub(super) fn identity_of(copies: &FileCopies) -> Result<Option<Identity>, Problem> {
+    let Some(payload) = copies.newest() else { return Ok(None) };
+    match identity::decode(payload, Path::new(&copies.names[0])) {
         Ok(Some(identity)) => Ok(Some(identity)),
         Err(OpenError::Format { found, known, .. }) => Err(Problem::Format { found, known }),
         Ok(None) | Err(_) => Err(Problem::Content),
@@ -27,7 +27,7 @@ pub(super) fn check_members(
     of: &Identity,
     findings: &mut Vec<Finding>,
 ) -> Option<Catalog> {
-    let copies = of.has_members().then(|| MirroredCopies::read(files, "", MirroredKind::Members))?;
+    let copies = of.has_members().then(|| FileCopies::read(files, "", TwoCopyKind::Members))?;
     let (file, decoded) = (copies.names[0].clone(), copies.newest().map(Catalog::decode));
     copies.findings(findings);
     if decoded == Some(None) {

@@ -30,7 +30,7 @@ mod groups;
 mod instance;
 mod lane;
 mod members;
-pub(crate) mod mirrored_file;
+pub(crate) mod two_copy_file;
 mod segment;
 mod starts;
 mod table;

@@ -1,16 +1,16 @@
 //! Verifies the two copies of the file `starts`.
 
 use distribkv_log::Identity;
-use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::starts::Starts;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
-use super::mirrored_file::MirroredCopies;
+use super::two_copy_file::FileCopies;
 
 /// The problems of the file. It is optional: restored directories and those of earlier versions have none.
 pub(super) fn check_starts(files: &impl Files, identity: Option<&Identity>) -> Vec<Finding> {
-    let copies = MirroredCopies::read(files, "", MirroredKind::Starts);
+    let copies = FileCopies::read(files, "", TwoCopyKind::Starts);
     let mut findings = Vec::new();
     if copies.are_missing() {
         return findings;

@@ -15,7 +15,7 @@ use distribkv_state::mvcc;
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
-use super::mirrored_file::join;
+use super::two_copy_file::join;
 
 /// The most wrong keys of a table that are reported individually. The others are only counted.
 const KEYS_REPORTED_MAX: u64 = 10;

@@ -8,8 +8,8 @@ use distribkv_state::engine::values::ValueTable;
 
 use super::files::Files;
 use super::finding::Problem;
-use super::mirrored_file::join;
 use super::table::TableReader;
+use super::two_copy_file::join;
 
 /// The value files of a shard that can be opened.
 pub(super) struct Values<'a, F: Files> {

@@ -14,8 +14,8 @@ use distribkv_log::format::segment::{segment_name, segment_of_name};
 use distribkv_log::metadata::etcd_guard::MEMBER_DIR;
 use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
 use distribkv_log::metadata::reach::REACH_NAMES;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, TableRef};
 use distribkv_shard::route::place::GroupKind;
 
@@ -26,9 +26,9 @@ use super::groups::StoredGroups;
 use super::instance::check_instance;
 use super::lane::{LaneLog, read_log};
 use super::members::{check_members, identity_of};
-use super::mirrored_file::{MirroredCopies, join};
 use super::starts::check_starts;
 use super::table::check_snapshot;
+use super::two_copy_file::{FileCopies, join};
 
 /// The suffix of a copy that is being written.
 const FRESH_SUFFIX: &str = ".new";
@@ -149,11 +149,11 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
         ["LOCK", CLUSTER_FILE, MEMBER_DIR, "snap", "wal", "fixtures", "restore-original", "forced"]
             .contains(&name)
             || lane_of(name).is_some()
-            || MirroredKind::Identity.names().contains(&name)
-            || MirroredKind::Starts.names().contains(&name)
-            || MirroredKind::Instance.names().contains(&name)
-            || MirroredKind::Founding.names().contains(&name)
-            || MirroredKind::Members.names().contains(&name)
+            || TwoCopyKind::Identity.names().contains(&name)
+            || TwoCopyKind::Starts.names().contains(&name)
+            || TwoCopyKind::Instance.names().contains(&name)
+            || TwoCopyKind::Founding.names().contains(&name)
+            || TwoCopyKind::Members.names().contains(&name)
     });
     if identity.is_some_and(|own| members.map_or(own.nodes == 1, |all| !all.has_other_voter(own.node))) {
         // No other node has the data.
@@ -164,22 +164,22 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
 }
 
 /// The manifest of a lane that a start would use.
-pub(super) fn manifest_of(mirrored: &MirroredCopies) -> Result<Option<Manifest>, Problem> {
-    let Some(payload) = mirrored.newest() else { return Ok(None) };
+pub(super) fn manifest_of(copies: &FileCopies) -> Result<Option<Manifest>, Problem> {
+    let Some(payload) = copies.newest() else { return Ok(None) };
     Manifest::decode(payload).map(Some).ok_or(Problem::Content)
 }
 
 fn read_identity(files: &impl Files, names: &[String], report: &mut Report) -> Option<Identity> {
-    let mirrored = MirroredCopies::read(files, "", MirroredKind::Identity);
-    if mirrored.are_missing() {
+    let copies = FileCopies::read(files, "", TwoCopyKind::Identity);
+    if copies.are_missing() {
         let has_lanes = names.iter().any(|name| lane_of(name).is_some());
         let problem = if has_lanes { Problem::CopiesMissing } else { Problem::IdentityMissing };
-        report.add(Severity::Fatal, &mirrored.names[0], problem);
+        report.add(Severity::Fatal, &copies.names[0], problem);
         return None;
     }
-    let name = mirrored.names[0].clone();
-    let decoded = identity_of(&mirrored);
-    mirrored.findings(&mut report.findings);
+    let name = copies.names[0].clone();
+    let decoded = identity_of(&copies);
+    copies.findings(&mut report.findings);
     decoded.unwrap_or_else(|problem| {
         report.add(Severity::Fatal, &name, problem);
         None
@@ -222,17 +222,17 @@ fn check_lane(
         Ok(names) => names,
         Err(error) => return report.add(Severity::Fatal, dir, Problem::Unreadable(error.into())),
     };
-    let mirrored = MirroredCopies::read(files, dir, MirroredKind::Manifest);
-    let first_copy = mirrored.names[0].clone();
-    if mirrored.are_missing() {
+    let copies = FileCopies::read(files, dir, TwoCopyKind::Manifest);
+    let first_copy = copies.names[0].clone();
+    if copies.are_missing() {
         let has_segments = names.iter().any(|name| segment_of_name(name).is_some());
         return match has_segments {
             true => report.add(Severity::Fatal, &first_copy, Problem::CopiesMissing),
             false => report.add(Severity::Note, dir, Problem::LaneEmpty),
         };
     }
-    let decoded = manifest_of(&mirrored);
-    mirrored.findings(&mut report.findings);
+    let decoded = manifest_of(&copies);
+    copies.findings(&mut report.findings);
     let manifest = match decoded {
         Ok(Some(manifest)) if manifest.lane == lane => manifest,
         Ok(Some(manifest)) => {
@@ -320,7 +320,7 @@ fn unreferenced(names: &[String], dir: &str, manifest: &Manifest, report: &mut R
     let tables = manifest.table_files().map(|(shard, table)| table_name(shard, table.generation));
     let named: BTreeSet<String> = segments.chain(tables).collect();
     unknown_files(names, dir, report, |name| {
-        named.contains(name) || REACH_NAMES.contains(&name) || MirroredKind::Manifest.names().contains(&name)
+        named.contains(name) || REACH_NAMES.contains(&name) || TwoCopyKind::Manifest.names().contains(&name)
     });
 }
 

@@ -101,7 +101,7 @@ async fn serves(cluster: &mut Cluster, (dir, written): &Copied) -> bool {
         assert_eq!(verdict.code, Some(4), "{dir:?} does not start: {}", verdict.output);
         return false;
     }
-    // A node repairs one copy of a mirrored file from the other.
+    // A node repairs one copy of a two-copy file from the other.
     assert!(matches!(verdict.code, Some(0 | 3)), "{dir:?} starts: {}", verdict.output);
     let read = async || etcd::kv(cluster.node(1)).range(etcd::prefix("k")).await;
     let found = wait_until("a read", read).await.into_inner().kvs;

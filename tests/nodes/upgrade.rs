@@ -10,11 +10,11 @@ use std::process::Command;
 use distribkv::env::executor::{CorePlacement, ExecutorOptions, start_executor};
 use distribkv::env::ring::RingEnv;
 use distribkv::host::open::stable_hash;
-use distribkv::log::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use distribkv::wire::etcdserverpb::TxnRequest;
 use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
+use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use tokio::task::LocalSet;
 
 use crate::processes::etcd::{self};
@@ -33,7 +33,7 @@ fn install_fixture(cluster: &Cluster, id: u32) {
     let origin = stable_hash(&format!("name=default peers={} shards=2", cluster.addresses().join(",")));
     let core = start_executor(ExecutorOptions::new("identity", CorePlacement::Anywhere), async move || {
         let env = RingEnv::new().expect("the kernel has random numbers");
-        let opened = MirroredFile::open(env, &dir, MirroredKind::Identity, Copies::Both).await;
+        let opened = TwoCopyFile::open(env, &dir, TwoCopyKind::Identity, Copies::Both).await;
         let (mut file, payload, _) = opened.expect("the identity is intact");
         let mut payload = payload.expect("the fixture has an identity");
         payload.truncate(80);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use distribkv_base::ids::{ClusterId, ShardId};
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::KeyspaceChange::{
     Closed, Create, Delete, ForgetDomains, SetDomain, Stage, Switch, Unstage, Update,
@@ -154,7 +154,7 @@ fn a_thousand_of_the_largest_entries_fit() {
 #[test]
 fn a_catalog_without_keyspaces_keeps_its_released_bytes() {
     let file = include_bytes!("../fixtures/directory-5/members-a");
-    let released = mirrored_file::decode(file, MirroredKind::Members).expect("it is intact").payload;
+    let released = two_copy_file::decode(file, TwoCopyKind::Members).expect("it is intact").payload;
     let catalog = Catalog::decode(released).expect("it is valid");
     assert_eq!(catalog.encode(), released);
     assert!(catalog.with_keyspaces_enabled().encode().starts_with(br#"{"format":2,"#));

@@ -27,7 +27,7 @@ use distribkv::host::open::stable_hash;
 use distribkv::host::restore::{AHEAD, ATTEMPTS_MAX, BackupFile};
 use distribkv_edge::etcd_snapshot::Contents;
 use distribkv_log::metadata::etcd_guard::data_dir_of;
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_shard::config::Settings;
 use distribkv_state::engine::backup::BackupReader;
 use serde::{Deserialize, Serialize};
@@ -270,7 +270,7 @@ fn read(file: &File) -> io::Result<Vec<u8>> {
 
 fn identity_hash(dir: &Path) -> Option<u64> {
     let hash = |name: &str| Some(xxh3_64(&read(&options().open(dir.join(name)).ok()?).ok()?));
-    MirroredKind::Identity.names().into_iter().find_map(hash)
+    TwoCopyKind::Identity.names().into_iter().find_map(hash)
 }
 
 fn cluster_hash(settings: &Settings) -> u64 {

@@ -13,7 +13,7 @@ use distribkv_archive::source::BackupFile as _;
 use distribkv_edge::etcd_snapshot::{LOG_START_BYTES, RestoredLog};
 use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR, data_dir_of};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_shard::members::Catalog;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
@@ -180,7 +180,7 @@ pub fn check_writable(store: &Path) -> Result<(), Exit> {
 /// Whether a node was created in a store.
 #[must_use]
 pub fn has_identity(store: &Path) -> bool {
-    MirroredKind::Identity.names().into_iter().any(|name| store.join(name).exists())
+    TwoCopyKind::Identity.names().into_iter().any(|name| store.join(name).exists())
 }
 
 /// Refuses a directory that has the files of etcd, and no node.

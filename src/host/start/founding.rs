@@ -1,7 +1,7 @@
 //! The settings that the cluster id is a hash of. A start with `--join` or with etcd's settings takes its
 //! cluster from them, and any other start names those that differ.
 //!
-//! This text is the payload of the mirrored file `founding`. `cluster.toml` has it too, for operators and for
+//! This text is the payload of the two-copy file `founding`. `cluster.toml` has it too, for operators and for
 //! earlier versions:
 //!
 //! ```toml
@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - A copy counts only if it hashes to the origin in the identity.
-//! - Each start rewrites the mirrored copies that differ, after it has opened the identity. A founder
+//! - Each start rewrites the copies that differ, after it has opened the identity. A founder
 //!   that recovers with `--join` writes them first, because its flags lack the peers.
 //! - `cluster.toml` may be the operator's `--config`, so it is written only if it is missing. A discard or a
 //!   restore in place removes it only if it has exactly the form above.
@@ -26,7 +26,7 @@ use std::path::Path;
 
 use distribkv_base::ids::ClusterId;
 use distribkv_log::Disagreement::{self, Nodes, Shards};
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use distribkv_log::{CLUSTER_FILE, Identity};
 use distribkv_shard::config::Cluster;
 
@@ -38,8 +38,8 @@ use crate::inspect::founding::decode;
 /// Durably writes the copies that the store does not have yet.
 pub fn write(store: &Path, cluster: &Cluster) -> io::Result<()> {
     let text = encode(cluster);
-    let copy = mirrored_file::encode(MirroredKind::Founding, text.as_bytes());
-    for name in MirroredKind::Founding.names() {
+    let copy = two_copy_file::encode(TwoCopyKind::Founding, text.as_bytes());
+    for name in TwoCopyKind::Founding.names() {
         replace(store, name, &copy)?;
     }
     let exists = store.join(CLUSTER_FILE).symlink_metadata().is_ok();

@@ -19,7 +19,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use distribkv_log::metadata::etcd_guard::{self, MEMBER_DIR};
-use distribkv_log::metadata::mirrored_file::MirroredKind::{
+use distribkv_log::metadata::two_copy_file::TwoCopyKind::{
     self, Founding, Identity, Instance, Members, Starts,
 };
 use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX};
@@ -35,7 +35,7 @@ pub const ORIGINAL: &str = "restore-original";
 pub const FORCED: &str = "forced";
 
 /// The files beside the lanes, in the order in which [`discard`] removes them.
-const STATE_FILES: [MirroredKind; 5] = [Instance, Starts, Identity, Members, Founding];
+const STATE_FILES: [TwoCopyKind; 5] = [Instance, Starts, Identity, Members, Founding];
 
 /// Whether an entry of a store holds state of its node.
 pub(super) fn is_state(name: &str) -> bool {
@@ -52,7 +52,7 @@ pub fn discard(store: &Path) -> io::Result<()> {
         }
     }
     let readable = (!has_foreign_file(store)).then_some(CLUSTER_FILE);
-    for name in STATE_FILES.into_iter().flat_map(MirroredKind::names).chain(readable) {
+    for name in STATE_FILES.into_iter().flat_map(TwoCopyKind::names).chain(readable) {
         sync(store)?;
         if store.join(name).exists() {
             fs::remove_file(store.join(name))?;

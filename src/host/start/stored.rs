@@ -1,12 +1,12 @@
-//! The node of a store, as its mirrored files describe it.
+//! The node of a store, as its two-copy files describe it.
 
 use std::io;
 use std::path::Path;
 
 use distribkv_base::ids::NodeId;
 use distribkv_log::metadata::identity::{self, Identity};
-use distribkv_log::metadata::mirrored_file::{FORMAT, MirroredKind};
 use distribkv_log::metadata::starts::{Starts, Superseded};
+use distribkv_log::metadata::two_copy_file::{FORMAT, TwoCopyKind};
 use distribkv_log::{Damage, DamageKind, LANE_DIR_PREFIX, OpenError};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::Catalog;
@@ -15,7 +15,7 @@ use super::setup::ADDRESS_DEFAULT;
 use crate::host::exit::Exit;
 use crate::inspect::Files;
 use crate::inspect::founding::{self, Founding};
-use crate::inspect::mirrored_file::{CopyFound, MirroredCopies};
+use crate::inspect::two_copy_file::{CopyFound, FileCopies};
 
 /// An [`Exit`] that can be copied, and sent to another thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,8 +70,8 @@ impl Stored {
             names => names.map_err(failure(store))?,
         };
         let has_lanes = names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX));
-        let read = |kind| MirroredCopies::read(files, "", kind);
-        let copies = read(MirroredKind::Identity);
+        let read = |kind| FileCopies::read(files, "", kind);
+        let copies = read(TwoCopyKind::Identity);
         if copies.are_missing() && !has_lanes {
             return Ok(None);
         }
@@ -84,9 +84,9 @@ impl Stored {
         let is_unused =
             is_copy_unused(second) && (is_copy_unused(first) || (!has_lanes && first.payload().is_none()));
         let founding = founding::read(files, &identity, &mut Vec::new());
-        let starts = read(MirroredKind::Starts).newest().and_then(Starts::decode);
+        let starts = read(TwoCopyKind::Starts).newest().and_then(Starts::decode);
         let superseded = starts.filter(|it| it.belongs_to(&identity)).and_then(|it| it.superseded);
-        let catalog = identity.has_members().then(|| catalog_of(store, &read(MirroredKind::Members)));
+        let catalog = identity.has_members().then(|| catalog_of(store, &read(TwoCopyKind::Members)));
         let lost_catalog = catalog.clone().and_then(Result::err);
         let catalog = catalog.and_then(Result::ok);
         Ok(Some(Self { identity, founding, catalog, lost_catalog, superseded, is_unused }))
@@ -116,7 +116,7 @@ fn is_unused(it: &Identity) -> bool {
     !it.entitled && (it.cluster == it.origin || it.is_recovered() || it.node.0 > it.nodes)
 }
 
-fn identity_of(store: &Path, copies: &MirroredCopies) -> Result<Identity, Exit> {
+fn identity_of(store: &Path, copies: &FileCopies) -> Result<Identity, Exit> {
     let file = store.join(&copies.names[0]);
     let failed = |source| Exit::Open { dir: store.into(), source };
     let damage = |kind| failed(OpenError::Damaged(Damage { file: file.clone(), offset: 0, kind }));
@@ -126,7 +126,7 @@ fn identity_of(store: &Path, copies: &MirroredCopies) -> Result<Identity, Exit> 
     identity::decode(payload, &file).map_err(failed)?.ok_or_else(|| damage(DamageKind::Content))
 }
 
-fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Refusal> {
+fn catalog_of(store: &Path, copies: &FileCopies) -> Result<Catalog, Refusal> {
     check_readable(store, copies)?;
     let text = format!(
         "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
@@ -137,7 +137,7 @@ fn catalog_of(store: &Path, copies: &MirroredCopies) -> Result<Catalog, Refusal>
 }
 
 /// Refuses a later format, and an error that is no damage, such as a missing permission.
-fn check_readable(store: &Path, copies: &MirroredCopies) -> Result<(), Exit> {
+fn check_readable(store: &Path, copies: &FileCopies) -> Result<(), Exit> {
     let is_needed = copies.newest().is_none();
     for (name, copy) in copies.names.iter().zip(&copies.copies) {
         let file = store.join(name);

@@ -35,9 +35,9 @@ use distribkv_log::format::segment::{decode_segment_header, encode_segment_heade
 use distribkv_log::metadata::identity;
 use distribkv_log::metadata::instance::InstanceRecord;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::metadata::reach::Reach;
 use distribkv_log::metadata::starts::Starts;
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use distribkv_log::{Lane, LaneConfig, OpenError};
 use distribkv_raft as raft;
 use distribkv_shard::admission::{HELLO_BYTES, Hello, Introduction, Invitation, VERDICT_BYTES, Verdict};
@@ -111,8 +111,8 @@ impl Files for Directory {
 impl Directory {
     /// The directory of a lane with this manifest and these files.
     fn of_lane(manifest: &Manifest, files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Self {
-        let copy = twin_file(MirroredKind::Manifest, &manifest.encode());
-        let copies = MirroredKind::Manifest.names().map(|name| (name.to_owned(), copy.clone()));
+        let copy = intact_copy(TwoCopyKind::Manifest, &manifest.encode());
+        let copies = TwoCopyKind::Manifest.names().map(|name| (name.to_owned(), copy.clone()));
         let files = copies.into_iter().chain(files);
         Self(files.map(|(name, bytes)| (format!("lane-0/{name}"), bytes)).collect())
     }
@@ -142,27 +142,27 @@ impl Directory {
     }
 }
 
-const MIRRORED_KINDS: [MirroredKind; 6] = [
-    MirroredKind::Manifest,
-    MirroredKind::Identity,
-    MirroredKind::Starts,
-    MirroredKind::Members,
-    MirroredKind::Instance,
-    MirroredKind::Founding,
+const TWO_COPY_KINDS: [TwoCopyKind; 6] = [
+    TwoCopyKind::Manifest,
+    TwoCopyKind::Identity,
+    TwoCopyKind::Starts,
+    TwoCopyKind::Members,
+    TwoCopyKind::Instance,
+    TwoCopyKind::Founding,
 ];
 
-/// A copy of a mirrored file with a valid checksum.
-fn twin_file(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
+/// A copy of a two-copy file with a valid checksum.
+fn intact_copy(kind: TwoCopyKind, payload: &[u8]) -> Vec<u8> {
     let number: u16 = match kind {
-        MirroredKind::Manifest => 1,
-        MirroredKind::Identity => 2,
-        MirroredKind::Starts => 3,
-        MirroredKind::Members => 4,
-        MirroredKind::Instance => 5,
-        MirroredKind::Founding => 6,
+        TwoCopyKind::Manifest => 1,
+        TwoCopyKind::Identity => 2,
+        TwoCopyKind::Starts => 3,
+        TwoCopyKind::Members => 4,
+        TwoCopyKind::Instance => 5,
+        TwoCopyKind::Founding => 6,
     };
     let mut bytes = b"dKVt".to_vec();
-    bytes.extend_from_slice(&mirrored_file::FORMAT.to_le_bytes());
+    bytes.extend_from_slice(&two_copy_file::FORMAT.to_le_bytes());
     bytes.extend_from_slice(&number.to_le_bytes());
     bytes.extend_from_slice(&1_u64.to_le_bytes());
     bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -497,17 +497,17 @@ pub fn manifest(data: &[u8]) {
         reach.encode(&mut block);
         assert_eq!(Reach::decode(&block), Some(reach), "a decoded reach mark must encode to the same one");
     }
-    for kind in MIRRORED_KINDS {
-        let payload = mirrored_file::decode(data, kind).map(|copy| copy.payload.to_vec());
+    for kind in TWO_COPY_KINDS {
+        let payload = two_copy_file::decode(data, kind).map(|copy| copy.payload.to_vec());
         for payload in [payload.as_deref(), Some(data)].into_iter().flatten() {
             read_payload(kind, payload);
         }
     }
     let mut directory = Directory(BTreeMap::new());
-    for kind in MIRRORED_KINDS {
-        let dir = if kind == MirroredKind::Manifest { "lane-0/" } else { "" };
+    for kind in TWO_COPY_KINDS {
+        let dir = if kind == TwoCopyKind::Manifest { "lane-0/" } else { "" };
         let [a, b] = kind.names().map(|name| format!("{dir}{name}"));
-        directory.0.insert(a, twin_file(kind, data));
+        directory.0.insert(a, intact_copy(kind, data));
         directory.0.insert(b, data.to_vec());
     }
     directory.inspected();
@@ -518,9 +518,9 @@ pub fn manifest(data: &[u8]) {
     directory.inspected();
 }
 
-fn read_payload(kind: MirroredKind, payload: &[u8]) {
+fn read_payload(kind: TwoCopyKind, payload: &[u8]) {
     match kind {
-        MirroredKind::Manifest => {
+        TwoCopyKind::Manifest => {
             if let Some(read) = Manifest::decode(payload) {
                 assert_eq!(
                     Manifest::decode(&read.encode()).as_ref(),
@@ -529,25 +529,25 @@ fn read_payload(kind: MirroredKind, payload: &[u8]) {
                 );
             }
         }
-        MirroredKind::Members => {
+        TwoCopyKind::Members => {
             if let Some(read) = Catalog::decode(payload) {
                 assert_eq!(Catalog::decode(&read.encode()), Some(read), "a catalog must round-trip");
             }
             drop(Invitation::decode(payload).map(|read| read.starts(distribkv_base::ids::NodeId(1))));
         }
-        MirroredKind::Starts => {
+        TwoCopyKind::Starts => {
             if let Some(read) = Starts::decode(payload) {
                 assert_eq!(Starts::decode(&read.encode()), Some(read), "the starts must round-trip");
             }
         }
-        MirroredKind::Instance => {
+        TwoCopyKind::Instance => {
             assert!(InstanceRecord::decode(payload).is_none_or(|read| read.encode() == payload));
             assert!(Introduction::decode(payload).is_none_or(|read| read.encode() == payload));
         }
-        MirroredKind::Founding => {
+        TwoCopyKind::Founding => {
             drop(Settings::of_layers(&[(String::new(), String::from_utf8_lossy(payload).into())]));
         }
-        MirroredKind::Identity => drop(identity::decode(payload, Path::new("identity-a"))),
+        TwoCopyKind::Identity => drop(identity::decode(payload, Path::new("identity-a"))),
     }
 }
 

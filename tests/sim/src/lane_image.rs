@@ -10,8 +10,8 @@ use distribkv_log::format::batch::{Batch, BatchSequence};
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::segment_name;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta};
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::metadata::reach::{REACH_NAMES, Reach};
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 use distribkv_log::read::index::Notes;
 
 use crate::disk::Disk;
@@ -48,9 +48,9 @@ impl LaneImage {
     #[must_use]
     pub fn read(disk: &Disk, dir: &Path) -> Option<Self> {
         let files: BTreeMap<_, _> = disk.files(dir).into_iter().collect();
-        let kind = MirroredKind::Manifest;
+        let kind = TwoCopyKind::Manifest;
         let copies =
-            kind.names().into_iter().filter_map(|name| mirrored_file::decode(files.get(name)?, kind));
+            kind.names().into_iter().filter_map(|name| two_copy_file::decode(files.get(name)?, kind));
         let manifest = Manifest::decode(copies.max_by_key(|copy| copy.generation)?.payload)?;
         Some(Self { dir: dir.to_path_buf(), manifest, files })
     }

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
-use distribkv_log::metadata::mirrored_file::{self, MirroredKind};
 use distribkv_log::metadata::starts::Starts;
+use distribkv_log::metadata::two_copy_file::{self, TwoCopyKind};
 
 use crate::cluster::Cluster;
 use crate::disk::Crash;
@@ -96,7 +96,7 @@ fn restart(cluster: &Cluster, node: NodeId) {
 /// The starts on the disk of a node. They are read from the second copy, so the first one holds them durably.
 #[must_use]
 pub fn stored_starts(cluster: &Cluster, node: NodeId) -> Option<Starts> {
-    let path = cluster.data_dir(node).join(MirroredKind::Starts.names()[1]);
+    let path = cluster.data_dir(node).join(TwoCopyKind::Starts.names()[1]);
     let bytes = cluster.machine(node).disk().contents(&path)?;
-    Starts::decode(mirrored_file::decode(&bytes, MirroredKind::Starts)?.payload)
+    Starts::decode(two_copy_file::decode(&bytes, TwoCopyKind::Starts)?.payload)
 }

@@ -42,7 +42,7 @@
 //!
 //! - *During a batch write*: the batch fails its checksum and no later batch exists, so it is a torn tail.
 //!   None of its appends was acknowledged. The write does not touch blocks that hold acknowledged data.
-//! - *During a manifest change*: see [`metadata::mirrored_file`]. The change takes effect when both copies
+//! - *During a manifest change*: see [`metadata::two_copy_file`]. The change takes effect when both copies
 //!   are durable, and all files that it names were durable before.
 //! - *During recovery*: see [`recovery`]. It acts only on state that it has made durable, and records where
 //!   the log ended. Data past a recorded end is ignored from then on, and every start continues in a new

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, NodeId};
-use distribkv_log::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 
 use super::Cluster;
 use crate::disk::Crash;
@@ -29,7 +29,7 @@ impl Cluster {
         let process = self.machine(node).boot();
         let (env, dir) = (self.machine(node).env(CoreId(0)), self.data_dir(node));
         let ended = world.run(process, Duration::from_secs(5), async move {
-            let opened = MirroredFile::open(env, &dir, MirroredKind::Identity, Copies::Both).await;
+            let opened = TwoCopyFile::open(env, &dir, TwoCopyKind::Identity, Copies::Both).await;
             let (mut file, payload, _) = opened.expect("the identity is intact");
             let mut payload = payload.expect("the node has run");
             // The format, and the flag `upgraded` of each peer.

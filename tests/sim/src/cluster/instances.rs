@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use distribkv::host::restore::{BackupFile, restore};
 use distribkv_base::ids::{CoreId, Instance, NodeId};
-use distribkv_log::metadata::mirrored_file::MirroredKind;
+use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 
 use super::Cluster;
 use crate::disk::Crash;
@@ -57,7 +57,7 @@ impl Cluster {
             return;
         }
         let disk = self.machine(node).disk();
-        for path in MirroredKind::Instance.names().map(|name| self.data_dir(node).join(name)) {
+        for path in TwoCopyKind::Instance.names().map(|name| self.data_dir(node).join(name)) {
             if disk.contents(&path).is_some() {
                 disk.lose_file(&path);
             }

@@ -13,7 +13,7 @@ mod log_flip;
 mod log_loss;
 mod log_scrub;
 mod log_spare;
-mod mirrored_file;
+mod two_copy_file;
 #[cfg(debug_assertions)]
 mod recycle_crash;
 #[cfg(debug_assertions)]

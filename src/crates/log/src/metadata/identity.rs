@@ -1,5 +1,5 @@
 //! The identity of a data directory: its node, its cluster, its own random id, and the directory ids of its
-//! peers. It is the payload of a [`MirroredFile`], and is durable before the first hello. Its format is the
+//! peers. It is the payload of a [`TwoCopyFile`], and is durable before the first hello. Its format is the
 //! version of the data directory: version 1 has only the hashed shards, version 2 also the additional groups.
 //! Version 3 records the minor versions of peers, and version 4 may have several runs and value files for
 //! each group. A directory gets version 5 when its cluster first changes its members. It then has the file
@@ -53,8 +53,8 @@ use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_env::Env;
 
 use super::instance::InstanceStore;
-use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind};
 use super::starts::{Ancestors, PeerStart, START_ID_LIMIT, StartsStore};
+use super::two_copy_file::{Copies, CopiesReport, TwoCopyFile, TwoCopyKind};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
 
 /// The version of a new data directory as a whole.
@@ -206,14 +206,14 @@ pub enum RecordPeerError {
 /// An identity and its files.
 #[derive(Debug)]
 pub struct IdentityStore<E: Env> {
-    file: MirroredFile<E>,
+    file: TwoCopyFile<E>,
     path: PathBuf,
     identity: Identity,
     starts: StartsStore<E>,
     instance: InstanceStore<E>,
     /// The file `members` and its payload, from version 5 on.
-    members: Option<(MirroredFile<E>, Vec<u8>)>,
-    report: MirrorReport,
+    members: Option<(TwoCopyFile<E>, Vec<u8>)>,
+    report: CopiesReport,
     has_mirrors: bool,
 }
 
@@ -231,8 +231,8 @@ impl<E: Env> IdentityStore<E> {
         assert!((1..=FORMAT_NODES_MAX).contains(&config.nodes), "a cluster of {} nodes", config.nodes);
         let names = prepared_dir(&env, dir).await?;
         let (file, payload, report) =
-            MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
-        let path = dir.join(MirroredKind::Identity.names()[0]);
+            TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
+        let path = dir.join(TwoCopyKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
         let has_mirrors = payload.as_deref().and_then(<[u8]>::first) > Some(&(SPREAD_FORMAT_MAX as u8));
         let mut identity = match payload {
@@ -296,8 +296,8 @@ impl<E: Env> IdentityStore<E> {
     ) -> Result<Identity, OpenError> {
         let FreshIdentity { config, is_spread } = fresh.into();
         let (mut file, payload, _) =
-            MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
-        let path = dir.join(MirroredKind::Identity.names()[0]);
+            TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
+        let path = dir.join(TwoCopyKind::Identity.names()[0]);
         assert!(payload.is_none(), "{} already exists", path.display());
         let mut identity =
             Identity { cluster, ..config.new_identity(DirectoryId(env.random().max(1)), is_spread) };
@@ -320,7 +320,7 @@ impl<E: Env> IdentityStore<E> {
     ) -> Result<(), OpenError> {
         let FreshIdentity { config, is_spread } = fresh.into();
         let names = prepared_dir(&env, dir).await?;
-        let path = dir.join(MirroredKind::Identity.names()[0]);
+        let path = dir.join(TwoCopyKind::Identity.names()[0]);
         if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) {
             return Err(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing }.into());
         }
@@ -331,7 +331,7 @@ impl<E: Env> IdentityStore<E> {
         starts.iter().for_each(|(node, start)| recorded.set_peer(*node, *start));
         recorded.save().await?;
         new_members_file(env.clone(), dir).await?.write(members, Copies::Both).await?;
-        let mut file = MirroredFile::replacing(env, dir, MirroredKind::Identity);
+        let mut file = TwoCopyFile::replacing(env, dir, TwoCopyKind::Identity);
         Ok(file.write(&encode(&identity), Copies::Both).await?)
     }
 
@@ -420,7 +420,7 @@ impl<E: Env> IdentityStore<E> {
 
     /// The state of the two copies when they were opened.
     #[must_use]
-    pub fn report(&self) -> MirrorReport {
+    pub fn report(&self) -> CopiesReport {
         self.report
     }
 
@@ -610,21 +610,18 @@ impl IdentityConfig {
 }
 
 /// Opens the file `members` of a directory that must have one.
-pub(crate) async fn open_members<E: Env>(
-    env: E,
-    dir: &Path,
-) -> Result<(MirroredFile<E>, Vec<u8>), OpenError> {
-    let (file, payload, _) = MirroredFile::open(env, dir, MirroredKind::Members, Copies::Both).await?;
-    let path = dir.join(MirroredKind::Members.names()[0]);
+pub(crate) async fn open_members<E: Env>(env: E, dir: &Path) -> Result<(TwoCopyFile<E>, Vec<u8>), OpenError> {
+    let (file, payload, _) = TwoCopyFile::open(env, dir, TwoCopyKind::Members, Copies::Both).await?;
+    let path = dir.join(TwoCopyKind::Members.names()[0]);
     Ok((file, payload.ok_or(Damage { file: path, offset: 0, kind: DamageKind::CopiesMissing })?))
 }
 
 /// The file `members` before its first use. An interrupted attempt may have left copies.
-async fn new_members_file<E: Env>(env: E, dir: &Path) -> Result<MirroredFile<E>, LogFailure> {
-    match MirroredFile::open(env.clone(), dir, MirroredKind::Members, Copies::Both).await {
+async fn new_members_file<E: Env>(env: E, dir: &Path) -> Result<TwoCopyFile<E>, LogFailure> {
+    match TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Members, Copies::Both).await {
         Ok((file, ..)) => Ok(file),
         Err(OpenError::Failed(failure) | OpenError::DiskFull(failure)) => Err(failure),
-        Err(_) => Ok(MirroredFile::replacing(env, dir, MirroredKind::Members)),
+        Err(_) => Ok(TwoCopyFile::replacing(env, dir, TwoCopyKind::Members)),
     }
 }
 

@@ -1,4 +1,4 @@
-//! A data directory's record of the [`Instance`] of its cluster: the payload of a [`MirroredFile`]. Earlier
+//! A data directory's record of the [`Instance`] of its cluster: the payload of a [`TwoCopyFile`]. Earlier
 //! versions ignore the file.
 //!
 //! ```text
@@ -19,7 +19,7 @@ use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, Instance};
 use distribkv_env::Env;
 
-use super::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use super::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use crate::error::{LogFailure, OpenError};
 
 const LOG_TARGET: &str = "distribkv::log::instance";
@@ -107,7 +107,7 @@ impl InstanceRecord {
 /// The record and its files. Changes are made in memory, and are durable after [`Self::save`].
 #[derive(Debug)]
 pub struct InstanceStore<E: Env> {
-    file: MirroredFile<E>,
+    file: TwoCopyFile<E>,
     record: InstanceRecord,
     exists: bool,
     is_saved: bool,
@@ -124,12 +124,12 @@ impl<E: Env> InstanceStore<E> {
         cluster: ClusterId,
         is_entitled: bool,
     ) -> Result<Self, OpenError> {
-        let kind = MirroredKind::Instance;
-        let (file, payload, report) = match MirroredFile::open(env.clone(), dir, kind, Copies::Both).await {
+        let kind = TwoCopyKind::Instance;
+        let (file, payload, report) = match TwoCopyFile::open(env.clone(), dir, kind, Copies::Both).await {
             Ok((file, payload, report)) => (file, payload, Some(report)),
             Err(OpenError::Damaged(damage)) => {
                 tracing::warn!(target: LOG_TARGET, %damage, "the instance is lost: asking the cluster");
-                (MirroredFile::replacing(env, dir, kind), None, None)
+                (TwoCopyFile::replacing(env, dir, kind), None, None)
             }
             Err(error) => return Err(error),
         };

@@ -1,5 +1,5 @@
 //! A lane's manifest: its segments with their salts and ends, and the tables of each shard.
-//! This is the payload of a [`MirroredFile`] in format version 1; later versions read it.
+//! This is the payload of a [`TwoCopyFile`] in format version 1; later versions read it.
 //!
 //! ```text
 //! payload:  0      4          8                16            20       24
@@ -42,7 +42,7 @@ use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{Index, LaneId, ShardId, Term};
 use distribkv_env::{BLOCK_BYTES, Env};
 
-use super::mirrored_file::{Copies, MirrorReport, MirroredFile, MirroredKind, PAYLOAD_BYTES_MAX};
+use super::two_copy_file::{Copies, CopiesReport, PAYLOAD_BYTES_MAX, TwoCopyFile, TwoCopyKind};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, OpenError};
 use crate::format::batch::{BatchSequence, Chain, Place, SegmentId};
 
@@ -310,7 +310,7 @@ impl Manifest {
         }
     }
 
-    /// Encodes the payload of the mirrored file.
+    /// Encodes the payload of the two-copy file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let count = self.segments.len();
@@ -445,7 +445,7 @@ fn decode_segment(fields: &mut SliceReader<'_>) -> Option<SegmentMeta> {
 pub struct ManifestFile<E: Env> {
     /// The current contents, including changes that are not written yet.
     pub manifest: Manifest,
-    file: MirroredFile<E>,
+    file: TwoCopyFile<E>,
     /// The payload on disk. `None`: there is none, or the last write failed.
     stored: Option<Vec<u8>>,
     copies: Copies,
@@ -458,12 +458,12 @@ impl<E: Env> ManifestFile<E> {
         dir: &Path,
         lane: LaneId,
         copies: Copies,
-    ) -> Result<(Self, MirrorReport), OpenError> {
-        let (file, payload, report) = MirroredFile::open(env, dir, MirroredKind::Manifest, copies).await?;
+    ) -> Result<(Self, CopiesReport), OpenError> {
+        let (file, payload, report) = TwoCopyFile::open(env, dir, TwoCopyKind::Manifest, copies).await?;
         let manifest = match &payload {
             None => Manifest::new(lane),
             Some(payload) => Manifest::decode(payload).ok_or_else(|| Damage {
-                file: dir.join(MirroredKind::Manifest.names()[0]),
+                file: dir.join(TwoCopyKind::Manifest.names()[0]),
                 offset: 0,
                 kind: DamageKind::Content,
             })?,

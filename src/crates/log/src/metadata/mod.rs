@@ -5,7 +5,7 @@ pub mod etcd_guard;
 pub mod identity;
 pub mod instance;
 pub mod manifest;
-pub mod mirrored_file;
+pub mod two_copy_file;
 pub mod reach;
 pub(crate) mod reach_writer;
 pub mod starts;

@@ -2,7 +2,7 @@
 //!
 //! Each start has an id: a counter in the upper bits, and 20 random bits. A copy that was made before a start
 //! does not have its id, however often it is started itself. Admission compares the ids; this module stores
-//! them, as the payload of a [`MirroredFile`] in format version 1.
+//! them, as the payload of a [`TwoCopyFile`] in format version 1.
 //!
 //! ```text
 //! payload:     0           8            32           36            40
@@ -31,7 +31,7 @@ use distribkv_base::ids::{DirectoryId, NodeId};
 use distribkv_env::Env;
 
 use super::identity::{FORMAT_NODES_MAX, Identity, PeerDirectory, RecoveredAt};
-use super::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use super::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use crate::error::{LogFailure, OpenError};
 
 const LOG_TARGET: &str = "distribkv::log::starts";
@@ -187,7 +187,7 @@ fn decode_peer(fields: &mut SliceReader<'_>) -> Option<PeerStart> {
 /// The starts and their files. Changes are made in memory, and are durable after [`Self::save`].
 #[derive(Debug)]
 pub struct StartsStore<E: Env> {
-    file: MirroredFile<E>,
+    file: TwoCopyFile<E>,
     starts: Starts,
     is_saved: bool,
     /// Whether a failed write was logged since the last successful one.
@@ -197,7 +197,7 @@ pub struct StartsStore<E: Env> {
 impl<E: Env> StartsStore<E> {
     /// Reads the file. One that is missing, damaged or of another directory counts as empty.
     pub(crate) async fn open(env: E, dir: &Path, identity: &Identity) -> Result<Self, OpenError> {
-        let (file, payload) = match MirroredFile::open(env.clone(), dir, MirroredKind::Starts, Copies::Both)
+        let (file, payload) = match TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Starts, Copies::Both)
             .await
         {
             Ok((file, payload, _)) => (file, payload),
@@ -205,7 +205,7 @@ impl<E: Env> StartsStore<E> {
                 tracing::warn!(
                     target: LOG_TARGET, %damage, "the history of starts is lost: continuing with an empty one"
                 );
-                (MirroredFile::replacing(env, dir, MirroredKind::Starts), None)
+                (TwoCopyFile::replacing(env, dir, TwoCopyKind::Starts), None)
             }
             Err(error) => return Err(error),
         };

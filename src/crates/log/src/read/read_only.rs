@@ -25,17 +25,17 @@ use crate::format::batch::SegmentId;
 use crate::format::segment::segment_name;
 use crate::metadata::identity::{self, Identity};
 use crate::metadata::manifest::{Manifest, ManifestFile};
-use crate::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
 use crate::metadata::reach::ReachFiles;
 use crate::metadata::starts::StartsStore;
+use crate::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use crate::recovery::pass::scan_segments;
 use crate::recovery::scan::NoBatch;
 
 /// Reads the identity of a data directory; `None` if it has none.
 pub async fn read_identity<E: Env>(env: &E, dir: &Path) -> Result<Option<Identity>, OpenError> {
-    let (_, payload, _) = MirroredFile::open(env.clone(), dir, MirroredKind::Identity, Copies::Both).await?;
+    let (_, payload, _) = TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
     let Some(payload) = payload else { return Ok(None) };
-    let file = dir.join(MirroredKind::Identity.names()[0]);
+    let file = dir.join(TwoCopyKind::Identity.names()[0]);
     let identity = identity::decode(&payload, &file)?;
     Ok(Some(identity.ok_or(Damage { file, offset: 0, kind: DamageKind::Content })?))
 }
@@ -119,7 +119,7 @@ impl ReadOnlyLane {
         let config = LaneConfig { damage: OnDamage::Lose(shards.to_vec()), ..config };
         let manifest = ManifestFile::open(env.clone(), &dir, config.lane, Copies::Both).await?.0.manifest;
         if manifest.segments.is_empty() {
-            let file = dir.join(MirroredKind::Manifest.names()[0]);
+            let file = dir.join(TwoCopyKind::Manifest.names()[0]);
             return Err(Damage { file, offset: 0, kind: DamageKind::CopiesMissing }.into());
         }
         let reach = ReachFiles::read(env, &dir, &manifest).await?.newest();

@@ -78,8 +78,8 @@ use crate::metadata::identity::prepared_dir;
 use crate::metadata::manifest::{
     Manifest, ManifestFile, Mark, SegmentMeta, TableRef, TableSet, table_name, table_of_name,
 };
-use crate::metadata::mirrored_file::{Copies, MirrorReport, MirroredKind};
 use crate::metadata::reach::{Reach, ReachFiles};
+use crate::metadata::two_copy_file::{Copies, CopiesReport, TwoCopyKind};
 use crate::read::index::{Gap, LaneIndex, Notes, Position, Survivor};
 use crate::write::active_segment::ActiveSegment;
 use crate::write::preallocation::make_segment;
@@ -122,7 +122,7 @@ pub struct Recovery {
     /// Number of batches.
     pub batches: u64,
     /// The state of the manifest's copies.
-    pub manifest: MirrorReport,
+    pub manifest: CopiesReport,
     /// Damage that was skipped, by this start or an earlier one.
     pub damages: Vec<Damage>,
     /// The remaining state of the shards that may have lost data by damage found in this start.
@@ -202,7 +202,7 @@ pub(super) async fn recover<E: Env>(
     env.sync_dir(dir).await.map_err(|source| LogFailure::new(LogOperation::Sync, dir, source))?;
 
     let old_copy_wins = config.planted.is(PlantedBug::OldCopyWins);
-    let report = if old_copy_wins { MirrorReport { copies: [report.copies[0]; 2] } } else { report };
+    let report = if old_copy_wins { CopiesReport { copies: [report.copies[0]; 2] } } else { report };
     // These files are removed first to free their space: an earlier start may have failed on a full disk
     // after it created a segment and before it wrote the manifest.
     let mut unreferenced = Unreferenced { names, files: Vec::new(), are_removed: report.agree() };
@@ -283,7 +283,7 @@ async fn open_manifest<E: Env>(
     dir: &Path,
     config: &LaneConfig,
     is_empty: bool,
-) -> Result<(ManifestFile<E>, MirrorReport), OpenError> {
+) -> Result<(ManifestFile<E>, CopiesReport), OpenError> {
     let (mut file, report) = ManifestFile::open(env.clone(), dir, config.lane, copies(config)).await?;
     let is_refused = is_lost(config, &file) && config.damage == OnDamage::Stop;
     if is_refused || (report.is_missing() && !is_empty) {
@@ -303,7 +303,7 @@ fn is_lost<E: Env>(config: &LaneConfig, file: &ManifestFile<E>) -> bool {
 }
 
 fn no_manifest(dir: &Path) -> Damage {
-    let file = dir.join(MirroredKind::Manifest.names()[0]);
+    let file = dir.join(TwoCopyKind::Manifest.names()[0]);
     Damage { file, offset: 0, kind: DamageKind::CopiesMissing }
 }
 
@@ -576,7 +576,7 @@ impl Unreferenced {
     }
 }
 
-fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: MirrorReport) -> Recovery {
+fn summarize(scan: &ScannedLog, manifest: &Manifest, copies: CopiesReport) -> Recovery {
     let shards = scan.index.shards().map(|(shard, index)| {
         let recovered = RecoveredShard {
             hard_state: index.hard_state(),

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use distribkv_log::metadata::mirrored_file::{self, FORMAT, MirroredKind, PAYLOAD_BYTES_MAX};
+use distribkv_log::metadata::two_copy_file::{self, FORMAT, PAYLOAD_BYTES_MAX, TwoCopyKind};
 
 use super::files::Files;
 use super::finding::{Finding, Problem, Severity};
@@ -31,16 +31,16 @@ pub(crate) enum CopyFound {
 
 /// Both copies.
 #[derive(Debug)]
-pub(crate) struct MirroredCopies {
+pub(crate) struct FileCopies {
     /// Their names in the data directory.
     pub(crate) names: [String; 2],
     /// Their states.
     pub(crate) copies: [CopyFound; 2],
 }
 
-impl MirroredCopies {
+impl FileCopies {
     /// Reads both copies of a directory.
-    pub(crate) fn read(files: &impl Files, dir: &str, kind: MirroredKind) -> Self {
+    pub(crate) fn read(files: &impl Files, dir: &str, kind: TwoCopyKind) -> Self {
         let names = kind.names().map(|name| join(dir, name));
         let copies = [0, 1].map(|at: usize| read_copy(files, &names[at], kind));
         Self { names, copies }
@@ -133,17 +133,17 @@ pub(super) fn finding(severity: Severity, file: &str, problem: Problem) -> Findi
     Finding { severity, file: file.to_owned(), offset: 0, shards: Vec::new(), what: problem }
 }
 
-fn read_copy(files: &impl Files, name: &str, kind: MirroredKind) -> CopyFound {
+fn read_copy(files: &impl Files, name: &str, kind: TwoCopyKind) -> CopyFound {
     let bytes = match files.read(name, 0, FILE_BYTES_MAX) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return CopyFound::Missing,
         Err(error) => return CopyFound::Unreadable(error),
     };
-    match mirrored_file::decode(&bytes, kind) {
-        Some(mirrored_file::Copy { format: FORMAT, generation, payload }) => {
+    match two_copy_file::decode(&bytes, kind) {
+        Some(two_copy_file::Copy { format: FORMAT, generation, payload }) => {
             CopyFound::Whole { generation, payload: payload.to_vec() }
         }
-        Some(mirrored_file::Copy { format, .. }) => CopyFound::Format(format),
+        Some(two_copy_file::Copy { format, .. }) => CopyFound::Format(format),
         None => CopyFound::Damaged,
     }
 }

@@ -38,7 +38,7 @@
 //! - A payload is bounded, block-aligned and checksummed.
 //! - Opening the file changes nothing.
 //!
-//! A mirrored file lives on the core that owns its directory. It does not interpret its payload.
+//! A two-copy file lives on the core that owns its directory. It does not interpret its payload.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -63,9 +63,9 @@ const MAGIC: u32 = u32::from_le_bytes(*b"dKVt");
 const HEADER_BYTES: usize = 24;
 const CHECKSUM_AT: usize = 20;
 
-/// The contents of a mirrored file, which determine the names of its copies.
+/// The contents of a two-copy file, which determine the names of its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MirroredKind {
+pub enum TwoCopyKind {
     /// A lane's manifest: `manifest-a`, `manifest-b`.
     Manifest,
     /// A node's identity: `identity-a`, `identity-b`.
@@ -80,7 +80,7 @@ pub enum MirroredKind {
     Founding,
 }
 
-impl MirroredKind {
+impl TwoCopyKind {
     fn number(self) -> u16 {
         match self {
             Self::Manifest => 1,
@@ -121,12 +121,12 @@ pub enum CopyState {
 
 /// State of both copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MirrorReport {
+pub struct CopiesReport {
     /// Copies a and b.
     pub copies: [CopyState; 2],
 }
 
-impl MirrorReport {
+impl CopiesReport {
     /// Whether both copies are intact and have the same generation.
     #[must_use]
     pub fn agree(&self) -> bool {
@@ -194,10 +194,10 @@ impl Copies {
 
 /// A file with two copies.
 #[derive(Debug)]
-pub struct MirroredFile<E: Env> {
+pub struct TwoCopyFile<E: Env> {
     env: E,
     dir: PathBuf,
-    kind: MirroredKind,
+    kind: TwoCopyKind,
     generation: u64,
 }
 
@@ -215,18 +215,18 @@ impl Found {
     }
 }
 
-impl<E: Env> MirroredFile<E> {
+impl<E: Env> TwoCopyFile<E> {
     /// Reads both copies and returns the payload of the newest intact one; `None` if both are missing.
     pub async fn open(
         env: E,
         dir: &Path,
-        kind: MirroredKind,
+        kind: TwoCopyKind,
         copies: Copies,
-    ) -> Result<(Self, Option<Vec<u8>>, MirrorReport), OpenError> {
+    ) -> Result<(Self, Option<Vec<u8>>, CopiesReport), OpenError> {
         let [name_a, name_b] = kind.names();
         let a = read_copy(&env, &dir.join(name_a), kind).await?;
         let b = read_copy(&env, &dir.join(name_b), kind).await?;
-        let report = MirrorReport { copies: [a.state, b.state] };
+        let report = CopiesReport { copies: [a.state, b.state] };
         let damage = |kind| OpenError::Damaged(Damage { file: dir.join(name_a), offset: 0, kind });
         let (generation, payload) = match report.copies {
             [CopyState::Intact { generation }, CopyState::Intact { generation: other }] => {
@@ -245,7 +245,7 @@ impl<E: Env> MirroredFile<E> {
     }
 
     /// A file whose first write replaces two copies that [`Self::open`] found damaged.
-    pub fn replacing(env: E, dir: &Path, kind: MirroredKind) -> Self {
+    pub fn replacing(env: E, dir: &Path, kind: TwoCopyKind) -> Self {
         Self { env, dir: dir.to_path_buf(), kind, generation: 0 }
     }
 
@@ -277,9 +277,9 @@ impl<E: Env> MirroredFile<E> {
         &mut self,
         payload: &[u8],
         copies: Copies,
-    ) -> Result<Option<MirrorReport>, LogFailure> {
+    ) -> Result<Option<CopiesReport>, LogFailure> {
         let [a, b] = [self.reread(0).await?, self.reread(1).await?];
-        let report = MirrorReport { copies: [a.state, b.state] };
+        let report = CopiesReport { copies: [a.state, b.state] };
         if report.agree() && a.payload == payload && b.payload == payload {
             return Ok(None);
         }
@@ -366,7 +366,7 @@ impl<E: Env> MirroredFile<E> {
     /// Replaces one copy after the other by a new file.
     async fn replace_copies(&mut self, payload: &[u8], copies: Copies) -> Result<(), LogFailure> {
         self.advance_generation(1);
-        let may_grow = self.kind == MirroredKind::Manifest && payload.len() > BLOCK_BYTES / 2;
+        let may_grow = self.kind == TwoCopyKind::Manifest && payload.len() > BLOCK_BYTES / 2;
         let buf = Rc::new(self.encoded(payload, if may_grow { BLOCK_BYTES } else { 0 }));
         for (place, name) in self.kind.names().into_iter().enumerate() {
             if !copies.has(place, self.generation) {
@@ -406,13 +406,13 @@ impl<E: Env> MirroredFile<E> {
 /// A copy of a file that is written once, without an executor.
 #[doc(hidden)]
 #[must_use]
-pub fn encode(kind: MirroredKind, payload: &[u8]) -> Vec<u8> {
+pub fn encode(kind: TwoCopyKind, payload: &[u8]) -> Vec<u8> {
     let mut out = vec![0; block_padded(HEADER_BYTES + payload.len())];
     encode_into(&mut out, kind, 1, payload);
     out
 }
 
-fn encode_into(out: &mut [u8], kind: MirroredKind, generation: u64, payload: &[u8]) {
+fn encode_into(out: &mut [u8], kind: TwoCopyKind, generation: u64, payload: &[u8]) {
     let length = u32::try_from(payload.len()).expect("at most PAYLOAD_BYTES_MAX");
     put_u32(out, 0, MAGIC);
     put_u32(out, 4, u32::from(FORMAT) | u32::from(kind.number()) << 16);
@@ -423,7 +423,7 @@ fn encode_into(out: &mut [u8], kind: MirroredKind, generation: u64, payload: &[u
     put_u32(out, CHECKSUM_AT, sum);
 }
 
-async fn read_copy<E: Env>(env: &E, path: &Path, kind: MirroredKind) -> Result<Found, OpenError> {
+async fn read_copy<E: Env>(env: &E, path: &Path, kind: TwoCopyKind) -> Result<Found, OpenError> {
     let nothing = |state| Ok(Found { state, payload: Vec::new() });
     let read = async || read_whole(env, path).await;
     let bytes = match read_with_retries(env, &RetryBudget::default(), read).await {
@@ -463,7 +463,7 @@ pub struct Copy<'a> {
 
 /// Decodes a copy; `None` if it is incomplete, invalid or of another kind.
 #[must_use]
-pub fn decode(bytes: &[u8], kind: MirroredKind) -> Option<Copy<'_>> {
+pub fn decode(bytes: &[u8], kind: TwoCopyKind) -> Option<Copy<'_>> {
     let mut fields = SliceReader::new(bytes);
     let magic = fields.u32().ok()?;
     let format_and_kind = fields.u32().ok()?;

@@ -1,11 +1,11 @@
-//! A mirrored file on a full disk, with a crash at every point, and its scrub.
+//! A two-copy file on a full disk, with a crash at every point, and its scrub.
 
 use std::path::Path;
 use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, LaneId, NodeId};
 use distribkv_log::metadata::manifest::ManifestFile;
-use distribkv_log::metadata::mirrored_file::{Copies, MirroredFile, MirroredKind};
+use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use sim::disk::{Crash, DiskConfig, Tearing};
 use sim::env::{Machine, SimEnv};
 use sim::executor::{World, WorldConfig};
@@ -36,12 +36,12 @@ impl Scene {
     /// Runs a process with the open file and its payload; `None` if it crashes.
     fn run<T: 'static>(
         &self,
-        work: impl AsyncFnOnce(MirroredFile<SimEnv>, Vec<u8>) -> T + 'static,
+        work: impl AsyncFnOnce(TwoCopyFile<SimEnv>, Vec<u8>) -> T + 'static,
     ) -> Option<T> {
         let process = self.machine.boot();
         let env = self.machine.env(CoreId(0));
         let ended = self.world.run(process, Duration::from_secs(20), async move {
-            let opened = MirroredFile::open(env, Path::new("/data"), MirroredKind::Manifest, Copies::Both);
+            let opened = TwoCopyFile::open(env, Path::new("/data"), TwoCopyKind::Manifest, Copies::Both);
             let (file, payload, _) = opened.await.expect("one copy is intact");
             work(file, payload.unwrap_or_default()).await
         });
