@@ -32,8 +32,8 @@ use distribkv_base::ids::{Sequence, SessionId, ShardId, Term};
 use distribkv_state::engine::table::{Block, BlockHandle, Footer, PAGE_BYTES, TableIndex};
 use distribkv_state::engine::{BlockSource, Merge, MergeStep};
 use distribkv_state::kv::{
-    Answer, Base, Command, Config, Limits, Query, QueryAnswer, RequestId, Resolved, ScanKeys, ScanRun, State,
-    Write,
+    Answer, Base, Command, Config, KvState, Limits, Query, QueryAnswer, RequestId, Resolved, ScanKeys,
+    ScanRun, Write,
 };
 
 use inputs::{Numbers, VALUE_BYTES, keys, put, put_command};
@@ -52,7 +52,7 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// The state of a shard, with all blocks of its table in memory.
 struct Shard {
-    state: State,
+    state: KvState,
     blocks: Blocks,
 }
 
@@ -78,7 +78,7 @@ enum Layer {
 impl Shard {
     /// Creates a state with these keys in one layer.
     fn with(keys: &[Bytes], layer: Layer) -> Self {
-        let state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
+        let state = KvState::new(Config::new(ShardId(0), Limits::DEFAULT));
         let mut shard = Self { state, blocks: Blocks::default() };
         match layer {
             Layer::Nowhere => {}

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use clap::Parser;
 use distribkv_base::ids::ShardId;
 use distribkv_env::os::heap;
-use distribkv_state::kv::{Base, Command, Config, Limits, State};
+use distribkv_state::kv::{Base, Command, Config, KvState, Limits};
 
 use inputs::{KEY_BYTES, Numbers, put_command};
 
@@ -49,7 +49,7 @@ const FIXED_BYTES: u64 = 64 * MIB;
 fn main() {
     heap::keep();
     let args = Args::parse();
-    let mut state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
+    let mut state = KvState::new(Config::new(ShardId(0), Limits::DEFAULT));
     let before = resident_bytes();
     put_all(&mut state, &args, 0);
     report("put once", &state, before);
@@ -60,7 +60,7 @@ fn main() {
 
 /// Puts every key. Values are one byte shorter than in the previous round: with the same length they would be
 /// stored in place.
-fn put_all(state: &mut State, args: &Args, round: u64) {
+fn put_all(state: &mut KvState, args: &Args, round: u64) {
     let mut keys = Numbers(args.seed);
     let mut values = Numbers(args.seed ^ (round + 1) << 32);
     for _ in 0..args.keys {
@@ -73,7 +73,7 @@ fn put_all(state: &mut State, args: &Args, round: u64) {
     }
 }
 
-fn report(what: &str, state: &State, before: u64) {
+fn report(what: &str, state: &KvState, before: u64) {
     let (grown, data) = (resident_bytes().saturating_sub(before), state.bytes());
     let ratio = |bytes: u64| bytes as f64 / data.max(1) as f64;
     let target = data + data / 2 + FIXED_BYTES;

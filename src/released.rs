@@ -228,9 +228,10 @@ pub mod kv {
     };
     pub use distribkv_state::kv::{
         ANSWER_ENTRY_OVERHEAD_BYTES, Answer, Applied, Base, Command, Comparison, Condition, Config, KeyValue,
-        LimitKind, Limits, Malformed, Operation, OperationResult, Peek, Previous, Query, QueryAnswer,
-        RUN_AHEAD_MAX, RUN_VISITED_MAX, ReadTxn, Refusal, RequestId, Resolved, SESSION_INDEX_BITS,
-        SESSION_SHARDS_MAX, ScanKeys, ScanRun, State, Target, Txn, Write, session_id, session_shard,
+        KvState as State, LimitKind, Limits, Malformed, Operation, OperationResult, Peek, Previous, Query,
+        QueryAnswer, RUN_AHEAD_MAX, RUN_VISITED_MAX, ReadTxn, Refusal, RequestId, Resolved,
+        SESSION_INDEX_BITS, SESSION_SHARDS_MAX, ScanKeys, ScanRun, Target, Txn, Write, session_id,
+        session_shard,
     };
     pub mod backup {
         pub use distribkv_state::engine::backup::{
@@ -324,7 +325,7 @@ pub mod log {
 
 #[doc(hidden)]
 pub mod machine {
-    pub use distribkv_state::machine::{Kind, State};
+    pub use distribkv_state::machine::{GroupState as State, Kind};
 }
 
 #[doc(hidden)]
@@ -343,9 +344,9 @@ pub mod mvcc {
     pub use distribkv_state::mvcc::{
         ANSWER_BYTES_MAX, Alarm, Answer, Command, Compare, DELETE_COST_MAX, DeleteRange, Described, Event,
         EventKind, Events, EventsQuery, ITEM_BYTES, KEY_BYTES_MAX, KeyRange, KeySet, KeyValue, LEASES_MAX,
-        LeaseId, Limited, Op, OpResult, Operand, Position, Progress, Put, Query, QueryRun, Range, Ranged,
-        Refusal, Relation, Returned, RevisionBounds, Sort, SortTarget, State, TXN_OPS_MAX, TXN_PARTS_MAX,
-        Txn, TxnResult, WORK_MAX, decode_outcome, describe, encode_outcome, live_key,
+        LeaseId, Limited, MvccState as State, Op, OpResult, Operand, Position, Progress, Put, Query,
+        QueryRun, Range, Ranged, Refusal, Relation, Returned, RevisionBounds, Sort, SortTarget, TXN_OPS_MAX,
+        TXN_PARTS_MAX, Txn, TxnResult, WORK_MAX, decode_outcome, describe, encode_outcome, live_key,
     };
 }
 

@@ -123,7 +123,7 @@ pub struct Mesh<E: Env> {
     runner: Runner<E>,
     /// Only on core 0.
     admission_service: Option<AdmissionService<E>>,
-    state: Rc<State>,
+    state: Rc<MeshState>,
 }
 
 /// The services of core 0 for other nodes.
@@ -154,7 +154,7 @@ impl<E: Env> Clone for Mesh<E> {
 }
 
 #[derive(Default)]
-struct State {
+struct MeshState {
     /// Items for each core, except those of the runner.
     queued: RefCell<BTreeMap<CoreId, Batch>>,
     /// Wakes the task that sends to each core.
@@ -182,7 +182,7 @@ pub struct Incoming {
     pub place: LinkPlace,
     /// Raised when a newer link replaces this one.
     pub closed: Signal,
-    state: Rc<State>,
+    state: Rc<MeshState>,
 }
 
 impl Drop for Incoming {
@@ -197,7 +197,7 @@ impl<E: Env> Mesh<E> {
     pub fn connect(env: E, ends: MeshEnds, runner: Runner<E>, service: Option<AdmissionService<E>>) -> Self {
         assert_eq!(service.is_some(), ends.core == CoreId(0), "only core 0 has the admission service");
         let cores = u32::try_from(ends.senders.len()).expect("a node has few cores") + 1;
-        let state = Rc::new(State::default());
+        let state = Rc::new(MeshState::default());
         let mesh = Self { env, core: ends.core, cores, runner, admission_service: service, state };
         for (to, sender) in ends.senders {
             mesh.spawn_sender(to, sender);

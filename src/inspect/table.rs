@@ -10,7 +10,7 @@ use distribkv_state::engine::table::{
 };
 use distribkv_state::engine::values::{ValueTable, handle_of};
 use distribkv_state::kv::{self, Limits};
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::mvcc;
 
 use super::files::Files;
@@ -61,7 +61,7 @@ impl<'a, F: Files> TableReader<'a, F> {
     }
 
     /// Continues a state with this run. Unless it `has_older_runs`, the state lacks some.
-    fn state(&self, below: State, has_older_runs: bool) -> Result<State, Problem> {
+    fn state(&self, below: GroupState, has_older_runs: bool) -> Result<GroupState, Problem> {
         let index = self.index(self.footer()?)?;
         let trailer = self.section(&index.footer().sessions)?;
         let state = if has_older_runs {
@@ -131,7 +131,7 @@ struct Check<'a> {
     values: Vec<BlockHandle>,
     has_all_values: bool,
     /// The state of the runs so far, and whether all of them could be opened.
-    state: Option<State>,
+    state: Option<GroupState>,
     has_older_runs: bool,
 }
 
@@ -187,7 +187,7 @@ impl Check<'_> {
         }
         let index = reader.index(footer)?;
         let open = |below| reader.state(below, self.has_older_runs);
-        let empty = |kind| State::new(kind, kv::Config::new(self.shard, Limits::DEFAULT));
+        let empty = |kind| GroupState::new(kind, kv::Config::new(self.shard, Limits::DEFAULT));
         let opened = match (self.state.take(), self.kind) {
             (Some(below), _) => open(below),
             (None, Some(kind)) => open(empty(kind)),

@@ -3,9 +3,10 @@
 use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Node, Settings};
 
 use super::advice::is_memory_minimal;
+use super::assessment::Assessment;
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
-use super::finding::{Finding, Measured, State};
+use super::finding::{Finding, Measured};
 use super::memory::{cores_with_lanes, memory_bytes_max};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
@@ -70,20 +71,20 @@ pub fn matters_at_start(host: &Host, settings: &Settings) -> impl Iterator<Item 
 
 /// A requirement of io_uring is only a recommendation if the settings allow the fallback to epoll.
 fn with_fallback(finding: Finding, settings: &Settings) -> Finding {
-    if finding.state != State::Needed || settings.node.io == Io::IoUring {
+    if finding.state != Assessment::Needed || settings.node.io == Io::IoUring {
         return finding;
     }
     let found = format!("{}; nodes use epoll", finding.found);
-    Finding { state: State::Better, found, at_start: false, ..finding }
+    Finding { state: Assessment::Better, found, at_start: false, ..finding }
 }
 
 fn kernel(host: &Host) -> Finding {
     let version = version_of(&host.kernel);
     let state = match version {
-        None => State::Unknown,
-        Some(version) if version < KERNEL_MIN => State::Needed,
-        Some(version) if version < KERNEL_WANTED => State::Better,
-        Some(_) => State::Ok,
+        None => Assessment::Unknown,
+        Some(version) if version < KERNEL_MIN => Assessment::Needed,
+        Some(version) if version < KERNEL_WANTED => Assessment::Better,
+        Some(_) => Assessment::Ok,
     };
     Finding::of("kernel", state, format!("Linux {}", host.kernel), "5.14 or newer")
         .or_change("install a newer kernel: io_uring needs 5.12, and 5.14 detects unreadable tables earlier")
@@ -96,20 +97,20 @@ fn version_of(release: &str) -> Option<(u64, u64)> {
 
 fn io_uring(host: &Host, settings: &Settings) -> Finding {
     let (state, found, change) = match &host.io_uring {
-        _ if settings.node.io == Io::Epoll => (State::Needed, "turned off".to_owned(), "--io auto"),
-        IoUring::Works => (State::Ok, "works".to_owned(), ""),
+        _ if settings.node.io == Io::Epoll => (Assessment::Needed, "turned off".to_owned(), "--io auto"),
+        IoUring::Works => (Assessment::Ok, "works".to_owned(), ""),
         IoUring::Refused { error, disabled: Some(disabled), .. } if *disabled > 0 => (
-            State::Needed,
+            Assessment::Needed,
             format!("refused: {error} (kernel.io_uring_disabled is {disabled})"),
             "sysctl -w kernel.io_uring_disabled=0, and permanently with tuning/host/99-distribkv.conf",
         ),
         IoUring::Refused { error, is_filtered: true, .. } => (
-            State::Needed,
+            Assessment::Needed,
             format!("refused: {error} (a seccomp filter is on)"),
             "start the container with --security-opt seccomp=tuning/host/seccomp.json",
         ),
         IoUring::Refused { error, .. } => (
-            State::Needed,
+            Assessment::Needed,
             format!("refused: {error}"),
             "use a kernel with CONFIG_IO_URING, and allow io_uring in the security policy",
         ),
@@ -121,17 +122,17 @@ fn io_uring(host: &Host, settings: &Settings) -> Finding {
 /// `IORING_ENTER_NO_IOWAIT`. That is no fault of the host, so the finding only explains it.
 fn iowait(host: &Host, settings: &Settings) -> Option<Finding> {
     let requirements = [kernel(host), io_uring(host, settings), locked_memory(host)];
-    if requirements.iter().any(|finding| finding.state == State::Needed) {
+    if requirements.iter().any(|finding| finding.state == Assessment::Needed) {
         return None;
     }
     let found = "with io_uring, a node's idle CPUs count as iowait";
-    Some(Finding::of("iowait", State::Ok, found.into(), "alerts on disk latency, not on iowait"))
+    Some(Finding::of("iowait", Assessment::Ok, found.into(), "alerts on disk latency, not on iowait"))
 }
 
 fn locked_memory(host: &Host) -> Finding {
     let executors = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let needed = (LOCKED_BYTES_PER_CORE * executors).max(LOCKED_LIMIT_MIN);
-    let state = if host.lockable_bytes < needed { State::Needed } else { State::Ok };
+    let state = if host.lockable_bytes < needed { Assessment::Needed } else { Assessment::Ok };
     let found =
         if host.lockable_bytes == u64::MAX { "no limit".to_owned() } else { bytes_text(host.lockable_bytes) };
     let wanted = format!("{} ({} per core)", bytes_text(needed), bytes_text(LOCKED_BYTES_PER_CORE));
@@ -145,9 +146,9 @@ fn open_files(host: &Host, settings: &Settings) -> Finding {
     let files = OpenFiles::new(settings, cores);
     let (own, wanted) = (files.own, files.limit_for(CONNECTIONS_WANTED));
     let state = match host.open_files_max {
-        files if files < own => State::Needed,
-        files if files < wanted => State::Better,
-        _ => State::Ok,
+        files if files < own => Assessment::Needed,
+        files if files < wanted => Assessment::Better,
+        _ => Assessment::Ok,
     };
     let found = host.open_files_max.to_string();
     let wanted = format!("{wanted} for {CONNECTIONS_WANTED} connections ({own} without clients)");
@@ -164,7 +165,7 @@ fn cpus(host: &Host, settings: &Settings) -> Finding {
     let executors = match &cpus.executors {
         Ok(executors) => *executors,
         Err(why) => {
-            return Finding::of("CPUs", State::Needed, format!("{found}: {why}"), "the CPUs of --cores")
+            return Finding::of("CPUs", Assessment::Needed, format!("{found}: {why}"), "the CPUs of --cores")
                 .or_change("change --cores, or give the process more CPUs");
         }
     };
@@ -173,7 +174,7 @@ fn cpus(host: &Host, settings: &Settings) -> Finding {
     let pinned = if settings.node.pin && (is_listed || !is_shared) { ", pinned" } else { "" };
     let wanted = format!("time for {executors} executor{}{pinned}", if executors == 1 { "" } else { "s" });
     let time = cpus.quota_milli.unwrap_or(u64::MAX).min(cpus.allowed.saturating_mul(1000));
-    let state = if time < executors.saturating_mul(1000) { State::Better } else { State::Ok };
+    let state = if time < executors.saturating_mul(1000) { Assessment::Better } else { Assessment::Ok };
     let fewer = (time / 1000).max(1);
     let change = match cpus.quota_milli {
         Some(_) => format!(
@@ -205,11 +206,11 @@ fn evenness(what: &'static str, pace: &Pace) -> Finding {
     const WANTED: &str = "even";
     let (slow_us, slow_milli) = (pace.slow_us_max(), pace.slow_milli());
     if slow_us < SLOW_US && slow_milli < SLOW_MILLI {
-        return Finding::of(what, State::Ok, "even".into(), WANTED);
+        return Finding::of(what, Assessment::Ok, "even".into(), WANTED);
     }
     let share = format!("{}.{} %", slow_milli / 10, slow_milli % 10);
     let found = format!("below half speed for up to {} ms, {share} of the time", slow_us / 1000);
-    Finding::of(what, State::Better, found, WANTED)
+    Finding::of(what, Assessment::Better, found, WANTED)
 }
 
 fn memory(host: &Host, settings: &Settings) -> Finding {
@@ -232,11 +233,11 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
         return finding.logged_at_start();
     }
     let state = if most > limit {
-        State::Needed
+        Assessment::Needed
     } else if most > limit - limit / 8 || most > memory.available {
-        State::Better
+        Assessment::Better
     } else {
-        State::Ok
+        Assessment::Ok
     };
     let found = format!("{}{by}, {} available", bytes_text(limit), bytes_text(memory.available));
     let wanted = format!("{} for these settings", bytes_text(most));
@@ -257,17 +258,17 @@ fn memory_setting(settings: &Settings, of_host: u64, needed: u64) -> Option<Find
         return None;
     };
     let found = format!("memory_bytes is {}", bytes_text(set));
-    Some(Finding::of("memory", State::Better, found, &wanted).or_change(change))
+    Some(Finding::of("memory", Assessment::Better, found, &wanted).or_change(change))
 }
 
 fn swap(host: &Host) -> Finding {
     let Some(swappiness) = host.memory.swappiness else {
-        return Finding::of("swap", State::Unknown, "unknown".into(), "none");
+        return Finding::of("swap", Assessment::Unknown, "unknown".into(), "none");
     };
     if host.memory.swap == 0 {
-        return Finding::of("swap", State::Ok, "none".into(), "none, or swappiness <= 10");
+        return Finding::of("swap", Assessment::Ok, "none".into(), "none, or swappiness <= 10");
     }
-    let state = if swappiness > SWAPPINESS_MAX { State::Better } else { State::Ok };
+    let state = if swappiness > SWAPPINESS_MAX { Assessment::Better } else { Assessment::Ok };
     let found = format!("{}, swappiness {swappiness}", bytes_text(host.memory.swap));
     Finding::of("swap", state, found, "none, or swappiness <= 10")
         .or_change("sysctl -w vm.swappiness=1: reading a swapped-out page stalls a whole core")
@@ -276,21 +277,22 @@ fn swap(host: &Host) -> Finding {
 fn file_system(host: &Host) -> Finding {
     let dir = &host.dir;
     let (state, change) = match dir.file_system.kind {
-        FileSystemKind::InPlace if dir.discards => {
-            (State::Better, "mount it without `discard`, and enable fstrim.timer: discards stall many disks")
-        }
-        FileSystemKind::InPlace => (State::Ok, ""),
+        FileSystemKind::InPlace if dir.discards => (
+            Assessment::Better,
+            "mount it without `discard`, and enable fstrim.timer: discards stall many disks",
+        ),
+        FileSystemKind::InPlace => (Assessment::Ok, ""),
         FileSystemKind::Copying => {
-            (State::Better, "use ext4 or xfs: copy-on-write adds metadata writes to each log write")
+            (Assessment::Better, "use ext4 or xfs: copy-on-write adds metadata writes to each log write")
         }
         FileSystemKind::Layered => {
-            (State::Better, "mount a volume there: this layer is deleted with the container")
+            (Assessment::Better, "mount a volume there: this layer is deleted with the container")
         }
         FileSystemKind::Remote => {
-            (State::Needed, "use a local disk: a network file system may lose acknowledged writes")
+            (Assessment::Needed, "use a local disk: a network file system may lose acknowledged writes")
         }
-        FileSystemKind::Memory => (State::Needed, "use a disk: a reboot erases this file system"),
-        FileSystemKind::Unknown => (State::Better, "use ext4 or xfs: this file system is untested"),
+        FileSystemKind::Memory => (Assessment::Needed, "use a disk: a reboot erases this file system"),
+        FileSystemKind::Unknown => (Assessment::Better, "use ext4 or xfs: this file system is untested"),
     };
     let how = if dir.discards { " with discard" } else { "" };
     let found = format!("{}{how} at {}", dir.file_system.name, dir.path);
@@ -307,9 +309,9 @@ fn direct_io(host: &Host) -> Finding {
     // A file system in memory has no page cache to bypass, and its files are opened without the flag.
     let in_memory = host.dir.file_system.kind == FileSystemKind::Memory;
     let (state, found) = match &host.dir.direct_io {
-        Ok(()) => (State::Ok, "works".to_owned()),
-        Err(_) if in_memory => (State::Ok, "unsupported, but unnecessary in memory".to_owned()),
-        Err(why) => (State::Needed, format!("refused: {why}")),
+        Ok(()) => (Assessment::Ok, "works".to_owned()),
+        Err(_) if in_memory => (Assessment::Ok, "unsupported, but unnecessary in memory".to_owned()),
+        Err(why) => (Assessment::Needed, format!("refused: {why}")),
     };
     Finding::of("O_DIRECT", state, found, "works").or_change("put the data directory on ext4 or xfs")
 }
@@ -321,7 +323,7 @@ fn shards(host: &Host, settings: &Settings) -> Finding {
     let found = format!("{shards}, for {} of {executors} executors", shards.min(executors));
     let above = shards.next_multiple_of(executors);
     let even = if above > u64::from(CLUSTER_SHARDS_MAX) { above - executors } else { above };
-    Finding::of("shards", State::Ok, found, &format!("{even} in a new cluster, for even native load"))
+    Finding::of("shards", Assessment::Ok, found, &format!("{even} in a new cluster, for even native load"))
 }
 
 fn free_space(host: &Host, settings: &Settings) -> Finding {
@@ -332,9 +334,9 @@ fn free_space(host: &Host, settings: &Settings) -> Finding {
     let segments = node.log_segments_max.saturating_add(2).saturating_mul(lanes);
     let wanted = node.segment_bytes.saturating_mul(segments).saturating_add(node.disk_reserve_bytes);
     let state = match host.dir.free_bytes {
-        free if free < needed => State::Needed,
-        free if free < wanted => State::Better,
-        _ => State::Ok,
+        free if free < needed => Assessment::Needed,
+        free if free < wanted => Assessment::Better,
+        _ => Assessment::Ok,
     };
     let wanted = format!("{}, and twice the data", bytes_text(wanted));
     Finding::of("free space", state, bytes_text(host.dir.free_bytes), &wanted)
@@ -354,7 +356,7 @@ fn keyspaces(host: &Host, settings: &Settings) -> Option<Finding> {
         cache => format!("{disk} more free space and {} of cache for each busy one", bytes_text(cache)),
     };
     let found = format!("may use {further} more executor{}", if further == 1 { "" } else { "s" });
-    (further > 0).then(|| Finding::of("keyspaces", State::Ok, found, &wanted))
+    (further > 0).then(|| Finding::of("keyspaces", Assessment::Ok, found, &wanted))
 }
 
 fn device(device: &Device, disk: Option<&Disk>) -> Vec<Finding> {
@@ -365,12 +367,12 @@ fn rotation(device: &Device, disk: Option<&Disk>) -> Finding {
     let name = &device.name;
     let measured = disk.and_then(Disk::alone).map(|cell| cell.p50_us);
     let (state, found) = match (device.is_rotational, measured) {
-        (None, _) => (State::Unknown, format!("{name}: unknown")),
-        (Some(false), _) => (State::Ok, format!("{name}: solid state")),
+        (None, _) => (Assessment::Unknown, format!("{name}: unknown")),
+        (Some(false), _) => (Assessment::Ok, format!("{name}: solid state")),
         (Some(true), Some(us)) if us < ROTATION_US => {
-            (State::Ok, format!("{name}: reported as rotational, but fast"))
+            (Assessment::Ok, format!("{name}: reported as rotational, but fast"))
         }
-        (Some(true), _) => (State::Better, format!("{name}: reported as rotational")),
+        (Some(true), _) => (Assessment::Better, format!("{name}: reported as rotational")),
     };
     Finding::of("disk", state, found, "solid state")
         .or_change("use an SSD: each durable write waits for a rotation (virtual disks often misreport this)")
@@ -378,9 +380,9 @@ fn rotation(device: &Device, disk: Option<&Disk>) -> Finding {
 
 fn write_cache(device: &Device) -> Finding {
     let (state, found) = match device.write_cache.as_deref() {
-        None => (State::Unknown, "unknown"),
-        Some("write through") => (State::Ok, "write through"),
-        Some(other) => (State::Better, other),
+        None => (Assessment::Unknown, "unknown"),
+        Some("write through") => (Assessment::Ok, "write through"),
+        Some(other) => (Assessment::Better, other),
     };
     Finding::of("write cache", state, found.into(), "write through").or_change(
         "use a disk with power-loss protection: each durable write flushes this cache. Do not set \
@@ -390,9 +392,9 @@ fn write_cache(device: &Device) -> Finding {
 
 fn scheduler(device: &Device) -> Finding {
     let (state, found) = match device.scheduler.as_deref() {
-        None => (State::Unknown, "unknown"),
-        Some(name @ ("none" | "mq-deadline" | "noop" | "deadline")) => (State::Ok, name),
-        Some(name) => (State::Better, name),
+        None => (Assessment::Unknown, "unknown"),
+        Some(name @ ("none" | "mq-deadline" | "noop" | "deadline")) => (Assessment::Ok, name),
+        Some(name) => (Assessment::Better, name),
     };
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
     Finding::of("scheduler", state, found.into(), "none or mq-deadline").or_change(&change)
@@ -400,9 +402,9 @@ fn scheduler(device: &Device) -> Finding {
 
 fn huge_pages(host: &Host) -> Finding {
     let (state, found) = match host.huge_pages.as_deref() {
-        None => (State::Unknown, "unknown"),
-        Some("madvise") => (State::Ok, "madvise"),
-        Some(other) => (State::Better, other),
+        None => (Assessment::Unknown, "unknown"),
+        Some("madvise") => (Assessment::Ok, "madvise"),
+        Some(other) => (Assessment::Better, other),
     };
     Finding::of("huge pages", state, found.into(), "madvise").or_change(
         "echo madvise > enabled, in /sys/kernel/mm/transparent_hugepage: only the heap benefits \
@@ -412,9 +414,9 @@ fn huge_pages(host: &Host) -> Finding {
 
 fn governor(host: &Host) -> Finding {
     let (state, found) = match host.governor.as_deref() {
-        None => (State::Unknown, "unknown (virtual?)"),
-        Some("performance") => (State::Ok, "performance"),
-        Some(other) => (State::Better, other),
+        None => (Assessment::Unknown, "unknown (virtual?)"),
+        Some("performance") => (Assessment::Ok, "performance"),
+        Some(other) => (Assessment::Better, other),
     };
     Finding::of("governor", state, found.into(), "performance")
         .or_change("cpupower frequency-set -g performance: other governors slow down an idle core")
@@ -423,9 +425,9 @@ fn governor(host: &Host) -> Finding {
 fn clock_source(host: &Host) -> Finding {
     const FAST: [&str; 4] = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
     let (state, found) = match host.clock_source.as_deref() {
-        None => (State::Unknown, "unknown"),
-        Some(name) if FAST.contains(&name) => (State::Ok, name),
-        Some(name) => (State::Better, name),
+        None => (Assessment::Unknown, "unknown"),
+        Some(name) if FAST.contains(&name) => (Assessment::Ok, name),
+        Some(name) => (Assessment::Better, name),
     };
     Finding::of("clock", state, found.into(), "tsc or kvm-clock")
         .or_change("check dmesg for why tsc is not used: each read of this clock is a system call")

@@ -1,33 +1,9 @@
 //! The findings about a host: one for each fact, with the desired value and how to reach it.
 
+use super::assessment::Assessment;
+pub use super::assessment::Assessment as State;
 use super::disk::Disk;
 use super::pace::Pace;
-
-/// The assessment of a fact, in ascending severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
-    /// As desired.
-    Ok,
-    /// The host does not report it.
-    Unknown,
-    /// It works, but could be improved.
-    Better,
-    /// A node does not start, or cannot keep its guarantees.
-    Needed,
-}
-
-impl State {
-    /// The word for the table of findings.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Unknown => "-",
-            Self::Better => "better",
-            Self::Needed => "needed",
-        }
-    }
-}
 
 /// The assessment of one fact.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +11,7 @@ pub struct Finding {
     /// The subject.
     pub what: &'static str,
     /// The assessment.
-    pub state: State,
+    pub state: Assessment,
     /// The value that was found.
     pub found: String,
     /// The desired value.
@@ -48,13 +24,13 @@ pub struct Finding {
 
 impl Finding {
     /// Creates a finding that is not logged at the start.
-    pub(super) fn of(what: &'static str, state: State, found: String, wanted: &str) -> Self {
+    pub(super) fn of(what: &'static str, state: Assessment, found: String, wanted: &str) -> Self {
         Self { what, state, found, wanted: wanted.into(), change: String::new(), at_start: false }
     }
 
     /// Adds how to change it, unless the value is as desired.
     pub(super) fn or_change(mut self, change: &str) -> Self {
-        if self.state > State::Unknown {
+        if self.state > Assessment::Unknown {
             self.change = change.into();
         }
         self
@@ -62,7 +38,7 @@ impl Finding {
 
     /// Logs it at the start, unless the value is as desired.
     pub(super) fn logged_at_start(mut self) -> Self {
-        self.at_start = self.state > State::Unknown;
+        self.at_start = self.state > Assessment::Unknown;
         self
     }
 }

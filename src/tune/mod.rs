@@ -17,6 +17,7 @@
 pub mod facts;
 pub mod disk;
 pub mod pace;
+mod assessment;
 pub mod finding;
 mod checks;
 mod memory;

@@ -4,8 +4,9 @@
 use std::fmt::Write as _;
 
 use super::advice::Choice;
+use super::assessment::Assessment;
 use super::disk::{DEPTHS, Disk, SIZES};
-use super::finding::{Finding, State};
+use super::finding::Finding;
 pub use super::units::bytes_text;
 
 /// The width of the output.
@@ -25,12 +26,12 @@ pub use self::Style as Ink;
 
 impl Style {
     /// Colours a padded text by state.
-    fn of_state(self, state: State, text: &str) -> String {
+    fn of_state(self, state: Assessment, text: &str) -> String {
         let code = match state {
-            State::Ok => "32",
-            State::Unknown => "2",
-            State::Better => "33",
-            State::Needed => "1;31",
+            Assessment::Ok => "32",
+            Assessment::Unknown => "2",
+            Assessment::Better => "33",
+            Assessment::Needed => "1;31",
         };
         self.with(code, text)
     }
@@ -67,7 +68,7 @@ pub fn findings_table(findings: &[Finding], style: Style) -> String {
         ];
         out += &row(&cells, |column, text| match column {
             0 => style.of_state(finding.state, text),
-            2 if finding.state > State::Unknown => style.of_state(finding.state, text),
+            2 if finding.state > Assessment::Unknown => style.of_state(finding.state, text),
             _ => text.to_owned(),
         });
     }
@@ -170,7 +171,7 @@ fn rate_text(rate: u64) -> String {
 #[must_use]
 pub fn summary(findings: &[Finding], style: Style) -> String {
     let count = |state| findings.iter().filter(|finding| finding.state == state).count();
-    let (needed, better) = (count(State::Needed), count(State::Better));
+    let (needed, better) = (count(Assessment::Needed), count(Assessment::Better));
     let unmet = |count: usize, noun: &str| match count {
         1 => format!("1 {noun} is not met"),
         _ => format!("{count} {noun}s are not met"),
@@ -178,10 +179,12 @@ pub fn summary(findings: &[Finding], style: Style) -> String {
     let requirements = unmet(needed, "requirement");
     let recommendations = unmet(better, "recommendation");
     match (needed, better) {
-        (0, 0) => style.of_state(State::Ok, "This host meets all recommendations."),
-        (0, _) => style.of_state(State::Better, &format!("This host can run a node; {recommendations}.")),
-        (_, 0) => style.of_state(State::Needed, &format!("{requirements}.")),
-        _ => style.of_state(State::Needed, &format!("{requirements}; {recommendations}.")),
+        (0, 0) => style.of_state(Assessment::Ok, "This host meets all recommendations."),
+        (0, _) => {
+            style.of_state(Assessment::Better, &format!("This host can run a node; {recommendations}."))
+        }
+        (_, 0) => style.of_state(Assessment::Needed, &format!("{requirements}.")),
+        _ => style.of_state(Assessment::Needed, &format!("{requirements}; {recommendations}.")),
     }
 }
 

@@ -22,7 +22,7 @@ use distribkv_raft::{Configuration, Entry, HardState, Member, Membership, Replic
 use distribkv_shard::config::Cluster;
 use distribkv_shard::members::{Add, Catalog, Change};
 use distribkv_shard::tables::OpenTable;
-use distribkv_state::kv::{self, Command, Limits, Previous, RequestId, State, Write, session_id};
+use distribkv_state::kv::{self, Command, KvState, Limits, Previous, RequestId, Write, session_id};
 
 use crate::kv_tables::{self, base_of};
 use crate::log_mem::MemEnv;
@@ -158,7 +158,7 @@ fn entries(shard: ShardId, indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry>
 
 /// A table of the state after these commands.
 fn table(shard: ShardId, commands: &[Command]) -> (TableRef, Vec<u8>) {
-    let mut state = State::new(kv::Config::new(shard, Limits::DEFAULT));
+    let mut state = KvState::new(kv::Config::new(shard, Limits::DEFAULT));
     for (index, command) in (1..).zip(commands) {
         let base = base_of(&state, None, command);
         state.apply(Index(index), command, &base).expect("the commands are valid");

@@ -32,7 +32,7 @@ use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
 use distribkv_shard::route::place::Layout;
-use distribkv_state::kv::{self, Command, Limits, Query, State};
+use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
     Directory, SHARDS, SPREAD_GROUPS, commands, directory_with_members, membership, new_directory,
@@ -162,7 +162,7 @@ fn a_directory_of_version_1_can_be_opened() {
     assert_eq!((named.index, named.term, recovery.tables.len()), (Index(4), Term(2), 2));
     let table = open_table(&env, SHARDS[0], named);
     let config = kv::Config::new(SHARDS[0], Limits::DEFAULT);
-    let state = State::from_table(config, table.index, &table.sessions).expect("the table is intact");
+    let state = KvState::from_table(config, table.index, &table.sessions).expect("the table is intact");
     assert_eq!(state.applied(), Index(4));
     assert_eq!(state.table().map(|table| table.meta().sums.keys), Some(3));
 }

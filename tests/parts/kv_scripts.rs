@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId, ShardId, Term};
 use distribkv_state::kv::{
-    Answer, Applied, Command, Comparison, Condition, Config, KeyValue, Limits, Operation, OperationResult,
-    Previous, Query, QueryAnswer, ReadTxn, Refusal, RequestId, ScanKeys, State, Target, Txn, Write,
+    Answer, Applied, Command, Comparison, Condition, Config, KeyValue, KvState, Limits, Operation,
+    OperationResult, Previous, Query, QueryAnswer, ReadTxn, Refusal, RequestId, ScanKeys, Target, Txn, Write,
 };
 use goldenscript::{Argument, Context, Runner};
 
@@ -38,7 +38,7 @@ struct Shards {
 
 struct Replica {
     config: Config,
-    state: State,
+    state: KvState,
     log: Vec<Option<Command>>,
     table: Option<File>,
     tables: u64,
@@ -112,7 +112,7 @@ impl Shards {
 
 impl Replica {
     fn new(config: Config) -> Self {
-        Self { config, state: State::new(config), log: Vec::new(), table: None, tables: 0 }
+        Self { config, state: KvState::new(config), log: Vec::new(), table: None, tables: 0 }
     }
 
     /// Checks a command as the edge does, and applies it after a round trip through its encoding, as the log
@@ -195,7 +195,7 @@ impl Replica {
         let before = self.state.digest();
         self.state = match &self.table {
             Some(table) => table.state(self.config)?,
-            None => State::new(self.config),
+            None => KvState::new(self.config),
         };
         let applied = usize::try_from(self.state.applied().0)?;
         for command in self.log.get(applied..).unwrap_or_default() {

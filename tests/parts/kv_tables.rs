@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use distribkv_state::engine::table::{Block, BlockHandle, Footer, TableError, TableIndex};
 use distribkv_state::engine::{BlockSource, Merge, MergeError, MergeStep};
-use distribkv_state::kv::{Base, Command, Config, Query, Resolved, ScanRun, State};
+use distribkv_state::kv::{Base, Command, Config, KvState, Query, Resolved, ScanRun};
 
 /// The number of bytes in one merge step. It is small, so that merges take many steps.
 const STEP_BYTES: usize = 1000;
@@ -27,7 +27,7 @@ impl BlockSource for Loaded {
 
 impl File {
     /// Merges the frozen state with its last table into a new one, and installs it.
-    pub fn merge(state: &mut State, before: Option<&Self>, salt: u64) -> Result<Self, MergeError> {
+    pub fn merge(state: &mut KvState, before: Option<&Self>, salt: u64) -> Result<Self, MergeError> {
         let frozen = state.frozen().expect("the script has frozen the state").clone();
         let mut merge = Merge::new(frozen, state.table().cloned(), salt);
         let mut file = Vec::new();
@@ -54,10 +54,10 @@ impl File {
     }
 
     /// The state of a shard that starts from this table.
-    pub fn state(&self, config: Config) -> Result<State, TableError> {
+    pub fn state(&self, config: Config) -> Result<KvState, TableError> {
         let index = self.index()?;
         let sessions = index.footer().sessions;
-        State::from_table(config, index, &self.part(sessions.offset, sessions.padded_length()))
+        KvState::from_table(config, index, &self.part(sessions.offset, sessions.padded_length()))
     }
 
     /// The contents of the file.
@@ -89,12 +89,12 @@ impl File {
 }
 
 /// Loads the data of the table that a command needs.
-pub fn base_of(state: &State, file: Option<&File>, command: &Command) -> Base {
+pub fn base_of(state: &KvState, file: Option<&File>, command: &Command) -> Base {
     load_missing(file, |source| state.resolve(command, source))
 }
 
 /// Loads the data of the table that a query needs.
-pub fn base_of_query(state: &State, file: Option<&File>, query: &Query) -> Base {
+pub fn base_of_query(state: &KvState, file: Option<&File>, query: &Query) -> Base {
     let mut run = ScanRun::default();
     load_missing(file, |source| state.resolve_query(query, &mut run, source))
 }

@@ -71,7 +71,7 @@ pub struct Link {
     headers: Rc<RequestHeaders>,
     stream_mode: StreamMode,
     waker: Waker,
-    state: State,
+    state: ConnectionState,
     backoff_ns: u64,
     /// Whether it has been up, or has failed, at least once.
     settled: bool,
@@ -83,7 +83,7 @@ pub struct Link {
     counted_lost: bool,
 }
 
-enum State {
+enum ConnectionState {
     /// Not connected; the next dial is at `until_ns`.
     Down { until_ns: u64 },
     /// TCP connect and HTTP/2 handshake are in progress.
@@ -130,7 +130,7 @@ impl Link {
             headers: Rc::new(headers),
             stream_mode,
             waker,
-            state: State::Down { until_ns: 0 },
+            state: ConnectionState::Down { until_ns: 0 },
             backoff_ns: BACKOFF_NS_MIN,
             settled: false,
             refused: false,
@@ -143,7 +143,7 @@ impl Link {
     pub fn poll(&mut self, completions: &mut Completions<'_>) -> LinkChange {
         let waker = self.waker.clone();
         let mut context = Context::from_waker(&waker);
-        if let State::Down { until_ns } = self.state {
+        if let ConnectionState::Down { until_ns } = self.state {
             if completions.now_ns < until_ns {
                 return LinkChange::Same;
             }
@@ -153,10 +153,10 @@ impl Link {
                 Rc::clone(&self.headers),
                 self.members.clone(),
             );
-            self.state = State::Connecting(Box::pin(dialling));
+            self.state = ConnectionState::Connecting(Box::pin(dialling));
         }
         let mut change = LinkChange::Same;
-        if let State::Connecting(dialling) = &mut self.state {
+        if let ConnectionState::Connecting(dialling) = &mut self.state {
             match dialling.as_mut().poll(&mut context) {
                 Poll::Pending => return LinkChange::Same,
                 Poll::Ready(Err(error)) => {
@@ -169,14 +169,14 @@ impl Link {
                 }
                 Poll::Ready(Ok(connection)) => {
                     let streams = SharedStreams::of(self.stream_mode);
-                    self.state = State::Up(Box::new(Up { connection, streams, is_broken: false }));
+                    self.state = ConnectionState::Up(Box::new(Up { connection, streams, is_broken: false }));
                     self.settled = true;
                     self.lost_ns = None;
                     change = LinkChange::CameUp;
                 }
             }
         }
-        let State::Up(up) = &mut self.state else { return change };
+        let ConnectionState::Up(up) = &mut self.state else { return change };
         match up.poll(self.number, completions, &mut context) {
             Ok(()) => {
                 self.backoff_ns = BACKOFF_NS_MIN;
@@ -193,7 +193,7 @@ impl Link {
 
     /// Drops the connection, fails its calls and schedules the next dial.
     fn disconnect(&mut self, completions: &mut Completions<'_>) -> LinkChange {
-        if let State::Up(up) = &mut self.state {
+        if let ConnectionState::Up(up) = &mut self.state {
             let Up { connection, streams, .. } = &mut **up;
             connection.session.lose(&mut |event| {
                 // The Pipeline's stream is gone with the connection, so there is nothing to cancel.
@@ -201,7 +201,7 @@ impl Link {
             });
             self.lost_ns = Some(completions.now_ns);
         }
-        self.state = State::Down { until_ns: completions.now_ns + self.backoff_ns };
+        self.state = ConnectionState::Down { until_ns: completions.now_ns + self.backoff_ns };
         self.backoff_ns = (self.backoff_ns * 2).min(BACKOFF_NS_MAX);
         self.settled = true;
         LinkChange::WentDown
@@ -221,22 +221,22 @@ impl Link {
     /// Whether it is up and the server accepts new streams.
     pub fn is_up(&self) -> bool {
         match &self.state {
-            State::Up(up) => up.connection.session.is_open(),
-            State::Down { .. } | State::Connecting(_) => false,
+            ConnectionState::Up(up) => up.connection.session.is_open(),
+            ConnectionState::Down { .. } | ConnectionState::Connecting(_) => false,
         }
     }
 
     /// When it is due to be dialled; `None` while it is up or connecting.
     pub fn dial_ns(&self) -> Option<u64> {
         match self.state {
-            State::Down { until_ns } => Some(until_ns),
-            State::Up(_) | State::Connecting(_) => None,
+            ConnectionState::Down { until_ns } => Some(until_ns),
+            ConnectionState::Up(_) | ConnectionState::Connecting(_) => None,
         }
     }
 
     /// Queues an operation for the next [`Link::flush`]. Returns `None` if the connection is down or full.
     pub fn send(&mut self, sending: &Sending<'_>) -> Option<Route> {
-        let State::Up(up) = &mut self.state else { return None };
+        let ConnectionState::Up(up) = &mut self.state else { return None };
         if !up.connection.session.has_room() {
             self.refused = true;
             return None;
@@ -263,7 +263,7 @@ impl Link {
     /// Adds an operation to the Batch that [`Link::send`] has opened since the last flush. Returns false if
     /// that is full.
     pub fn join_batch(&mut self, token: u32, sending: &Sending<'_>) -> bool {
-        let State::Up(up) = &mut self.state else { return false };
+        let ConnectionState::Up(up) = &mut self.state else { return false };
         let SharedStreams::Batches(batches) = &mut up.streams else { return false };
         batches.add(token, sending, &mut up.connection.session)
     }
@@ -271,7 +271,7 @@ impl Link {
     /// Cancels a unary call, or a Batch with its last operation. An operation of a Pipeline cannot be
     /// cancelled.
     pub fn cancel(&mut self, stream: u32) {
-        let State::Up(up) = &mut self.state else { return };
+        let ConnectionState::Up(up) = &mut self.state else { return };
         match &mut up.streams {
             SharedStreams::None => up.connection.session.cancel(stream),
             SharedStreams::Pipeline(_) => {}
@@ -281,7 +281,7 @@ impl Link {
 
     /// Writes the queued bytes. After an error the next poll drops the connection.
     pub fn flush(&mut self) {
-        let State::Up(up) = &mut self.state else { return };
+        let ConnectionState::Up(up) = &mut self.state else { return };
         if let SharedStreams::Batches(batches) = &mut up.streams {
             batches.flush(&mut up.connection.session);
         }

@@ -38,11 +38,11 @@ pub struct Link {
     address: Rc<str>,
     security: Security,
     headers: Rc<RequestHeaders>,
-    state: State,
+    state: DialState,
     is_broken: bool,
 }
 
-enum State {
+enum DialState {
     Down { until_ns: u64 },
     Connecting(Pin<Box<dyn Future<Output = io::Result<Connection>>>>),
     Up(Box<Connection>),
@@ -56,7 +56,7 @@ impl Link {
             address: address.into(),
             security: settings.security.clone(),
             headers: Rc::new(headers.with_tokens(settings.login.tokens())),
-            state: State::Down { until_ns: 0 },
+            state: DialState::Down { until_ns: 0 },
             is_broken: false,
         }
     }
@@ -68,44 +68,44 @@ impl Link {
     /// The session, while the connection is up.
     pub fn session(&mut self) -> Option<&mut Session> {
         match &mut self.state {
-            State::Up(connection) => Some(&mut connection.session),
-            State::Down { .. } | State::Connecting(_) => None,
+            DialState::Up(connection) => Some(&mut connection.session),
+            DialState::Down { .. } | DialState::Connecting(_) => None,
         }
     }
 
     /// Whether a request can be sent now.
     pub fn has_room(&self) -> bool {
-        matches!(&self.state, State::Up(connection) if connection.session.has_room())
+        matches!(&self.state, DialState::Up(connection) if connection.session.has_room())
     }
 
     /// Dials or reads.
     pub fn poll(&mut self, now_ns: u64, context: &mut Context<'_>, sink: &mut impl FnMut(Event<'_>)) {
         let until_ns = now_ns + REDIAL_PAUSE_NS;
-        if matches!(self.state, State::Down { until_ns: due_ns } if due_ns <= now_ns) {
+        if matches!(self.state, DialState::Down { until_ns: due_ns } if due_ns <= now_ns) {
             let dialling =
                 Connection::dial(Rc::clone(&self.address), self.security.clone(), Rc::clone(&self.headers));
-            (self.state, self.is_broken) = (State::Connecting(Box::pin(dialling)), false);
+            (self.state, self.is_broken) = (DialState::Connecting(Box::pin(dialling)), false);
         }
-        if let State::Connecting(dialling) = &mut self.state {
+        if let DialState::Connecting(dialling) = &mut self.state {
             match dialling.as_mut().poll(context) {
                 Poll::Pending => return,
-                Poll::Ready(Ok(connection)) => self.state = State::Up(Box::new(connection)),
-                Poll::Ready(Err(_)) => self.state = State::Down { until_ns },
+                Poll::Ready(Ok(connection)) => self.state = DialState::Up(Box::new(connection)),
+                Poll::Ready(Err(_)) => self.state = DialState::Down { until_ns },
             }
         }
-        let State::Up(connection) = &mut self.state else { return };
+        let DialState::Up(connection) = &mut self.state else { return };
         let outcome = read(connection, context, sink);
         if outcome.is_err() || self.is_broken || connection.session.is_finished() {
             let reason = outcome.err().map_or("closed".to_owned(), |error| error.to_string());
             output::log(format!("lost a connection to {} ({reason}), reconnecting", self.address));
             connection.session.lose(sink);
-            self.state = State::Down { until_ns };
+            self.state = DialState::Down { until_ns };
         }
     }
 
     /// Writes the queued bytes. After an error the next poll drops the connection.
     pub fn flush(&mut self, context: &mut Context<'_>) {
-        let State::Up(connection) = &mut self.state else { return };
+        let DialState::Up(connection) = &mut self.state else { return };
         if let Poll::Ready(Err(_)) = connection.poll_write(context) {
             self.is_broken = true;
             context.waker().wake_by_ref();

@@ -27,10 +27,10 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 pub struct TestServer {
     /// The address on which it listens.
     pub address: String,
-    state: Arc<State>,
+    state: Arc<ServerState>,
 }
 
-struct State {
+struct ServerState {
     inner: Mutex<Inner>,
     address: String,
 }
@@ -115,7 +115,7 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a bound socket has an address").to_string();
         let inner = Mutex::new(Inner { fault, ..Inner::default() });
-        let state = Arc::new(State { inner, address: address.clone() });
+        let state = Arc::new(ServerState { inner, address: address.clone() });
         let served = Arc::clone(&state);
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -141,7 +141,7 @@ impl TestServer {
     }
 }
 
-async fn connection(socket: TcpStream, state: Arc<State>) {
+async fn connection(socket: TcpStream, state: Arc<ServerState>) {
     socket.set_nodelay(true).expect("a socket option");
     let mut builder = h2::server::Builder::new();
     builder.max_concurrent_streams(STREAMS_MAX);
@@ -151,7 +151,7 @@ async fn connection(socket: TcpStream, state: Arc<State>) {
     }
 }
 
-async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, state: Arc<State>) {
+async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, state: Arc<ServerState>) {
     let (head, mut body) = request.into_parts();
     assert_eq!(head.headers["content-type"], "application/grpc");
     if head.uri.path() == "/distribkv.v1.KV/Pipeline" {
@@ -219,7 +219,7 @@ fn is_supervisor_call(path: &str) -> bool {
 }
 
 /// Answers the operations of a Pipeline. A refusal is an answer too.
-async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<State>) {
+async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<ServerState>) {
     let response = Response::builder().header("content-type", "application/grpc");
     let response = response.body(()).expect("a response");
     // The client may have closed the connection, which is not an error of the server.
@@ -244,7 +244,7 @@ async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state:
 }
 
 /// Registers the watcher of a stream, and keeps the stream open.
-async fn watch(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<State>) {
+async fn watch(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<ServerState>) {
     let Some(Ok(request)) = body.data().await else { return };
     let response = Response::builder().header("content-type", "application/grpc");
     let Ok(out) = respond.send_response(response.body(()).expect("a response"), false) else { return };
@@ -257,7 +257,7 @@ async fn watch(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Ar
 }
 
 /// Executes one operation of a Pipeline.
-fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineResponse {
+fn execute_piped(request: v1::PipelineRequest, state: &ServerState) -> v1::PipelineResponse {
     use v1::pipeline_response::Outcome;
     let outcome = execute(request.operation.expect("an operation"), state);
     v1::PipelineResponse {
@@ -267,7 +267,7 @@ fn execute_piped(request: v1::PipelineRequest, state: &State) -> v1::PipelineRes
 }
 
 /// Returns the answer to a Batch, and the time until which it is delayed.
-fn batch(message: Bytes, state: &State) -> (Reply, Option<Instant>) {
+fn batch(message: Bytes, state: &ServerState) -> (Reply, Option<Instant>) {
     use v1::batch_outcome::Outcome;
     use v1::operation::Operation;
     if matches!(state.inner.lock().expect("no test panics with the lock").fault, Some(Fault::NoBatch)) {
@@ -297,7 +297,7 @@ fn batch(message: Bytes, state: &State) -> (Reply, Option<Instant>) {
 }
 
 /// Executes one operation of a Pipeline or a Batch.
-fn execute(operation: v1::Operation, state: &State) -> Result<v1::OperationResult, v1::Error> {
+fn execute(operation: v1::Operation, state: &ServerState) -> Result<v1::OperationResult, v1::Error> {
     use v1::operation::Operation;
     use v1::operation_result::Result as Of;
     let operation = operation.operation.expect("an operation");
@@ -335,7 +335,7 @@ pub fn framed(message: Vec<u8>) -> Bytes {
 }
 
 /// Returns the answer to a call, and the time until which it is delayed.
-fn reply(path: &str, message: Bytes, state: &State) -> (Reply, Option<Instant>) {
+fn reply(path: &str, message: Bytes, state: &ServerState) -> (Reply, Option<Instant>) {
     if path == "/distribkv.v1.Cluster/Shards" {
         return (Ok(shards(&state.address).encode_to_vec()), None);
     }
@@ -523,7 +523,7 @@ impl StoredValue {
 }
 
 /// The result of a scan, in pages of at most ten keys.
-fn pages(message: &Bytes, state: &State) -> Vec<Vec<u8>> {
+fn pages(message: &Bytes, state: &ServerState) -> Vec<Vec<u8>> {
     let request = v1::ScanRequest::decode(message.clone()).expect("loadgen sends valid requests");
     let inner = state.inner.lock().expect("no test panics while it holds the lock");
     let keys = inner.keys.range(request.start..).take(request.limit as usize);

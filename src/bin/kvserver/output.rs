@@ -68,13 +68,13 @@ pub struct Output {
 struct Shared {
     name: &'static str,
     is_journal: bool,
-    state: Mutex<State>,
+    state: Mutex<LineQueue>,
     /// Notified when a line is appended or written.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct LineQueue {
     lines: VecDeque<Vec<u8>>,
     /// The total length of all unwritten lines.
     bytes: usize,
@@ -147,7 +147,7 @@ impl Write for &Output {
     }
 }
 
-impl State {
+impl LineQueue {
     fn push(&mut self, line: Vec<u8>) {
         self.bytes += line.len();
         self.appended += 1;
@@ -156,7 +156,7 @@ impl State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LineQueue> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -165,7 +165,7 @@ impl Shared {
         if self.is_journal { format!("{line:#}\n") } else { format!("{line}\n") }.into_bytes()
     }
 
-    fn report_dropped(&self, state: &mut State) {
+    fn report_dropped(&self, state: &mut LineQueue) {
         let dropped = std::mem::take(&mut state.dropped);
         if dropped > 0 {
             let text = format!("kvserver: dropped {dropped} lines: {} was not read in time", self.name);

@@ -22,7 +22,7 @@ use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::engine::values::Separation;
 use distribkv_state::engine::{Merge, RestoredAt};
 use distribkv_state::etcd_snapshot::Contents;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::{kv, mvcc};
 
 use super::error::RestoreError;
@@ -50,7 +50,7 @@ pub(super) struct Import<'a, E: Env> {
     dir: &'a Path,
     shard: ShardId,
     config: Snapshots,
-    state: State,
+    state: GroupState,
     runs: GroupFiles<E>,
     values: Vec<TableRef>,
     next_value_id: u64,
@@ -58,7 +58,7 @@ pub(super) struct Import<'a, E: Env> {
 
 impl<'a, E: Env> Import<'a, E> {
     pub(super) fn new(env: &'a E, dir: &'a Path, shard: ShardId, config: Snapshots) -> Self {
-        let state = State::new(Kind::Mvcc, kv::Config::new(shard, kv::Limits::DEFAULT));
+        let state = GroupState::new(Kind::Mvcc, kv::Config::new(shard, kv::Limits::DEFAULT));
         Self {
             env,
             dir,
@@ -82,11 +82,12 @@ impl<'a, E: Env> Import<'a, E> {
         let config = kv::Config::new(self.shard, kv::Limits::DEFAULT);
         let leases = contents.leases.iter().map(|(lease, ttl)| (*lease, *ttl));
         let refused = |refusal| RestoreError::EtcdSnapshot(format!("its leases: {refusal:?}"));
-        self.state =
-            State::Mvcc(mvcc::State::imported(config, contents.revision, leases).map_err(refused)?.into());
+        self.state = GroupState::Mvcc(
+            mvcc::MvccState::imported(config, contents.revision, leases).map_err(refused)?.into(),
+        );
         let mut stored = 0;
         for (number, kv) in (1..).zip(contents.keys(&|offset, length| file.read_at(offset, length))) {
-            let State::Mvcc(state) = &mut self.state else { unreachable!("it is a keyspace") };
+            let GroupState::Mvcc(state) = &mut self.state else { unreachable!("it is a keyspace") };
             state.import(&kv.map_err(|error| RestoreError::EtcdSnapshot(error.to_string()))?);
             if state.memtable_bytes() >= MEMTABLE_BYTES_MAX || number == contents.key_count() {
                 self.flush().await?;

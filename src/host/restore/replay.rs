@@ -27,7 +27,7 @@ use distribkv_shard::tables::{GroupFiles, OpenSnapshot};
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, RestoredAt, Run};
 use distribkv_state::kv::{self, Command, Resolved, session_id};
-use distribkv_state::machine::{Kind, Machine, State};
+use distribkv_state::machine::{GroupState, Kind, Machine};
 use distribkv_state::mvcc::{self, Progress, Refusal};
 
 use super::error::RestoreError;
@@ -50,7 +50,7 @@ pub(super) struct Replay<'a, E: Env> {
     dir: &'a Path,
     shard: ShardId,
     kind: Kind,
-    state: State,
+    state: GroupState,
     /// The term of the last applied entry.
     term: Term,
     /// The state's runs, and the survivor's value files.
@@ -86,7 +86,7 @@ impl<'a, E: Env> Replay<'a, E> {
             dir,
             shard,
             kind,
-            state: State::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)),
+            state: GroupState::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)),
             term: Term(0),
             files: GroupFiles::default(),
             damaged: BTreeSet::new(),
@@ -138,14 +138,14 @@ impl<'a, E: Env> Replay<'a, E> {
     /// Whether the state has never had a key, and has no lease.
     pub(super) fn is_unused(&self) -> bool {
         match &self.state {
-            State::Kv(state) => state.revision() == Revision(1),
-            State::Mvcc(state) => state.revision() == Revision(1) && state.leases().next().is_none(),
+            GroupState::Kv(state) => state.revision() == Revision(1),
+            GroupState::Mvcc(state) => state.revision() == Revision(1) && state.leases().next().is_none(),
         }
     }
 
     /// Whether it is a keyspace that was closed for a deletion or a switch.
     pub(super) fn is_closed(&self) -> bool {
-        matches!(&self.state, State::Mvcc(state) if state.is_closed())
+        matches!(&self.state, GroupState::Mvcc(state) if state.is_closed())
     }
 
     pub(super) fn mirror_stage(&self) -> mvcc::Stage {
@@ -154,7 +154,7 @@ impl<'a, E: Env> Replay<'a, E> {
 
     /// The value of a key of the system group.
     pub(super) async fn get(&self, key: Bytes) -> Result<Option<Bytes>, RestoreError> {
-        let State::Kv(state) = &self.state else { panic!("shard {} is a keyspace", self.shard) };
+        let GroupState::Kv(state) = &self.state else { panic!("shard {} is a keyspace", self.shard) };
         let (query, mut pinned) = (kv::Query::Get { key }, Pinned::default());
         let base = loop {
             let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned: &pinned };
@@ -193,8 +193,10 @@ impl<'a, E: Env> Replay<'a, E> {
                 let config = kv::Config::new(self.shard, kv::Limits::DEFAULT);
                 self.sessions_lost = named.index;
                 self.state = match self.kind {
-                    Kind::Kv => State::Kv(kv::State::after_loss(config, named.index)),
-                    Kind::Mvcc => State::Mvcc(Box::new(mvcc::State::after_loss(config, named.index))),
+                    Kind::Kv => GroupState::Kv(kv::KvState::after_loss(config, named.index)),
+                    Kind::Mvcc => {
+                        GroupState::Mvcc(Box::new(mvcc::MvccState::after_loss(config, named.index)))
+                    }
                 };
             }
             Base::Files(salvage) => {
@@ -279,7 +281,7 @@ impl<'a, E: Env> Replay<'a, E> {
     }
 
     fn spills(&self) -> &[Rc<Run>] {
-        if let State::Mvcc(state) = &self.state { Machine::spills(&**state) } else { &[] }
+        if let GroupState::Mvcc(state) = &self.state { Machine::spills(&**state) } else { &[] }
     }
 
     fn decode(&self, data: Bytes) -> Result<Decoded, kv::DecodeError> {
@@ -300,14 +302,14 @@ impl<'a, E: Env> Replay<'a, E> {
     fn step(&mut self, index: Index, command: &Decoded, pinned: &Pinned) -> Progress<()> {
         let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
         match (&mut self.state, command) {
-            (State::Kv(state), Decoded::Kv(command)) => match state.resolve(command, blocks) {
+            (GroupState::Kv(state), Decoded::Kv(command)) => match state.resolve(command, blocks) {
                 Resolved::Done(resolved) => {
                     let _ = state.apply(index, command, &resolved);
                     Progress::Done(())
                 }
                 Resolved::Missing(handles) => Progress::Missing(handles),
             },
-            (State::Mvcc(state), Decoded::Mvcc(command)) => match state.apply(index, command, blocks) {
+            (GroupState::Mvcc(state), Decoded::Mvcc(command)) => match state.apply(index, command, blocks) {
                 Progress::Done(Err(Refusal::Compacted { compacted }))
                     if Some(compacted) == self.history_lost
                         && matches!(command.inner(), mvcc::Command::Txn(_)) =>

@@ -12,7 +12,7 @@ use distribkv_env::Env;
 use distribkv_log::{TableRef, TableSet};
 use distribkv_shard::tables::{GroupFiles, OpenTable, TableFile, TableReadError, ValueFile, open_table};
 use distribkv_state::engine::table::{Block, BlockHandle, RowValue, TableIndex, ValueRef};
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::{kv, mvcc};
 
 use super::progress::WorkCounter;
@@ -73,7 +73,7 @@ impl Salvage {
     async fn read_run<E: Env>(
         &mut self,
         kind: Kind,
-        state: &State,
+        state: &GroupState,
         files: &GroupFiles<E>,
         loss: Loss,
         counter: &WorkCounter<'_>,
@@ -195,9 +195,9 @@ pub(super) async fn open<E: Env>(
     kind: Kind,
     shard: ShardId,
     named: &TableSet,
-) -> Result<(State, GroupFiles<E>), TableReadError> {
+) -> Result<(GroupState, GroupFiles<E>), TableReadError> {
     let (mut state, mut files) =
-        (State::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)), GroupFiles::default());
+        (GroupState::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)), GroupFiles::default());
     for named in named.runs.iter().rev() {
         let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
         state = state.with_any_run(index, &sessions).map_err(|source| file.damaged(source))?;

@@ -8,12 +8,13 @@ use distribkv_state::engine::table::EntryRef;
 use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
 use distribkv_state::kv::{Config, Limits};
 use distribkv_state::mvcc::{
-    Answer, Command, MirrorStatus, Progress, Refusal, State, decode_outcome, describe, encode_outcome,
+    Answer, Command, MirrorStatus, MvccState, Progress, Refusal, decode_outcome, describe, encode_outcome,
 };
 
 /// Runs one input.
 pub fn run(mut data: &[u8]) {
-    let [mut state, mut unlimited] = [(); 2].map(|()| State::new(Config::new(ShardId(8), Limits::DEFAULT)));
+    let [mut state, mut unlimited] =
+        [(); 2].map(|()| MvccState::new(Config::new(ShardId(8), Limits::DEFAULT)));
     while let Some((length, rest)) = data.split_first() {
         let piece;
         (piece, data) = rest.split_at(rest.len().min(usize::from(*length)));
@@ -52,7 +53,7 @@ pub fn run(mut data: &[u8]) {
     }
 }
 
-fn apply(state: &mut State, command: &Command) -> Result<Answer, Refusal> {
+fn apply(state: &mut MvccState, command: &Command) -> Result<Answer, Refusal> {
     let index = state.applied().next();
     loop {
         match state.apply(index, command, &mut NoBlocks) {

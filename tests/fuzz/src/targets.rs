@@ -46,7 +46,7 @@ use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::Request;
 use distribkv_shard::route::parcel::Parcel;
 use distribkv_state::engine::table::{self, Block, Footer, Header, PAGE_BYTES, Part, TableIndex};
-use distribkv_state::kv::{self, Command, Limits, Query, State};
+use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::log_mem::MemEnv;
 use connection::{replay_answered, replay_unanswered};
@@ -424,7 +424,7 @@ fn read_table(file: &Bytes) {
         .map(|section| part(section.offset, section.padded_length()));
     if let Ok(index) = TableIndex::open(footer.clone(), &index, &filter) {
         let config = kv::Config::new(footer.header.shard, Limits::DEFAULT);
-        let _ = distribkv_state::mvcc::State::without_base(config, index, &sessions);
+        let _ = distribkv_state::mvcc::MvccState::without_base(config, index, &sessions);
     }
     let opened = TableIndex::open(footer.clone(), &index, &filter);
     if let Ok(values) = opened.and_then(|index| ValueTable::open(index, &sessions)) {
@@ -444,7 +444,7 @@ fn read_table(file: &Bytes) {
     assert!(keys <= length / 40, "{keys} keys in {length} bytes");
     let shard = footer.header.shard;
     if shard.0 < kv::SESSION_SHARDS_MAX {
-        let _ = State::from_table(kv::Config::new(shard, Limits::DEFAULT), index, &sessions);
+        let _ = KvState::from_table(kv::Config::new(shard, Limits::DEFAULT), index, &sessions);
     }
 }
 

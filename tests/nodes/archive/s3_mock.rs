@@ -58,7 +58,7 @@ pub struct Object {
 }
 
 #[derive(Default)]
-pub struct State {
+pub struct BucketState {
     pub objects: BTreeMap<String, Object>,
     /// The metadata and the parts of each unfinished upload.
     pub uploads: BTreeMap<String, (Fields, BTreeMap<usize, Bytes>)>,
@@ -73,13 +73,13 @@ pub struct State {
 
 pub struct S3Mock {
     address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<BucketState>>,
 }
 
 impl S3Mock {
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let state = Arc::new(Mutex::new(State { page_entries: 1000, ..State::default() }));
+        let state = Arc::new(Mutex::new(BucketState { page_entries: 1000, ..BucketState::default() }));
         let mock = Self { address: listener.local_addr().expect("it is bound"), state: Arc::clone(&state) };
         thread::spawn(move || {
             for stream in listener.incoming().flatten().take_while(|_| !lock(&state).is_stopped) {
@@ -90,7 +90,7 @@ impl S3Mock {
         mock
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, BucketState> {
         lock(&self.state)
     }
 
@@ -125,11 +125,11 @@ impl Drop for S3Mock {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<BucketState>) -> MutexGuard<'_, BucketState> {
     state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+fn serve(mut stream: &TcpStream, state: &Mutex<BucketState>) -> io::Result<()> {
     stream.set_read_timeout(Some(WAIT_MAX))?;
     // A large buffer would hide a slow reader from the client.
     rustix::net::sockopt::set_socket_recv_buffer_size(stream, 4 * SLICE_BYTES)?;
@@ -228,7 +228,7 @@ fn error(status: u16, code: &str) -> Answer {
     Answer { status, ..ok(format!("<Error><Code>{code}</Code><Message>refused</Message></Error>")) }
 }
 
-impl State {
+impl BucketState {
     pub fn insert(&mut self, key: &str, bytes: impl Into<Bytes>) -> &mut Object {
         let written = Time(Time::now().0.saturating_add_signed(self.clock_offset_ms));
         let object = Object { bytes: bytes.into(), written, metadata: Fields::new() };

@@ -15,13 +15,13 @@ use crate::upgrade::{earlier_cluster, earlier_kvserver};
 const KEYSPACES: [&str; 2] = ["etcd", "blue"];
 
 /// A revision and its keys.
-type State = (i64, Vec<KeyValue>);
+type KeysAtRevision = (i64, Vec<KeyValue>);
 
 struct Upgrade {
     archiver: Option<Process>,
     site: Site,
     /// The state of each keyspace after each step.
-    points: Vec<[State; 2]>,
+    points: Vec<[KeysAtRevision; 2]>,
 }
 
 impl Upgrade {
@@ -57,7 +57,7 @@ impl Upgrade {
         println!("{}", assert_exit(self.site.runtime.block_on(archiver.wait_for_exit()), 0, ""));
     }
 
-    fn state(&self, name: &str) -> State {
+    fn state(&self, name: &str) -> KeysAtRevision {
         let answer =
             self.site.runtime.block_on(self.site.keyspace(name).range(prefix("key/"))).expect("a Range");
         (answer.header.expect("a header").revision, answer.kvs)

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::{authpb, etcdserverpb as etcd, v1};
-use distribkv_shard::members::{Member, State};
+use distribkv_shard::members::{Member, MemberState};
 use distribkv_state::auth::ROOT;
 use futures_lite::future::or;
 use prost::Message as _;
@@ -189,7 +189,8 @@ impl Context {
     }
 
     fn has_linked_removed_node(&self) -> bool {
-        let is_linked = |member: &Member| member.state == State::Removed && self.cluster.is_up(member.id);
+        let is_linked =
+            |member: &Member| member.state == MemberState::Removed && self.cluster.is_up(member.id);
         self.cluster.catalog().is_some_and(|catalog| catalog.members.iter().any(is_linked))
     }
 

@@ -39,7 +39,7 @@ use distribkv_env::signal::{AnswerReceiver, answer};
 use distribkv_log::RecoveredAt;
 use distribkv_shard::admission::Rejection;
 use distribkv_shard::config::{Cluster as ClusterSettings, Node as NodeSettings, Settings};
-use distribkv_shard::members::State;
+use distribkv_shard::members::MemberState;
 use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
 use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
@@ -418,7 +418,7 @@ impl Cluster {
     pub fn is_whole(&self, node: NodeId) -> bool {
         let cores = self.node(node).cores.borrow();
         let may_learn = cores.first().and_then(|core| core.runner.members().member(node).map(|it| it.state));
-        let may_learn = may_learn != Some(State::Voter);
+        let may_learn = may_learn != Some(MemberState::Voter);
         let is_whole = |core: CoreStatus| {
             core.replicas.iter().all(|it| it.role != Role::Recovering && (may_learn || !it.is_learner))
                 && core.lanes.iter().all(|lane| lane.oldest_pending.is_zero())

@@ -59,7 +59,7 @@ pub use settings::{DiskConfig, FailedSync, Kind, Latencies, Latency};
 use action::{Action, Answer, Through};
 use crash_outcome::CrashOutcomes;
 use faults::Faults;
-use state::State;
+use state::DiskState;
 
 /// The most operations in flight on one disk.
 const IN_FLIGHT_MAX: usize = 1 << 14;
@@ -103,7 +103,7 @@ struct Inner {
     world: WorldHandle,
     node: NodeId,
     choices: Choices,
-    state: RefCell<State>,
+    state: RefCell<DiskState>,
 }
 
 /// An operation in flight.
@@ -128,7 +128,7 @@ impl Disk {
     #[must_use]
     pub fn new(world: &WorldHandle, node: NodeId, config: DiskConfig, choices: Choices) -> Self {
         let random = world.random(0x6469_736b_0000_0000 | u64::from(node.0));
-        let state = State::new(config, random);
+        let state = DiskState::new(config, random);
         Self { inner: Rc::new(Inner { world: world.clone(), node, choices, state: RefCell::new(state) }) }
     }
 

@@ -150,10 +150,10 @@ impl<T> Clone for Network<T> {
 
 struct Inner<T> {
     world: WorldHandle,
-    state: RefCell<State<T>>,
+    state: RefCell<NetworkState<T>>,
 }
 
-struct State<T> {
+struct NetworkState<T> {
     config: NetworkConfig,
     random: Random,
     links: BTreeMap<(NodeId, NodeId), Link<T>>,
@@ -197,7 +197,7 @@ impl<T: Clone + 'static> Network<T> {
     /// Creates a network without inboxes.
     #[must_use]
     pub fn new(world: &WorldHandle, config: NetworkConfig) -> Self {
-        let state = State {
+        let state = NetworkState {
             config,
             random: world.random(0x6e65_7477_6f72_6b00),
             links: BTreeMap::new(),
@@ -346,7 +346,7 @@ impl<T: Clone + 'static> Network<T> {
     }
 }
 
-impl<T> State<T> {
+impl<T> NetworkState<T> {
     /// The settings of the link from one node to another.
     fn link_config(&self, from: NodeId, to: NodeId) -> LinkConfig {
         let usual = if from == to { self.config.within_node } else { self.config.link };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use distribkv_edge::members::MemberError;
 use distribkv_env::signal::AnswerReceiver;
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
+use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use futures_lite::FutureExt as _;
 
 use crate::cluster::{Cluster, EdgeCore, Presence, first_address};
@@ -105,8 +105,9 @@ impl Operator {
     #[must_use]
     pub fn unfinished(&self) -> Option<String> {
         let catalog = self.catalog.as_ref()?;
-        let is_done =
-            |it: &Member| matches!(it.state, State::Voter | State::Learner) && catalog.has_started(it);
+        let is_done = |it: &Member| {
+            matches!(it.state, MemberState::Voter | MemberState::Learner) && catalog.has_started(it)
+        };
         let (voters, nodes) = (catalog.voters().collect::<BTreeSet<_>>(), self.cluster.nodes());
         let mut reports = self.cluster.reports();
         reports.retain(|(node, _)| nodes.contains(node));
@@ -156,7 +157,7 @@ impl Operator {
         for member in catalog.listed() {
             let replaced = member.replaces.map(|old| self.cluster.presence(NodeId(old)));
             marks.set_if(Mark::DeadMemberReplaced, replaced == Some(Presence::Dead));
-            marks.set_if(Mark::JoinerPromoted, member.id.0 > founders && member.state == State::Voter);
+            marks.set_if(Mark::JoinerPromoted, member.id.0 > founders && member.state == MemberState::Voter);
         }
     }
 
@@ -232,7 +233,7 @@ impl Operator {
     /// Removes or replaces a member whose machine is destroyed.
     fn repair(&mut self, catalog: &Catalog) -> Option<Change> {
         let is_replaced = |old: &Member| catalog.listed().any(|new| new.replaces == Some(old.id.0));
-        let is_left = |it: &&Member| it.state != State::Leaving && !is_replaced(it);
+        let is_left = |it: &&Member| it.state != MemberState::Leaving && !is_replaced(it);
         let dead =
             catalog.listed().filter(is_left).find(|it| self.cluster.presence(it.id) == Presence::Dead)?;
         let replacement = self.add(catalog, false, Some(dead.id)).filter(|_| self.random.index(3) > 0);
@@ -248,7 +249,7 @@ impl Operator {
         }
         let members: Vec<&Member> = catalog.listed().collect();
         let member = members[self.random.index(members.len())];
-        let others = members.iter().filter(|it| it.state == State::Voter && it.id != member.id).count();
+        let others = members.iter().filter(|it| it.state == MemberState::Voter && it.id != member.id).count();
         let may_leave = !member.state.may_vote() || others >= 3 || nemesis.is_intact();
         let is_learner = self.random.index(3) == 0;
         let change = match self.random.index(8) {
@@ -259,7 +260,7 @@ impl Operator {
                 self.repair(catalog)
             }
             4 | 5 if may_leave => Some(Change::Remove(member.id)),
-            _ => members.iter().find(|it| it.state == State::Learner).map(|it| Change::Promote(it.id)),
+            _ => members.iter().find(|it| it.state == MemberState::Learner).map(|it| Change::Promote(it.id)),
         };
         self.left -= u64::from(change.is_some());
         change.inspect(|_| self.world.record("change members", &[member.id.0.into(), catalog.revision]))
@@ -283,10 +284,11 @@ impl Operator {
         let stays = |old: &&Member| {
             let is_replaced = catalog.listed().any(|new| new.replaces == Some(old.id.0));
             let is_asked = asked == Some(old.id);
-            old.state == State::Voter && !is_replaced && !is_asked
+            old.state == MemberState::Voter && !is_replaced && !is_asked
         };
-        let is_steady =
-            |it: &Member| matches!(it.state, State::Voter | State::Learner) && catalog.has_started(it);
+        let is_steady = |it: &Member| {
+            matches!(it.state, MemberState::Voter | MemberState::Learner) && catalog.has_started(it)
+        };
         match catalog.listed().filter(stays).count() {
             ..3 => Loss::Nothing,
             _ if change.is_none() && catalog.listed().all(is_steady) => Loss::Outage,

@@ -50,10 +50,10 @@ pub struct WorkloadConfig {
 /// A handle to the running clients and their history.
 #[derive(Clone)]
 pub struct Workload {
-    state: Rc<RefCell<State>>,
+    state: Rc<RefCell<WorkloadState>>,
 }
 
-struct State {
+struct WorkloadState {
     history: History,
     running: u32,
 }
@@ -85,7 +85,7 @@ impl Workload {
     pub fn start(world: &WorldHandle, cluster: &Cluster, config: &WorkloadConfig) -> Self {
         let first_combining = config.clients + config.streams;
         let running = first_combining + config.combining;
-        let state = State { history: History::default(), running };
+        let state = WorkloadState { history: History::default(), running };
         let workload = Self { state: Rc::new(RefCell::new(state)) };
         for number in 0..config.clients {
             workload.spawn_client(world, cluster, config, number);

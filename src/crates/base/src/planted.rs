@@ -212,7 +212,7 @@ planted_bugs! {
     /// Bugs of the state machine.
     KV {
         /// A restarted replica rebuilds the keys from its log but not the sessions: see
-        /// `kv::State::restarted`.
+        /// `kv::KvState::restarted`.
         SessionsLostOnRestart,
         /// The outcome of a request with an identity is not stored, so a resend is applied again.
         AnswerNotStored,

@@ -2,7 +2,7 @@
 //! etcd keyspace.
 //!
 //! [`Machine`] has the operations that storage, repair and digests need, so that their code is the same for
-//! both. [`State`] owns a state of either kind, for code that opens files.
+//! both. [`GroupState`] owns a state of either kind, for code that opens files.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -20,9 +20,9 @@ use crate::{kv, mvcc};
 /// The state machine that a group runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// [`kv::State`].
+    /// [`kv::KvState`].
     Kv,
-    /// [`mvcc::State`].
+    /// [`mvcc::MvccState`].
     Mvcc,
 }
 
@@ -35,21 +35,21 @@ impl Kind {
     }
 }
 
-/// The state of a group. [`kv::State`] documents the methods in detail.
+/// The state of a group. [`kv::KvState`] documents the methods in detail.
 #[allow(clippy::large_enum_variant, reason = "a replica has one state, and does not move it")]
-pub enum State {
+pub enum GroupState {
     /// Keys without history, and sessions.
-    Kv(kv::State),
+    Kv(kv::KvState),
     /// Keys with history, and leases.
-    Mvcc(Box<mvcc::State>),
+    Mvcc(Box<mvcc::MvccState>),
 }
 
 /// Evaluates the same expression for either kind.
 macro_rules! either {
     ($value:expr, $state:ident => $result:expr) => {
         match $value {
-            State::Kv($state) => $result,
-            State::Mvcc($state) => $result,
+            GroupState::Kv($state) => $result,
+            GroupState::Mvcc($state) => $result,
         }
     };
 }
@@ -109,7 +109,7 @@ macro_rules! forward {
     };
 }
 
-/// Defines methods of [`State`].
+/// Defines methods of [`GroupState`].
 macro_rules! dispatch {
     ($($(#[$meta:meta])* fn $name:ident(self: $this:ty $(, $arg:ident: $of:ty)*) $(-> $out:ty)?;)*) => {
         $($(#[$meta])* pub fn $name(self: $this $(, $arg: $of)*) $(-> $out)? {
@@ -122,10 +122,10 @@ macro_rules! dispatch {
 pub trait Machine {
     shared_methods!(declare);
 
-    /// See [`State::freeze_flush`]. Within an entry, the result [is a spill](Frozen::is_spill).
+    /// See [`GroupState::freeze_flush`]. Within an entry, the result [is a spill](Frozen::is_spill).
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen;
 
-    /// See [`State::freeze_runs`].
+    /// See [`GroupState::freeze_runs`].
     fn freeze_runs(&self, inputs: Range<usize>, trailer: &Bytes) -> Result<Frozen, TableError>;
 
     /// Whether a page of a run's mapped index is lost. No result that was found meanwhile may be used.
@@ -159,7 +159,7 @@ pub trait Machine {
         0
     }
 
-    /// See [`State::is_applying`].
+    /// See [`GroupState::is_applying`].
     fn is_applying(&self) -> bool {
         false
     }
@@ -169,7 +169,7 @@ pub trait Machine {
         self.keys()
     }
 
-    /// See [`State::complete_marks`].
+    /// See [`GroupState::complete_marks`].
     fn complete_marks(&self, _marks: &mut Marks) {}
 
     /// The size of the event window, and that of all events since the start.
@@ -194,7 +194,7 @@ pub trait Machine {
     }
 }
 
-impl Machine for kv::State {
+impl Machine for kv::KvState {
     shared_methods!(forward);
 
     fn take_skipped(&self) -> u64 {
@@ -210,7 +210,7 @@ impl Machine for kv::State {
     }
 }
 
-impl Machine for mvcc::State {
+impl Machine for mvcc::MvccState {
     shared_methods!(forward);
 
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {
@@ -246,15 +246,15 @@ impl Machine for mvcc::State {
     }
 }
 
-impl State {
+impl GroupState {
     shared_methods!(dispatch);
 
     /// The empty state of a new group.
     #[must_use]
     pub fn new(kind: Kind, config: kv::Config) -> Self {
         match kind {
-            Kind::Kv => Self::Kv(kv::State::new(config)),
-            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::new(config))),
+            Kind::Kv => Self::Kv(kv::KvState::new(config)),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::MvccState::new(config))),
         }
     }
 
@@ -270,8 +270,8 @@ impl State {
     #[must_use]
     pub fn missing(kind: Kind, config: kv::Config, applied: Index) -> Self {
         match kind {
-            Kind::Kv => Self::Kv(kv::State::missing(config, applied)),
-            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::missing(config, applied))),
+            Kind::Kv => Self::Kv(kv::KvState::missing(config, applied)),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::MvccState::missing(config, applied))),
         }
     }
 
@@ -283,8 +283,8 @@ impl State {
         sessions: &Bytes,
     ) -> Result<Self, TableError> {
         Ok(match kind {
-            Kind::Kv => Self::Kv(kv::State::from_table(config, table, sessions)?),
-            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::State::from_table(config, table, sessions)?)),
+            Kind::Kv => Self::Kv(kv::KvState::from_table(config, table, sessions)?),
+            Kind::Mvcc => Self::Mvcc(Box::new(mvcc::MvccState::from_table(config, table, sessions)?)),
         })
     }
 

@@ -18,7 +18,7 @@ use distribkv_env::BLOCK_BYTES;
 
 use super::action::{Action, Answer};
 use super::contents::SECTOR_BYTES;
-use super::state::State;
+use super::state::DiskState;
 use super::{Disk, os_error};
 
 /// A write that the disk acknowledges but does not perform correctly.
@@ -106,7 +106,7 @@ impl Disk {
     }
 }
 
-impl State {
+impl DiskState {
     /// Performs a write incorrectly, and acknowledges it.
     pub(super) fn perform_with_silent_fault(
         &mut self,

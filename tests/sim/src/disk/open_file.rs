@@ -153,7 +153,7 @@ impl Drop for OpenFile {
     }
 }
 
-/// Unreachable: `State::perform` returns for each kind of action its own kind of answer.
+/// Unreachable: `DiskState::perform` returns for each kind of action its own kind of answer.
 fn wrong_answer(kind: Kind) -> ! {
     panic!("a disk operation of kind {kind:?} returned another kind's result")
 }

@@ -1,6 +1,6 @@
 //! The state of a disk, and the effect of each operation on it.
 //!
-//! Timing is handled in [`super`], which calls [`State::perform`] when an operation completes.
+//! Timing is handled in [`super`], which calls [`DiskState::perform`] when an operation completes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ use crate::executor::Process;
 use crate::random::{Choices, Random};
 
 /// The contents, settings and in-flight operations of a disk.
-pub(super) struct State {
+pub(super) struct DiskState {
     pub(super) config: DiskConfig,
     pub(super) random: Random,
     pub(super) tree: Tree,
@@ -40,7 +40,7 @@ pub(super) struct State {
     pub(super) crash_at: Option<(u64, Crash)>,
 }
 
-impl State {
+impl DiskState {
     /// An empty disk without operations.
     pub(super) fn new(config: DiskConfig, random: Random) -> Self {
         Self {

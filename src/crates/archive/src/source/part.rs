@@ -14,7 +14,7 @@ use distribkv_state::engine::table::{
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{BlockSource, Frozen, Pin, Run};
 use distribkv_state::kv;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun, Stage};
 
 use super::error::BackupFault;
@@ -30,7 +30,7 @@ type Leases = BTreeMap<LeaseId, u64>;
 /// A part whose files are verified except for their blocks.
 pub struct OpenPart<'a> {
     files: PartFiles<'a>,
-    state: State,
+    state: GroupState,
     values: Vec<Rc<ValueTable>>,
 }
 
@@ -60,7 +60,7 @@ impl<'a> OpenPart<'a> {
         let damaged = |source| BackupFault::Table(shard, source);
         let open_values = |(index, trailer)| ValueTable::open(index, &trailer).map(Rc::new).map_err(damaged);
         let values = tables.drain(named.runs.len()..).map(open_values).collect::<Result<_, _>>()?;
-        let mut state = State::new(Kind::of(shard, shards), kv::Config::new(shard, kv::Limits::DEFAULT));
+        let mut state = GroupState::new(Kind::of(shard, shards), kv::Config::new(shard, kv::Limits::DEFAULT));
         for (index, trailer) in tables.into_iter().rev() {
             state = state.with_run(index, &trailer).map_err(damaged)?;
         }
@@ -99,7 +99,7 @@ impl<'a> OpenPart<'a> {
 
     /// Takes its runs, newest first, and drops its sessions. Afterwards it only reads blocks.
     pub fn take_runs(&mut self) -> Vec<Rc<Run>> {
-        let empty = State::new(Kind::Kv, kv::Config::new(self.files.part.shard, kv::Limits::DEFAULT));
+        let empty = GroupState::new(Kind::Kv, kv::Config::new(self.files.part.shard, kv::Limits::DEFAULT));
         std::mem::replace(&mut self.state, empty).runs().to_vec()
     }
 
@@ -119,7 +119,7 @@ impl<'a> OpenPart<'a> {
 
     /// The value of a key of the system group.
     pub(super) fn get(&self, key: Bytes) -> Result<Option<Bytes>, BackupFault> {
-        let State::Kv(state) = &self.state else { return Err(self.mismatch()) };
+        let GroupState::Kv(state) = &self.state else { return Err(self.mismatch()) };
         let (query, mut loaded) = (kv::Query::Get { key }, Loaded::default());
         let base = loop {
             match state.resolve_query(&query, &mut kv::ScanRun::default(), &mut loaded) {
@@ -138,7 +138,7 @@ impl<'a> OpenPart<'a> {
         &mut self,
     ) -> Result<(Leases, impl Iterator<Item = Result<KeyValue, BackupFault>>), BackupFault> {
         // Its deletion or replacement may have begun during the backup.
-        if let State::Mvcc(state) = &mut self.state {
+        if let GroupState::Mvcc(state) = &mut self.state {
             state.reopen();
         }
         let pin = Pin::default();
@@ -167,7 +167,7 @@ impl<'a> OpenPart<'a> {
     }
 
     fn read(&self, read: PinnedRead, pin: &Pin) -> Result<Answer, BackupFault> {
-        let State::Mvcc(state) = &self.state else { return Err(self.mismatch()) };
+        let GroupState::Mvcc(state) = &self.state else { return Err(self.mismatch()) };
         let (query, mut run, mut loaded) = (read.with(pin), QueryRun::default(), Loaded::default());
         loop {
             match state.query(&query, &mut run, &mut loaded) {

@@ -28,7 +28,7 @@ use distribkv_base::planted::PlantedBug;
 use crate::backoff::RetryState;
 use crate::error::{Cause, FailedAttempt, Reaction};
 use crate::message::{Answer, CallId, Request, Route, Stamp};
-use crate::policy::state::{Call, OpenSession, ShardSession, State};
+use crate::policy::state::{Call, OpenSession, SessionState, ShardSession};
 use crate::policy::{Attempt, Lifecycle, Outcome, Policy, Purpose, Timer, delay_after};
 use crate::window::Window;
 
@@ -41,12 +41,12 @@ impl<P: Clone, A> Policy<P, A> {
         let session = self.sessions.entry(shard).or_default();
         assert!(session.waiting.insert(id), "{id:?} already waits for the session of shard {shard}");
         match session.state {
-            State::Closed => {
+            SessionState::Closed => {
                 session.retry = RetryState::default();
-                session.state = State::Opening(None, key);
+                session.state = SessionState::Opening(None, key);
                 self.send_open(shard);
             }
-            State::Opening(..) | State::Open(_) => {}
+            SessionState::Opening(..) | SessionState::Open(_) => {}
         }
     }
 
@@ -89,7 +89,7 @@ impl<P: Clone, A> Policy<P, A> {
         if session.as_open().is_none_or(|open| open.id != expired) {
             return;
         }
-        session.state = State::Closed;
+        session.state = SessionState::Closed;
         let waiting = std::mem::take(&mut session.waiting);
         self.set_session_timer(shard, None);
         for id in waiting {
@@ -104,8 +104,8 @@ impl<P: Clone, A> Policy<P, A> {
         let (mut waiting, mut given_up) = (BTreeSet::new(), Vec::new());
         for (shard, session) in &mut self.sessions {
             waiting.append(&mut session.waiting);
-            if let State::Opening(in_flight, _) = session.state {
-                session.state = State::Closed;
+            if let SessionState::Opening(in_flight, _) = session.state {
+                session.state = SessionState::Closed;
                 given_up.push((*shard, in_flight));
             }
         }
@@ -138,13 +138,13 @@ impl<P: Clone, A> Policy<P, A> {
     fn send_open(&mut self, shard: ShardId) {
         let random = self.rng.next_u64();
         let Some(session) = self.sessions.get_mut(&shard) else { return };
-        let State::Opening(_, key) = &session.state else { return };
+        let SessionState::Opening(_, key) = &session.state else { return };
         let request = Request::Open { key: key.clone(), ttl: self.config.session_ttl };
         let target = self.routing.pick(Some(shard), session.retry.avoid, self.now, random);
         let timeout = self.config.attempt_timeout;
         let attempt = self.send(Purpose::Open(shard), target, request, timeout);
         if let Some(session) = self.sessions.get_mut(&shard)
-            && let State::Opening(in_flight, _) = &mut session.state
+            && let SessionState::Opening(in_flight, _) = &mut session.state
         {
             *in_flight = Some(attempt);
         }
@@ -186,14 +186,14 @@ impl<P: Clone, A> Policy<P, A> {
     fn opened(&mut self, shard: ShardId, id: SessionId, ttl: Duration, sent_at: Duration) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         assert!(
-            matches!(session.state, State::Opening(..)),
+            matches!(session.state, SessionState::Opening(..)),
             "the session of shard {shard} was opened without a request"
         );
         let ttl = ttl.max(TTL_MIN);
         let open = OpenSession { id, ttl, renewed_at: sent_at, window: Window::default(), keep_alive: None };
         let keep_alive_at = open.keep_alive_at();
         session.retry = RetryState::default();
-        session.state = State::Open(open);
+        session.state = SessionState::Open(open);
         self.set_session_timer(shard, Some(keep_alive_at));
         self.send_waiting(shard);
     }
@@ -204,8 +204,8 @@ impl<P: Clone, A> Policy<P, A> {
     fn open_refused(&mut self, shard: ShardId, failed: &FailedAttempt, may_concern_key: bool) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         let refused_key = match std::mem::take(&mut session.state) {
-            State::Opening(_, key) if may_concern_key => Some(Route::Key(key)),
-            State::Opening(..) | State::Closed | State::Open(_) => None,
+            SessionState::Opening(_, key) if may_concern_key => Some(Route::Key(key)),
+            SessionState::Opening(..) | SessionState::Closed | SessionState::Open(_) => None,
         };
         let waiting = std::mem::take(&mut session.waiting);
         self.set_session_timer(shard, None);
@@ -228,7 +228,7 @@ impl<P: Clone, A> Policy<P, A> {
         refusal: Option<&super::Refusal>,
     ) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
-        let State::Opening(in_flight, _) = &mut session.state else { return };
+        let SessionState::Opening(in_flight, _) = &mut session.state else { return };
         *in_flight = None;
         session.retry.last = Some(failed);
         session.retry.avoid = Some(attempt.target);
@@ -245,14 +245,16 @@ impl<P: Clone, A> Policy<P, A> {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         session.wake_at = None;
         match &session.state {
-            State::Closed => {}
-            State::Opening(Some(attempt), _) => {
+            SessionState::Closed => {}
+            SessionState::Opening(Some(attempt), _) => {
                 let attempt = *attempt;
                 self.attempt_timed_out(attempt);
             }
-            State::Opening(None, _) if session.waiting.is_empty() => session.state = State::Closed,
-            State::Opening(None, _) => self.send_open(shard),
-            State::Open(open) => match open.keep_alive {
+            SessionState::Opening(None, _) if session.waiting.is_empty() => {
+                session.state = SessionState::Closed
+            }
+            SessionState::Opening(None, _) => self.send_open(shard),
+            SessionState::Open(open) => match open.keep_alive {
                 Some(attempt) => self.attempt_timed_out(attempt),
                 None if open.keep_alive_at() > self.now => {
                     let at = open.keep_alive_at();
@@ -268,7 +270,7 @@ impl<P: Clone, A> Policy<P, A> {
     fn send_keep_alive(&mut self, shard: ShardId) {
         let random = self.rng.next_u64();
         let Some(session) = self.sessions.get_mut(&shard) else { return };
-        let State::Open(open) = &session.state else { return };
+        let SessionState::Open(open) = &session.state else { return };
         let request = Request::KeepAlive { session: open.id, acknowledged: open.window.acknowledged() };
         let target = self.routing.pick(Some(shard), session.retry.avoid, self.now, random);
         let timeout = self.config.attempt_timeout;
@@ -290,7 +292,7 @@ impl<P: Clone, A> Policy<P, A> {
         outcome: Outcome<A>,
     ) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
-        let State::Open(open) = &mut session.state else { return };
+        let SessionState::Open(open) = &mut session.state else { return };
         // The answer may be for an earlier session of this shard.
         if open.id != id {
             return;

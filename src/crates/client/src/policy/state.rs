@@ -68,7 +68,7 @@ impl<P> Call<P> {
 /// The session of one shard, and the writes that wait for it.
 #[derive(Default)]
 pub(super) struct ShardSession {
-    pub(super) state: State,
+    pub(super) state: SessionState,
     pub(super) waiting: BTreeSet<CallId>,
     pub(super) retry: RetryState,
     pub(super) wake_at: Option<Duration>,
@@ -76,7 +76,7 @@ pub(super) struct ShardSession {
 
 /// The state of a session; see the diagram in [`sessions`](super::sessions).
 #[derive(Default)]
-pub(super) enum State {
+pub(super) enum SessionState {
     #[default]
     Closed,
     /// `None` between two attempts.
@@ -96,7 +96,7 @@ pub(super) struct OpenSession {
 impl ShardSession {
     /// Assigns the next sequence, if the session is open, its window has room and no other write waits.
     pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
-        let State::Open(open) = &mut self.state else { return None };
+        let SessionState::Open(open) = &mut self.state else { return None };
         if !self.waiting.is_empty() {
             return None;
         }
@@ -105,7 +105,7 @@ impl ShardSession {
 
     /// Records that the session was alive at `sent_at`, because a request sent at that time was answered.
     pub(super) fn renew(&mut self, session: SessionId, sent_at: Duration) {
-        if let State::Open(open) = &mut self.state
+        if let SessionState::Open(open) = &mut self.state
             && open.id == session
         {
             open.renewed_at = open.renewed_at.max(sent_at);
@@ -126,8 +126,8 @@ impl ShardSession {
     /// The session, if it is open.
     pub(super) fn as_open(&mut self) -> Option<&mut OpenSession> {
         match &mut self.state {
-            State::Open(open) => Some(open),
-            State::Closed | State::Opening(..) => None,
+            SessionState::Open(open) => Some(open),
+            SessionState::Closed | SessionState::Opening(..) => None,
         }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Member, State};
+use distribkv_shard::members::{Member, MemberState};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::auth::{
     Change, Head, PARTS_PER_CALL_MAX, POLICY_KEY, PasswordHash, Policy, ROOT, Refusal, part_key,
@@ -194,7 +194,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     /// Waits until all nodes enforce a revision of the policy, or a later one. Returns those that did not
     /// confirm it in time. The deadline does not shorten this wait.
     pub(crate) async fn wait_for_nodes(&self, revision: u64) -> Vec<NodeId> {
-        self.wait_for(revision, |member| member.state != State::Removed).await
+        self.wait_for(revision, |member| member.state != MemberState::Removed).await
     }
 
     /// Like [`Self::wait_for_nodes`], and includes removed members that still have their links. While such a

@@ -8,7 +8,7 @@
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_env::Env;
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
+use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::Query;
 
@@ -102,7 +102,7 @@ fn members_of<E: Env, S: Store>(call: &Call<'_, E, S>, catalog: &Catalog) -> Vec
         let peer_ur_ls = if call.edge.tenant().is_some() { Vec::new() } else { peer_ur_ls };
         // As in etcd, a member has neither name nor client URLs until it has caught up, so that clients do
         // not use it. They skip a learner anyway, and kubeadm waits for its name.
-        let is_published = catalog.has_started(member) && member.state != State::Joining;
+        let is_published = catalog.has_started(member) && member.state != MemberState::Joining;
         let (name, client_ur_ls) =
             if is_published { (member.name.clone(), client_ur_ls) } else { Default::default() };
         pb::Member { id: member.id.0.into(), name, peer_ur_ls, client_ur_ls, is_learner: member.is_learner }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, State};
+use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, MemberState};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::kv;
 use futures_lite::future::or;
@@ -96,8 +96,8 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
             let seen = self.store.health_version();
             catalog = std::cmp::max_by_key(catalog, self.store.catalog(), |catalog| catalog.revision);
             match (change, catalog.member(id).map(|member| member.state)) {
-                (Change::Promote(_), Some(State::Promoting)) | (Change::Remove(_), Some(_)) => {}
-                (Change::Promote(_), Some(State::Leaving) | None) => {
+                (Change::Promote(_), Some(MemberState::Promoting)) | (Change::Remove(_), Some(_)) => {}
+                (Change::Promote(_), Some(MemberState::Leaving) | None) => {
                     return Err(MemberError::Refused(ChangeError::NotFound));
                 }
                 _ => return Ok((id, catalog)),

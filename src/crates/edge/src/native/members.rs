@@ -6,7 +6,7 @@ use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
 use distribkv_env::metrics::Metric;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, State};
+use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 
 use super::cluster::complete_urls;
 use super::{Scope, encode};
@@ -73,7 +73,7 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
         // Version 0.1 reports these too, unlike its problems.
         let counts = [Metric::ReplicasLearning, Metric::ReplicasRecovering].map(|it| total(member.id, it));
         let lost_votes = counts.into_iter().flatten().max().unwrap_or(0);
-        let is_recovering = member.state == State::Voter && lost_votes > 0;
+        let is_recovering = member.state == MemberState::Voter && lost_votes > 0;
         let has_data = member.state.may_vote() && !is_recovering;
         let held = [Metric::TableBytes, Metric::FetchedBytes].map(|metric| total(member.id, metric));
         let bytes_done = if has_data { 0 } else { held.into_iter().flatten().sum() };
@@ -82,12 +82,12 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
         let behind =
             if is_recovering { lost_votes } else { total(member.id, Metric::ReplicasFilling).unwrap_or(1) };
         let state = match member.state {
-            State::Learner => member_info::State::Learner,
-            State::Joining => member_info::State::Joining,
-            State::Promoting => member_info::State::Promoting,
-            State::Voter if is_recovering => member_info::State::Promoting,
-            State::Voter => member_info::State::Voter,
-            State::Leaving | State::Removed => member_info::State::Leaving,
+            MemberState::Learner => member_info::State::Learner,
+            MemberState::Joining => member_info::State::Joining,
+            MemberState::Promoting => member_info::State::Promoting,
+            MemberState::Voter if is_recovering => member_info::State::Promoting,
+            MemberState::Voter => member_info::State::Voter,
+            MemberState::Leaving | MemberState::Removed => member_info::State::Leaving,
         };
         v1::MemberInfo {
             node_id: member.id.0,

@@ -36,7 +36,7 @@ pub struct Catalog {
     /// The revision at which voters or learners last changed.
     pub(super) target_revision: u64,
     pub(super) next_id: u32,
-    /// Includes those that are [`State::Removed`].
+    /// Includes those that are [`MemberState::Removed`].
     pub members: Vec<Member>,
     /// The first bound directory of each founder, also of removed ones. A founder that has missed all changes
     /// recognizes its cluster by them. Version 0.1 drops this field.
@@ -67,7 +67,7 @@ pub struct Member {
     pub previous_urls: Vec<String>,
     /// `None`: it serves clients at its address for peers.
     pub client_urls: Option<Vec<String>>,
-    pub state: State,
+    pub state: MemberState,
     /// Whether etcd's clients see a learner. One that is promoted automatically is none for them.
     pub is_learner: bool,
     /// The member that leaves when this one is promoted.
@@ -89,7 +89,7 @@ pub struct Binding {
 /// The state of a member: see the [module](super).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum MemberState {
     /// It gets all data, and has no vote.
     Learner,
     /// A learner that is promoted when it has caught up.
@@ -103,7 +103,7 @@ pub enum State {
     Removed,
 }
 
-impl State {
+impl MemberState {
     /// The name for operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -199,7 +199,7 @@ impl Catalog {
             peer_urls: vec![address.clone()],
             previous_urls: Vec::new(),
             client_urls: None,
-            state: State::Voter,
+            state: MemberState::Voter,
             is_learner: false,
             replaces: None,
             binding: None,
@@ -266,7 +266,7 @@ impl Catalog {
         self.revision > 0
     }
 
-    /// A node that may have links, also if it is [`State::Removed`].
+    /// A node that may have links, also if it is [`MemberState::Removed`].
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
@@ -286,7 +286,7 @@ impl Catalog {
 
     /// The members that users see.
     pub fn listed(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.state != State::Removed)
+        self.members.iter().filter(|member| member.state != MemberState::Removed)
     }
 
     /// One of the [listed](Self::listed) members.
@@ -331,7 +331,7 @@ impl Catalog {
     /// The state of a member, as metrics and the status page name it.
     #[must_use]
     pub fn state_name(&self, member: &Member) -> &'static str {
-        if self.has_started(member) || member.state == State::Removed {
+        if self.has_started(member) || member.state == MemberState::Removed {
             member.state.name()
         } else {
             "unstarted"

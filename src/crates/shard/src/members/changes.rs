@@ -7,7 +7,7 @@ use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
 use distribkv_log::PeerDirectory;
 
-use super::catalog::{Catalog, Member, State, address_of, is_unspecified};
+use super::catalog::{Catalog, Member, MemberState, address_of, is_unspecified};
 use super::controller::GroupReport;
 
 /// The most voters, once all changes are done.
@@ -173,7 +173,7 @@ impl Catalog {
         if let Some((address, by)) = others.find_map(|other| Some((used_by(other)?.clone(), other.id))) {
             return Err(ChangeError::UrlInUse { address, by });
         }
-        let is_learner = add.is_learner || old.is_some_and(|old| old.state == State::Learner);
+        let is_learner = add.is_learner || old.is_some_and(|old| old.state == MemberState::Learner);
         // Two nodes cannot share an address, and a learner needs no successor before it goes.
         let leaves_now = |old: &&Member| !old.state.may_vote() || used_by(old).is_some();
         let mut base = match old.filter(leaves_now) {
@@ -187,7 +187,7 @@ impl Catalog {
             peer_urls: add.peer_urls.clone(),
             previous_urls: Vec::new(),
             client_urls: Some(Vec::new()),
-            state: if is_learner { State::Learner } else { State::Joining },
+            state: if is_learner { MemberState::Learner } else { MemberState::Joining },
             is_learner,
             replaces,
             binding: None,
@@ -204,7 +204,7 @@ impl Catalog {
 
     /// Purges a removed member early if there are too many: one that never started, or else the oldest.
     fn make_room(&mut self) {
-        let removed = self.members.iter().filter(|member| member.state == State::Removed);
+        let removed = self.members.iter().filter(|member| member.state == MemberState::Removed);
         let first = removed.min_by_key(|member| self.has_started(member)).map(|member| member.id);
         if self.members.len() > NODES_MAX {
             self.members.retain(|member| Some(member.id) != first);
@@ -214,11 +214,11 @@ impl Catalog {
     fn promote(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
         let member = self.member(id).ok_or(ChangeError::NotFound)?;
         match member.state {
-            State::Learner if self.is_in_sync(member, reports) => {
+            MemberState::Learner if self.is_in_sync(member, reports) => {
                 self.edited(|next| next.begin_promotion(id)).check_size()
             }
-            State::Learner => Err(ChangeError::NotInSync),
-            State::Promoting if member.is_learner => Ok(self.clone()),
+            MemberState::Learner => Err(ChangeError::NotInSync),
+            MemberState::Promoting if member.is_learner => Ok(self.clone()),
             _ => Err(ChangeError::NotLearner),
         }
     }
@@ -226,24 +226,24 @@ impl Catalog {
     fn remove(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
         let member = self.member(id).ok_or(ChangeError::NotFound)?;
         let state = match member.state {
-            State::Leaving | State::Removed => return Ok(self.clone()),
+            MemberState::Leaving | MemberState::Removed => return Ok(self.clone()),
             // It never was a voter of a target.
-            State::Learner | State::Joining => State::Removed,
-            State::Promoting | State::Voter => State::Leaving,
+            MemberState::Learner | MemberState::Joining => MemberState::Removed,
+            MemberState::Promoting | MemberState::Voter => MemberState::Leaving,
         };
         // This cancels a replacement, if the old member is up and still has its address.
         let old = member
             .replaces
             .and_then(|old| self.member(NodeId(old)))
-            .filter(|old| old.state == State::Leaving);
+            .filter(|old| old.state == MemberState::Leaving);
         let stays =
             old.filter(|old| self.is_in_sync(old, reports) && !member.addresses().any(|it| old.is_at(&it)));
-        let stays = stays.filter(|_| state == State::Leaving);
+        let stays = stays.filter(|_| state == MemberState::Leaving);
         let next = self.edited(|next| {
             next.edit(id, |member| (member.state, member.replaces) = (state, None));
-            stays.iter().for_each(|old| next.edit(old.id, |old| old.state = State::Promoting));
+            stays.iter().for_each(|old| next.edit(old.id, |old| old.state = MemberState::Promoting));
         });
-        if state == State::Leaving {
+        if state == MemberState::Leaving {
             next.check_quorum(reports)?;
         }
         Ok(next)
@@ -276,7 +276,7 @@ impl Catalog {
 
     fn check_size(self) -> Result<Self, ChangeError> {
         let is_replaced = |it: &Member| self.listed().any(|new| new.replaces == Some(it.id.0));
-        let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == State::Joining;
+        let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == MemberState::Joining;
         let voters = self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count();
         let fits = voters <= VOTERS_MAX && self.listed().count() <= MEMBERS_MAX;
         let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= NODES_MAX;
@@ -288,7 +288,7 @@ impl Catalog {
         if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
             return Err(ChangeError::InvalidName);
         }
-        let others = self.listed().filter(|it| Some(it.id) != except && it.state != State::Leaving);
+        let others = self.listed().filter(|it| Some(it.id) != except && it.state != MemberState::Leaving);
         let same = others.into_iter().find(|other| !name.is_empty() && other.name == name);
         same.map_or(Ok(()), |other| Err(ChangeError::NameInUse { by: other.id }))
     }

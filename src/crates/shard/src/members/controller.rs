@@ -6,7 +6,7 @@
 use distribkv_base::ids::NodeId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
-use super::catalog::{Catalog, Member, State};
+use super::catalog::{Catalog, Member, MemberState};
 
 /// What the leader of a group knows about its members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,9 +22,9 @@ impl Catalog {
     #[must_use]
     pub fn is_changing(&self) -> bool {
         self.members.iter().any(|member| match member.state {
-            State::Joining => member.binding.is_some(),
-            State::Promoting | State::Leaving => true,
-            State::Learner | State::Voter | State::Removed => false,
+            MemberState::Joining => member.binding.is_some(),
+            MemberState::Promoting | MemberState::Leaving => true,
+            MemberState::Learner | MemberState::Voter | MemberState::Removed => false,
         })
     }
 
@@ -39,23 +39,27 @@ impl Catalog {
         let next = self.edited(|next| {
             for member in next.members.iter_mut().filter(|_| is_settled) {
                 match member.state {
-                    State::Promoting => {
-                        (member.state, member.is_learner, member.replaces) = (State::Voter, false, None);
+                    MemberState::Promoting => {
+                        (member.state, member.is_learner, member.replaces) =
+                            (MemberState::Voter, false, None);
                     }
-                    State::Leaving => member.state = State::Removed,
-                    State::Learner | State::Joining | State::Voter | State::Removed => {}
+                    MemberState::Leaving => member.state = MemberState::Removed,
+                    MemberState::Learner
+                    | MemberState::Joining
+                    | MemberState::Voter
+                    | MemberState::Removed => {}
                 }
             }
-            let is_due = |it: &&Member| it.state == State::Joining && self.is_in_sync(it, reports);
+            let is_due = |it: &&Member| it.state == MemberState::Joining && self.is_in_sync(it, reports);
             self.members.iter().filter(is_due).for_each(|member| next.begin_promotion(member.id));
         });
         (next.members != self.members && next.is_valid()).then_some(next)
     }
 
-    /// The catalog without the members that are [`State::Removed`], if it has any.
+    /// The catalog without the members that are [`MemberState::Removed`], if it has any.
     #[must_use]
     pub fn purged(&self) -> Option<Self> {
-        let next = self.edited(|next| next.members.retain(|member| member.state != State::Removed));
+        let next = self.edited(|next| next.members.retain(|member| member.state != MemberState::Removed));
         (next.members != self.members).then_some(next)
     }
 
@@ -66,10 +70,10 @@ impl Catalog {
 
     /// Makes a member a voter of the target, in place of the one that it replaces.
     pub(super) fn begin_promotion(&mut self, id: NodeId) {
-        self.edit(id, |member| member.state = State::Promoting);
+        self.edit(id, |member| member.state = MemberState::Promoting);
         let replaced = self.member(id).and_then(|member| self.member(NodeId(member.replaces?)));
         if let Some(old) = replaced.filter(|old| old.state.is_wanted_voter()).map(|old| old.id) {
-            self.edit(old, |old| old.state = State::Leaving);
+            self.edit(old, |old| old.state = MemberState::Leaving);
         }
     }
 }

@@ -43,7 +43,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub use catalog::{Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, State, address_of, is_unspecified};
+pub use catalog::{
+    Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, MemberState, address_of, is_unspecified,
+};
 pub use changes::{Add, Change, ChangeError, Start};
 pub use controller::GroupReport;
 pub use keyspace_changes::{KeyspaceChange, KeyspaceRefusal, NewGroup, REVISIONS_AHEAD, SettingsChange};

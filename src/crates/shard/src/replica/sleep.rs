@@ -33,7 +33,7 @@ const SLEEP_TIMEOUTS_MAX: u32 = 60;
 const RETRY_TIMEOUTS: u32 = 4;
 
 #[derive(Default)]
-enum State {
+enum SleepState {
     #[default]
     Awake,
     /// The leader has asked its followers, and these have not answered yet.
@@ -60,7 +60,7 @@ struct Disturbance {
 /// The sleep of one replica.
 #[derive(Default)]
 pub(super) struct Sleep {
-    state: State,
+    state: SleepState,
     /// The last reason to be awake.
     busy_at: Instant,
     disturbance: Option<Disturbance>,
@@ -84,7 +84,7 @@ impl Sleep {
 
     /// The end of the sleep. `None`: the replica is awake.
     pub(super) fn until(&self) -> Option<Instant> {
-        if let State::Asleep { until, .. } = self.state { Some(until) } else { None }
+        if let SleepState::Asleep { until, .. } = self.state { Some(until) } else { None }
     }
 
     /// Records a reason to be awake. The leader, or a follower of this leader, has been silent for this time.
@@ -118,7 +118,7 @@ impl Sleep {
             (HintKind::Sleep { round, commit }, _) if raft.leader() == Some(from) => {
                 self.request = Some((round, commit));
             }
-            (HintKind::Asleep(answered), State::Asking { round, missing }) if answered == *round => {
+            (HintKind::Asleep(answered), SleepState::Asking { round, missing }) if answered == *round => {
                 missing.retain(|node| *node != from);
             }
             (HintKind::Wake { silence }, _) => self.disturb(silence),
@@ -142,7 +142,7 @@ impl Sleep {
         if disturbance.is_some() {
             self.busy_at = now;
         }
-        if let State::Asleep { round, since, until } = self.state {
+        if let SleepState::Asleep { round, since, until } = self.state {
             let is_same = step.raft.term() == round.term;
             if disturbance.is_none() && is_same && now < until && idle_until(step.raft).is_some() {
                 return Transition::None;
@@ -171,9 +171,9 @@ impl Sleep {
         let (now, election) = (step.now, step.times.election());
         let round = Round { term: step.raft.term(), number: step.raft.round() };
         let missing = match std::mem::take(&mut self.state) {
-            State::Asking { round: asked, missing } if asked == round => Some(missing),
+            SleepState::Asking { round: asked, missing } if asked == round => Some(missing),
             // A follower has declined, or its answer is lost. The next round has woken the others.
-            State::Asking { .. } => return self.busy_at = now + election * RETRY_TIMEOUTS,
+            SleepState::Asking { .. } => return self.busy_at = now + election * RETRY_TIMEOUTS,
             _ => None,
         };
         let is_rested = now.since(self.busy_at) >= election;
@@ -185,10 +185,12 @@ impl Sleep {
         });
         let period = (election * SLEEP_TIMEOUTS_MAX).as_micros() as u64;
         self.state = match missing.is_empty() {
-            true => {
-                State::Asleep { round, since: now, until: until.min(Instant((now.0 / period + 1) * period)) }
-            }
-            false => State::Asking { round, missing },
+            true => SleepState::Asleep {
+                round,
+                since: now,
+                until: until.min(Instant((now.0 / period + 1) * period)),
+            },
+            false => SleepState::Asking { round, missing },
         };
     }
 
@@ -199,14 +201,14 @@ impl Sleep {
         request: Option<(Round, Index)>,
         idle_until: impl FnOnce(&Raft) -> Option<Instant>,
     ) {
-        let Some(leader) = step.raft.leader() else { return self.state = State::Awake };
-        if let (State::Calling(at), false) = (&self.state, is_called) {
+        let Some(leader) = step.raft.leader() else { return self.state = SleepState::Awake };
+        if let (SleepState::Calling(at), false) = (&self.state, is_called) {
             if *at <= step.now {
                 self.state = step.call(Duration::ZERO);
             }
             return;
         }
-        self.state = State::Awake;
+        self.state = SleepState::Awake;
         let round = self.received;
         if request == Some((round, step.raft.commit()))
             && round.term == step.raft.term()
@@ -215,7 +217,7 @@ impl Sleep {
             (step.send)(leader, HintKind::Asleep(round));
             // Its leader normally wakes it before.
             let until = step.now + step.times.election() * (SLEEP_TIMEOUTS_MAX + 2);
-            self.state = State::Asleep { round, since: step.now, until };
+            self.state = SleepState::Asleep { round, since: step.now, until };
         }
     }
 }
@@ -229,17 +231,17 @@ struct Step<'a, Send> {
 }
 
 impl<Send: FnMut(NodeId, HintKind)> Step<'_, Send> {
-    fn wake(&mut self, Disturbance { silence, is_by_leader }: Disturbance, slept: Duration) -> State {
+    fn wake(&mut self, Disturbance { silence, is_by_leader }: Disturbance, slept: Duration) -> SleepState {
         // Raft must count only time that has passed since the leader's last message.
         let silence = if is_by_leader { Duration::ZERO } else { silence.min(slept) };
         self.raft.wake((silence.as_micros() / self.times.tick.as_micros()).try_into().unwrap_or(u32::MAX));
-        if is_by_leader || self.raft.role() == Role::Leader { State::Awake } else { self.call(silence) }
+        if is_by_leader || self.raft.role() == Role::Leader { SleepState::Awake } else { self.call(silence) }
     }
 
     /// Wakes the other followers too, because one that sleeps would refuse its vote for another timeout.
-    fn call(&mut self, silence: Duration) -> State {
+    fn call(&mut self, silence: Duration) -> SleepState {
         self.send_to_members(HintKind::Wake { silence });
-        State::Calling(self.now + self.times.election() / 4)
+        SleepState::Calling(self.now + self.times.election() / 4)
     }
 
     /// Returns the receivers.

@@ -8,7 +8,7 @@ use distribkv_env::Env;
 use distribkv_log as log;
 use distribkv_raft::{self as raft, Raft};
 use distribkv_state::engine::table::TableError;
-use distribkv_state::machine::State;
+use distribkv_state::machine::GroupState;
 
 use crate::members::Catalog;
 use crate::route::groups::Group;
@@ -74,7 +74,7 @@ impl fmt::Display for Unreadable {
 /// The recovered parts of a replica.
 pub(crate) struct Recovered<E: Env> {
     pub(crate) raft: Raft,
-    pub(crate) state: State,
+    pub(crate) state: GroupState,
     pub(crate) files: GroupFiles<E>,
     /// The reason if the table cannot be read.
     pub(crate) lost: Option<TableReadError>,
@@ -107,7 +107,7 @@ fn recover<E: Env>(
     let kind = group.kind.machine();
     let machine = config.machine(shard);
     let missing = |at: (Index, Term), source| {
-        (at, State::missing(kind, machine, at.0), GroupFiles::default(), Some(source))
+        (at, GroupState::missing(kind, machine, at.0), GroupFiles::default(), Some(source))
     };
     let open = |snapshot: OpenSnapshot<E>| {
         let at = snapshot

@@ -47,7 +47,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::TableSet;
 use distribkv_state::engine::backup::{BackupHeader, BackupPart, BackupWriter};
 use distribkv_state::kv::{self, Query, QueryAnswer, ReadTxn};
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::mvcc;
 
 use crate::members::{Catalog, Keyspaces};
@@ -462,7 +462,7 @@ fn open_part<E: Env>(
 ) -> Result<(BackupPart, Reading<E>), TableFailure> {
     let opened = snapshot.into_state(kind, kv::Config::new(shard, kv::Limits::DEFAULT));
     let (state, files) = opened.map_err(|source| TableFailure::Unreadable { shard, source })?;
-    if matches!(&state, State::Mvcc(keyspace) if keyspace.is_closed()) {
+    if matches!(&state, GroupState::Mvcc(keyspace) if keyspace.is_closed()) {
         return Err(TableFailure::Closed);
     }
     if state.mirror_stage() == mvcc::Stage::Loading {

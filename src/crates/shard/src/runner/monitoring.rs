@@ -10,7 +10,7 @@ use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
 use distribkv_env::stages::{Stage, Stages};
 use distribkv_log::Lane;
 
-use crate::members::State;
+use crate::members::MemberState;
 use crate::route::place::GroupKind;
 use crate::runner::core::Core;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
@@ -80,8 +80,9 @@ fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
 
 fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut Readings) {
     let (directory, catalog) = (core.routes.directory(), core.config.members.get());
-    let should_vote =
-        catalog.member(core.config.node()).is_some_and(|own| !own.is_learner && own.state != State::Leaving);
+    let should_vote = catalog
+        .member(core.config.node())
+        .is_some_and(|own| !own.is_learner && own.state != MemberState::Leaving);
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
         let kind = replica.service.kind();
         // A created keyspace that is leaderless, overloaded or full does not take the node from the others.

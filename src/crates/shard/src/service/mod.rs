@@ -20,7 +20,7 @@ use distribkv_raft::{Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::kv::{self, Peek};
-use distribkv_state::machine::{Machine, State};
+use distribkv_state::machine::{GroupState, Machine};
 
 use crate::fair_queue::Cost;
 use crate::route::call::{Body, FailureKind, Request};
@@ -61,13 +61,13 @@ macro_rules! either {
 }
 
 impl Service {
-    pub(crate) fn new(state: State, shard: ShardId, config: &Config, now: Instant) -> Self {
+    pub(crate) fn new(state: GroupState, shard: ShardId, config: &Config, now: Instant) -> Self {
         let is_system = shard == system_group(config.layout.shards);
         match state {
-            State::Kv(state) => {
+            GroupState::Kv(state) => {
                 Self::Native(Native::new(state, is_system, config.limits.reads_pending_max).into())
             }
-            State::Mvcc(state) => Self::Etcd(Etcd::new(*state, shard, config, now).into()),
+            GroupState::Mvcc(state) => Self::Etcd(Etcd::new(*state, shard, config, now).into()),
         }
     }
 
@@ -91,11 +91,13 @@ impl Service {
     }
 
     /// Continues with a peer's state, and keeps the waiting reads. Returns the old one, to be freed in steps.
-    pub(crate) fn replace(&mut self, state: State) -> Retired {
+    pub(crate) fn replace(&mut self, state: GroupState) -> Retired {
         self.leadership_changed();
         match (self, state) {
-            (Self::Native(native), State::Kv(state)) => std::mem::replace(&mut native.state, state).retire(),
-            (Self::Etcd(etcd), State::Mvcc(state)) => etcd.replace(*state),
+            (Self::Native(native), GroupState::Kv(state)) => {
+                std::mem::replace(&mut native.state, state).retire()
+            }
+            (Self::Etcd(etcd), GroupState::Mvcc(state)) => etcd.replace(*state),
             _ => unreachable!("a fetch opens its snapshot as the kind of the service"),
         }
     }

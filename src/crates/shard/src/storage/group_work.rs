@@ -14,7 +14,7 @@ use distribkv_raft::{Installed, Raft};
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{Frozen, Merge, Retired};
-use distribkv_state::machine::{Machine, State};
+use distribkv_state::machine::{GroupState, Machine};
 
 use crate::route::parcel::TableAsk;
 use crate::route::place::GroupKind;
@@ -419,7 +419,7 @@ impl<E: Env> GroupWork<'_, E> {
     }
 
     /// Takes the files of a fetched snapshot, which is in the manifest. Returns the state to continue with.
-    pub(crate) fn replace_files(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> State {
+    pub(crate) fn replace_files(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> GroupState {
         let FetchedSnapshot { named: TableRef { index: at, term, .. }, files, state } = snapshot;
         let (shard, applied, reserved) =
             (self.storage.shard, self.state.applied(), self.storage.flushes.installing());

@@ -4,8 +4,8 @@
 //!
 //! A [`Base`] contains entries of the immutable runs, which this module calls the table. But every applied
 //! entry may hide more of the table's keys, and installing a new table changes the entries. A base therefore
-//! records the table and the applied index that it was made for, and [`State::apply`](super::State::apply)
-//! and [`State::query`](super::State::query) assert that both still match. The driver resolves when all
+//! records the table and the applied index that it was made for, and [`apply`](super::KvState::apply)
+//! and [`query`](super::KvState::query) assert that both still match. The driver resolves when all
 //! blocks are cached and uses the base before anything else changes the state. Blocks that were loaded for an
 //! older state stay in the driver's cache. If their table was replaced, their
 //! [`BlockHandle`](crate::engine::table::BlockHandle) does not match the new one.

@@ -36,10 +36,10 @@ impl File {
         Block::decode(handle, bytes).expect("the table is valid")
     }
 
-    fn state(&self, config: Config) -> Result<State, TableError> {
+    fn state(&self, config: Config) -> Result<KvState, TableError> {
         let index = self.index()?;
         let sessions = index.footer().sessions;
-        State::from_table(config, index, &self.part(sessions.offset, sessions.padded_length()))
+        KvState::from_table(config, index, &self.part(sessions.offset, sessions.padded_length()))
     }
 }
 
@@ -56,13 +56,13 @@ impl BlockSource for LastAsked {
 /// A shard as its driver keeps it, and the same state without layers for comparison.
 struct Shard {
     config: Config,
-    state: State,
+    state: KvState,
     table: Option<File>,
     merge: Option<(Merge, Vec<u8>)>,
     log: Vec<Command>,
     tables: u64,
     loads: usize,
-    plain: State,
+    plain: KvState,
 }
 
 impl Shard {
@@ -71,10 +71,10 @@ impl Shard {
     }
 
     fn with(config: Config) -> Self {
-        let plain = State::new(Config::new(config.shard, config.limits));
+        let plain = KvState::new(Config::new(config.shard, config.limits));
         Self {
             config,
-            state: State::new(config),
+            state: KvState::new(config),
             table: None,
             merge: None,
             log: Vec::new(),
@@ -84,7 +84,7 @@ impl Shard {
         }
     }
 
-    fn settle(&mut self, mut ask: impl FnMut(&State, &mut LastAsked) -> Resolved) -> Base {
+    fn settle(&mut self, mut ask: impl FnMut(&KvState, &mut LastAsked) -> Resolved) -> Base {
         let mut source = LastAsked::default();
         loop {
             match ask(&self.state, &mut source) {
@@ -180,7 +180,7 @@ impl Shard {
     fn restart(&mut self) -> Result<(), TableError> {
         let restarted = match &self.table {
             Some(file) => file.state(self.config)?,
-            None => State::new(self.config),
+            None => KvState::new(self.config),
         };
         let mut retired = std::mem::replace(&mut self.state, restarted).retire();
         self.merge = None;
@@ -194,7 +194,7 @@ impl Shard {
     }
 
     fn disagreement(&self) -> Option<String> {
-        let of = |state: &State| {
+        let of = |state: &KvState| {
             let sessions: Vec<_> = state.sessions().collect();
             (state.applied(), state.revision(), state.keys(), state.bytes(), state.digest(), sessions)
         };

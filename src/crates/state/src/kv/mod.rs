@@ -1,20 +1,20 @@
 //! The state machine of a shard. Every replica applies the same committed entries in the same order.
 //!
 //! ```text
-//!             Command::check           log, Raft            State::apply
+//!             Command::check           log, Raft            KvState::apply
 //!   edge ───► valid by itself? ──────► committed entry ───► session: duplicate? within the window?
 //!                                                              │ new request
 //!                                                              ▼
 //!                                        conditions · limits · change · revision ───► answer (stored)
 //!
-//!   edge ───► Query::check ───► the driver ensures a fresh read ───► State::query
+//!   edge ───► Query::check ───► the driver ensures a fresh read ───► KvState::query
 //! ```
 //!
 //! | module | content |
 //! |---|---|
 //! | `command`, `query`, `answer` | requests and answers as plain data |
 //! | `check` | request validation that does not depend on the state |
-//! | `state` | [`State`], the state machine itself |
+//! | `state` | [`KvState`], the state machine itself |
 //! | `write`, `txn` | execution of writes |
 //! | `sessions` | exactly-once retries |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
@@ -29,7 +29,7 @@
 //! - A request with an identity is applied at most once, even if the log contains it several times.
 //! - A refused command changes no key.
 //!
-//! The [`State`] belongs to the shard's driver and lives on the core of the shard's lane. This module does
+//! The [`KvState`] belongs to the shard's driver and lives on the core of the shard's lane. This module does
 //! not depend on Raft, leadership, routing or the protobuf messages.
 
 mod answer;
@@ -69,4 +69,4 @@ pub use command::{
 pub use distribkv_base::codec::DecodeError;
 pub use query::{Query, QueryAnswer, ReadTxn, ScanKeys};
 pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
-pub use state::State;
+pub use state::KvState;

@@ -11,8 +11,8 @@ use crate::engine::table::BlockHandle;
 use crate::engine::test_files::{Loaded, TestFiles};
 
 struct Shard {
-    state: State,
-    plain: State,
+    state: KvState,
+    plain: KvState,
     files: TestFiles,
     value_loads: usize,
 }
@@ -36,11 +36,11 @@ impl Shard {
     fn new() -> Self {
         let mut files = TestFiles::default();
         files.value_bytes_min = Some(20);
-        Self { state: State::new(config()), plain: State::new(config()), files, value_loads: 0 }
+        Self { state: KvState::new(config()), plain: KvState::new(config()), files, value_loads: 0 }
     }
 
     /// Like the driver, it keeps what it loads for a point operation, and only the last request of a scan.
-    fn resolve(&mut self, keeps: bool, mut ask: impl FnMut(&State, &mut Loaded) -> Resolved) -> Base {
+    fn resolve(&mut self, keeps: bool, mut ask: impl FnMut(&KvState, &mut Loaded) -> Resolved) -> Base {
         let mut loaded = Loaded::default();
         loop {
             let handles = match ask(&self.state, &mut loaded) {
@@ -114,8 +114,8 @@ impl Shard {
     fn reopen(&mut self) {
         self.flush();
         let runs = self.state.runs().iter().rev().map(|run| self.files.open(run.index().salt()));
-        let with = |state: State, (index, trailer)| state.with_run(index, &trailer).expect("it is intact");
-        self.state = runs.fold(State::new(config()), with);
+        let with = |state: KvState, (index, trailer)| state.with_run(index, &trailer).expect("it is intact");
+        self.state = runs.fold(KvState::new(config()), with);
     }
 }
 

@@ -173,7 +173,7 @@ impl Sessions {
         Ok(Answer::Expired)
     }
 
-    /// Drops all sessions: a planted bug, see [`State::restarted`](super::State::restarted).
+    /// Drops all sessions: a planted bug, see [`KvState::restarted`](super::KvState::restarted).
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.config);
     }

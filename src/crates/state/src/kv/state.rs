@@ -43,7 +43,7 @@ const SCAN_VISITED_MAX: usize = 16_384;
 const SKIPS_PER_KEY: usize = 16;
 
 /// The state of one shard.
-pub struct State {
+pub struct KvState {
     config: Config,
     store: Store,
     sessions: Sessions,
@@ -54,7 +54,7 @@ pub struct State {
     skipped: Cell<u64>,
 }
 
-impl State {
+impl KvState {
     /// The empty state of a new shard.
     #[must_use]
     pub fn new(config: Config) -> Self {

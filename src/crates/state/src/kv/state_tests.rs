@@ -9,16 +9,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::digest;
 
-fn state() -> State {
-    State::new(Config::new(ShardId(0), Limits::DEFAULT))
+fn state() -> KvState {
+    KvState::new(Config::new(ShardId(0), Limits::DEFAULT))
 }
 
-fn apply(state: &mut State, command: &Command) -> Result<Applied, Refusal> {
+fn apply(state: &mut KvState, command: &Command) -> Result<Applied, Refusal> {
     let index = state.applied().next();
     state.apply(index, command, &Base::default())
 }
 
-fn get(state: &State, key: &'static str) -> Option<KeyValue> {
+fn get(state: &KvState, key: &'static str) -> Option<KeyValue> {
     let query = Query::Get { key: Bytes::from_static(key.as_bytes()) };
     match state.query(&query, &Base::default()) {
         Ok((_, QueryAnswer::Get(found))) => found,
@@ -43,7 +43,7 @@ fn a_session_id_contains_its_shard() {
         assert_eq!(session_shard(id), ShardId(shard));
         assert_ne!(id.0, 0);
     }
-    let mut state = State::new(Config::new(ShardId(9), Limits::DEFAULT));
+    let mut state = KvState::new(Config::new(ShardId(9), Limits::DEFAULT));
     state.apply_noop(Index(1));
     let opened = apply(&mut state, &Command::OpenSession { ttl_ms: 0 });
     let answer = Answer::SessionOpened { session: SessionId(9 << 48 | 2), ttl_ms: 60_000 };

@@ -1,8 +1,8 @@
 //! The state machine of the etcd keyspace, which the etcd API serves: keys with their history, and leases.
 //!
 //! ```text
-//!  State::apply ─► decide: read, check, plan the writes ─► write: current, history, change ─► answer
-//!  State::query ─► read at one revision ────────────────────────────────────────────────────► answer
+//!  MvccState::apply ─► decide: read, check, plan the writes ─► write: current, history, change ─► answer
+//!  MvccState::query ─► read at one revision ────────────────────────────────────────────────────► answer
 //!                     └─ Missing: the driver loads blocks · Again: other work of the core runs
 //! ```
 //!
@@ -11,7 +11,7 @@
 //! | `request`, `answer`, `weight`, `codec` | requests and answers as plain data; their sizes and encoding |
 //! | `limits`, `check` | validation that does not depend on the state |
 //! | `limited`, `meter`, `lease_check`, `key_set` | limits at apply time: work, and the keys of leases |
-//! | `state`, `apply`, `query`, `query_work` | [`State`]; the steps of a command and of a query |
+//! | `state`, `apply`, `query`, `query_work` | [`MvccState`]; the steps of a command and of a query |
 //! | `execution`, `plan`, `range`, `last_keys`, `selection` | transactions and their operations |
 //! | `window`, `events`, `changed_revisions` | recent and older events |
 //! | `writing`, `store`, `ledger` | writing keys; revisions, totals and leases |
@@ -97,7 +97,7 @@ pub use request::{
 };
 #[doc(hidden)]
 pub use request::{Limited, Limits, PinnedRead};
-pub use state::{Progress, State};
+pub use state::{MvccState, Progress};
 pub use window::WINDOW_BYTES_MIN;
 
 // The parts of the engine that a pinned read names.

@@ -38,7 +38,7 @@ impl std::fmt::Debug for QueryRun {
 }
 
 impl QueryRun {
-    /// The [view](super::State::views) whose files have the missing blocks of the last step.
+    /// The [view](super::MvccState::views) whose files have the missing blocks of the last step.
     #[doc(hidden)]
     #[must_use]
     pub fn view(&self) -> Option<Revision> {

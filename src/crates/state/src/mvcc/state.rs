@@ -55,7 +55,7 @@ fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refus
 }
 
 /// The state of the etcd keyspace.
-pub struct State {
+pub struct MvccState {
     config: Config,
     pub(super) store: Store,
     applied: Index,
@@ -74,7 +74,7 @@ pub struct State {
     operations: Operations,
 }
 
-impl State {
+impl MvccState {
     /// The empty state of a new keyspace.
     #[must_use]
     pub fn new(config: Config) -> Self {

@@ -17,7 +17,7 @@ use distribkv_state::mvcc::{
 use sim::env::SimEnv;
 
 #[derive(Default)]
-pub struct State {
+pub struct ReplicaState {
     /// All acknowledged events, including compacted ones.
     pub events: Vec<Event>,
     current: BTreeMap<Bytes, KeyValue>,
@@ -37,12 +37,13 @@ pub struct State {
 #[derive(Clone)]
 pub struct Replica {
     env: SimEnv,
-    pub state: Rc<RefCell<State>>,
+    pub state: Rc<RefCell<ReplicaState>>,
 }
 
 impl Replica {
     pub fn new(env: SimEnv) -> Self {
-        let state = State { acknowledged: Revision(1), applied: Revision(1), ..State::default() };
+        let state =
+            ReplicaState { acknowledged: Revision(1), applied: Revision(1), ..ReplicaState::default() };
         Self { env, state: Rc::new(RefCell::new(state)) }
     }
 
@@ -67,7 +68,7 @@ impl Replica {
     }
 
     fn page(&self, query: &EventsQuery) -> Result<Events, KeyspaceError> {
-        let State { events: all, applied, compacted, is_erratic, .. } = &*self.state.borrow();
+        let ReplicaState { events: all, applied, compacted, is_erratic, .. } = &*self.state.borrow();
         if query.from.revision < *compacted {
             return Err(KeyspaceError::Refused(Refusal::Compacted { compacted: *compacted }));
         }
@@ -91,7 +92,7 @@ impl Replica {
 
     async fn answer<T>(&self, outcome: Result<T, KeyspaceError>) -> Result<Served<T>, KeyspaceError> {
         self.state.borrow_mut().reads += 1;
-        let State { applied: revision, term, is_erratic, is_damaged, .. } = *self.state.borrow();
+        let ReplicaState { applied: revision, term, is_erratic, is_damaged, .. } = *self.state.borrow();
         let micros = 1 + self.env.random() % if is_erratic { 3000 } else { 100 };
         self.env.sleep(Duration::from_micros(micros)).await;
         if is_damaged {
@@ -111,7 +112,7 @@ impl Source for Replica {
         consistency: Consistency,
         _: Instant,
     ) -> Result<Served<Answer>, KeyspaceError> {
-        let State { acknowledged, compacted, .. } = *self.state.borrow();
+        let ReplicaState { acknowledged, compacted, .. } = *self.state.borrow();
         if consistency == Consistency::Linearizable {
             self.state.borrow_mut().applied = acknowledged;
         }

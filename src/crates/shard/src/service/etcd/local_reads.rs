@@ -212,7 +212,7 @@ impl LocalReads {
     }
 
     /// Does the work of one turn, and returns its cost. No step of a scan begins above `cost_max`.
-    pub(super) fn run(&mut self, state: &mvcc::State, cost_max: Cost, cx: &mut Context<'_, '_>) -> Cost {
+    pub(super) fn run(&mut self, state: &mvcc::MvccState, cost_max: Cost, cx: &mut Context<'_, '_>) -> Cost {
         if !self.cancelled.is_empty() {
             self.drop_cancelled();
         }
@@ -263,7 +263,7 @@ impl LocalReads {
     }
 
     /// Takes one step of a read, and returns its work.
-    fn step(&mut self, mut started: Started, state: &mvcc::State, cx: &mut Context<'_, '_>) -> usize {
+    fn step(&mut self, mut started: Started, state: &mvcc::MvccState, cx: &mut Context<'_, '_>) -> usize {
         let Started { read: Read { caller, query, is_linearizable, .. }, run, pinned, .. } = &mut started;
         if caller.deadline <= cx.turn.now {
             return 1;

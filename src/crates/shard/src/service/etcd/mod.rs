@@ -60,7 +60,7 @@ use questions::Questions;
 
 /// The state, reads, leases and automatic compaction of an etcd keyspace.
 pub(crate) struct Etcd {
-    pub(super) state: mvcc::State,
+    pub(super) state: mvcc::MvccState,
     /// The command of an entry that is applied in part. Decoding a large one costs more than a step.
     applying: Option<Command>,
     shard: ShardId,
@@ -85,7 +85,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    pub(super) fn new(state: mvcc::State, shard: ShardId, config: &Config, now: Instant) -> Self {
+    pub(super) fn new(state: mvcc::MvccState, shard: ShardId, config: &Config, now: Instant) -> Self {
         Self {
             state,
             applying: None,
@@ -200,7 +200,7 @@ impl Etcd {
     }
 
     /// Continues with a peer's state.
-    pub(super) fn replace(&mut self, state: mvcc::State) -> Retired {
+    pub(super) fn replace(&mut self, state: mvcc::MvccState) -> Retired {
         self.leases.stop();
         self.applying = None;
         std::mem::replace(&mut self.state, state).retire()

@@ -140,7 +140,12 @@ impl Questions {
     }
 
     /// Answers the confirmed questions about leases whose index is applied.
-    pub(super) fn answer(&mut self, state: &mvcc::State, leases: &mut LeaseClock, cx: &mut Context<'_, '_>) {
+    pub(super) fn answer(
+        &mut self,
+        state: &mvcc::MvccState,
+        leases: &mut LeaseClock,
+        cx: &mut Context<'_, '_>,
+    ) {
         while let Some(asked) = self.waiting.next_applied(state.applied()) {
             let (Asked::Question(caller, question), true) = (&asked, leases.is_running()) else {
                 asked.refuse(FailureKind::NotProposed, cx);

@@ -54,7 +54,7 @@ impl Leader {
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
         let group = Group { kind: GroupKind::Etcd, name: "etcd".into(), lane: <_>::default(), created: None };
         let Recovered { raft, .. } = start.recover(&config, &group, 0).expect("an empty log is valid");
-        let etcd = Etcd::new(mvcc::State::new(config.machine(SHARD)), SHARD, &config, NOW);
+        let etcd = Etcd::new(mvcc::MvccState::new(config.machine(SHARD)), SHARD, &config, NOW);
         let (streams, cache) = (Streams::new(1), BlockCache::new(1 << 20));
         let mut leader = Self { config, raft, streams, cache, etcd, out: Output::default() };
         for _ in 0..200 {

@@ -39,7 +39,7 @@ impl SessionClock {
     }
 
     /// Proposes to expire the inactive sessions. Only leaders call this.
-    pub(crate) fn expire(&mut self, state: &kv::State, raft: &mut Raft, now: Instant) {
+    pub(crate) fn expire(&mut self, state: &kv::KvState, raft: &mut Raft, now: Instant) {
         let sessions =
             state.sessions().map(|(session, ttl_ms, last)| (session, Duration::from_millis(ttl_ms), last));
         for (session, last_active_index) in self.expired(sessions, now) {

@@ -23,7 +23,7 @@ use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::shared::BlocksFor;
 
 pub(crate) struct Native {
-    pub(super) state: kv::State,
+    pub(super) state: kv::KvState,
     pub(super) is_system: bool,
     pub(super) sessions: SessionClock,
     reads: ReadIndexes<Read>,
@@ -45,7 +45,7 @@ struct Reading {
 }
 
 impl Native {
-    pub(super) fn new(state: kv::State, is_system: bool, reads_max: usize) -> Self {
+    pub(super) fn new(state: kv::KvState, is_system: bool, reads_max: usize) -> Self {
         let (sessions, loading, last_load) = Default::default();
         Self { state, is_system, sessions, reads: ReadIndexes::new(reads_max), loading, last_load }
     }

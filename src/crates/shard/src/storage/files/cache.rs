@@ -186,7 +186,7 @@ mod tests {
     use distribkv_state::engine::table::TableIndex;
     use distribkv_state::engine::values::Separation;
     use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
-    use distribkv_state::kv::{Command, Config, Limits, Previous, Resolved, State, Write};
+    use distribkv_state::kv::{Command, Config, KvState, Limits, Previous, Resolved, Write};
 
     use super::*;
 
@@ -194,7 +194,7 @@ mod tests {
 
     /// A merge of `count` keys with values of 20,000 bytes.
     fn merge(salt: u64, count: u64, byte: u8) -> Merge {
-        let mut state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
+        let mut state = KvState::new(Config::new(ShardId(0), Limits::DEFAULT));
         for at in 1..=count {
             let (key, value) = (Bytes::from(format!("{at:04}")), Bytes::from(vec![byte; 20_000]));
             let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };

@@ -95,7 +95,7 @@ mod tests {
     use distribkv_base::ids::{Index, ShardId, Term};
     use distribkv_state::engine::table::Section;
     use distribkv_state::engine::{Merge, MergeStep, NoBlocks};
-    use distribkv_state::kv::{Command, Config, Limits, Previous, Resolved, State, Write};
+    use distribkv_state::kv::{Command, Config, KvState, Limits, Previous, Resolved, Write};
 
     use super::*;
     use crate::storage::files::cache::BlockCache;
@@ -103,8 +103,8 @@ mod tests {
     const KEYS: u64 = 16;
 
     /// A state with some keys, each of which fills a block.
-    fn state() -> State {
-        let mut state = State::new(Config::new(ShardId(0), Limits::DEFAULT));
+    fn state() -> KvState {
+        let mut state = KvState::new(Config::new(ShardId(0), Limits::DEFAULT));
         for at in 1..=KEYS {
             let (key, value) = (Bytes::from(format!("{at:04}")), Bytes::from(vec![0; 16_000]));
             let write = Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit };
@@ -116,7 +116,7 @@ mod tests {
     }
 
     /// Writes the state as a table. Returns its index and blocks.
-    fn table(state: &mut State, salt: u64, cache_fill: &CacheFill) -> (Rc<TableIndex>, Vec<Block>) {
+    fn table(state: &mut KvState, salt: u64, cache_fill: &CacheFill) -> (Rc<TableIndex>, Vec<Block>) {
         let mut merge = Merge::new(state.freeze(Term(1), Bytes::new()), None, salt);
         let (mut file, mut blocks) = (Vec::new(), Vec::new());
         loop {

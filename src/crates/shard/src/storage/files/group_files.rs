@@ -13,7 +13,7 @@ use distribkv_log::{TableRef, TableSet};
 use distribkv_state::engine::table::{Part, TableError, TableErrorKind};
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::kv;
-use distribkv_state::machine::{Kind, State};
+use distribkv_state::machine::{GroupState, Kind};
 
 use crate::storage::files::file::{OpenTable, SharedTable, TableFile, TableReadError, open_table};
 use crate::storage::files::load::concurrently;
@@ -156,8 +156,8 @@ impl<E: Env> OpenSnapshot<E> {
         self,
         kind: Kind,
         config: kv::Config,
-    ) -> Result<(State, GroupFiles<E>), TableReadError> {
-        let (mut state, mut files) = (State::new(kind, config), GroupFiles::default());
+    ) -> Result<(GroupState, GroupFiles<E>), TableReadError> {
+        let (mut state, mut files) = (GroupState::new(kind, config), GroupFiles::default());
         for OpenTable { file, index, sessions } in self.runs.into_iter().rev() {
             state = state.with_run(index, &sessions).map_err(|source| file.damaged(source))?;
             files.edit(&[], Some(file), Vec::new());

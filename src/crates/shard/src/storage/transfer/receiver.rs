@@ -44,7 +44,7 @@ use distribkv_env::{BLOCK_BYTES, Env, File, OpenMode};
 use distribkv_log::{Lane, TableRef, TableSet, table_name};
 use distribkv_state::engine::table::PAGE_BYTES;
 
-use distribkv_state::machine::{self, Kind, State};
+use distribkv_state::machine::{self, GroupState, Kind};
 
 use crate::route::parcel::{PART_BYTES_MAX, TableAsk, TableName, TablePart};
 use crate::runner_config::Snapshots;
@@ -178,7 +178,7 @@ pub(crate) struct FetchedSnapshot<E: Env> {
     /// The newest run.
     pub(crate) named: TableRef,
     pub(crate) files: GroupFiles<E>,
-    pub(crate) state: State,
+    pub(crate) state: GroupState,
 }
 
 impl From<TableName> for TableRef {
@@ -414,7 +414,7 @@ impl<'a, E: Env> Receiver<'a, E> {
         &self,
         files: &mut TableSet,
         renamed: &mut Vec<(PathBuf, PathBuf)>,
-    ) -> Result<(State, GroupFiles<E>), FetchError> {
+    ) -> Result<(GroupState, GroupFiles<E>), FetchError> {
         let (Self { env, fetch, .. }, dir) = (self, self.fetch.lane.dir());
         for file in files.runs.iter_mut().chain(&mut files.values) {
             if let Some(own) = self.own.get(&file.generation) {

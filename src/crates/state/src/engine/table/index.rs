@@ -93,7 +93,7 @@ impl TableIndex {
     }
 
     /// Verifies the pages of the sessions section and returns its content for
-    /// [`State::from_table`](crate::kv::State::from_table).
+    /// [`KvState::from_table`](crate::kv::KvState::from_table).
     pub fn verify_sessions(&self, padded: &Bytes) -> Result<Bytes, TableError> {
         self.footer.sessions.verify(self.salt(), Part::Sessions, padded)
     }

@@ -183,7 +183,7 @@ fn a_recent_table_opens_only_over_its_base() {
     replica.apply(&put(0, 2)).expect("it is accepted");
     replica.merge(true);
     let ((alone, trailer), (recent, _)) = (replica.open(1), replica.open(1));
-    assert!(State::from_table(replica.config, alone, &trailer).is_err());
+    assert!(MvccState::from_table(replica.config, alone, &trailer).is_err());
     assert!(replica.state.with_recent(recent, &trailer).is_err());
 }
 

@@ -17,7 +17,7 @@ use crate::limits::Limits;
 use crate::mvcc::*;
 
 pub(super) struct Replica {
-    pub(super) state: State,
+    pub(super) state: MvccState,
     pub(super) config: Config,
     pub(super) files: TestFiles,
     /// The value files of each view.
@@ -34,7 +34,7 @@ impl Replica {
     pub(super) fn new(planted: Planted) -> Self {
         let config = Config { shard: ShardId(8), limits: Limits::DEFAULT, planted };
         Self {
-            state: State::new(config),
+            state: MvccState::new(config),
             config,
             files: TestFiles::default(),
             views: BTreeMap::new(),
@@ -115,15 +115,16 @@ impl Replica {
     /// Replaces the state by that of a full table.
     pub(super) fn load(&mut self, salt: u64) {
         let (index, trailer) = self.open(salt);
-        self.state = State::from_table(self.config, index, &trailer).expect("the table is intact");
+        self.state = MvccState::from_table(self.config, index, &trailer).expect("the table is intact");
     }
 
     /// Opens the state from its tables again.
     pub(super) fn reopen(&mut self) {
         let runs = self.state.runs().iter().rev().map(|run| self.open(run.index().salt()));
-        let with =
-            |state: State, (index, trailer)| state.with_recent(index, &trailer).expect("the table is intact");
-        self.state = runs.fold(State::new(self.config), with);
+        let with = |state: MvccState, (index, trailer)| {
+            state.with_recent(index, &trailer).expect("the table is intact")
+        };
+        self.state = runs.fold(MvccState::new(self.config), with);
     }
 
     /// Merges and installs the frozen state, if there is one.
@@ -189,7 +190,7 @@ impl Replica {
 
     pub(super) fn freeze(&mut self, is_full: bool) -> Frozen {
         self.install();
-        let freeze = if is_full { State::freeze } else { State::freeze_recent };
+        let freeze = if is_full { MvccState::freeze } else { MvccState::freeze_recent };
         freeze(&mut self.state, Term(1), Bytes::new())
     }
 
