@@ -249,7 +249,9 @@ impl<E: Env> Mesh<E> {
                     // Close the links first: admission relies on that, even if the verdict is not awaited.
                     decision.closes.into_iter().for_each(|link| mesh.close(link));
                     let text = peers.borrow_mut().hello_judged(&hello, &decision.verdict);
-                    text.inspect(|text| tracing::warn!("{text}"));
+                    if let Some(text) = text {
+                        tracing::warn!("{text}");
+                    }
                     then(decision.verdict);
                 });
             }
@@ -303,7 +305,9 @@ impl<E: Env> Mesh<E> {
             LinkStatus::Up | LinkStatus::PeerRefused(_) => {}
         }
         let text = peers.borrow_mut().link_changed(of, status);
-        text.inspect(|text| tracing::error!("{text}"));
+        if let Some(text) = text {
+            tracing::error!("{text}");
+        }
     }
 
     /// Reports to core 0 that this core's replicas have applied all entries that were committed at startup.

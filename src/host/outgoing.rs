@@ -94,7 +94,8 @@ impl OutgoingLinks {
     fn addresses(&self, of: NodeId) -> Vec<String> {
         let catalog = self.node.runner.members();
         let mut all: Vec<_> = catalog.node(of).into_iter().flat_map(Member::addresses).collect();
-        let founder = self.founders.get(of, self.node.identity.node).filter(|_| !catalog.is_activated());
+        let founder =
+            if catalog.is_activated() { None } else { self.founders.get(of, self.node.identity.node) };
         let further = founder.into_iter().flat_map(|it| it.peer_urls).filter_map(|url| address_of(&url));
         for address in further.chain(self.moves.address_of(of)) {
             if !all.contains(&address) {

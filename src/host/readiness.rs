@@ -89,7 +89,9 @@ pub async fn report_reading_log<E: Env>(
             return;
         }
         let text = limit.next(env.now(), || waiting_line(&settings, None, "core 0 is reading its log"));
-        text.inspect(|text| announce(Announcement::Waiting(text)));
+        if let Some(text) = text {
+            announce(Announcement::Waiting(&text));
+        }
     }
 }
 
@@ -131,7 +133,9 @@ pub(super) async fn report_ready_with<E: Env>(
             let links = service.peers.borrow().missing_links();
             waiting_line(settings, Some(&runner.members()), &[reasons, links].concat().join("; "))
         });
-        text.inspect(|text| announce(Announcement::Waiting(text)));
+        if let Some(text) = text {
+            announce(Announcement::Waiting(&text));
+        }
         or(async { seen = runner.directory_changed(seen).await }, env.sleep(CHECK_INTERVAL)).await;
     }
 }

@@ -287,7 +287,7 @@ fn check_tables(
         }));
     }
     for (shard, index) in log.index.shards() {
-        let released = index.released().filter(|_| !manifest.tables.contains_key(&shard));
+        let released = if manifest.tables.contains_key(&shard) { None } else { index.released() };
         report.findings.extend(released.map(|(last, _)| Finding {
             severity: Severity::Peers,
             file: dir.to_owned(),

@@ -77,7 +77,7 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         key: args.compare_key.clone(),
     };
     let target = against.target.unwrap_or(args.target);
-    let inherited = args.keyspace.clone().filter(|_| !target.has_routing());
+    let inherited = if target.has_routing() { None } else { args.keyspace.clone() };
     let mut other = Args {
         tls: tls.or(args.tls.clone()),
         target,

@@ -326,7 +326,9 @@ impl KeyCheck<'_, '_> {
             let Some(at) = info.witness() else { continue };
             let before = known.replace((info.version, info));
             let Some((version, before)) = before.filter(|_| !info.is_deleted) else {
-                known = known.filter(|_| info.is_deleted || info.version > 0);
+                if !info.is_deleted && info.version == 0 {
+                    known = None;
+                }
                 continue;
             };
             if info.version == 0 {

@@ -518,7 +518,9 @@ impl Engine {
         let call = &mut self.calls[index as usize];
         let (op, mut key_buffer) = (call.op, [0; KEY_BYTES]);
         let mut value = &self.values[offset..offset + op.size as usize];
-        if let Some(recorder) = self.recorder.as_mut().filter(|_| call.is_kept()) {
+        if let Some(recorder) = self.recorder.as_mut()
+            && call.is_kept()
+        {
             value = recorder.sending(index, value);
         }
         let key = self.source.key(&op, &mut key_buffer);

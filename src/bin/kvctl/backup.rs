@@ -138,7 +138,9 @@ impl Partial {
             // Stays locked: the process ends, and must not create or rename the file any more.
             let file = at_signal.lock().unwrap_or_else(PoisonError::into_inner);
             // A file that cannot be removed is recognized by its name.
-            file.as_ref().inspect(|file| drop(fs::remove_file(file)));
+            if let Some(file) = file.as_ref() {
+                _ = fs::remove_file(file);
+            }
             signal::end_by(signal);
         });
         watched.map_err(failed)?;

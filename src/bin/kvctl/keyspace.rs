@@ -38,7 +38,7 @@ pub async fn put(keyspace: &Keyspace, request: v1::PutRequest) -> Result<v1::Put
     let Changed { header, succeeded, previous } =
         change(keyspace, request.key, request.if_mod_revision, Request::RequestPut(put)).await?;
     let version = previous.as_ref().map_or(0, |kv| kv.version) + u64::from(succeeded);
-    let previous = previous.filter(|_| request.return_previous || !succeeded);
+    let previous = if request.return_previous || !succeeded { previous } else { None };
     Ok(v1::PutResponse { header, succeeded, version, previous })
 }
 
@@ -47,7 +47,7 @@ pub async fn delete(keyspace: &Keyspace, request: v1::DeleteRequest) -> Result<v
     let Changed { header, succeeded, previous } =
         change(keyspace, request.key, request.if_mod_revision, Request::RequestDeleteRange(delete)).await?;
     let existed = previous.is_some();
-    let previous = previous.filter(|_| request.return_previous || !succeeded);
+    let previous = if request.return_previous || !succeeded { previous } else { None };
     Ok(v1::DeleteResponse { header, succeeded, existed, previous })
 }
 

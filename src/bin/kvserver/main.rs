@@ -90,7 +90,7 @@ fn parse_command_line() -> (Cli, NodeArgs) {
         output::exit(0);
     }
     let cli = Cli::try_parse_from(&args).unwrap_or_else(|error| {
-        let cause = args::missing_equals(&all, &args).filter(|_| has_node && error.use_stderr());
+        let cause = if has_node && error.use_stderr() { args::missing_equals(&all, &args) } else { None };
         exit_with_usage(&all, &cause.unwrap_or(error))
     });
     if !flags.is_empty() && !matches!(cli.command, None | Some(Command::Restore(_) | Command::Tune(_))) {

@@ -46,7 +46,7 @@ pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
     let choices = advise(&host, &settings, measured.disk.as_ref());
     let written = args.write.as_ref().map(|file| write_profile(file, &choices, &host, args.force));
     let written = written.transpose();
-    let file = args.write.as_deref().filter(|_| written.is_ok());
+    let file = if written.is_ok() { args.write.as_deref() } else { None };
     // The node will start with the written profile, so the host has to suit that one.
     let found = match file.and_then(|file| settings_with_profile(&mut node, file)) {
         Some(tuned) => findings(&gather::host(&tuned)?, &tuned, &measured),

@@ -174,7 +174,9 @@ impl<E: Env> Monitor<E> {
         };
         if let Some(link) = self.0.links.borrow_mut().get_mut(&peer) {
             link.disconnects += u64::from(link.error.is_none() && error.is_some());
-            error.iter().for_each(|_| link.traffic.fail());
+            if error.is_some() {
+                link.traffic.fail();
+            }
             link.error = error;
             link.is_refused = !matches!(status, LinkStatus::Up | LinkStatus::Down(_));
         }

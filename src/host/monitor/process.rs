@@ -9,7 +9,9 @@ use distribkv_env::os::{disk, process};
 /// Reads them. Blocks. A value that cannot be read is left out.
 pub(super) fn measure(data_dir: &Path) -> Readings {
     let (mut readings, usage) = (Readings::default(), Usage::read());
-    usage.cpu.inspect(|cpu| readings.add_time(Metric::CpuSeconds, &[], *cpu));
+    if let Some(cpu) = usage.cpu {
+        readings.add_time(Metric::CpuSeconds, &[], cpu);
+    }
     for (metric, value) in [
         (Metric::ResidentBytes, usage.resident_bytes),
         (Metric::VirtualBytes, usage.virtual_bytes),
@@ -18,7 +20,9 @@ pub(super) fn measure(data_dir: &Path) -> Readings {
         (Metric::DiskBytes, disk::size_bytes(data_dir).ok()),
         (Metric::DiskFreeBytes, disk::free_bytes(data_dir).ok()),
     ] {
-        value.inspect(|value| readings.add(metric, &[], *value));
+        if let Some(value) = value {
+            readings.add(metric, &[], value);
+        }
     }
     readings
 }

@@ -229,8 +229,8 @@ fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result
     if kept.has_members() || is_older_id(settings, kept.origin) {
         asked.cluster = kept.origin;
     }
-    let superseded = node.superseded.filter(|_| setup.recovery.is_none() || kept.entitled);
-    asked.recovery = setup.recovery.filter(|_| superseded.is_none());
+    let superseded = if setup.recovery.is_none() || kept.entitled { node.superseded } else { None };
+    asked.recovery = if superseded.is_none() { setup.recovery } else { None };
     if let Some(what) = asked.disagreement(kept) {
         let explained = founding::explain(&dir, node, &settings.cluster, &what);
         return Err(explained.unwrap_or(Exit::Open { dir: dir.clone(), source: Disagrees { dir, what } }));

@@ -223,7 +223,9 @@ fn latency_by_rate_in(of: &RateChart, scale: Scale) -> Chart {
     curves.splice(0..0, limits);
     let (low, high) =
         values_of(&curves).fold((f64::MAX, 0.0_f64), |(low, high), y| (low.min(y), high.max(y)));
-    if let Some(found) = of.found.filter(|_| high > 0.0) {
+    if let Some(found) = of.found
+        && high > 0.0
+    {
         let points = vec![(found, low), (found, high)];
         curves.insert(0, Curve { name: "found".into(), class: "c4 dotted".into(), points });
     }

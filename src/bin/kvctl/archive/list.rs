@@ -133,7 +133,7 @@ pub async fn list_native(url: &Path, format: Format) -> Result<(), Failure> {
         for backup in NativeBackups::list(&store, DEFAULT_NAME, id).await?.all {
             let (id, name) = (id.to_string(), backup.name().to_owned());
             let [from, to] = [backup.time, backup.end].map(|it| it.to_string());
-            let thinning = thinning.clone().filter(|_| backup.is_additional());
+            let thinning = if backup.is_additional() { thinning.clone() } else { None };
             if format == Format::Json {
                 print_json(&json!({"kind": "native", "timeline": id, "name": name, "from": from, "to": to,
                     "bytes": backup.bytes, "additional": backup.is_additional(), "thinning": thinning,

@@ -95,7 +95,9 @@ impl Verifier {
             for history in &histories {
                 self.timeline(&store, history, &retentions).await?;
             }
-            if let Some(newest) = histories.last().filter(|_| self.problems.len() == earlier_problems) {
+            if let Some(newest) = histories.last()
+                && self.problems.len() == earlier_problems
+            {
                 self.point(&store, &newest.stored, None, only.is_none()).await?;
             }
         }
@@ -147,7 +149,7 @@ impl Verifier {
         let held_to = held.last().map_or(0, |it| it.end.revision);
         let resumed = history.dated.snapshots.keys().find(|it| held_to > 0 && it.revision > held_to);
         let resumed = resumed.copied().unwrap_or_default();
-        let base = history.dated.base_at(limit).filter(|_| !held.is_empty());
+        let base = if held.is_empty() { None } else { history.dated.base_at(limit) };
         self.cluster_objects(store, timeline, base.map(|it| it.time).unwrap_or_default()).await?;
         self.explain_unfound(store, timeline, held_to).await?;
         for gap in history.dated.gaps().iter().filter(|gap| gap.last >= resumed.revision) {

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The age of a time in a mirror's record. `None`: the time is unknown, or in the future of this clock.
 pub fn age_ms(time_ms: u64, now_ms: u64) -> Option<u64> {
-    now_ms.checked_sub(time_ms).filter(|_| time_ms > 0)
+    if time_ms > 0 { now_ms.checked_sub(time_ms) } else { None }
 }
 
 /// Reads the status for [`REPORT_WAIT`], and returns whether it has met a condition.

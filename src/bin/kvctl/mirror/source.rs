@@ -148,7 +148,9 @@ impl Source {
 
     /// The granted times of those of some sorted leases that still exist.
     pub async fn ttls(&self, ids: Vec<LeaseId>) -> Result<Vec<(LeaseId, u64)>, MirrorFault> {
-        if let Some(remote) = self.remote.as_ref().filter(|_| !ids.is_empty()) {
+        if let Some(remote) = self.remote.as_ref()
+            && !ids.is_empty()
+        {
             return Ok(remote.status(Some(ids)).await?.leases);
         }
         if ids.len() > FORWARDED_LEASES_MAX {

@@ -45,7 +45,7 @@ pub(super) async fn attempt(
         return Ended::lost(&attempts, "the answer belongs to another request");
     }
     let has_result = outcomes.iter().any(|it| matches!(it.outcome, Some(Outcome::Result(_))));
-    let served_by = extensions.get::<Identity>().copied().filter(|_| has_result);
+    let served_by = if has_result { extensions.get::<Identity>().copied() } else { None };
     let ends = attempts.into_iter().zip(methods).zip(outcomes);
     let ends = ends.map(|((attempt, method), outcome)| end_of(attempt, method, outcome)).collect();
     Ended { batch: Some(BatchReport::Answered), served_by, ..Ended::of(ends) }

@@ -70,7 +70,7 @@ fn follow(events: OwnedFd, folder: &Path) {
             Err(rustix::io::Errno::INTR) => continue,
             Err(_) => return,
         };
-        let name = event.file_name().filter(|_| !event.events().contains(ReadFlags::ISDIR));
+        let name = if event.events().contains(ReadFlags::ISDIR) { None } else { event.file_name() };
         if name.is_none_or(|name| is_own(OsStr::from_bytes(name.to_bytes()))) {
             continue;
         }

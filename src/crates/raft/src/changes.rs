@@ -112,7 +112,9 @@ impl Raft {
     /// Records the stamp in a follower's reply of this term.
     pub(super) fn record_stamp(&mut self, reply: &Message) {
         let RoleState::Leader(own) = &mut self.role else { return };
-        if let Some(progress) = own.peers.get_mut(&reply.from).filter(|_| reply.voice.counts()) {
+        if let Some(progress) = own.peers.get_mut(&reply.from)
+            && reply.voice.counts()
+        {
             progress.stamp = progress.stamp.max(reply.envelope.stamp);
         }
     }
@@ -209,7 +211,7 @@ impl Planner<'_> {
         surplus.retain(|member| member.node != self.raft.id() && may_leave(member));
         surplus.sort_by_key(|member| self.is_ready(member));
         let demotions = surplus.into_iter().map(|member| self.demoted(member));
-        let due = due.filter(|_| self.current.voters().count() < VOTERS_MAX);
+        let due = if self.current.voters().count() < VOTERS_MAX { due } else { None };
         let promotion = due.map(|member| self.with(Member { is_voter: true, ..member }));
         demotions.chain(promotion).find_map(|members| self.if_available(members))
     }

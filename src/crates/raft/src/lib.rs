@@ -457,9 +457,8 @@ impl Raft {
         // Only a planted bug uses `written`. An equal index and term do not prove that the present copy of an
         // entry is durable: see `writes`.
         let stale = durable.written.filter(|&(index, term)| self.log.term_at(index) == Some(term));
-        let stale = stale
-            .filter(|_| self.config.planted.is(PlantedBug::StaleCompletionTaken))
-            .map(|(index, _)| index);
+        let takes_stale = self.config.planted.is(PlantedBug::StaleCompletionTaken);
+        let stale = if takes_stale { stale.map(|(index, _)| index) } else { None };
         if let Some(index) = stale.max(durable.valid_to) {
             self.log.mark_persisted(index);
         }

@@ -65,11 +65,15 @@ impl Raft {
         // The peers get some time to answer.
         let silent_ticks = silent_ticks.min(self.config.election_ticks / 4 * 3);
         if let RoleState::Leader(own) = &mut self.role {
-            (0..silent_ticks).for_each(|_| own.peers.values_mut().for_each(Progress::tick));
+            for _ in 0..silent_ticks {
+                own.peers.values_mut().for_each(Progress::tick);
+            }
             self.begin_round();
             self.send_heartbeats(|_| true);
         } else {
-            (0..silent_ticks).for_each(|_| self.timer.tick());
+            for _ in 0..silent_ticks {
+                self.timer.tick();
+            }
         }
     }
 }

@@ -65,7 +65,7 @@ fn flag_of_path(path: &str) -> String {
 fn of_entry(flag: &str, name: String, value: &Yaml) -> Result<Option<Given>, String> {
     let row = etcd_row(flag);
     let is_number = matches!(row.kind, Number(_) | Interval(_) | Quota | Unsupported(..));
-    let number = yaml::whole_number(value).filter(|_| is_number);
+    let number = if is_number { yaml::whole_number(value) } else { None };
     let text = match number.as_ref().unwrap_or(value) {
         // The file has durations in nanoseconds.
         Yaml::Integer(nanos) if flag.ends_with("watch-progress-notify-interval") => {

@@ -74,7 +74,9 @@ impl Sources {
         setup.warnings.extend(token_notice);
         let Settings { cluster, node } = &mut setup.settings;
         let nodes = self.parsed("nodes-on-host", number::<NonZeroU64>)?;
-        if let Some(nodes) = nodes.filter(|_| node.memory_bytes == 0) {
+        if let Some(nodes) = nodes
+            && node.memory_bytes == 0
+        {
             node.memory_bytes = (cgroup::memory_bytes() / nodes).max(64 << 20);
         }
         if !self.has_peers {

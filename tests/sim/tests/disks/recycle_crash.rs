@@ -54,7 +54,8 @@ async fn run_process(env: SimEnv, run: Rc<RefCell<Run>>, planted: Option<Planted
     let found = read_back(&lane, &recovery).await;
     let compared = found.and_then(|found| run.borrow_mut().recovered(found));
     if let Err(error) = compared {
-        return run.borrow_mut().error = Some(error);
+        run.borrow_mut().error = Some(error);
+        return;
     }
     env.spawn(lane.clone().run());
     let mut model = run.borrow().base.clone();

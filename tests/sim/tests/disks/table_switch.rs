@@ -94,7 +94,10 @@ async fn open(env: &SimEnv, progress: &Progress) -> Result<Lane<SimEnv>, String>
 async fn run_process(env: SimEnv, progress: Rc<Progress>) {
     let lane = match open(&env, &progress).await {
         Ok(lane) => lane,
-        Err(error) => return *progress.error.borrow_mut() = Some(error),
+        Err(error) => {
+            *progress.error.borrow_mut() = Some(error);
+            return;
+        }
     };
     progress.starts.set(progress.starts.get() + 1);
     env.spawn(lane.clone().run());

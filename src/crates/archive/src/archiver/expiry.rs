@@ -41,7 +41,9 @@ pub async fn agree_on_retention(archiver: &Archiver) -> Result<Retentions, Archi
     let (config, name) = (&archiver.config, archiver.config.keyspace());
     let mut retentions = Retentions::read(&archiver.store).await?;
     let (before, known) = (retentions.of(name), archiver.retention.get());
-    if let Some(wanted) = known.or(config.retention).filter(|_| known.is_none() || before.is_none()) {
+    if let Some(wanted) = known.or(config.retention)
+        && (known.is_none() || before.is_none())
+    {
         retentions.set(&archiver.store, (!config.all_keyspaces).then_some(name), wanted).await?;
     }
     archiver.retention.set(retentions.of(name));

@@ -100,7 +100,9 @@ pub fn allows_stop(session: &Session<'_>) -> bool {
 }
 
 pub fn warn_unless_last(session: &Session<'_>) {
-    if let Some(time) = session.archiver.native_restorable.get().filter(|_| !has_last(session)) {
+    if let Some(time) = session.archiver.native_restorable.get()
+        && !has_last(session)
+    {
         session.archiver.warn(format_args!("warning: the archive may lack the native writes after {time}"));
     }
 }
@@ -205,7 +207,7 @@ impl Task<'_> {
         let archiver = self.session.archiver;
         let (config, now) = (&archiver.config, archiver.now());
         if kind == Kind::Daily {
-            let last = self.daily.filter(|_| !self.is_requested);
+            let last = if self.is_requested { None } else { self.daily };
             return last.map_or(Duration::ZERO, |it| config.snapshot_interval.saturating_sub(now.since(it)));
         }
         let by_listing = self.session.native.newest.borrow().as_ref().map(|it| {

@@ -78,7 +78,7 @@ fn report_of(archiver: &Archiver) -> ReportArchiverRequest {
 /// The name of an archive in the status of the cluster. A store refuses every URL with credentials.
 #[must_use]
 pub fn reported_url(url: &str) -> String {
-    let absolute = std::path::absolute(url).ok().filter(|_| !url.starts_with("s3://"));
+    let absolute = if url.starts_with("s3://") { None } else { std::path::absolute(url).ok() };
     let whole = absolute.as_deref().map_or(url.into(), |path| path.to_string_lossy());
     let name = whole.trim_end_matches('/').replace(char::is_control, "?");
     if name.len() <= NAME_BYTES_MAX {

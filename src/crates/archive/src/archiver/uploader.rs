@@ -29,7 +29,7 @@ pub async fn upload_batches(session: &Session<'_>) -> Result<(), Fault> {
         let has_events = session.batch.borrow().has_events();
         let mark = session.batch.borrow().reached_marks().last().copied();
         // Without a snapshot, marks alone would only leave a timeline that restores nothing.
-        let mark = mark.filter(|_| has_events || session.base.get().is_some());
+        let mark = if has_events || session.base.get().is_some() { mark } else { None };
         // The marker stands for the further marks of an idle keyspace.
         if has_events || mark.is_some_and(|it| is_last || Some(it.revision) != marked_revision) {
             upload_batch(session).await?;

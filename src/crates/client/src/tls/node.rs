@@ -303,7 +303,7 @@ impl NodeTls {
     }
 
     fn client_of(&self, session: &Session) -> Remote {
-        let chain = session.connection.peer_certificates().filter(|_| self.client_cert_auth);
+        let chain = if self.client_cert_auth { session.connection.peer_certificates() } else { None };
         let common_name = chain.and_then(|chain| Certificate::parse(chain.first()?).ok()?.common_name);
         Remote::Client { common_name, is_http2: session.connection.alpn_protocol() == Some(b"h2") }
     }

@@ -88,7 +88,7 @@ impl Reports {
     fn failure_to_log(&mut self, failure: Option<TlsError>) -> Option<&TlsError> {
         self.repeats = if failure == self.failure { self.repeats + 1 } else { 0 };
         self.failure = failure;
-        self.failure.as_ref().filter(|_| self.repeats % CHECKS_PER_REMINDER == 1)
+        if self.repeats % CHECKS_PER_REMINDER == 1 { self.failure.as_ref() } else { None }
     }
 
     /// The remaining whole days, once a day. Negative after the expiry.

@@ -67,7 +67,8 @@ async fn write_marks<E: Env>(shared: Rc<Shared<E>>, request: Rc<Request>) {
     let mut files = shared.reach.take().expect("recovery stores the files, and a lane runs once");
     while !request.is_last.get() || request.unmarked.get().is_some() {
         request.wake.wait().await;
-        if let Some(reach) = request.unmarked.take().filter(|_| !shared.has_failed())
+        if let Some(reach) = request.unmarked.take()
+            && !shared.has_failed()
             && let Err(failure) = files.write(reach).await
         {
             shared.fail(failure);

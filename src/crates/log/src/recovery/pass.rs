@@ -159,7 +159,8 @@ pub(crate) async fn scan_segments<E: Env>(
         let Opened { scan, damage } = SegmentFile::scan(env, &path, place, meta).await?;
         let is_length = |damage: &Damage| matches!(damage.kind, DamageKind::SegmentLength { .. });
         let is_short = damage.as_ref().is_some_and(is_length);
-        pass.header_damage = damage.clone().filter(|_| !config.planted.is(PlantedBug::HeaderDamageIgnored));
+        pass.header_damage =
+            if config.planted.is(PlantedBug::HeaderDamageIgnored) { None } else { damage.clone() };
         match (scan, damage) {
             (Some(mut scan), damage) => {
                 if let Some(damage) = damage {
@@ -183,7 +184,9 @@ pub(crate) async fn scan_segments<E: Env>(
         }
         pass.end_segment(meta, is_short);
     }
-    if let Some(reach) = reach.filter(|_| !config.planted.is(PlantedBug::ReachIgnored)) {
+    if let Some(reach) = reach
+        && !config.planted.is(PlantedBug::ReachIgnored)
+    {
         pass.check_reach(reach);
     }
     pass.end()?;
@@ -324,7 +327,9 @@ impl<'a> RecoveryScan<'a> {
     /// log already ends in a hole.
     fn check_reach(&mut self, mark: Reach) {
         let (sequence, reach) = (self.log.last.sequence.next(), mark.sequence);
-        if let Some(end) = self.end_candidate.as_mut().filter(|_| sequence <= reach) {
+        if let Some(end) = self.end_candidate.as_mut()
+            && sequence <= reach
+        {
             let kind = DamageKind::BeforeReach { sequence, reach };
             let damage = Damage { file: end.file.clone(), offset: end.offset, kind };
             end.suspect.get_or_insert((mark.place.segment, damage));
@@ -357,7 +362,7 @@ impl<'a> RecoveryScan<'a> {
         {
             self.begin_hole();
         }
-        self.previous_open = Some(meta.id).filter(|_| meta.end.is_none());
+        self.previous_open = meta.end.is_none().then_some(meta.id);
         self.log.open_segments.extend(self.previous_open);
     }
 
@@ -503,7 +508,7 @@ impl<'a> RecoveryScan<'a> {
         };
         let Some(damage) = damage else {
             let is_blank = scan.is_blank(offset).await?;
-            let suspect = evidence.bad.filter(|_| !is_blank && !self.is_in_hole);
+            let suspect = if !is_blank && !self.is_in_hole { evidence.bad } else { None };
             let suspect = suspect.map(|bad| (meta.id, Damage::of_block(file.clone(), bad)));
             let suspect =
                 suspect.or_else(|| self.header_suspect(meta.id).filter(|_| offset == SEGMENT_DATA_AT));
@@ -595,7 +600,7 @@ impl<'a> RecoveryScan<'a> {
             self.skip_damage(place.segment, Damage { file: path.to_path_buf(), offset, kind })?;
         }
         let is_later = sequence >= expected;
-        if let Some(before) = sequence.0.checked_sub(1).filter(|_| is_later) {
+        if is_later && let Some(before) = sequence.0.checked_sub(1) {
             self.log.last = Mark { sequence: BatchSequence(before), chain: batch.header.before };
             // The missing batches belong to the segment before this position. Its end includes them, so that
             // the log stays continuous if this batch is carried over, or that segment is released.

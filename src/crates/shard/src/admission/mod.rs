@@ -577,7 +577,8 @@ impl<E: Env> Admission<E> {
         hello: &Hello,
     ) -> Result<Option<Rejection>, LogFailure> {
         let (starts, planted) = (store.starts(), self.config.planted);
-        let recorded = starts.get().peer(hello.node).filter(|_| !planted.is(PlantedBug::DescentNotChecked));
+        let recorded =
+            if planted.is(PlantedBug::DescentNotChecked) { None } else { starts.get().peer(hello.node) };
         let rejection = descent::check(recorded, hello).or_else(|| self.inner.borrow().links.outdated(hello));
         if rejection.is_none() {
             starts.set_peer(hello.node, PeerStart { of: hello.peer_directory(), start: hello.incarnation });
@@ -678,7 +679,9 @@ async fn record_directory<E: Env>(
     hello: &Hello,
 ) -> Result<Option<Rejection>, LogFailure> {
     let before = store.identity().peers.get(&hello.node).copied();
-    if let Some(rejection) = no_witness(own, hello).filter(|_| before.is_none()) {
+    if let Some(rejection) = no_witness(own, hello)
+        && before.is_none()
+    {
         return Ok(Some(rejection));
     }
     match store.record_peer(hello.node, hello.peer_directory()).await {

@@ -490,7 +490,7 @@ impl Calls {
             Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
-                let in_stream = to_leader.filter(|_| pending.member.is_some() && !is_anywhere);
+                let in_stream = if pending.member.is_some() && !is_anywhere { to_leader } else { None };
                 Some(in_stream.map_or((self.config.node(), None), |(leader, _)| (leader, None)))
             }
             Request::Query { consistency: Consistency::Linearizable, .. }

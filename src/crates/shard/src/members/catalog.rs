@@ -426,7 +426,7 @@ impl Catalog {
 #[must_use]
 pub fn address_of(url: &str) -> Option<String> {
     let rest = url.strip_prefix("http://").or(url.strip_prefix("https://")).unwrap_or(url);
-    address::parse(rest).ok().filter(|_| !rest.contains("://"))
+    if rest.contains("://") { None } else { address::parse(rest).ok() }
 }
 
 /// Whether an address stands for all addresses of a host, so that no other host can connect to it.

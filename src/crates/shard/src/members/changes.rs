@@ -238,10 +238,12 @@ impl Catalog {
             .filter(|old| old.state == MemberState::Leaving);
         let stays =
             old.filter(|old| self.is_in_sync(old, reports) && !member.addresses().any(|it| old.is_at(&it)));
-        let stays = stays.filter(|_| state == MemberState::Leaving);
+        let stays = if state == MemberState::Leaving { stays } else { None };
         let next = self.edited(|next| {
             next.edit(id, |member| (member.state, member.replaces) = (state, None));
-            stays.iter().for_each(|old| next.edit(old.id, |old| old.state = MemberState::Promoting));
+            if let Some(old) = stays {
+                next.edit(old.id, |old| old.state = MemberState::Promoting);
+            }
         });
         if state == MemberState::Leaving {
             next.check_quorum(reports)?;

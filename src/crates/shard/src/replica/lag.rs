@@ -80,7 +80,9 @@ impl Lag {
             let is_overdue = now.since(since) >= DELAY_MAX;
             self.is_late = is_overdue || (self.is_late && applied < index);
             self.delay = if applied < index { self.delay.max(now.since(since)) } else { now.since(since) };
-            self.measured = self.measured.filter(|_| applied < index);
+            if applied >= index {
+                self.measured = None;
+            }
         }
         if applied >= self.committed {
             (self.is_late, self.delay) = (false, Duration::ZERO);

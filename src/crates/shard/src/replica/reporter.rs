@@ -57,7 +57,9 @@ impl Reporter {
     /// while the state must not be read.
     pub(crate) fn lag(&mut self, shard: ShardId, applied: Option<Index>, raft: &Raft, turn: &mut Turn<'_>) {
         self.lag.note_committed(raft.commit());
-        applied.inspect(|applied| self.lag.note_applied(*applied, raft));
+        if let Some(applied) = applied {
+            self.lag.note_applied(applied, raft);
+        }
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
             || matches!(raft.standing(), Standing::Forgetful { .. })
             || self.lag.is_filling(raft);

@@ -67,7 +67,7 @@ fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
         }
         let Some(replica) = core.shards.get(group.id()) else { continue };
         let known = core.routes.directory().known(group.id());
-        let leader = known.leader.filter(|_| known.is_serving);
+        let leader = if known.is_serving { known.leader } else { None };
         let own = readings.keyspaces.entry(keyspace.name.clone()).or_default();
         (own.core, own.leader) = (core.config.core().0, leader.map(|node| node.0));
         own.is_leader = leader == Some(core.config.node());

@@ -379,7 +379,7 @@ impl<E: Env> GroupWork<'_, E> {
         if let Requested::File { salt } = Requested::of(ask) {
             let is_dropped =
                 config.planted.is(PlantedBug::ServedFileNotPinned) && stored.table(salt).is_none();
-            return served.file(ask.node, salt, now).filter(|_| !is_dropped);
+            return if is_dropped { None } else { served.file(ask.node, salt, now) };
         }
         if served.continues(ask) {
             return served.start(ask.node, now);

@@ -62,7 +62,7 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
         }
     }
     let (group, took) = (shared.name(shard), shared.env.now().since(began));
-    if let Some(index) = index.filter(|_| !is_spill) {
+    if !is_spill && let Some(index) = index {
         let (ms, inputs) = (took.as_millis(), job.inputs.len());
         tracing::info!(
             target: LOG_TARGET, %shard, %group, %index, bytes, ms, ?kind, inputs, "table written"

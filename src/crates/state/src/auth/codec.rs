@@ -77,7 +77,9 @@ impl Policy {
             out.u64(user.generation);
             out.u8(user.password.as_ref().map_or(0, |password| 1 + u8::from(password.is_portable())));
             if let Some(password) = &user.password {
-                password.bcrypt_cost.into_iter().for_each(|cost| out.u8(cost));
+                if let Some(cost) = password.bcrypt_cost {
+                    out.u8(cost);
+                }
                 out.put(&password.salt);
                 out.put(&password.hash);
             }

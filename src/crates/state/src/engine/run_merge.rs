@@ -128,7 +128,9 @@ impl RunMerge {
 
     /// Provides the requested block, or skips it.
     pub(super) fn feed(&mut self, handle: BlockHandle, block: Option<Block>) {
-        self.read = self.read.filter(|_| block.is_some());
+        if block.is_none() {
+            self.read = None;
+        }
         self.fed = Some((handle, block));
     }
 
@@ -224,7 +226,7 @@ impl Output {
         if matches!(fate, Fate::Dropped) {
             return Ok(());
         }
-        let separator = self.separator.as_mut().filter(|_| !matches!(fate, Fate::Inline));
+        let separator = if matches!(fate, Fate::Inline) { None } else { self.separator.as_mut() };
         let separated = separator.zip(row.value.inline()).filter(|(to, value)| to.takes(value));
         // No checksum of a block protects an entry in memory, and a moved value gets a new one. So corruption
         // has to be found now, before a file makes it look valid.
@@ -271,7 +273,9 @@ impl Output {
         if self.frozen.is_full() && wanted != found {
             return Err(MergeError { wanted, found });
         }
-        self.separator.iter_mut().for_each(Separator::finish_file);
+        if let Some(separator) = &mut self.separator {
+            separator.finish_file();
+        }
         let facts = RunFacts {
             below: self.frozen.below(),
             referenced_bytes: self.writer.referenced_bytes(),

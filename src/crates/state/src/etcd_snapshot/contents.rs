@@ -100,7 +100,9 @@ impl Contents {
                 _ => continue,
             };
             tree.visit(bucket, |entry| {
-                if let Some(hash) = entries.as_mut().filter(|_| bucket.key != schema::META) {
+                if let Some(hash) = entries.as_mut()
+                    && bucket.key != schema::META
+                {
                     for part in [&entry.key, &entry.value] {
                         hash.update(&(part.len() as u64).to_le_bytes());
                         hash.update(part);

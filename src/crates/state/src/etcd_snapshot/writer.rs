@@ -87,7 +87,9 @@ impl SnapshotWriter {
         schema::UNUSED.into_iter().for_each(|name| self.tree.end_bucket(name));
         let plan = Plan(self.tree.finish());
         let mut rest = self.take_output(0).unwrap_or_default();
-        self.hash.into_iter().for_each(|hash| rest.extend(hash.finish().as_ref()));
+        if let Some(hash) = self.hash {
+            rest.extend(hash.finish().as_ref());
+        }
         (plan, rest)
     }
 
@@ -128,8 +130,10 @@ impl SnapshotWriter {
         self.tree.push("confState".into(), r#"{"voters":[1],"auto_leave":false}"#.into());
         self.tree.push("consistent_index".into(), one.clone());
         // A new store of etcd is not compacted, and its first revision has no key.
-        for name in schema::COMPACTIONS.into_iter().filter(|_| revision > Revision(1)) {
-            self.tree.push(name.into(), revision_key(revision, 0));
+        if revision > Revision(1) {
+            for name in schema::COMPACTIONS {
+                self.tree.push(name.into(), revision_key(revision, 0));
+            }
         }
         self.tree.push("storageVersion".into(), schema::STORAGE_VERSION.into());
         self.tree.push("term".into(), one);

@@ -194,7 +194,9 @@ impl TableEntry {
 
     /// Takes a separate value from `get`, unless the entry has it. Returns its handle if it is not available.
     pub(super) fn load(&mut self, get: impl FnOnce(BlockHandle) -> Option<Block>) -> Result<(), BlockHandle> {
-        if let Some(handle) = self.handle().filter(|_| self.value.is_none()) {
+        if let Some(handle) = self.handle()
+            && self.value.is_none()
+        {
             self.value = Some(get(handle).ok_or(handle)?.value().clone());
         }
         Ok(())

@@ -400,7 +400,9 @@ impl KvState {
             self.revision = at;
         }
         for entry in base.entries() {
-            if let Some(handle) = entry.handle().filter(|_| self.store.hides(entry.key())) {
+            if let Some(handle) = entry.handle()
+                && self.store.hides(entry.key())
+            {
                 self.released.push(handle);
             }
         }

@@ -319,7 +319,7 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
             let of_compares = txn.compares.iter().filter_map(|compare| Some((single(&compare.keys)?, None)));
             let of_ops = txn.then.iter().chain(&txn.otherwise).filter_map(|op| match op {
                 Op::Range(range) => Some((single(&range.keys)?, None)),
-                Op::Put(put) => Some((&put.key[..], Some(put).filter(|_| txn.compares.is_empty()))),
+                Op::Put(put) => Some((&put.key[..], txn.compares.is_empty().then_some(put))),
                 Op::DeleteRange(delete) => Some((single(&delete.keys)?, None)),
                 Op::Txn(_) => None,
             });
@@ -337,7 +337,8 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
 fn prefetch_key(reader: &mut Reader<'_>, key: &[u8], put: Option<&Put>) {
     let needs_value = put.is_some_and(|put| put.value.is_none() || (put.wants_previous && reader.has_caller));
     if let Ok(Some(found)) = reader.get(&current_key(key))
-        && let Some(reference) = found.row().value.reference().filter(|_| needs_value)
+        && needs_value
+        && let Some(reference) = found.row().value.reference()
     {
         drop(reader.value(&reference));
     }

@@ -55,7 +55,9 @@ impl ChangedRevisions {
         }
         self.newest = reader.of.newest.revision;
         let before = Revision(self.searched.start.0.saturating_sub(1));
-        while let Some(Range { start, end }) = self.rest.last_mut().filter(|_| self.visits_left > 0) {
+        while let Some(Range { start, end }) = self.rest.last_mut()
+            && self.visits_left > 0
+        {
             let mut cursor = reader.cursor(start, end, before);
             while self.visits_left > 0
                 && let Some(entry) = cursor.next(reader)?

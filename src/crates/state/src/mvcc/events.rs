@@ -88,7 +88,7 @@ impl EventsRun {
             self.misses += 1;
             if is_wanted(recent) {
                 self.misses = 0;
-                let previous = recent.previous.as_ref().filter(|_| has_previous(recent)).cloned();
+                let previous = if has_previous(recent) { recent.previous.clone() } else { None };
                 let previous = previous.map(|previous| previous.into_answer(reader)).transpose();
                 let later = events.clone().take(WINDOW_LOOK_AHEAD).filter(|later| is_wanted(later));
                 let previous = previous.inspect_err(|_| {

@@ -82,7 +82,9 @@ impl Items {
 
     /// Continues to load the values. Returns the keys once they are complete.
     pub(super) fn finish(&mut self, reader: &mut Reader<'_>) -> Result<Vec<KeyValue>, Stop> {
-        while let Some((at, pending)) = self.pending.front().filter(|_| reader.has_caller) {
+        while let Some((at, pending)) = self.pending.front()
+            && reader.has_caller
+        {
             let value = reader.value(pending).inspect_err(|_| self.request_more(reader))?;
             self.kvs[*at].value = client_value(value);
             self.pending.pop_front();

@@ -73,7 +73,7 @@ impl QueryRun {
         let pinned = pinned.filter(|revision| view.is_some() || *revision >= store.pins.floor());
         let history = History { oldest: pinned.map_or(compacted, |it| it.min(compacted)), pinned };
         // The values that the window refers to are in the newest files.
-        let view = view.filter(|_| !self.work.reads_window(store, query));
+        let view = if self.work.reads_window(store, query) { None } else { view };
         self.view = view.map(|view| view.revisions.start);
         let readable = view.map_or(store.readable(), |view| store.readable_view(view));
         let budget = if self.takes_short_steps { budget / SHORT_STEP_SHARE } else { budget };

@@ -228,7 +228,7 @@ impl RangeRun {
             let key = Bytes::copy_from_slice(key);
             let kv =
                 if needs_values { visit.version().into_item(key) } else { Item::without_value(key, &entry) };
-            let copied = entry.value.inline().filter(|_| needs_values).map_or(0, <[u8]>::len);
+            let copied = if needs_values { entry.value.inline().map_or(0, <[u8]>::len) } else { 0 };
             if !is_in_order {
                 meter.take(SLOW_KEY_WORK)?;
                 self.selection.insert(kv, range, weight)?;

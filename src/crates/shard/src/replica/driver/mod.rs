@@ -401,7 +401,7 @@ impl<E: Env> Replica<E> {
     fn apply(&mut self, cost_max: Cost, turn: &mut Turn<'_>) {
         let before = self.applied();
         let logged = self.storage.flushes.changed_bytes();
-        let watch = turn.watch.filter(|_| before < self.applying.committed());
+        let watch = if before < self.applying.committed() { turn.watch } else { None };
         let began = watch.map(|watch| (watch.clock)());
         let memtable_bytes = self.service.state().memtable_bytes();
         let bulk_bytes = self.service.state().bulk_bytes();
@@ -417,7 +417,9 @@ impl<E: Env> Replica<E> {
             }
         }
         let applied = self.applied();
-        if let Some((watch, began)) = watch.zip(began).filter(|_| applied > before) {
+        if let Some((watch, began)) = watch.zip(began)
+            && applied > before
+        {
             watch.stages.add(Stage::Apply, (watch.clock)().since(began), applied.0 - before.0);
         }
         let growth = self.service.state().memtable_bytes().saturating_sub(memtable_bytes);

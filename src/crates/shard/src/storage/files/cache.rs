@@ -119,7 +119,9 @@ impl BlockCache {
 
     /// Removes a value that is unlikely to be read again.
     pub(crate) fn release(&mut self, shard: ShardId, handle: &BlockHandle) {
-        handle.value_id().into_iter().for_each(|id| self.values.remove(&(shard, id)));
+        if let Some(id) = handle.value_id() {
+            self.values.remove(&(shard, id));
+        }
     }
 
     /// Visits up to `count` values of a group from an id on, and removes those that are not live. Returns the

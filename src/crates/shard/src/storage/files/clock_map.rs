@@ -72,7 +72,7 @@ impl<K: Ord + Copy> ClockMap<K> {
     ) -> Option<K> {
         let visited: Vec<K> = self.blocks.range(keys).take(count).map(|(key, _)| *key).collect();
         visited.iter().filter(|key| !is_kept(key)).for_each(|key| self.remove(key));
-        visited.last().copied().filter(|_| visited.len() == count)
+        if visited.len() == count { visited.last().copied() } else { None }
     }
 
     /// Evicts one block. Returns false if there is none.

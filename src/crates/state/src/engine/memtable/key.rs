@@ -21,7 +21,7 @@ impl Key {
 
     /// An inline key; `None` if it is too long.
     pub(crate) fn inline(key: &[u8]) -> Option<Self> {
-        let length = u8::try_from(key.len()).ok().filter(|_| key.len() <= INLINE_BYTES_MAX)?;
+        let length = u8::try_from(key.len()).ok().filter(|it| usize::from(*it) <= INLINE_BYTES_MAX)?;
         let mut bytes = [0; INLINE_BYTES_MAX];
         bytes[..key.len()].copy_from_slice(key);
         Some(Self::Inline { length, bytes })
