@@ -95,7 +95,6 @@ impl NodeConfig {
         let config::Node { snapshots_at_once_max, fetches_at_once_max, .. } = settings.node;
         let permits = NodePermits { snapshots: of(snapshots_at_once_max), fetches: of(fetches_at_once_max) };
         let budget = MemoryBudget::of_node(settings.memory_bytes(cgroup::memory_bytes), cores);
-        let (members, starts, is_removed) = Default::default();
         Self {
             settings,
             cores,
@@ -108,9 +107,9 @@ impl NodeConfig {
             permits,
             next_turns: NextTurns::new(cores),
             budget,
-            members,
-            starts,
-            is_removed,
+            members: OnceLock::default(),
+            starts: RecordedStarts::default(),
+            is_removed: AtomicBool::default(),
         }
     }
 

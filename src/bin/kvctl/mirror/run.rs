@@ -23,12 +23,19 @@ const LOAD_PAUSE_FACTOR: u32 = 2;
 /// A load may have waited hours for its target.
 const LOAD_PAUSE_MAX: Duration = Duration::from_secs(300);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LoadReason {
+    /// The operator has asked for it, so the source may have another history.
+    Requested,
+    CannotFollow,
+}
+
 pub struct Runner<'a> {
     pair: &'a Pair<'a>,
     flags: &'a SourceFlags,
     allows_public: bool,
-    /// The next load, and whether the operator has asked for it.
-    reload: Option<bool>,
+    /// Why a mirror that follows needs another load.
+    next_load: Option<LoadReason>,
     next_load_at: Instant,
     /// The mirror's epoch at the start. An empty one looks unused again after its promotion.
     first_epoch: u64,
@@ -41,7 +48,7 @@ impl<'a> Runner<'a> {
             pair,
             flags,
             allows_public,
-            reload: reloads.then_some(true),
+            next_load: reloads.then_some(LoadReason::Requested),
             next_load_at: Instant::now(),
             first_epoch: 0,
             patience: PATIENCE_MIN,
@@ -97,7 +104,7 @@ impl<'a> Runner<'a> {
         if !matches!(fault, MirrorFault::Target(Error::ChangeRequest { .. })) {
             return fault.is_temporary();
         }
-        let loads = |status: MirrorStatus| self.reload.is_some() || !status.mirror.stage.follows();
+        let loads = |status: MirrorStatus| self.next_load.is_some() || !status.mirror.stage.follows();
         !self.pair.target.summary().await.is_ok_and(loads)
     }
 
@@ -138,7 +145,7 @@ impl<'a> Runner<'a> {
                 pair.target.session(&status.mirror).send(Step::Follow { address: pair.address.clone() }).await
             }
             Stage::Serving | Stage::Loading => self.load(status).await,
-            Stage::Following if self.reload.is_some() => self.load(status).await,
+            Stage::Following if self.next_load.is_some() => self.load(status).await,
             // `status` and `promote` use these addresses.
             Stage::Following if Recorded::of(&status.mirror).arguments != pair.address => {
                 // After a late alarm, `fence` relies on the members that an earlier fence has recorded.
@@ -161,12 +168,12 @@ impl<'a> Runner<'a> {
             return Ok(());
         }
         let began = Instant::now();
-        let result = load(self.pair, status, self.reload == Some(true)).await;
+        let result = load(self.pair, status, self.next_load == Some(LoadReason::Requested)).await;
         self.next_load_at = Instant::now() + LOAD_PAUSE_MAX.min(began.elapsed() * LOAD_PAUSE_FACTOR);
         // The failure may have come after the load, in its events.
         let after = self.pair.target.summary().await?.mirror;
         if after.loads > status.mirror.loads && after.stage != Stage::Loading {
-            self.reload = None;
+            self.next_load = None;
         }
         result
     }
@@ -187,7 +194,7 @@ impl<'a> Runner<'a> {
                     "{reason}: beginning load {}, if the source passes its checks",
                     status.mirror.loads + 1
                 ));
-                self.reload = Some(false);
+                self.next_load = Some(LoadReason::CannotFollow);
                 Ok(())
             }
             End::Reload(reason) => {

@@ -99,18 +99,39 @@ impl std::ops::AddAssign for Cost {
 #[derive(Clone)]
 pub(crate) struct FairQueue(Rc<Queue>);
 
+#[derive(Default)]
 struct Queue {
     short_slice: Cell<Cost>,
     /// The work of heavy keyspaces in this slice.
     spent: Cell<Cost>,
     /// No account's `charged` counts as lower.
     floor: Cell<u64>,
-    /// The last two accounts that did light work, the latest first.
-    lights: Cell<[(ShardId, Option<Instant>); 2]>,
+    recent_light: RecentLight,
     accounts: RefCell<BTreeMap<ShardId, Rc<Use>>>,
     /// The accounts with waiting work.
     backlog: RefCell<Vec<Account>>,
     has_backlog: Signal,
+}
+
+/// The last two groups that did light work, and when. The previous one counts if the latest becomes heavy.
+#[derive(Default)]
+struct RecentLight {
+    latest: Cell<Option<(ShardId, Instant)>>,
+    previous: Cell<Option<(ShardId, Instant)>>,
+}
+
+impl RecentLight {
+    fn insert(&self, group: ShardId, now: Instant) {
+        self.remove(group);
+        self.previous.set(self.latest.replace(Some((group, now))));
+    }
+
+    fn remove(&self, group: ShardId) {
+        self.previous.update(|previous| previous.filter(|(other, _)| *other != group));
+        if self.latest.get().is_some_and(|(latest, _)| latest == group) {
+            self.latest.set(self.previous.take());
+        }
+    }
 }
 
 /// The use of a core by one keyspace. Cloning is cheap.
@@ -120,6 +141,7 @@ pub struct Account {
     used: Rc<Use>,
 }
 
+#[derive(Default)]
 struct Use {
     group: ShardId,
     weight: Cell<u32>,
@@ -146,9 +168,7 @@ struct Waiter {
 
 impl Default for FairQueue {
     fn default() -> Self {
-        let (spent, floor, accounts, backlog, has_backlog) = Default::default();
-        let (short_slice, lights) = (Cell::new(SHORT_SLICE), Cell::new([(ShardId(0), None); 2]));
-        Self(Rc::new(Queue { short_slice, spent, floor, lights, accounts, backlog, has_backlog }))
+        Self(Rc::new(Queue { short_slice: Cell::new(SHORT_SLICE), ..Queue::default() }))
     }
 }
 
@@ -161,21 +181,7 @@ impl FairQueue {
     /// The account of a group. All hashed shards use that of the first one.
     pub(crate) fn account(&self, group: ShardId) -> Account {
         let open = || {
-            let (charged, credited_at, heavy_until, short, long, passed, work, waited) = Default::default();
-            let (weight, credit) = (Cell::new(WEIGHT_DEFAULT), Cell::new(u64::MAX));
-            Rc::new(Use {
-                group,
-                weight,
-                charged,
-                credit,
-                credited_at,
-                heavy_until,
-                short,
-                long,
-                passed,
-                work,
-                waited,
-            })
+            Rc::new(Use { group, weight: WEIGHT_DEFAULT.into(), credit: u64::MAX.into(), ..Use::default() })
         };
         Account {
             queue: self.clone(),
@@ -197,7 +203,7 @@ impl FairQueue {
 
     /// Whether a light keyspace is active.
     pub(crate) fn has_light(&self, now: Instant) -> bool {
-        self.0.lights.get()[0].1.is_some_and(|at| now.since(at) < MEMORY)
+        self.0.recent_light.latest.get().is_some_and(|(_, at)| now.since(at) < MEMORY)
     }
 
     /// The work that heavy keyspaces may do between two polls.
@@ -301,12 +307,10 @@ impl Account {
         if credit < cost.0 {
             used.heavy_until.set(now + MEMORY);
         }
-        let [latest, previous] = queue.lights.get();
-        let other = if latest.0 == used.group { previous } else { latest };
-        if !self.is_heavy(now) {
-            queue.lights.set([(used.group, Some(now)), other]);
-        } else if latest.0 == used.group || previous.0 == used.group {
-            queue.lights.set([other, (other.0, None)]);
+        if self.is_heavy(now) {
+            queue.recent_light.remove(used.group);
+        } else {
+            queue.recent_light.insert(used.group, now);
         }
     }
 

@@ -6,11 +6,15 @@ use yaml_rust2::parser::{Event, MarkedEventReceiver, Parser};
 use yaml_rust2::scanner::{Marker, TScalarStyle};
 use yaml_rust2::{Yaml, YamlLoader};
 
+enum Collection {
+    List,
+    Map { expects_key: bool },
+}
+
 #[derive(Default)]
 struct UniqueKeys {
     loader: YamlLoader,
-    /// For each open collection: `None` for a list, or whether the next node of a map is a key.
-    open: Vec<Option<bool>>,
+    open: Vec<Collection>,
     /// The line of a key that is no text.
     invalid_line: Option<usize>,
 }
@@ -19,8 +23,8 @@ impl MarkedEventReceiver for UniqueKeys {
     fn on_event(&mut self, mut event: Event, mark: Marker) {
         if matches!(event, Event::MappingEnd | Event::SequenceEnd) {
             self.open.pop();
-        } else if let Some(Some(is_key)) = self.open.last_mut()
-            && std::mem::replace(is_key, !*is_key)
+        } else if let Some(Collection::Map { expects_key }) = self.open.last_mut()
+            && std::mem::replace(expects_key, !*expects_key)
         {
             if let Event::Scalar(key, ..) = &event {
                 event = Event::Scalar(format!("{key} {}", mark.index()), TScalarStyle::DoubleQuoted, 0, None);
@@ -29,8 +33,8 @@ impl MarkedEventReceiver for UniqueKeys {
             }
         }
         match event {
-            Event::MappingStart(..) => self.open.push(Some(true)),
-            Event::SequenceStart(..) => self.open.push(None),
+            Event::MappingStart(..) => self.open.push(Collection::Map { expects_key: true }),
+            Event::SequenceStart(..) => self.open.push(Collection::List),
             _ => {}
         }
         self.loader.on_event(event, mark);

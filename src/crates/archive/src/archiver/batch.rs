@@ -49,15 +49,14 @@ impl Drop for Memory {
 
 impl Batch {
     pub fn after(end: Mark, total: Rc<Cell<usize>>) -> Self {
-        let (changes, leases, marks) = Default::default();
         let memory = Memory { total, bytes: 0 };
         Self {
             first: end.revision + 1,
             last: end.revision,
             expected: 0,
-            changes,
-            leases,
-            marks,
+            changes: Vec::new(),
+            leases: BTreeMap::new(),
+            marks: Vec::new(),
             time: end.time,
             memory,
         }

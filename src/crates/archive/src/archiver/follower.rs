@@ -8,7 +8,7 @@ use distribkv_client::Error;
 use tokio::time::{Instant, sleep};
 
 use super::end::End;
-use super::session::{RETRY_DELAY_MAX, Session};
+use super::session::{Continuity, RETRY_DELAY_MAX, Session};
 use super::shared::Retries;
 use crate::fault::Fault;
 use crate::follow::received::{Mismatch, Overlap, Received};
@@ -99,7 +99,9 @@ impl Follower<'_> {
     /// Moves whole revisions to the batch.
     async fn commit(&mut self, received: &mut Received) -> Result<(), Error> {
         let session = self.session;
-        if received.has_passed_overlap() && !session.is_compared.replace(true) {
+        if received.has_passed_overlap()
+            && session.continuity.replace(Continuity::Matched) != Continuity::Matched
+        {
             session.notify();
         }
         let Some(revisions) = received.take() else { return Ok(()) };

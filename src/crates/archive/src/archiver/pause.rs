@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::end::End;
 use super::native;
-use super::session::{CATCH_UP_TIMEOUT, MARK_INTERVAL, Session};
+use super::session::{CATCH_UP_TIMEOUT, Continuity, MARK_INTERVAL, Session};
 use super::shared::{Archiver, Followed};
 use super::uploader::upload_batches;
 use crate::name::Mark;
@@ -37,7 +37,7 @@ pub async fn pause(
     }
     let now = Mark { revision: mirrored.revision, time: archiver.now() };
     let session = Session::after(now, mirrored.timeline, archiver, source);
-    session.is_trusted.set(true);
+    session.continuity.set(Continuity::NothingToCompare);
     let work = async {
         let backups = async { Box::pin(native::keep_backing_up(&session)).await.map(drop) };
         let ended = or(wait(archiver, source, Some(&session), is_complete), backups).await;

@@ -46,10 +46,7 @@ pub struct Session<'a> {
     pub native: NativeProgress,
     /// The bytes of the events since the newest snapshot.
     pub event_bytes: Cell<u64>,
-    /// The watch has repeated the last known revision without a mismatch.
-    pub is_compared: Cell<bool>,
-    /// The archive has nothing to compare, and no conflict.
-    pub is_trusted: Cell<bool>,
+    pub continuity: Cell<Continuity>,
     /// The removals of the archive before this session.
     pub removals: u64,
     /// Only the last upload is left.
@@ -57,6 +54,17 @@ pub struct Session<'a> {
     /// The last settings of the cluster, if access control was off.
     open_settings: Cell<Option<Rc<Record>>>,
     changed: Notify,
+}
+
+/// The evidence that the cluster has the history of the archive.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Continuity {
+    #[default]
+    Unchecked,
+    /// The archive has no event to compare, and no conflict.
+    NothingToCompare,
+    /// The watch has repeated the last known revision without a mismatch.
+    Matched,
 }
 
 /// The state of the task for the native keys.
@@ -82,26 +90,24 @@ pub enum Stop {
 impl<'a> Session<'a> {
     pub fn after(end: Mark, timeline: TimelineId, archiver: &'a Archiver, source: &'a Followed) -> Self {
         let batch = RefCell::new(Batch::after(end, archiver.buffered.clone()));
-        let (stored_until, awaited, base, event_bytes, is_compared, is_closing, changed) = Default::default();
         Self {
             archiver,
             source,
             timeline,
             batch,
             stored: end.revision.into(),
-            stored_until,
+            stored_until: Cell::default(),
             records: RefCell::default(),
             is_base_checked: Cell::default(),
             native: NativeProgress::default(),
-            is_trusted: Cell::default(),
+            continuity: Cell::default(),
             removals: archiver.removals.get(),
-            awaited,
-            base,
+            awaited: Cell::default(),
+            base: Cell::default(),
             event_bytes,
-            is_compared,
             is_closing,
             open_settings: Cell::default(),
-            changed,
+            changed: Notify::default(),
         }
     }
 
@@ -118,7 +124,7 @@ impl<'a> Session<'a> {
 
     /// Whether the cluster is known to have the history of the archive.
     pub fn continues_archive(&self) -> bool {
-        self.is_trusted.get() || self.is_compared.get()
+        self.continuity.get() != Continuity::Unchecked
     }
 
     pub fn retries(&self, task: &str, delay_max: Duration) -> Retries<'a> {

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::conflict::refuse_conflict;
 use super::end::End;
 use super::native;
-use super::session::Session;
+use super::session::{Continuity, Session};
 use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::name::{Mark, Name};
@@ -146,7 +146,7 @@ async fn take(session: &Session<'_>) -> Result<(), End> {
     };
     let _ = timeout(EVENTS_TIMEOUT, session.wait_until(is_reached)).await;
     let _ = timeout(NATIVE_TIMEOUT, session.wait_until(|| native::is_stored(session))).await;
-    let is_compared = || session.is_compared.get();
+    let is_compared = || session.continuity.get() == Continuity::Matched;
     if !is_compared()
         && let Err(refusal) = refuse_conflict(session).await
     {

@@ -13,7 +13,7 @@ use super::end::End;
 use super::follower::follow;
 use super::native;
 use super::pause::pause;
-use super::session::{CATCH_UP_TIMEOUT, RETRY_DELAY_MAX, Session};
+use super::session::{CATCH_UP_TIMEOUT, Continuity, RETRY_DELAY_MAX, Session};
 use super::shared::{Archiver, Followed};
 use super::snapshots::{find_base, keep_taking};
 use super::uploader::upload_batches;
@@ -201,9 +201,9 @@ async fn reach_fence(archiver: &Archiver, source: &Followed, fenced: Mirrored) -
     let session = Session::after(end, timeline, archiver, source);
     if overlap == Overlap::Wanted {
         refuse_conflict(&session).await?;
+        session.continuity.set(Continuity::NothingToCompare);
     }
     session.base.set(Some(base));
-    session.is_trusted.set(overlap == Overlap::Wanted);
     session.mark_at(revision).await?;
     let receiving = async {
         let has_all = async {
@@ -236,7 +236,9 @@ async fn stopped<T>(source: &Followed) -> Result<T, End> {
 }
 
 async fn run(session: &Session<'_>, overlap: Overlap) -> Result<End, Fault> {
-    session.is_trusted.set(!matches!(overlap, Overlap::Known(_)));
+    if !matches!(overlap, Overlap::Known(_)) {
+        session.continuity.set(Continuity::NothingToCompare);
+    }
     // The task for the marks reports a failure.
     let _ = timeout(RETRY_DELAY_MAX, session.mark()).await;
     let receiving = async {

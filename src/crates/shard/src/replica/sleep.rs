@@ -29,8 +29,8 @@ use crate::runner_config::Times;
 
 /// All leaders of a core wake together at multiples of this number of election timeouts.
 const SLEEP_TIMEOUTS_MAX: u32 = 60;
-/// The further election timeouts that a leader waits after a follower has declined.
-const RETRY_TIMEOUTS: u32 = 4;
+/// The election timeouts that a leader waits after a follower has declined.
+const RETRY_TIMEOUTS: u32 = 5;
 
 #[derive(Default)]
 enum SleepState {
@@ -61,8 +61,8 @@ struct Disturbance {
 #[derive(Default)]
 pub(super) struct Sleep {
     state: SleepState,
-    /// The last reason to be awake.
-    busy_at: Instant,
+    /// The earliest time at which a leader asks to sleep: an election timeout after the last disturbance.
+    may_sleep_at: Instant,
     disturbance: Option<Disturbance>,
     /// The latest round that this replica has received.
     received: Round,
@@ -78,8 +78,8 @@ pub(super) enum Transition {
 }
 
 impl Sleep {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { busy_at: now, ..Self::default() }
+    pub(super) fn new(times: &Times, now: Instant) -> Self {
+        Self { may_sleep_at: now + times.election(), ..Self::default() }
     }
 
     /// The end of the sleep. `None`: the replica is awake.
@@ -140,14 +140,14 @@ impl Sleep {
         let idle_until = |raft: &Raft| raft.is_idle().then(|| idle_until(raft)).flatten();
         let mut step = Step { raft, times, now, send };
         if disturbance.is_some() {
-            self.busy_at = now;
+            self.may_sleep_at = now + times.election();
         }
         if let SleepState::Asleep { round, since, until } = self.state {
             let is_same = step.raft.term() == round.term;
             if disturbance.is_none() && is_same && now < until && idle_until(step.raft).is_some() {
                 return Transition::None;
             }
-            self.busy_at = now;
+            self.may_sleep_at = now + times.election();
             self.state = step.wake(disturbance.unwrap_or_default(), now.since(since));
             return Transition::Woke;
         }
@@ -173,11 +173,13 @@ impl Sleep {
         let missing = match std::mem::take(&mut self.state) {
             SleepState::Asking { round: asked, missing } if asked == round => Some(missing),
             // A follower has declined, or its answer is lost. The next round has woken the others.
-            SleepState::Asking { .. } => return self.busy_at = now + election * RETRY_TIMEOUTS,
+            SleepState::Asking { .. } => {
+                self.may_sleep_at = now + election * RETRY_TIMEOUTS;
+                return;
+            }
             _ => None,
         };
-        let is_rested = now.since(self.busy_at) >= election;
-        let idle_until = is_rested.then(|| idle_until(step.raft)).flatten();
+        let idle_until = if now >= self.may_sleep_at { idle_until(step.raft) } else { None };
         let Some(until) = idle_until.filter(|until| *until > now + election) else { return };
         let missing = missing.unwrap_or_else(|| {
             let request = HintKind::Sleep { round, commit: step.raft.commit() };
@@ -201,7 +203,10 @@ impl Sleep {
         request: Option<(Round, Index)>,
         idle_until: impl FnOnce(&Raft) -> Option<Instant>,
     ) {
-        let Some(leader) = step.raft.leader() else { return self.state = SleepState::Awake };
+        let Some(leader) = step.raft.leader() else {
+            self.state = SleepState::Awake;
+            return;
+        };
         if let (SleepState::Calling(at), false) = (&self.state, is_called) {
             if *at <= step.now {
                 self.state = step.call(Duration::ZERO);

@@ -59,17 +59,16 @@ pub(crate) enum Admission {
 
 impl Default for Throttle {
     fn default() -> Self {
-        let (rate, since, admitted, reported_at, queue, queued_cost, delayed) = Default::default();
         Self {
             share: 100,
-            rate,
-            since,
-            admitted,
-            reported_at,
-            queue,
-            queued_cost,
+            rate: 0,
+            since: Instant::default(),
+            admitted: 0,
+            reported_at: None,
+            queue: VecDeque::new(),
+            queued_cost: 0,
             is_window_full: false,
-            delayed,
+            delayed: 0,
         }
     }
 }

@@ -88,23 +88,22 @@ impl<E: Env> GroupStorage<E> {
         let name = Arc::clone(&group.name);
         let lane = resources.lanes[&group.lane].clone();
         let cache = Rc::clone(&resources.cache);
-        let (views, merges, requests, served, disk, writes) = Default::default();
         Self {
             shard,
             name,
             lane,
             cache,
             files,
-            views,
-            merges,
+            views: ViewFiles::default(),
+            merges: Merges::default(),
             skipped: SkippedKeys::default(),
-            requests,
-            served,
+            requests: SnapshotRequests::default(),
+            served: Served::default(),
             may_have_parts: true,
             is_deleted: false,
             flushes,
-            disk,
-            writes,
+            disk: DiskSpace::default(),
+            writes: Writes::default(),
             lease_bytes_max: usize::MAX,
             pace: Rc::clone(&resources.pace),
 

@@ -105,7 +105,6 @@ impl<E: Env> Storage<E> {
         replicas: Rc<RefCell<dyn Replicas<E>>>,
         Resources { lanes, cache, pace, memtables }: Resources<E>,
     ) -> Rc<Self> {
-        let (counters, check_at, has_flushed_full, fetching, memory, segment_began) = Default::default();
         let shared = Rc::new(Shared {
             env,
             config,
@@ -122,9 +121,9 @@ impl<E: Env> Storage<E> {
         Rc::new(Self {
             fetcher: Fetcher::new(Rc::clone(&shared)),
             shared,
-            memory,
+            memory: RefCell::default(),
             gauge: Gauge::new().into(),
-            segment_began,
+            segment_began: Cell::default(),
             checked_at: Cell::default(),
             busy_until: Cell::default(),
             report_at: Cell::default(),

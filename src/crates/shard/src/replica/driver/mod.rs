@@ -150,7 +150,7 @@ impl<E: Env> Replica<E> {
 
             balance: LeadershipBalance::new(shard, config, now),
             hold: LeadershipHold::default(),
-            sleep: Sleep::new(now),
+            sleep: Sleep::new(&config.times, now),
 
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),

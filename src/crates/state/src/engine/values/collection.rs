@@ -15,8 +15,8 @@ pub(in crate::engine) struct Collection {
     /// In the order of their ids. Not empty.
     inputs: Vec<Rc<ValueTable>>,
     marks: Option<Rc<Marks>>,
-    /// The numbers of the next input and of its next block.
-    next: (usize, usize),
+    next_input: usize,
+    next_block: usize,
     /// The values that were copied from the current input.
     copied: u64,
     /// Whether a block was skipped, so that values are missing.
@@ -29,7 +29,16 @@ impl Collection {
     pub(in crate::engine) fn new(inputs: Vec<Rc<ValueTable>>, marks: Option<Rc<Marks>>, id: TableId) -> Self {
         assert!(!inputs.is_empty(), "a collection without inputs");
         let writer = ValueWriter::new(id);
-        Self { inputs, marks, next: (0, 0), copied: 0, is_lossy: false, last_id: None, writer }
+        Self {
+            inputs,
+            marks,
+            next_input: 0,
+            next_block: 0,
+            copied: 0,
+            is_lossy: false,
+            last_id: None,
+            writer,
+        }
     }
 
     pub(in crate::engine) fn writer(&self) -> &TableWriter {
@@ -42,9 +51,9 @@ impl Collection {
 
     /// Requests the next block. Returns `None` once it has finished the writer.
     pub(in crate::engine) fn step(&mut self) -> Result<Option<MergeStep>, MergeError> {
-        while let Some(input) = self.inputs.get(self.next.0) {
-            if self.next.1 < input.index.blocks() {
-                return Ok(Some(MergeStep::Block(input.index.handle(self.next.1))));
+        while let Some(input) = self.inputs.get(self.next_input) {
+            if self.next_block < input.index.blocks() {
+                return Ok(Some(MergeStep::Block(input.index.handle(self.next_block))));
             }
             let live = self.marks.as_ref().and_then(|marks| marks.live_in(&input.ids));
             let (wanted, found) = (live.unwrap_or(input.content()).values, std::mem::take(&mut self.copied));
@@ -52,7 +61,8 @@ impl Collection {
                 let [wanted, found] = [wanted, found].map(|keys| Sums { keys, ..Sums::default() });
                 return Err(MergeError { wanted, found });
             }
-            self.next = (self.next.0 + 1, 0);
+            self.next_input += 1;
+            self.next_block = 0;
         }
         let (first, last) = (&self.inputs[0], &self.inputs[self.inputs.len() - 1]);
         self.writer.finish(first.ids.start..last.ids.end, last.index.meta());
@@ -61,9 +71,9 @@ impl Collection {
 
     /// Copies the live records of the requested block, or skips it.
     pub(in crate::engine) fn feed(&mut self, block: Option<&Block>) {
-        self.next.1 += 1;
+        self.next_block += 1;
         self.is_lossy |= block.is_none();
-        let ids = self.inputs[self.next.0].ids();
+        let ids = self.inputs[self.next_input].ids();
         let marks = self.marks.as_ref().filter(|marks| marks.live_in(&ids).is_some());
         for record in block.into_iter().flat_map(Block::iter) {
             // A record that is malformed or out of order is left out, which the count detects.
