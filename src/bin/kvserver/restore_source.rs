@@ -106,7 +106,7 @@ pub fn exit_of(error: SourceError) -> Exit {
         SourceError::Backup(_, fault) => RestoreError::from(fault).code(),
         SourceError::Archive(error) => match error {
             ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_) => 1,
-            ArchiveError::Settings(_) | ArchiveError::NoPoint(_) => 2,
+            ArchiveError::Settings(_) | ArchiveError::MissingKey(_) | ArchiveError::NoPoint(_) => 2,
             ArchiveError::Object { damage: Damage::Format(_), .. } => 16,
             ArchiveError::Object { .. } => 17,
         },

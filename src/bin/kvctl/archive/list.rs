@@ -38,7 +38,7 @@ pub async fn contents_of(
     let url = store.url_of("");
     if let Some(name) = only {
         if timelines_in(store, name).await?.is_empty() {
-            return Err(ArchiveError::NoPoint(format!("{url} has no keyspace {name}")));
+            return Err(ArchiveError::no_point(format!("{url} has no keyspace {name}")));
         }
         return Ok((vec![name.into()], Vec::new()));
     }
@@ -47,7 +47,7 @@ pub async fn contents_of(
     backups.retain(|it| [EXTENSION, ".backup", ".db"].iter().any(|end| it.name.ends_with(end)));
     backups.sort_by_key(|it| it.written);
     if keyspaces.is_empty() && backups.is_empty() {
-        return Err(ArchiveError::NoPoint(format!(
+        return Err(ArchiveError::no_point(format!(
             "{url} has no archive and no backup: name the URL of `kvctl archive run`, not a folder above or \
              in it"
         )));

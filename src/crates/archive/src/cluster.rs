@@ -8,7 +8,7 @@ use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::{Policy, ROOT};
 
 use crate::cluster_objects::{ClusterObjects, RecordName};
-use crate::error::ArchiveError;
+use crate::error::{ArchiveError, NoPoint};
 use crate::history::{History, MARK_DISTANCE_MAX};
 use crate::marker::Markers;
 use crate::name::TimelineId;
@@ -100,7 +100,7 @@ impl ClusterPoint {
             (Some(backup), _) => point.flags += &format!(" --native-backup {}", backup.name()),
             (None, Some(name)) => {
                 let text = format!("--native-backup {name}: this point has no native keys");
-                return Err(ArchiveError::NoPoint(text));
+                return Err(ArchiveError::no_point(text));
             }
             (None, None) => {}
         }
@@ -122,7 +122,7 @@ impl ClusterPoint {
         };
         let record = objects.read(store, name).await?;
         if record.policy.is_enabled() && !record.policy.is_operator(ROOT) {
-            return Err(ArchiveError::NoPoint(format!(
+            return Err(ArchiveError::no_point(format!(
                 "access control was turned on, and the archiver had no login to read the users. --to-time {} \
                  restores the earlier state without access control",
                 self.time.min(name.time.minus(Duration::from_millis(1)))
@@ -153,7 +153,7 @@ impl ClusterPoint {
         if let Some(name) = pinned {
             self.native = backups.all.into_iter().find(|it| it.name() == name);
             return self.native.as_ref().map(drop).ok_or_else(|| {
-                ArchiveError::NoPoint(format!(
+                ArchiveError::no_point(format!(
                     "--native-backup {name}: timeline {} has no such backup; it may have been thinned. \
                      Restore all nodes again with one that `kvctl archive list --native` shows",
                     objects.timeline
@@ -162,7 +162,7 @@ impl ClusterPoint {
         }
         let now = self.time.max(Time::now());
         let Some(backup) = backups.select(search.time, now) else {
-            return Err(ArchiveError::NoPoint(format!(
+            return Err(ArchiveError::no_point(format!(
                 "{} has no backup of the native keys: pass --without-native-keys",
                 search.store.url_of(&objects.folder)
             )));
@@ -199,7 +199,7 @@ impl ClusterPoint {
     ) -> Result<(), ArchiveError> {
         if let Some(unknown) = omissions.without_keyspace.iter().find(|it| !record.served.contains_key(*it)) {
             let text = format!("--without-keyspace {unknown}: the cluster had no such created keyspace then");
-            return Err(ArchiveError::NoPoint(text));
+            return Err(ArchiveError::no_point(text));
         }
         let (mut unarchived, mut refused, mut reason) = (Vec::new(), Vec::new(), None);
         for keyspace in record.served.keys().filter(|it| !omissions.without_keyspace.contains(it)) {
@@ -216,16 +216,16 @@ impl ClusterPoint {
                         search.store.url_of(keyspace)
                     ));
                 }
-                Err(ArchiveError::NoPoint(text)) => {
+                Err(ArchiveError::NoPoint(NoPoint { cause, .. })) => {
                     refused.push(keyspace);
                     // Its advice on flags applies to the restore of one keyspace.
-                    reason.get_or_insert(text.split(": pass --").next().unwrap_or_default().to_owned());
+                    reason.get_or_insert(cause);
                 }
                 Err(error) => return Err(error),
             }
         }
         if let Some(reason) = reason {
-            return Err(ArchiveError::NoPoint(format!(
+            return Err(ArchiveError::no_point(format!(
                 "{reason}. Choose another time, or pass --without-keyspace {} and use \
                  `kvctl keyspace restore` afterwards",
                 refused.join(",")

@@ -79,7 +79,7 @@ pub async fn refuse_lost_timeline(
         let objects = ClusterObjects::list(store, keyspace, lost).await?;
         let began = objects.records.first().filter(|first| first.previous == Time(0));
         if began.zip(until).is_none_or(|(began, until)| began.time <= until) {
-            return Err(ArchiveError::NoPoint(format!(
+            return Err(ArchiveError::no_point(format!(
                 "{}/{lost} is missing. If an archiver has just begun it, try again. To restore another \
                  timeline, pass --timeline or remove {}",
                 store.url_of(keyspace),
@@ -149,7 +149,7 @@ impl ClusterObjects {
         let last = self.records.iter().map(|it| it.time).rfind(|it| *it <= time).unwrap_or_default();
         match self.lost_after(markers, last).filter(|lost| *lost <= time) {
             None => Ok(found),
-            Some(lost) => Err(ArchiveError::NoPoint(format!(
+            Some(lost) => Err(ArchiveError::no_point(format!(
                 "{} has lost a record with the users and settings of {lost}: pass an earlier --to-time",
                 store.url_of(&self.folder)
             ))),

@@ -183,7 +183,7 @@ pub fn decrypt(
     mut from: impl Read,
     mut to: impl Write,
 ) -> Result<(), ArchiveError> {
-    let refused = |cause: &str| ArchiveError::Settings(format!("{name} is encrypted{cause}"));
+    let refused = |cause: &str| ArchiveError::MissingKey(format!("{name} is encrypted{cause}"));
     let damaged = |cause| ArchiveError::Object { object: name.into(), damage: Damage::Invalid(cause) };
     let bad_header = || damaged("the header of its encryption is invalid");
     let unreadable = |error: io::Error| match error.kind() {

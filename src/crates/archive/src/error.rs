@@ -10,6 +10,9 @@ pub enum ArchiveError {
     /// A URL or a variable is invalid, or the store refuses the credentials or lacks the bucket.
     #[error("{0}")]
     Settings(String),
+    /// An object is encrypted, and its secret key was not given.
+    #[error("{0}")]
+    MissingKey(String),
     /// Another attempt may succeed.
     #[error("{0}")]
     Store(String),
@@ -19,9 +22,31 @@ pub enum ArchiveError {
     Object { object: String, damage: Damage },
     /// The archive lacks the wanted keyspace, timeline, time or revision.
     #[error("{0}")]
-    NoPoint(String),
+    NoPoint(NoPoint),
     #[error("cannot use the temporary file, which needs space for a snapshot and its events: {0}")]
     Spool(io::Error),
+}
+
+/// Why a restore finds no point.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}{}", .advice.as_ref().map(|advice| format!(": {advice}")).unwrap_or_default())]
+pub struct NoPoint {
+    pub cause: String,
+    /// The flags that help in the restore of one keyspace.
+    pub advice: Option<String>,
+}
+
+impl From<String> for NoPoint {
+    fn from(cause: String) -> Self {
+        Self { cause, advice: None }
+    }
+}
+
+impl ArchiveError {
+    #[must_use]
+    pub fn no_point(cause: String) -> Self {
+        Self::NoPoint(cause.into())
+    }
 }
 
 /// Why an object cannot be used.

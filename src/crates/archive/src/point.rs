@@ -5,7 +5,7 @@ use std::fmt;
 use distribkv_base::keyspace::{NAME_RULE, is_name};
 
 use crate::cluster_objects::refuse_lost_timeline;
-use crate::error::ArchiveError;
+use crate::error::{ArchiveError, NoPoint};
 use crate::history::History;
 use crate::marker::Markers;
 use crate::name::{Mark, Name, TimelineId};
@@ -86,7 +86,9 @@ impl Target {
         let newest = histories.iter().map(|it| it.dated.newest().revision).max().unwrap_or(0);
         let wanted =
             Vec::from_iter(histories.iter().filter(|it| self.timeline.is_none_or(|id| id == it.dated.id)));
-        let refused = |reason| ArchiveError::NoPoint(format!("{}: {reason}", store.url_of(keyspace)));
+        let refused = |NoPoint { cause, advice }| {
+            ArchiveError::NoPoint(NoPoint { cause: format!("{}: {cause}", store.url_of(keyspace)), advice })
+        };
         let (index, span) =
             self.span_in(&Vec::from_iter(wanted.iter().map(|it| &it.dated))).map_err(refused)?;
         let history = wanted[index];
@@ -119,7 +121,7 @@ impl Target {
             return Ok(wanted.into());
         }
         let url = store.url_of("");
-        Err(ArchiveError::NoPoint(match &keyspaces_in(store).await?[..] {
+        Err(ArchiveError::no_point(match &keyspaces_in(store).await?[..] {
             [only] if takes_only_one && self.from_keyspace.is_none() => return Ok(only.clone()),
             [] => format!(
                 "{url} is no backup, and has no archive: name a file, or the URL of `kvctl archive run`"
@@ -131,8 +133,9 @@ impl Target {
     }
 
     /// The position of the timeline with the point, and the span. The newest timeline is the last.
-    fn span_in(&self, timelines: &[&Timeline]) -> Result<(usize, Span), String> {
-        let latest = timelines.last().ok_or("it has no such timeline; see `kvctl archive list`")?;
+    fn span_in(&self, timelines: &[&Timeline]) -> Result<(usize, Span), NoPoint> {
+        let latest =
+            timelines.last().ok_or_else(|| "it has no such timeline; see `kvctl archive list`".to_owned())?;
         if self.to_time.is_none() && self.to_revision.is_none() {
             // Two clusters have written to the archive at the same time.
             let started = latest.started();
@@ -143,11 +146,13 @@ impl Target {
             // A restore raises the revisions, so this one began empty, perhaps after the loss to be repaired.
             let mut earlier = timelines.iter().rev().skip(1);
             if let Some(older) = earlier.find(|it| it.newest().revision + RESTORE_STEP_MIN > newest) {
-                return Err(format!(
-                    "its newest timeline {} does not continue timeline {}, as after a wipe: pass --timeline \
-                     with one of them. The latter has the earlier data; see `kvctl archive list`",
+                let cause = format!(
+                    "its newest timeline {} does not continue timeline {}, as after a wipe",
                     latest.id, older.id
-                ));
+                );
+                let advice = "pass --timeline with one of them. The latter has the earlier data; see \
+                              `kvctl archive list`";
+                return Err(NoPoint { cause, advice: Some(advice.into()) });
             }
             if let Some(span) = latest.spans().pop().filter(|span| span.end.revision == newest) {
                 return Ok((timelines.len() - 1, span));
@@ -171,7 +176,7 @@ impl Target {
     }
 
     /// Why no span has the point, with the nearest points.
-    fn refusal(&self, timelines: &[&Timeline]) -> String {
+    fn refusal(&self, timelines: &[&Timeline]) -> NoPoint {
         let key = |mark: &Mark| if self.to_revision.is_some() { mark.revision } else { mark.time.0 };
         let spans: Vec<_> = timelines.iter().flat_map(|it| it.spans()).collect();
         let before = spans.iter().map(|it| it.end).filter(|it| self.compare(*it).is_gt()).max_by_key(key);
@@ -183,7 +188,7 @@ impl Target {
                 timelines.iter().all(|it| self.compare(it.newest()).is_gt()),
             ),
         };
-        match (before, after) {
+        let cause = match (before, after) {
             (None, None) => "it has no snapshot, so nothing can be restored".into(),
             (None, Some(oldest)) => format!("{target} is before the oldest point, which is {oldest}"),
             (Some(newest), None) if is_beyond => {
@@ -191,23 +196,25 @@ impl Target {
             }
             (Some(before), None) => format!(
                 "{target} is in a gap, because events or a snapshot are missing. The nearest point is \
-                 {before}: pass --to-revision {}",
-                before.revision
+                 {before}"
             ),
             (Some(before), Some(after)) => {
                 format!("{target} is in a gap. The nearest points are {before} and {after}")
             }
-        }
+        };
+        let is_in_last_gap = after.is_none() && !is_beyond;
+        let nearest = if is_in_last_gap { before } else { None };
+        NoPoint { cause, advice: nearest.map(|it| format!("pass --to-revision {}", it.revision)) }
     }
 }
 
-fn require_one<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> Result<(), String> {
+fn require_one<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> Result<(), NoPoint> {
     match &timelines.map(|it| it.id.to_string()).collect::<Vec<_>>()[..] {
         [] | [_] => Ok(()),
-        ids => Err(format!(
-            "its timelines overlap: pass --timeline with one of {}; see `kvctl archive list`",
-            some_of(ids)
-        )),
+        ids => Err(NoPoint {
+            cause: "its timelines overlap".into(),
+            advice: Some(format!("pass --timeline with one of {}; see `kvctl archive list`", some_of(ids))),
+        }),
     }
 }
 

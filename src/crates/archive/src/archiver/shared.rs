@@ -322,7 +322,7 @@ impl Retries<'_> {
     pub async fn after(&mut self, failure: Fault) -> Result<(), Fault> {
         let is_starting = !self.archiver.has_worked.get();
         let is_final = match &failure {
-            Fault::Archive(ArchiveError::Settings(_)) => is_starting,
+            Fault::Archive(ArchiveError::Settings(_) | ArchiveError::MissingKey(_)) => is_starting,
             // One of many keyspaces may just have been deleted.
             Fault::Cluster(Error::ChangeRequest { .. }) | Fault::BackupCall(Error::ChangeRequest { .. }) => {
                 is_starting && !self.archiver.config.all_keyspaces

@@ -182,7 +182,7 @@ async fn overlap_of(
             None
         }
         // The last events of an idle keyspace never expire, so they may have a key that was replaced.
-        Err(ArchiveError::Settings(text)) if text.contains(" is encrypted") => {
+        Err(ArchiveError::MissingKey(text)) => {
             source.warn(format_args!("warning: {text}"));
             Some(Overlap::Wanted)
         }

@@ -198,7 +198,8 @@ impl Source {
                 let backup = Backup::read(&file, on_progress).map_err(|it| it.of(&self.name))?;
                 let named = target.from_keyspace.as_deref();
                 let name = backup.select(named.unwrap_or(name), takes_only_one && named.is_none());
-                let name = name.map_err(|reason| ArchiveError::NoPoint(format!("{} {reason}", self.name)))?;
+                let name =
+                    name.map_err(|reason| ArchiveError::no_point(format!("{} {reason}", self.name)))?;
                 note(format!("restoring keyspace {name} of the backup of {}", backup.time()));
                 backup.extract(&file, &self.name, name, spool::create(dir)?, on_progress)
             }
