@@ -3,6 +3,8 @@
 //! Each message is one line: what failed, on which object, and what to do. The codes are stable, so that
 //! scripts can rely on them.
 
+pub(crate) mod code;
+
 use std::fmt;
 use std::path::PathBuf;
 
@@ -108,7 +110,7 @@ impl Exit {
             "node {node} was removed from its cluster, and its data directory may be deleted. To return, it \
              needs `kvctl member add` and an empty directory ({REMOVED_IN_ETCD})"
         );
-        Self::Message { code: 0, text }
+        Self::Message { code: code::SUCCESS, text }
     }
 
     /// The error for the end of admission.
@@ -172,52 +174,54 @@ impl Exit {
     #[must_use]
     pub fn code(&self) -> i32 {
         match self {
-            Self::Io { .. } | Self::Executor(ExecutorError::Io(_)) => 1,
-            Self::Usage(_) => 2,
-            Self::DirectoryInUse(_) => 10,
-            Self::AddressInUse(_) => 11,
-            Self::Executor(ExecutorError::IoUringDenied(_)) => 12,
-            Self::Executor(ExecutorError::LockableMemory { .. }) => 13,
-            Self::Executor(ExecutorError::Cpu(_)) => 14,
+            Self::Io { .. } | Self::Executor(ExecutorError::Io(_)) => code::FAILURE,
+            Self::Usage(_) => code::USAGE,
+            Self::DirectoryInUse(_) => code::DIRECTORY_IN_USE,
+            Self::AddressInUse(_) => code::ADDRESS_IN_USE,
+            Self::Executor(ExecutorError::IoUringDenied(_)) => code::IO_URING_DENIED,
+            Self::Executor(ExecutorError::LockableMemory { .. }) => code::LOCKABLE_MEMORY,
+            Self::Executor(ExecutorError::Cpu(_)) => code::CPU,
             Self::Open { source, .. } => open_code(source),
-            Self::Unreadable { .. } => 17,
-            Self::LogWrite(_) => 18,
-            Self::LogRead { source: ReadError::Failed(_), .. } => 1,
-            Self::LogRead { .. } => 17,
-            Self::Command(_) => 16,
+            Self::Unreadable { .. } => code::DAMAGED,
+            Self::LogWrite(_) => code::LOG_WRITE,
+            Self::LogRead { source: ReadError::Failed(_), .. } => code::FAILURE,
+            Self::LogRead { .. } => code::DAMAGED,
+            Self::Command(_) => code::UNKNOWN_FORMAT,
             Self::Table(RunEnd::Table { source: TableReadError::Io { source, .. }, .. })
                 if source.kind() != std::io::ErrorKind::NotFound =>
             {
-                1
+                code::FAILURE
             }
-            Self::Table(_) | Self::LogDamaged(_) => 17,
+            Self::Table(_) | Self::LogDamaged(_) => code::DAMAGED,
             Self::Restore { source, .. } => source.code(),
             Self::Message { code, .. } => *code,
             Self::Refused { refused, .. } => refused_code(refused.rejection),
-            Self::Unfit { .. } => 21,
+            Self::Unfit { .. } => code::UNFIT,
         }
     }
 }
 
 fn refused_code(rejection: Rejection) -> i32 {
     match rejection {
-        Rejection::Format { .. } => 16,
+        Rejection::Format { .. } => code::UNKNOWN_FORMAT,
         Rejection::Directory { .. }
         | Rejection::Incarnation { .. }
         | Rejection::Recovery { .. }
-        | Rejection::NoWitness { .. } => 20,
-        Rejection::Cluster { .. } | Rejection::Settings { .. } | Rejection::Node { .. } => 19,
-        Rejection::Members { .. } | Rejection::Instance { .. } => 19,
+        | Rejection::NoWitness { .. } => code::LOST_STATE,
+        Rejection::Cluster { .. } | Rejection::Settings { .. } | Rejection::Node { .. } => {
+            code::WRONG_CLUSTER
+        }
+        Rejection::Members { .. } | Rejection::Instance { .. } => code::WRONG_CLUSTER,
     }
 }
 
 fn open_code(error: &OpenError) -> i32 {
     match error {
-        OpenError::Disagrees { .. } => 15,
-        OpenError::Format { .. } => 16,
-        OpenError::Damaged(_) => 17,
-        OpenError::Failed(_) | OpenError::DiskFull(_) => 1,
-        OpenError::Settings(_) => 2,
+        OpenError::Disagrees { .. } => code::WRONG_DIRECTORY,
+        OpenError::Format { .. } => code::UNKNOWN_FORMAT,
+        OpenError::Damaged(_) => code::DAMAGED,
+        OpenError::Failed(_) | OpenError::DiskFull(_) => code::FAILURE,
+        OpenError::Settings(_) => code::USAGE,
     }
 }
 

@@ -41,7 +41,7 @@ use distribkv_shard::{
 };
 use distribkv_state::kv;
 
-use crate::host::exit::Exit;
+use crate::host::exit::{Exit, code};
 use crate::host::startup_report::StartupReport;
 
 /// The most bytes of appends that are queued for a lane's writer. Raft's own limits stop a leader far
@@ -155,7 +155,8 @@ pub async fn open_identity<E: Env>(env: &E, node: &NodeConfig) -> Result<(Identi
     if let Some(payload) = store.members() {
         let file = settings.data_dir().join(TwoCopyKind::Members.names()[0]);
         let text = || format!("{} has a format that this version cannot read", file.display());
-        let catalog = Catalog::decode(payload).ok_or_else(|| Exit::Message { code: 16, text: text() })?;
+        let catalog = Catalog::decode(payload)
+            .ok_or_else(|| Exit::Message { code: code::UNKNOWN_FORMAT, text: text() })?;
         if node.members.get_or_init(|| catalog).has_removed(identity.node) {
             return Err(Exit::removed(identity.node));
         }
@@ -332,7 +333,7 @@ pub async fn open_core<E: Env>(
             recovery.shards.keys().chain(recovery.tables.keys()).find(|id| groups.get(**id).is_err())
         {
             let text = format!("{} has shard {id}, but the file members is older than it", path.display());
-            return Err(Exit::Message { code: 17, text });
+            return Err(Exit::Message { code: code::DAMAGED, text });
         }
         let recovered = env.now();
         report.add_lane(lane, &recovery, recovered.since(began));

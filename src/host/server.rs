@@ -40,7 +40,7 @@ use distribkv_state::kv;
 
 use crate::host::access::PolicyPoller;
 use crate::host::cluster_file;
-use crate::host::exit::Exit;
+use crate::host::exit::{Exit, code};
 use crate::host::incoming::IncomingLinks;
 use crate::host::join::Contacts;
 use crate::host::link::Links;
@@ -205,7 +205,12 @@ pub fn run_on(
                 return Err(Exit::Message { code, text });
             }
             Ok(Err((code, text))) => return Err(Exit::Message { code, text }),
-            Err(_) => return Err(Exit::Message { code: 1, text: "a core ended without a result".into() }),
+            Err(_) => {
+                return Err(Exit::Message {
+                    code: code::FAILURE,
+                    text: "a core ended without a result".into(),
+                });
+            }
         }
     }
     Ok(())
@@ -283,7 +288,7 @@ async fn serve_core(
             (Some(store), Some(stop_signal), identity)
         }
         StartRole::Other(receiver) => {
-            let gone = |_| Exit::Message { code: 1, text: "core 0 failed during startup".into() };
+            let gone = |_| Exit::Message { code: code::FAILURE, text: "core 0 failed during startup".into() };
             (None, None, receiver.recv().map_err(gone)?)
         }
     };

@@ -13,6 +13,8 @@ use distribkv_state::engine::MergeError;
 use distribkv_state::engine::backup::{BackupError, BackupErrorKind};
 use distribkv_state::engine::table::TableError;
 
+use crate::host::exit::code;
+
 /// Why a restore failed.
 // `r#source` is no `Error::source`: the message already contains the cause.
 #[derive(Debug, thiserror::Error)]
@@ -87,20 +89,22 @@ impl RestoreError {
     #[must_use]
     pub fn code(&self) -> i32 {
         match self {
-            Self::Read(_) | Self::EtcdSnapshot(_) | Self::Write { .. } | Self::Log(_) => 1,
-            Self::Shards { .. } | Self::NoIdentity => 2,
+            Self::Read(_) | Self::EtcdSnapshot(_) | Self::Write { .. } | Self::Log(_) => code::FAILURE,
+            Self::Shards { .. } | Self::NoIdentity => code::USAGE,
             Self::Source(source) => match **source {
-                OpenError::Format { .. } => 16,
-                OpenError::Damaged(_) | OpenError::Disagrees { .. } => 17,
-                OpenError::Failed(_) | OpenError::DiskFull(_) | OpenError::Settings(_) => 1,
+                OpenError::Format { .. } => code::UNKNOWN_FORMAT,
+                OpenError::Damaged(_) | OpenError::Disagrees { .. } => code::DAMAGED,
+                OpenError::Failed(_) | OpenError::DiskFull(_) | OpenError::Settings(_) => code::FAILURE,
             },
             Self::InKeyspace { error, .. } => error.code(),
-            Self::Command { .. } => 16,
-            Self::Damaged(_) => 17,
-            Self::Backup(BackupError { kind: BackupErrorKind::Format { .. }, .. }) => 16,
-            Self::Backup(_) | Self::Table { .. } | Self::WrongTable { .. } | Self::Merge { .. } => 17,
-            Self::NumbersTooHigh { .. } => 17,
-            Self::Open(_) | Self::TableFile(_) => 1,
+            Self::Command { .. } => code::UNKNOWN_FORMAT,
+            Self::Damaged(_) => code::DAMAGED,
+            Self::Backup(BackupError { kind: BackupErrorKind::Format { .. }, .. }) => code::UNKNOWN_FORMAT,
+            Self::Backup(_) | Self::Table { .. } | Self::WrongTable { .. } | Self::Merge { .. } => {
+                code::DAMAGED
+            }
+            Self::NumbersTooHigh { .. } => code::DAMAGED,
+            Self::Open(_) | Self::TableFile(_) => code::FAILURE,
         }
     }
 

@@ -25,7 +25,7 @@ use super::owner::Owner;
 use super::setup::{Origin, PEER_ADDRESS_DEFAULT, Setup};
 use super::stored::{Refusal, Stored};
 use super::{founding, join};
-use crate::host::exit::Exit;
+use crate::host::exit::{Exit, code};
 use crate::host::open::{fresh_identity, is_older_id};
 
 /// The next step of a start, and the node as far as it is known by then.
@@ -243,7 +243,7 @@ fn check_identity(directory: &Directory, node: &Stored, setup: &Setup) -> Result
 fn blame_damage(given: &Setup, directory: &Directory, exit: Exit) -> Exit {
     let is_needed = given.origin != Origin::Peers && given.recovery.is_none();
     let is_lost = directory.node().is_some_and(|node| node.founding.is_lost);
-    if !(is_needed && is_lost && [2, 15].contains(&exit.code())) {
+    if !(is_needed && is_lost && matches!(exit.code(), code::USAGE | code::WRONG_DIRECTORY)) {
         return exit;
     }
     let text = format!(
@@ -251,7 +251,7 @@ fn blame_damage(given: &Setup, directory: &Directory, exit: Exit) -> Exit {
          or start with the settings that founded the cluster. Without them: {exit}",
         directory.store.display()
     );
-    Exit::Message { code: 17, text }
+    Exit::Message { code: code::DAMAGED, text }
 }
 
 impl fmt::Display for Plan {

@@ -12,7 +12,7 @@ use distribkv_shard::config::Cluster;
 use distribkv_shard::members::Catalog;
 
 use super::setup::ADDRESS_DEFAULT;
-use crate::host::exit::Exit;
+use crate::host::exit::{Exit, code};
 use crate::inspect::Files;
 use crate::inspect::founding::{self, Founding};
 use crate::inspect::two_copy_file::{CopyFound, FileCopies};
@@ -27,7 +27,7 @@ pub struct Refusal {
 impl Refusal {
     /// The directory belongs to another node, another cluster or etcd.
     pub(super) fn foreign(text: String) -> Self {
-        Self { code: 15, text: text + ". Nothing was changed" }
+        Self { code: code::WRONG_DIRECTORY, text: text + ". Nothing was changed" }
     }
 }
 
@@ -133,7 +133,7 @@ fn catalog_of(store: &Path, copies: &FileCopies) -> Result<Catalog, Refusal> {
          directory away, and start this node with --join and --recover",
         store.display()
     );
-    copies.newest().and_then(Catalog::decode).ok_or(Refusal { code: 17, text })
+    copies.newest().and_then(Catalog::decode).ok_or(Refusal { code: code::DAMAGED, text })
 }
 
 /// Refuses a later format, and an error that is no damage, such as a missing permission.
@@ -148,7 +148,7 @@ fn check_readable(store: &Path, copies: &FileCopies) -> Result<(), Exit> {
             }
             CopyFound::Unreadable(error) if is_needed && error.raw_os_error() != Some(libc::EIO) => {
                 let text = format!("cannot read {}: {error}", file.display());
-                return Err(Exit::Message { code: 1, text });
+                return Err(Exit::Message { code: code::FAILURE, text });
             }
             _ => {}
         }

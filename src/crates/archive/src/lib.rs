@@ -53,5 +53,5 @@ pub mod time;
 pub mod timeline;
 pub mod upload;
 
-pub use error::{ArchiveError, Damage};
+pub use error::{ArchiveError, Damage, NoPoint};
 pub use fault::Fault;

@@ -104,8 +104,8 @@ impl<'a> Session<'a> {
             removals: archiver.removals.get(),
             awaited: Cell::default(),
             base: Cell::default(),
-            event_bytes,
-            is_closing,
+            event_bytes: Cell::default(),
+            is_closing: Cell::default(),
             open_settings: Cell::default(),
             changed: Notify::default(),
         }

@@ -105,6 +105,7 @@ impl<E: Env> Storage<E> {
         replicas: Rc<RefCell<dyn Replicas<E>>>,
         Resources { lanes, cache, pace, memtables }: Resources<E>,
     ) -> Rc<Self> {
+        let (counters, check_at, has_flushed_full, fetching, memory, segment_began) = Default::default();
         let shared = Rc::new(Shared {
             env,
             config,
@@ -121,9 +122,9 @@ impl<E: Env> Storage<E> {
         Rc::new(Self {
             fetcher: Fetcher::new(Rc::clone(&shared)),
             shared,
-            memory: RefCell::default(),
+            memory,
             gauge: Gauge::new().into(),
-            segment_began: Cell::default(),
+            segment_began,
             checked_at: Cell::default(),
             busy_until: Cell::default(),
             report_at: Cell::default(),

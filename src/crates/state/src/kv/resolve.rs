@@ -3,7 +3,7 @@
 //! ```text
 //!             ┌──────────────── load them ◄── Missing(handles) ──┐
 //!             ▼                                                  │
-//!  KvState::resolve(command, cached blocks) ───────────────────────┴─► Done(base) ─► KvState::apply, at once
+//!  KvState::resolve(command, cached blocks) ─────────────────────┴─► Done(base) ─► KvState::apply, at once
 //! ```
 //!
 //! Most operations need no block, because a memtable contains the key or the filter excludes it. Otherwise

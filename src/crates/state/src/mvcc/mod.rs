@@ -3,7 +3,7 @@
 //! ```text
 //!  MvccState::apply ─► decide: read, check, plan the writes ─► write: current, history, change ─► answer
 //!  MvccState::query ─► read at one revision ────────────────────────────────────────────────────► answer
-//!                     └─ Missing: the driver loads blocks · Again: other work of the core runs
+//!                         └─ Missing: the driver loads blocks · Again: other work of the core runs
 //! ```
 //!
 //! | module | content |
