@@ -108,7 +108,9 @@ impl StartupReport {
                 StartTable::None => Index(0),
                 StartTable::Open { table, base } => {
                     self.add_table(table);
-                    base.iter().for_each(|base| self.add_table(base));
+                    if let Some(base) = base {
+                        self.add_table(base);
+                    }
                     table.index.meta().applied
                 }
                 StartTable::Snapshot(snapshot) => {

@@ -261,7 +261,9 @@ fn main_cause(failures: Vec<Failure>) -> Failure {
 
 /// Prints why the previous endpoint failed, and which one is tried next.
 fn report_next(failure: Option<&Failure>, next: &str) {
-    failure.into_iter().for_each(|failure| note(format_args!("{failure}; trying {next}")));
+    if let Some(failure) = failure {
+        note(format_args!("{failure}; trying {next}"));
+    }
 }
 
 /// Whether a node is not upgraded yet, although others already have data in the additional groups. The node

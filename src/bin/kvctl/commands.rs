@@ -79,7 +79,9 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
     let options = Options { timeout, connect_timeout: defaults.connect_timeout.min(timeout), ..defaults };
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
     let tls = args.tls.or_variables("KVCTL");
-    tls.plain_text_warning(endpoints.scheme).into_iter().for_each(note);
+    if let Some(warning) = tls.plain_text_warning(endpoints.scheme) {
+        note(warning);
+    }
     let tls = tls.load(endpoints.scheme).map_err(Failure::Tls)?;
     let selected = selected.unwrap_or(KeyspaceName::Native);
     let has_tls = tls.is_some();

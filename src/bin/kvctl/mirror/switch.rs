@@ -71,7 +71,9 @@ pub async fn fence(
     match signals.unless_repeated(undo(context, pair, &fence, source_epoch)).await {
         Some(Ok(())) => Err(MirrorFault::Unfenced(fault.into()).into()),
         failed => {
-            failed.and_then(Result::err).into_iter().for_each(note);
+            if let Some(Err(failure)) = failed {
+                note(failure);
+            }
             Err(MirrorFault::StillFenced(fault.into(), unfence).into())
         }
     }

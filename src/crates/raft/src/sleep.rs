@@ -53,7 +53,9 @@ impl Raft {
             && !self.config.planted.is(PlantedBug::ReadLeaseKeptThroughSleep)
         {
             own.lease = LeaseClock::default();
-            own.peers.values_mut().for_each(|peer| peer.lease_tick = None);
+            for peer in own.peers.values_mut() {
+                peer.lease_tick = None;
+            }
         }
     }
 

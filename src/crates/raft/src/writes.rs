@@ -137,7 +137,9 @@ impl Writes {
 
     /// Resets the age of all pending persists.
     pub(super) fn reset_age(&mut self, now_tick: u64) {
-        self.pending.iter_mut().for_each(|write| write.since_tick = now_tick);
+        for write in &mut self.pending {
+            write.since_tick = now_tick;
+        }
     }
 
     /// The age of the oldest pending persist, in ticks.

@@ -51,7 +51,9 @@ impl Catalog {
                 }
             }
             let is_due = |it: &&Member| it.state == MemberState::Joining && self.is_in_sync(it, reports);
-            self.members.iter().filter(is_due).for_each(|member| next.begin_promotion(member.id));
+            for member in self.members.iter().filter(is_due) {
+                next.begin_promotion(member.id);
+            }
         });
         (next.members != self.members && next.is_valid()).then_some(next)
     }

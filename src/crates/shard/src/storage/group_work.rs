@@ -319,7 +319,9 @@ impl<E: Env> GroupWork<'_, E> {
             (Some(index), Some(merged)) => self.state.install_merged(&merged, index),
             (None, _) => {}
         }
-        marks.iter_mut().for_each(|marks| self.state.complete_marks(marks));
+        if let Some(marks) = &mut marks {
+            self.state.complete_marks(marks);
+        }
         self.storage.merges.succeeded(salt, marks);
 
         if kind == JobKind::Flush {

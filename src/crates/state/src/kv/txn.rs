@@ -38,7 +38,9 @@ pub(super) fn run(
     let planned = branch.iter().try_for_each(|operation| plan.step(operation));
     let answer_bytes = plan.answer_bytes;
     if config.planted.is(PlantedBug::TxnNotAtomic) && planned.is_err() {
-        branch.iter().take(1).for_each(|operation| drop(execute(keys, at, operation)));
+        if let Some(first) = branch.first() {
+            execute(keys, at, first);
+        }
     }
     planned?;
 

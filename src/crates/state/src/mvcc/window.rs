@@ -98,7 +98,9 @@ impl Window {
             let Some(oldest) = self.events.pop_front_if(|_| self.bytes > self.bytes_max) else { return };
             self.bytes -= oldest.weight();
             self.start = Position { sub: oldest.event.sub + 1, ..oldest.position() };
-            self.released.extend(oldest.reference().map(|reference| reference.handle()));
+            if let Some(reference) = oldest.reference() {
+                self.released.push(reference.handle());
+            }
             self.removed += 1;
             if self.removed.is_multiple_of(WARM_KEYS) {
                 self.warm_oldest();

@@ -204,7 +204,9 @@ impl<E: Env> Replica<E> {
             && turn.config.times.tick * (self.quiet_ticks + ticks) < QUIET_MAX
             && self.applied() == self.applying.committed();
         let left = is_quiet.then(|| self.ticks_until_due().saturating_sub(ticks)).filter(|left| *left > 0)?;
-        (0..ticks).for_each(|_| self.raft.tick(low_word(turn.random)));
+        for _ in 0..ticks {
+            self.raft.tick(low_word(turn.random));
+        }
         self.quiet_ticks += ticks;
         Some(left)
     }
