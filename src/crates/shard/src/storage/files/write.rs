@@ -136,9 +136,7 @@ async fn write<E: Env>(
                     .for_each(|value| job.cache.borrow_mut().insert(job.shard, value));
                 while let Some(output) = merge.take_chunk() {
                     job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
-                    if let Some(cache_fill) = &job.cache_fill {
-                        cache_fill.take(&output.chunk);
-                    }
+                    job.cache_fill.iter().for_each(|cache_fill| cache_fill.take(&output.chunk));
                     sink.write(&output).await.map_err(WriteError::Write)?;
                 }
             }
