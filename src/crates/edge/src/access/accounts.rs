@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use distribkv_state::auth::{Head, Policy, Tenants};
 
 #[derive(Default)]
-pub(super) struct Accounts(Mutex<State>);
+pub(super) struct Accounts(Mutex<SharedParts>);
 
 #[derive(Default)]
-struct State {
+struct SharedParts {
     /// The newest parts. A read that has timed out continues from these.
     parts: Tenants,
     /// For each keyspace in use: the source of its enforced policy, and that policy.
@@ -40,7 +40,7 @@ impl Accounts {
         enforced
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SharedParts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -118,11 +118,11 @@ impl Account {
 #[derive(Clone)]
 pub(super) struct Passwords {
     threads: Arc<Semaphore>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<PasswordWork>>,
 }
 
 #[derive(Default)]
-struct State {
+struct PasswordWork {
     queues: BTreeMap<Party, Queues>,
     unpruned: usize,
     /// Failures with a new password, in `etcd` and in created keyspaces. Tenants cannot evict the former.
@@ -224,12 +224,12 @@ impl Passwords {
         result.await.ok_or(AccessError::TooManyLogins)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PasswordWork> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl PasswordWork {
     /// A place in the queue of an address. `None`: a limit is reached.
     fn queue_of(&mut self, party: Party, source: Source) -> Option<Arc<Queue>> {
         let own = &self.queues.entry(party).or_default().by_address;
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_thousand_keyspaces_permit_twenty_guesses_of_an_operators_password() {
-        let (mut state, mut guesses) = (State::default(), 0);
+        let (mut state, mut guesses) = (PasswordWork::default(), 0);
         let pair: Pair = (None, (None, "root".into()));
         for keyspace in 0..1000_u64 {
             let attempt = (pair.clone(), keyspace.to_le_bytes().to_vec());
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn a_full_queue_refuses_only_its_own_network() {
         let source = |text: &str| Some(network_of(text.parse().expect("a valid address")));
-        let mut state = State::default();
+        let mut state = PasswordWork::default();
         let places: Vec<_> = (0..QUEUE_MAX).map(|_| state.queue_of(ETCD, source("2001:db8::1"))).collect();
         assert!(places.iter().all(Option::is_some) && state.queue_of(ETCD, source("2001:db8::2")).is_none());
         assert!(state.queue_of(ETCD, source("2001:db8:1::1")).is_some());
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn only_addresses_with_waiting_logins_fill_the_table() {
         let source = |n: usize| Some(IpAddr::from((n as u32).to_be_bytes()));
-        let mut state = State::default();
+        let mut state = PasswordWork::default();
         let places: Vec<_> = (0..ADDRESSES_MAX).map(|n| state.queue_of(ETCD, source(n))).collect();
         assert!(places.iter().all(Option::is_some) && state.queue_of(ETCD, source(ADDRESSES_MAX)).is_none());
         drop(places);

@@ -41,10 +41,10 @@ type Holders = [Holder; 2];
 
 /// Memory that clients share. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug)]
-pub(crate) struct Pool(Arc<Mutex<State>>);
+pub(crate) struct Pool(Arc<Mutex<PoolState>>);
 
 #[derive(Debug)]
-struct State {
+struct PoolState {
     free: usize,
     used: usize,
     held: BTreeMap<Holder, usize>,
@@ -59,7 +59,7 @@ struct Waiting {
     sender: oneshot::Sender<Allocation>,
 }
 
-impl State {
+impl PoolState {
     fn admits(&self, holders: &Holders, bytes: usize, shares: [Share; 2]) -> bool {
         let held = |holder| self.held.get(holder).copied().unwrap_or(0);
         let shares = if let Holder::Keyspace(_) = holders[1] { [shares[0]; 2] } else { shares };
@@ -112,7 +112,12 @@ impl State {
 
 impl Pool {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: bytes, used: 0, held: BTreeMap::new(), waiting: Vec::new() })))
+        Self(Arc::new(Mutex::new(PoolState {
+            free: bytes,
+            used: 0,
+            held: BTreeMap::new(),
+            waiting: Vec::new(),
+        })))
     }
 
     /// The allocated bytes.
@@ -134,7 +139,7 @@ impl Pool {
         Allocation { pool: self.clone(), holders: [Holder::Connection(connection), client], bytes: 0 }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -29,7 +29,7 @@ use super::shared::Shared;
 use super::source::Source;
 use super::span::Span;
 use super::throttle::{Account, Cost};
-use super::watchers::{self, Inbox, State, Watcher};
+use super::watchers::{self, Inbox, Watcher, WatcherState};
 use crate::limits::pool::Allocation;
 
 /// The longest bound of a range: the longest key, and a byte that makes the end exclusive.
@@ -294,7 +294,8 @@ impl<E: Env, K: Source> WatchStream<E, K> {
             overtaken_by: None,
         };
         readers::start_feed(&self.shared, newest);
-        let state = if next < self.shared.pages.borrow().end() { State::Ready } else { State::Idle };
+        let state =
+            if next < self.shared.pages.borrow().end() { WatcherState::Ready } else { WatcherState::Idle };
         self.slots.insert(id, self.shared.watchers.borrow_mut().insert(watcher, state));
         self.starts.insert((start, id));
         if wants_progress && self.notify_timer.is_none() {
@@ -334,11 +335,11 @@ impl<E: Env, K: Source> WatchStream<E, K> {
         watchers[slot].had_events |= batch.bytes() > 0;
         let next = watchers[slot].cursor.next;
         if next >= pages.end() {
-            watchers.set_state(slot, State::Idle);
+            watchers.set_state(slot, WatcherState::Idle);
         } else if search.pages > 0 {
-            watchers.set_state(slot, State::Ready);
+            watchers.set_state(slot, WatcherState::Ready);
         } else {
-            watchers.set_state(slot, State::Behind);
+            watchers.set_state(slot, WatcherState::Behind);
             readers::start_history(&shared);
         }
         // The first copies of each event are free, so that watchers of distinct keys keep up with any load.
@@ -377,7 +378,7 @@ impl<E: Env, K: Source> WatchStream<E, K> {
         let mut quiet = Vec::new();
         for (&id, &slot) in &self.slots {
             let mut watchers = self.shared.watchers.borrow_mut();
-            let is_current = watchers.state(slot) == State::Idle && watchers[slot].cursor.next <= end;
+            let is_current = watchers.state(slot) == WatcherState::Idle && watchers[slot].cursor.next <= end;
             let had_events = std::mem::take(&mut watchers[slot].had_events);
             if watchers[slot].wants_progress && is_current && !had_events {
                 quiet.push(id);

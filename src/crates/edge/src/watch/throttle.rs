@@ -66,7 +66,7 @@ struct Ticket {
 }
 
 #[derive(Default)]
-struct State {
+struct ThrottleState {
     /// Nanoseconds in the bucket. Work is charged afterwards, so the balance may be negative.
     balance: i64,
     refilled: Instant,
@@ -81,7 +81,7 @@ struct State {
     queue: BTreeMap<Ticket, Signal>,
 }
 
-impl State {
+impl ThrottleState {
     fn deposit(&mut self, nanos: u64) {
         self.balance = self.balance.saturating_add_unsigned(nanos).min(BURST_MAX);
     }
@@ -110,12 +110,12 @@ impl State {
 /// The token bucket of one core, with its queue.
 pub(super) struct Throttle {
     limits: WatchLimits,
-    state: RefCell<State>,
+    state: RefCell<ThrottleState>,
 }
 
 impl Throttle {
     pub(super) fn new(limits: WatchLimits) -> Self {
-        Self { limits, state: RefCell::new(State { balance: BURST_MAX, ..State::default() }) }
+        Self { limits, state: RefCell::new(ThrottleState { balance: BURST_MAX, ..ThrottleState::default() }) }
     }
 
     /// Records new writes. They pay for one read of their history, so that a watcher can catch up at any
@@ -166,7 +166,7 @@ impl Throttle {
 
 /// Keeps a task in the queue. Only the first task has a timer, and it wakes the next one when it leaves.
 struct Place<'a> {
-    state: &'a RefCell<State>,
+    state: &'a RefCell<ThrottleState>,
     ticket: Ticket,
     signal: Signal,
 }

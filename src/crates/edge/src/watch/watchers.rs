@@ -56,7 +56,7 @@ impl Inbox {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum WatcherState {
     /// Waits for the feed.
     Idle,
     /// Waits for its stream.
@@ -81,7 +81,7 @@ pub(super) struct Watcher {
 
 struct Entry {
     watcher: Watcher,
-    state: State,
+    state: WatcherState,
     /// The number of the transition into this state.
     since: u64,
 }
@@ -137,12 +137,12 @@ impl Watchers {
         self.with_previous > 0
     }
 
-    pub(super) fn state(&self, slot: usize) -> State {
+    pub(super) fn state(&self, slot: usize) -> WatcherState {
         self.entries[slot].state
     }
 
     /// Adds a watcher, and returns its slot.
-    pub(super) fn insert(&mut self, watcher: Watcher, state: State) -> usize {
+    pub(super) fn insert(&mut self, watcher: Watcher, state: WatcherState) -> usize {
         self.bytes += weight(&watcher.cursor.scope.span);
         self.with_previous += usize::from(watcher.cursor.scope.has_previous);
         let slot = self.entries.insert(Entry { watcher, state, since: 0 });
@@ -159,7 +159,7 @@ impl Watchers {
     }
 
     /// Changes the state. A watcher that stays ready moves to the end of its stream's queue.
-    pub(super) fn set_state(&mut self, slot: usize, state: State) {
+    pub(super) fn set_state(&mut self, slot: usize, state: WatcherState) {
         self.leave(slot);
         self.enter(slot, state);
     }
@@ -176,7 +176,7 @@ impl Watchers {
             self.idle_count -= slots.len();
             for slot in slots.drain(..) {
                 self.skip_to(slot, revision);
-                self.enter(slot, State::Ready);
+                self.enter(slot, WatcherState::Ready);
             }
         }
     }
@@ -184,11 +184,11 @@ impl Watchers {
     /// Wakes the idle watchers for which the window cannot continue at `end`.
     pub(super) fn wake_idle(&mut self, end: Revision, lacks_events: impl Fn(&Scope) -> bool) {
         let is_woken =
-            |entry: &Entry| entry.state == State::Idle && lacks_events(&entry.watcher.cursor.scope);
+            |entry: &Entry| entry.state == WatcherState::Idle && lacks_events(&entry.watcher.cursor.scope);
         let idle = self.entries.iter().filter(|(_, entry)| is_woken(entry));
         for slot in idle.map(|(slot, _)| slot).collect::<Vec<_>>() {
             self.skip_to(slot, end);
-            self.set_state(slot, State::Ready);
+            self.set_state(slot, WatcherState::Ready);
         }
     }
 
@@ -234,7 +234,10 @@ impl Watchers {
             if !has_events {
                 self.skip_to(slot, end);
             }
-            self.enter(slot, if has_events || end >= window_start { State::Ready } else { State::Behind });
+            self.enter(
+                slot,
+                if has_events || end >= window_start { WatcherState::Ready } else { WatcherState::Behind },
+            );
         }
         slots.len()
     }
@@ -243,7 +246,7 @@ impl Watchers {
     pub(super) fn overtake(&mut self, compacted: Revision) {
         for slot in self.behind_at(Revision(0)..compacted) {
             self[slot].overtaken_by = Some(compacted);
-            self.set_state(slot, State::Ready);
+            self.set_state(slot, WatcherState::Ready);
         }
     }
 
@@ -261,7 +264,7 @@ impl Watchers {
             let own = rest.partition_point(|key| scope.span.contains(key));
             if (scope.has_previous || !with_previous) && (are_many || own == keys.len()) {
                 self[slot].overtaken_by = Some(revision.next());
-                self.set_state(slot, State::Ready);
+                self.set_state(slot, WatcherState::Ready);
             } else if own > most {
                 (most, self.alone) = (own, Some(scope));
             }
@@ -277,21 +280,21 @@ impl Watchers {
         cursor.next = cursor.next.max(revision);
     }
 
-    fn enter(&mut self, slot: usize, state: State) {
+    fn enter(&mut self, slot: usize, state: WatcherState) {
         self.transitions += 1;
         let entry = &mut self.entries[slot];
         (entry.state, entry.since) = (state, self.transitions);
         let Watcher { inbox, cursor, .. } = &entry.watcher;
         match state {
-            State::Idle => {
+            WatcherState::Idle => {
                 self.idle.insert(&cursor.scope.span, slot);
                 self.idle_count += 1;
             }
-            State::Ready => {
+            WatcherState::Ready => {
                 inbox.ready.borrow_mut().push_back(slot);
                 inbox.signal.raise();
             }
-            State::Behind => {
+            WatcherState::Behind => {
                 self.behind.insert((cursor.next, slot));
                 inbox.behind.set(inbox.behind.get() + 1);
             }
@@ -301,16 +304,16 @@ impl Watchers {
     fn leave(&mut self, slot: usize) {
         let Entry { watcher: Watcher { inbox, cursor, .. }, state, .. } = &self.entries[slot];
         match state {
-            State::Idle => {
+            WatcherState::Idle => {
                 self.idle.remove(&cursor.scope.span, slot);
                 self.idle_count -= 1;
             }
-            State::Ready => {
+            WatcherState::Ready => {
                 let mut ready = inbox.ready.borrow_mut();
                 let place = ready.iter().position(|other| *other == slot);
                 ready.remove(place.expect("a ready watcher is in the queue of its stream"));
             }
-            State::Behind => {
+            WatcherState::Behind => {
                 assert!(self.behind.remove(&(cursor.next, slot)), "the cursor moved to {}", cursor.next);
                 inbox.behind.set(inbox.behind.get() - 1);
             }
