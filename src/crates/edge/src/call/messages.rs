@@ -15,6 +15,7 @@ use distribkv_env::Env;
 use crate::access::audit;
 use crate::grpc::ends::Inlet;
 use crate::grpc::frame::{Deframer, PREFIX_BYTES};
+use crate::grpc::guard::CallError;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::limits::meter::Meter;
@@ -22,15 +23,6 @@ use crate::limits::meter::Meter;
 /// Bytes that are read and discarded after the first message of a unary call, before it is answered without
 /// waiting for the end of the request.
 const DISCARDED_BYTES_MAX: usize = 8 << 20;
-
-/// Why a message could not be read.
-#[derive(Debug)]
-pub(crate) enum ReadError {
-    /// The client cancelled the call, or the connection is lost.
-    Gone,
-    /// The client sent an invalid request.
-    Status(Status),
-}
 
 /// The received messages of one stream.
 pub(crate) struct Messages {
@@ -95,7 +87,7 @@ impl Messages {
     }
 
     /// Returns the next message, or `None` at the end of the request.
-    pub(crate) async fn next(&mut self) -> Result<Option<RawMessage>, ReadError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<RawMessage>, CallError> {
         poll_fn(|context| self.poll_next(context)).await
     }
 
@@ -105,7 +97,7 @@ impl Messages {
         &mut self,
         env: &E,
         timeout: Duration,
-    ) -> Result<Option<RawMessage>, ReadError> {
+    ) -> Result<Option<RawMessage>, CallError> {
         let mut timer = pin!(None);
         poll_fn(|context| {
             let next = self.poll_next(context);
@@ -116,26 +108,26 @@ impl Messages {
             if timer.is_none() {
                 timer.set(Some(env.sleep(timeout)));
             }
-            let late = |()| Err(ReadError::Status(Status::deadline_exceeded()));
+            let late = |()| Err(CallError::Failed(Status::deadline_exceeded()));
             timer.as_mut().as_pin_mut().map_or(Poll::Pending, |timer| timer.poll(context).map(late))
         })
         .await
     }
 
     /// Returns the message of a unary call.
-    pub(crate) async fn single(&mut self) -> Result<RawMessage, ReadError> {
+    pub(crate) async fn single(&mut self) -> Result<RawMessage, CallError> {
         poll_fn(|context| self.poll_single(context)).await
     }
 
     /// Like [`single`](Self::single). Errors are also returned only after the client has ended its request,
     /// because proxies turn an earlier answer into CANCELLED.
-    pub(crate) fn poll_single(&mut self, context: &mut Context<'_>) -> Poll<Result<RawMessage, ReadError>> {
+    pub(crate) fn poll_single(&mut self, context: &mut Context<'_>) -> Poll<Result<RawMessage, CallError>> {
         if self.single.is_none() {
             self.single = Some(match ready!(self.poll_next(context)) {
                 Ok(Some(message)) => Ok(message),
                 Ok(None) => Err(Status::unimplemented("unary call without a message")),
-                Err(ReadError::Status(status)) => Err(status),
-                Err(ReadError::Gone) => return Poll::Ready(Err(ReadError::Gone)),
+                Err(CallError::Failed(status)) => Err(status),
+                Err(CallError::Gone) => return Poll::Ready(Err(CallError::Gone)),
             });
         }
         if matches!(self.single, Some(Ok(_))) && !self.deframer.is_between_messages() {
@@ -149,7 +141,7 @@ impl Messages {
                         self.single = Some(Err(second_message()));
                     }
                 }
-                Some(Err(_)) => return Poll::Ready(Err(ReadError::Gone)),
+                Some(Err(_)) => return Poll::Ready(Err(CallError::Gone)),
                 None => break,
             }
         }
@@ -157,16 +149,16 @@ impl Messages {
         if let (Some(audit), Ok(message)) = (&self.audit, &outcome) {
             audit.set_request(message);
         }
-        Poll::Ready(outcome.map_err(ReadError::Status))
+        Poll::Ready(outcome.map_err(CallError::Failed))
     }
 
     /// Like [`next`](Self::next).
     pub(crate) fn poll_next(
         &mut self,
         context: &mut Context<'_>,
-    ) -> Poll<Result<Option<RawMessage>, ReadError>> {
+    ) -> Poll<Result<Option<RawMessage>, CallError>> {
         loop {
-            if let Some(message) = self.deframer.take_message().map_err(ReadError::Status)? {
+            if let Some(message) = self.deframer.take_message()? {
                 self.deframer.update_backlog();
                 if let Some(meter) = &self.meter {
                     meter.work.borrow_mut().received_bytes += (PREFIX_BYTES + message.bytes.len()) as u64;
@@ -184,11 +176,11 @@ impl Messages {
             };
             match ready!(polled) {
                 Some(Ok(chunk)) => self.deframer.push(chunk),
-                Some(Err(_)) => return Poll::Ready(Err(ReadError::Gone)),
+                Some(Err(_)) => return Poll::Ready(Err(CallError::Gone)),
                 None if self.deframer.is_between_messages() => return Poll::Ready(Ok(None)),
                 None => {
                     let status = Status::invalid("the stream ended in the middle of a message");
-                    return Poll::Ready(Err(ReadError::Status(status)));
+                    return Poll::Ready(Err(CallError::Failed(status)));
                 }
             }
         }

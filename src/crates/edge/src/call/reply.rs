@@ -26,7 +26,7 @@ use futures_lite::future::or;
 use crate::access::audit;
 use crate::grpc::ends::Outlet;
 use crate::grpc::etcd_error::of_login;
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::status::Status;
 use crate::http2::{Gone, Library, Sender};
 use crate::keyspace::Store;
@@ -45,27 +45,6 @@ pub(crate) const RIVALS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 struct Rivals {
     patience: Duration,
     are_waiting: Rc<dyn Fn() -> bool>,
-}
-
-/// Why an answer was not sent completely.
-#[derive(Debug)]
-pub(crate) enum SendError {
-    /// The client cancelled the call, or the connection is lost.
-    Gone,
-    /// The client did not accept the answer in time, or the rest of it failed. It gets this status.
-    Failed(Status),
-}
-
-impl From<Status> for SendError {
-    fn from(status: Status) -> Self {
-        Self::Failed(status)
-    }
-}
-
-impl From<Gone> for SendError {
-    fn from(_: Gone) -> Self {
-        Self::Gone
-    }
 }
 
 /// A stream that is not answered yet.
@@ -143,6 +122,13 @@ impl Reply {
         self.timer.end(Some(status));
         edge.log_if_overloaded(status);
         self.stream.fail(status);
+    }
+
+    /// Like [`Self::fail`], but a client that is gone gets nothing.
+    pub(crate) fn abort<E: Env, S: Store>(self, edge: &Scope<E, S>, error: CallError) {
+        if let CallError::Failed(status) = error {
+            self.fail(edge, &status);
+        }
     }
 
     /// Like [`Self::fail`], and logs a reason that the status cannot name.
@@ -259,7 +245,7 @@ impl<E: Env> Answers<E> {
     }
 
     /// Sends messages, which include their prefixes, as the client's windows open.
-    pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), SendError> {
+    pub(crate) async fn send(&mut self, mut frames: Bytes) -> Result<(), CallError> {
         self.timer.add_sent(frames.len());
         let Some(Rivals { patience, are_waiting }) = self.rivals.clone() else {
             return self.send_all(frames).await;
@@ -279,7 +265,7 @@ impl<E: Env> Answers<E> {
         Ok(())
     }
 
-    async fn send_all(&mut self, mut frames: Bytes) -> Result<(), SendError> {
+    async fn send_all(&mut self, mut frames: Bytes) -> Result<(), CallError> {
         while !frames.is_empty() {
             let capacity = self.wait_for_capacity(frames.len()).await?;
             self.stream.data(frames.split_to(capacity.min(frames.len())))?;
@@ -289,7 +275,7 @@ impl<E: Env> Answers<E> {
 
     /// Waits until some bytes can be sent. The stall timeout restarts while this stream is queued behind
     /// others that make progress.
-    async fn wait_for_capacity(&mut self, requested: usize) -> Result<usize, SendError> {
+    async fn wait_for_capacity(&mut self, requested: usize) -> Result<usize, CallError> {
         loop {
             let before = self.stream.http2().map_or(0, |sender| sender.connection_progress());
             let stalled = self.env.now() + self.stall_timeout;
@@ -297,15 +283,15 @@ impl<E: Env> Answers<E> {
             let capacity = poll_fn(|context| self.stream.poll_capacity(requested, context));
             match guard(&self.env, Some(due), |_| Poll::Pending, capacity).await {
                 Guarded::Done(Ok(capacity)) => return Ok(capacity),
-                Guarded::Done(Err(Gone)) | Guarded::Gone => return Err(SendError::Gone),
+                Guarded::Done(Err(Gone)) | Guarded::Gone => return Err(CallError::Gone),
                 Guarded::TimedOut if due < stalled => {
-                    return Err(SendError::Failed(Status::deadline_exceeded()));
+                    return Err(CallError::Failed(Status::deadline_exceeded()));
                 }
                 Guarded::TimedOut
                     if self.stream.http2().is_some_and(|sender| {
                         sender.is_queued() && sender.connection_progress() > before
                     }) => {}
-                Guarded::TimedOut => return Err(SendError::Failed(Status::stalled(self.stall_timeout))),
+                Guarded::TimedOut => return Err(CallError::Failed(Status::stalled(self.stall_timeout))),
             }
         }
     }
@@ -319,10 +305,16 @@ impl<E: Env> Answers<E> {
     pub(crate) async fn unless_gone<T>(
         &mut self,
         work: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, SendError> {
-        match guard(&self.env, None, |context| self.stream.poll_gone(context), Box::pin(work)).await {
-            Guarded::Done(outcome) => Ok(outcome?),
-            Guarded::TimedOut | Guarded::Gone => Err(SendError::Gone),
+    ) -> Result<T, CallError> {
+        guard(&self.env, None, |context| self.stream.poll_gone(context), Box::pin(work)).await.flatten()
+    }
+
+    /// Sends the trailers, unless the client is gone.
+    pub(crate) fn end(self, outcome: Result<(), CallError>) {
+        match outcome {
+            Ok(()) => self.finish(Ok(())),
+            Err(CallError::Failed(status)) => self.finish(Err(status)),
+            Err(CallError::Gone) => {}
         }
     }
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use distribkv_env::{Env, Instant};
 
-use super::messages::{Messages, ReadError};
-use crate::grpc::guard::{Guarded, guard};
+use super::messages::Messages;
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, UploadPermit};
@@ -39,7 +39,7 @@ pub(crate) async fn receive<E: Env, S: Store>(
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,
-) -> Option<Result<RawMessage, ReadError>> {
+) -> Option<Result<RawMessage, CallError>> {
     messages.set_waiting(true);
     let begun = poll_fn(|context| match messages.poll_single(context) {
         Poll::Pending if messages.missing_bytes() > 0 => Poll::Ready(None),
@@ -73,7 +73,7 @@ async fn receive_rest<E: Env, S: Store>(
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,
-) -> Option<Result<RawMessage, ReadError>> {
+) -> Option<Result<RawMessage, CallError>> {
     let (env, length) = (edge.env(), messages.announced_bytes());
     let is_large = length > SMALL_BYTES_MAX;
     let mut permit = if is_large { try_admit(budget, messages, length) } else { None };

@@ -14,9 +14,9 @@ use super::graceful_close::close_gracefully;
 use super::http1_wire::{READ_BYTES, Wire};
 use super::slots::{ConnectionSlot, HttpSlot};
 use crate::access::ClientInfo;
-use crate::call::messages::ReadError;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use crate::dispatch::gateway::Gateway;
+use crate::grpc::guard::CallError;
 use crate::http2::Gone;
 use crate::keyspace::Store;
 use crate::scope::Scope;
@@ -169,7 +169,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Exchange for Http1Exc
         self.wire.closed().await;
     }
 
-    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError> {
+    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), CallError> {
         self.wire.read_body(self.request, body).await?;
         self.keep_alive = self.request.is_persistent && self.scope.closing().deadline().is_none();
         Ok(())

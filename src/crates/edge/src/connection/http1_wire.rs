@@ -2,8 +2,8 @@
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::call::messages::ReadError;
 use crate::dispatch::exchange::BodyBuffer;
+use crate::grpc::guard::CallError;
 use crate::grpc::status::Status;
 use crate::web::request::{BadRequest, Framing, Request};
 
@@ -73,14 +73,14 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         &mut self,
         request: &Request,
         body: &mut BodyBuffer,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), CallError> {
         match request.body {
             Framing::Invalid => return Err(malformed("invalid Content-Length or Transfer-Encoding")),
             Framing::Length(length) => body.check(length)?,
             Framing::Chunked => {}
         }
         if request.expects_continue && !self.send(b"HTTP/1.1 100 Continue\r\n\r\n").await {
-            return Err(ReadError::Gone);
+            return Err(CallError::Gone);
         }
         match request.body {
             Framing::Length(length) => self.read_exactly(length, body).await?,
@@ -90,7 +90,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         Ok(())
     }
 
-    async fn read_chunks(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError> {
+    async fn read_chunks(&mut self, body: &mut BodyBuffer) -> Result<(), CallError> {
         loop {
             let Ok(httparse::Status::Complete((_, length))) = httparse::parse_chunk_size(&self.line().await?)
             else {
@@ -117,7 +117,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
     }
 
     /// The next line with its end.
-    async fn line(&mut self) -> Result<Vec<u8>, ReadError> {
+    async fn line(&mut self) -> Result<Vec<u8>, CallError> {
         loop {
             if let Some(end) = self.input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') {
                 return Ok(self.input.drain(..=end).collect());
@@ -126,15 +126,15 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
                 return Err(malformed("a line between the chunks is too long"));
             }
             if !self.read().await {
-                return Err(ReadError::Gone);
+                return Err(CallError::Gone);
             }
         }
     }
 
-    async fn read_exactly(&mut self, mut length: usize, body: &mut BodyBuffer) -> Result<(), ReadError> {
+    async fn read_exactly(&mut self, mut length: usize, body: &mut BodyBuffer) -> Result<(), CallError> {
         while length > 0 {
             if self.input.is_empty() && !self.read_up_to(length.clamp(READ_BYTES, BODY_READ_BYTES)).await {
-                return Err(ReadError::Gone);
+                return Err(CallError::Gone);
             }
             let taken = length.min(self.input.len());
             body.push(self.input.drain(..taken).as_slice())?;
@@ -144,6 +144,6 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
     }
 }
 
-fn malformed(reason: &str) -> ReadError {
-    ReadError::Status(Status::invalid(format!("malformed request: {reason}")))
+fn malformed(reason: &str) -> CallError {
+    CallError::Failed(Status::invalid(format!("malformed request: {reason}")))
 }

@@ -18,11 +18,11 @@ use super::Edge;
 use super::slots::HttpSlot;
 use crate::access::{Caller, ClientInfo};
 use crate::call::long_calls;
-use crate::call::messages::ReadError;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use crate::dispatch::gateway::{self, Gateway};
 use crate::dispatch::stream::REQUEST_END_TIMEOUT;
 use crate::grpc::etcd_method::EtcdMethod;
+use crate::grpc::guard::CallError;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
 use crate::http2::{Body, Gone, RequestFields, Sender};
@@ -195,7 +195,7 @@ impl<E: Env, S: Store> Http2Exchange<'_, E, S> {
     async fn refuse_for_memory(&mut self) -> Result<(), Gone> {
         let status = Status::too_many_bytes_in_flight();
         self.scope.log_if_overloaded(&status);
-        Box::pin(gateway::fail(self, ReadError::Status(status))).await
+        Box::pin(gateway::fail(self, CallError::Failed(status))).await
     }
 
     async fn send_page(&mut self, response: &Response) -> Result<(), Gone> {
@@ -242,15 +242,15 @@ impl<E: Env, S: Store> Exchange for Http2Exchange<'_, E, S> {
         poll_fn(|context| self.sender.poll_gone(context)).await;
     }
 
-    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError> {
+    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), CallError> {
         if let Framing::Length(length) = self.framing {
             body.check(length)?;
         }
         if self.expects_continue {
-            self.sender.response_head(&[(":status", "100")]).map_err(|Gone| ReadError::Gone)?;
+            self.sender.response_head(&[(":status", "100")])?;
         }
         while let Some(data) = poll_fn(|context| self.body.poll_data(context)).await {
-            body.push(&data.map_err(|Gone| ReadError::Gone)?)?;
+            body.push(&data?)?;
         }
         Ok(())
     }

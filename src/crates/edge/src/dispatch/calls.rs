@@ -17,7 +17,6 @@ use distribkv_shard::route::call::Answered;
 
 use super::activity::ActiveStream;
 use super::stream::{self, Opened};
-use crate::call::messages::ReadError;
 use crate::call::reply::Reply;
 use crate::grpc::method::{Method, ShardCall, Unary};
 use crate::grpc::status::Status;
@@ -72,11 +71,10 @@ impl<E: Env, S: Store> Calls<E, S> {
         };
         let message = match accepted.messages.poll_single(context) {
             Poll::Ready(Ok(message)) => message,
-            Poll::Ready(Err(ReadError::Status(status))) => {
-                accepted.reply.fail(edge, &status);
+            Poll::Ready(Err(error)) => {
+                accepted.reply.abort(edge, error);
                 return None;
             }
-            Poll::Ready(Err(ReadError::Gone)) => return None,
             Poll::Pending => return Some((Opened::Admitted(accepted), active)),
         };
         let deadline = edge.deadline(accepted.deadline);

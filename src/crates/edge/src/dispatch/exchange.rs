@@ -6,8 +6,8 @@ use distribkv_env::Env;
 use futures_lite::future::or;
 
 use crate::access::Caller;
-use crate::call::messages::ReadError;
 use crate::call::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
+use crate::grpc::guard::CallError;
 use crate::grpc::method::Method;
 use crate::grpc::status::{Code, Status};
 use crate::http2::Gone;
@@ -25,7 +25,7 @@ pub(crate) trait Exchange {
     async fn closed(&mut self);
 
     /// Receives the whole body. The caller limits the time.
-    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), ReadError>;
+    async fn read_body(&mut self, body: &mut BodyBuffer) -> Result<(), CallError>;
 
     /// Prepares for the call that the request starts. An error refuses it.
     fn begin_call(&mut self, _method: Method, _caller: &Caller) -> Result<(), Status> {
@@ -55,22 +55,22 @@ pub(crate) struct BodyBuffer {
 
 impl BodyBuffer {
     /// Refuses further bytes that would exceed the limit.
-    pub(crate) fn check(&self, more: usize) -> Result<(), ReadError> {
+    pub(crate) fn check(&self, more: usize) -> Result<(), CallError> {
         if more <= self.bytes_max - self.discarded.unwrap_or(self.bytes.len()) {
             return Ok(());
         }
         let text = format!("request is too large: the body exceeds {} bytes", self.bytes_max);
-        Err(ReadError::Status(crate::grpc::etcd_error::etcd(Code::ResourceExhausted, &text)))
+        Err(CallError::Failed(crate::grpc::etcd_error::etcd(Code::ResourceExhausted, &text)))
     }
 
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadError> {
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), CallError> {
         self.check(bytes.len())?;
         if let Some(discarded) = &mut self.discarded {
             *discarded += bytes.len();
         } else if self.reserved.try_grow(bytes.len()) {
             self.bytes.extend_from_slice(bytes);
         } else {
-            return Err(ReadError::Status(Status::too_many_bytes_in_flight()));
+            return Err(CallError::Failed(Status::too_many_bytes_in_flight()));
         }
         Ok(())
     }

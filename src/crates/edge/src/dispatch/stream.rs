@@ -24,7 +24,7 @@ use super::Dispatcher;
 use crate::access::audit::Topic;
 use crate::access::{self, AccessError, Caller};
 use crate::call::long_calls;
-use crate::call::messages::{Messages, ReadError};
+use crate::call::messages::Messages;
 use crate::call::reply::{BlockedReply, Reply};
 use crate::etcd::call::Call;
 use crate::etcd::{self, refused_watch};
@@ -392,50 +392,31 @@ async fn serve_unary<E: Env, S: Store>(
     mut reply: Reply,
     deadline: Option<Instant>,
 ) {
+    use Unary::*;
     let deadline = edge.deadline(deadline);
     let reading = messages.single();
-    let message = match guard(edge.env(), Some(deadline), |context| reply.poll_gone(context), reading).await {
-        Guarded::Done(Ok(message)) => message,
-        Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
-        Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
-        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    let read = guard(edge.env(), Some(deadline), |context| reply.poll_gone(context), reading).await;
+    let message = match read.flatten() {
+        Ok(message) => message,
+        Err(error) => return reply.abort(edge, error),
     };
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
-        Unary::Shard(_)
-        | Unary::Batch
-        | Unary::ChangeMembers
-        | Unary::ChangeKeyspace
-        | Unary::ImportKeys
-        | Unary::Mirror
-        | Unary::ReportArchiver
-        | Unary::ForgetArchiver
-        | Unary::SetRateLimits
-        | Unary::SetCertificate => None,
-        Unary::ListKeyspaces | Unary::ListRateLimits | Unary::ExportSettings | Unary::ExportAccounts => {
-            Some(deadline)
-        }
-        Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups | Unary::Snapshot => {
-            Some(deadline)
-        }
-        Unary::HealthCheck
-        | Unary::HealthList
-        | Unary::ClusterMembers
-        | Unary::ClusterProblems
-        | Unary::ClusterArchivers
-        | Unary::ClusterIdentify => Some(deadline),
+        Shard(_) | Batch | ChangeMembers | ChangeKeyspace | ImportKeys | Mirror => None,
+        ReportArchiver | ForgetArchiver | SetRateLimits | SetCertificate => None,
+        ListKeyspaces | ListRateLimits | ExportSettings | ExportAccounts | Snapshot => Some(deadline),
+        ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),
+        ClusterArchivers | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
     };
     let answering = pin!(native::answer_unary(edge, native, budget, caller, method, message, deadline));
-    match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await {
-        Guarded::Done(Ok(frame)) => {
+    match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {
+        Ok(frame) => {
             if let Some(blocked) = reply.finish(&frame) {
                 let reserved = budget.force_reserve(frame.len());
                 Box::pin(finish(edge, reserved, blocked, frame, deadline)).await;
             }
         }
-        Guarded::Done(Err(status)) => reply.fail(edge, &status),
-        Guarded::TimedOut => reply.fail(edge, &Status::deadline_exceeded()),
-        Guarded::Gone => {}
+        Err(error) => reply.abort(edge, error),
     }
 }
 

@@ -17,11 +17,11 @@ use super::convert::signed;
 use super::{Service, auth_leases, kept_values};
 use crate::access::etcd_error::{of_access, of_stream};
 use crate::access::{Caller, Freshness};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
 use crate::call::uploads;
 use crate::grpc::etcd_method::{ElectionCall, EtcdMethod};
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
@@ -312,9 +312,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     /// Waits for the only request of a call.
-    pub(super) async fn request(&self, messages: &mut Messages) -> Result<RawMessage, ReadError> {
+    pub(super) async fn request(&self, messages: &mut Messages) -> Result<RawMessage, CallError> {
         let received = uploads::receive(self.edge, self.budget, messages, self.deadline).await;
-        received.unwrap_or_else(|| Err(ReadError::Status(error::deadline_exceeded())))
+        received.unwrap_or_else(|| Err(CallError::Failed(error::deadline_exceeded())))
     }
 
     /// Serves a call with one request and many answers. `handler` sends them, and is dropped if the node
@@ -323,20 +323,16 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         &self,
         mut messages: Messages,
         reply: Reply,
-        handler: impl AsyncFnOnce(RawMessage, &mut Answers<E>) -> Result<(), SendError>,
+        handler: impl AsyncFnOnce(RawMessage, &mut Answers<E>) -> Result<(), CallError>,
     ) {
         let message = match self.request(&mut messages).await {
             Ok(message) => message,
-            Err(ReadError::Status(status)) => return reply.fail(self.edge, &status),
-            Err(ReadError::Gone) => return,
+            Err(error) => return reply.abort(self.edge, error),
         };
         let Ok(mut answers) = reply.start(self.edge, self.deadline) else { return };
         let interrupted = async { Err(self.interrupted().await.into()) };
-        match or(handler(message, &mut answers), interrupted).await {
-            Ok(()) => answers.finish(Ok(())),
-            Err(SendError::Failed(status)) => answers.finish(Err(status)),
-            Err(SendError::Gone) => {}
-        }
+        let outcome = or(handler(message, &mut answers), interrupted).await;
+        answers.end(outcome);
     }
 
     /// Serves a unary call. `handler` enforces its own deadline, and is dropped if the client cancels.
@@ -349,8 +345,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         let edge = self.edge;
         let message = match self.request(&mut messages).await {
             Ok(message) => message,
-            Err(ReadError::Status(status)) => return reply.fail(edge, &status),
-            Err(ReadError::Gone) => return,
+            Err(error) => return reply.abort(edge, error),
         };
         let answering = pin!(async {
             if self.is_always_confirmed() {

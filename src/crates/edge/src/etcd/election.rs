@@ -13,11 +13,11 @@ use super::convert::{key_value, signed};
 use super::lock_queue::{self as queue, equals, found, only_if};
 use super::lock_waiter::{Claim, Granted, Waiter};
 use crate::call::long_calls;
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::Reply;
 use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::ElectionCall;
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::keyspace::{Keyspace, Store};
@@ -103,9 +103,9 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
     let (edge, due) = (call.edge, Some(call.edge.deadline(call.deadline)));
     let request = match guard(edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
         Guarded::Done(Ok(message)) => message.decode(),
-        Guarded::Done(Err(ReadError::Status(status))) => Err(status),
+        Guarded::Done(Err(CallError::Failed(status))) => Err(status),
         Guarded::TimedOut => Err(error::deadline_exceeded()),
-        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+        Guarded::Done(Err(CallError::Gone)) | Guarded::Gone => return,
     };
     let keep = |(request, reserved)| Ok((request, long_calls::keep_request(edge, &call.caller, reserved)?));
     let (pb::LeaderRequest { name }, _memory) = match request.and_then(keep) {
@@ -130,8 +130,8 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
         let Some(_reserved) = call.budget.try_reserve(frame.len()) else { break error::too_many_requests() };
         match answers.send(frame).await {
             Ok(()) => {}
-            Err(SendError::Failed(status)) => break status,
-            Err(SendError::Gone) => return,
+            Err(CallError::Failed(status)) => break status,
+            Err(CallError::Gone) => return,
         }
     };
     edge.log_if_overloaded(&status);

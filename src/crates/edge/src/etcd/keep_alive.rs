@@ -21,9 +21,9 @@ use super::auth_leases;
 use super::call::Call;
 use super::convert::signed;
 use crate::access::Freshness;
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::guard::{Guarded, guard};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::status::Status;
 use crate::grpc::{etcd_error as error, frame};
 use crate::keyspace::Store;
@@ -64,8 +64,8 @@ async fn answer_all<E: Env, S: Store>(
         match (answers.send(batch.frames.freeze()).await, batch.end) {
             (Ok(()), None) => {}
             (Ok(()), Some(end)) => return end,
-            (Err(SendError::Failed(status)), _) => return Err(status),
-            (Err(SendError::Gone), _) => return Ok(()),
+            (Err(CallError::Failed(status)), _) => return Err(status),
+            (Err(CallError::Gone), _) => return Ok(()),
         }
     }
 }
@@ -78,8 +78,8 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
     while let Some(received) = next.take() {
         match received.map(|message| message.map(|message| message.decode::<LeaseKeepAliveRequest>())) {
             Ok(Some(Ok((request, _)))) => leases.push(LeaseId(request.id)),
-            Ok(Some(Err(status))) | Err(ReadError::Status(status)) => batch.end = Some(Err(status)),
-            Ok(None) | Err(ReadError::Gone) => batch.end = Some(Ok(())),
+            Ok(Some(Err(status))) | Err(CallError::Failed(status)) => batch.end = Some(Err(status)),
+            Ok(None) | Err(CallError::Gone) => batch.end = Some(Ok(())),
         }
         if batch.end.is_none() && leases.len() < BATCH_MAX {
             next = poll_once(messages.next()).await;

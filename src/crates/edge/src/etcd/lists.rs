@@ -22,8 +22,9 @@ use super::convert::{key_value, signed};
 use super::large_reads;
 use super::pages::{self, Pages};
 use super::request::SHORT_ANSWER_BYTES;
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::reply::{Answers, Reply};
 use crate::grpc::etcd_error as error;
+use crate::grpc::guard::CallError;
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
@@ -183,7 +184,7 @@ impl List {
         mut self,
         call: &Call<'_, E, S>,
         answers: &mut Answers<E>,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), CallError> {
         let length = (self.head.len() + self.bytes + self.tail.len()) as u32;
         answers.send([&[0], &length.to_be_bytes()[..], &self.head].concat().into()).await?;
         while let Some((page, _memory)) = self.kept.pop_front() {

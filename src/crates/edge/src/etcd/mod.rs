@@ -22,7 +22,7 @@ use distribkv_env::Env;
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::call::long_calls::HalfClosed;
-use crate::call::messages::{Messages, ReadError};
+use crate::call::messages::Messages;
 use crate::call::reply::Reply;
 use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
@@ -118,8 +118,7 @@ pub(super) async fn serve<E: Env, S: Store>(
             Ok(Admission::Refused) => {
                 return reply.refuse(call.edge, &error::too_many_requests(), pacing::REFUSED);
             }
-            Err(ReadError::Status(status)) => return reply.fail(call.edge, &status),
-            Err(ReadError::Gone) => return,
+            Err(error) => return reply.abort(call.edge, error),
         }
     }
     match method {

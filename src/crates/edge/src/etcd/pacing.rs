@@ -21,11 +21,11 @@ use futures_lite::future::or;
 
 use super::call::Call;
 use crate::call::long_calls::SHORT_CALL_BYTES;
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
 use crate::grpc::etcd_method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
 use crate::grpc::frame::PREFIX_BYTES;
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
@@ -80,7 +80,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         meter: &Meter,
         messages: &mut Messages,
         reply: &mut Reply,
-    ) -> Result<Admission, ReadError> {
+    ) -> Result<Admission, CallError> {
         let (work, mut is_probe, mut prepaid) = (work_of(self.method), false, None);
         if self.method != EtcdMethod::Watch && meter.is_limited() {
             let mut message = self.request(messages).await?;
@@ -117,7 +117,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         cost: Cost,
         message: &mut RawMessage,
         reply: &mut Reply,
-    ) -> Result<Option<u64>, ReadError> {
+    ) -> Result<Option<u64>, CallError> {
         let env = self.edge.env();
         let bytes = SHORT_CALL_BYTES + cost.request_bytes;
         let Some(_delayed) = self.budget.try_delay(bytes, WAITER_BYTES) else { return Ok(None) };
@@ -130,14 +130,14 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         // The latency of the node does not include the delays that an operator has asked for.
         reply.restart_timer();
         match waited {
-            Guarded::Done(taken) => taken.map(Some).map_err(ReadError::Status),
+            Guarded::Done(taken) => taken.map(Some).map_err(CallError::Failed),
             Guarded::TimedOut => Ok(None),
-            Guarded::Gone => Err(ReadError::Gone),
+            Guarded::Gone => Err(CallError::Gone),
         }
     }
 
     /// Sends a part of a long answer, in pieces that each wait for the keyspace's share of the core.
-    pub(super) async fn send(&self, answers: &mut Answers<E>, mut bytes: Bytes) -> Result<(), SendError> {
+    pub(super) async fn send(&self, answers: &mut Answers<E>, mut bytes: Bytes) -> Result<(), CallError> {
         while !bytes.is_empty() {
             let piece = bytes.split_to(bytes.len().min(PIECE_BYTES_MAX));
             self.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(piece.len())).await;

@@ -8,7 +8,8 @@ use super::call::{Call, encode};
 use super::convert::{key_value, signed};
 use super::pages::{self, Pages};
 use super::request;
-use crate::call::reply::{Answers, SendError};
+use crate::call::reply::Answers;
+use crate::grpc::guard::CallError;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
@@ -17,7 +18,7 @@ pub(super) async fn send<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     message: RawMessage,
     answers: &mut Answers<E>,
-) -> Result<(), SendError> {
+) -> Result<(), CallError> {
     let (request, _reserved) = message.decode::<pb::RangeRequest>()?;
     let consistency = request::consistency(request.serializable);
     let range = request::range(request)?;

@@ -12,10 +12,11 @@ use futures_lite::future::{or, yield_now};
 use super::call::encode;
 use crate::access::etcd_error::{login_needed, of_access};
 use crate::access::{AccessError, Caller};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
 use crate::grpc::etcd_error as error;
 use crate::grpc::etcd_method::EtcdMethod;
+use crate::grpc::guard::CallError;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
 use crate::http2::Library;
@@ -60,8 +61,8 @@ pub(crate) async fn serve<E: Env, S: Store>(
         Ok(error::stopped())
     };
     match or(or(expired, stopped), cancel_all(edge, caller, messages, &mut answers)).await {
-        Ok(status) | Err(SendError::Failed(status)) => answers.finish(Err(status)),
-        Err(SendError::Gone) => {}
+        Ok(status) | Err(CallError::Failed(status)) => answers.finish(Err(status)),
+        Err(CallError::Gone) => {}
     }
 }
 
@@ -71,7 +72,7 @@ async fn cancel_all<E: Env, S: Store>(
     caller: &Caller,
     mut messages: Messages,
     answers: &mut Answers<E>,
-) -> Result<Status, SendError> {
+) -> Result<Status, CallError> {
     messages.count_backlog();
     // If the caller has become acceptable, its next stream is served.
     let refusal = || edge.access().admit(caller, WATCH).err().map(of_access).ok_or_else(login_needed);
@@ -79,8 +80,8 @@ async fn cancel_all<E: Env, S: Store>(
         let is_create = match messages.next().await {
             Ok(Some(message)) => message.bytes.first() == Some(&CREATE_TAG),
             Ok(None) => break,
-            Err(ReadError::Status(status)) => return Ok(status),
-            Err(ReadError::Gone) => return Err(SendError::Gone),
+            Err(CallError::Failed(status)) => return Ok(status),
+            Err(CallError::Gone) => return Err(CallError::Gone),
         };
         if is_create {
             answers.send(encode(&cancellation(edge, &refusal()?))?).await?;

@@ -32,8 +32,9 @@ use super::snapshot_files::sorter::{Place, Sorter};
 use super::snapshot_files::{Plan, SnapshotWriter};
 use crate::access::etcd_error::of_access;
 use crate::access::{AccessError, Freshness, PolicyStore};
-use crate::call::reply::{Answers, RIVALS_CHECK_INTERVAL, SendError};
+use crate::call::reply::{Answers, RIVALS_CHECK_INTERVAL};
 use crate::grpc::etcd_error as error;
+use crate::grpc::guard::CallError;
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{KeyspaceError, Store};
@@ -71,7 +72,7 @@ pub(super) async fn send<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     message: RawMessage,
     answers: &mut Answers<E>,
-) -> Result<(), SendError> {
+) -> Result<(), CallError> {
     let (pb::SnapshotRequest {}, _) = message.decode()?;
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
@@ -148,7 +149,7 @@ async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Polic
 }
 
 impl<E: Env, S: Store> Export<'_, E, S> {
-    async fn run(&mut self, leases: &[(LeaseId, u64)]) -> Result<(), SendError> {
+    async fn run(&mut self, leases: &[(LeaseId, u64)]) -> Result<(), CallError> {
         let policy = current_policy(self.call).await?;
         let mut first = self.scan(Place::default()).await?;
         let plan = self.write(None, &first, leases, &policy).await?;
@@ -158,11 +159,11 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         if written == plan { Ok(()) } else { Err(error::mismatch().into()) }
     }
 
-    async fn read(&mut self, read: PinnedRead) -> Result<Answer, SendError> {
+    async fn read(&mut self, read: PinnedRead) -> Result<Answer, CallError> {
         Ok(self.try_read(read).await?.map_err(|error| self.call.status_of(&error))?)
     }
 
-    async fn try_read(&mut self, read: PinnedRead) -> Result<Result<Answer, KeyspaceError>, SendError> {
+    async fn try_read(&mut self, read: PinnedRead) -> Result<Result<Answer, KeyspaceError>, CallError> {
         let (call, query) = (self.call, read.with(&self.pin));
         let reading =
             async { Ok(call.read_long(query, Consistency::Stale).await.map(|served| served.value)) };
@@ -170,7 +171,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     /// Sorts the keys from a place on. These are all of them, unless the disk is full.
-    async fn scan(&mut self, first: Place) -> Result<Sorter<E>, SendError> {
+    async fn scan(&mut self, first: Place) -> Result<Sorter<E>, CallError> {
         let mut sorter = Sorter::new(self.call.edge.env().clone(), first);
         let (mut start, mut number) = (KeyRange::all().key, 0);
         loop {
@@ -190,7 +191,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     /// Adds the keys that the revision has deleted, with the numbers after `number`.
-    async fn scan_deletes(&mut self, sorter: &mut Sorter<E>, mut number: u64) -> Result<(), SendError> {
+    async fn scan_deletes(&mut self, sorter: &mut Sorter<E>, mut number: u64) -> Result<(), CallError> {
         let mut from = Position { revision: self.revision, sub: 0 };
         while from.revision == self.revision {
             let (keys, bytes_max) = (KeyRange::all(), PAGE_BYTES_MAX);
@@ -252,7 +253,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         first: &Sorter<E>,
         leases: &[(LeaseId, u64)],
         policy: &Policy,
-    ) -> Result<Plan, SendError> {
+    ) -> Result<Plan, CallError> {
         let (mut writer, mut next) = (SnapshotWriter::new(plan), first.end());
         self.write_keys(&mut writer, first).await?;
         while let Some(start) = next {
@@ -270,7 +271,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         self.send(Some(rest)).await.map(|()| plan)
     }
 
-    async fn write_keys(&mut self, writer: &mut SnapshotWriter, sorter: &Sorter<E>) -> Result<(), SendError> {
+    async fn write_keys(&mut self, writer: &mut SnapshotWriter, sorter: &Sorter<E>) -> Result<(), CallError> {
         let unreadable = |source| {
             let text = format!("cannot read the temporary file of the snapshot: {source}");
             Status::new(Code::Internal, Reason::Unspecified, text)
@@ -306,7 +307,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     /// The separate values of a batch. The layout needs only their lengths.
-    async fn values_of(&mut self, batch: &[(Revision, Record)]) -> Result<Vec<Bytes>, SendError> {
+    async fn values_of(&mut self, batch: &[(Revision, Record)]) -> Result<Vec<Bytes>, CallError> {
         let references: Vec<_> = batch.iter().filter_map(|(_, record)| record.reference()).collect();
         if self.remaining.is_none() || references.is_empty() {
             self.call.edge.env().sleep(PAUSE).await;
@@ -320,7 +321,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     /// Sends finished bytes, and lets other tasks run.
-    async fn send(&mut self, output: Option<Vec<u8>>) -> Result<(), SendError> {
+    async fn send(&mut self, output: Option<Vec<u8>>) -> Result<(), CallError> {
         self.call.authorize(|rights| rights.root())?;
         let mut output = Bytes::from(output.unwrap_or_default());
         while let Some(remaining) = self.remaining.as_mut().filter(|_| !output.is_empty()) {

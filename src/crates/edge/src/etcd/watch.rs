@@ -32,11 +32,11 @@ use super::call::Call;
 use super::convert::signed;
 use crate::access::etcd_error::{login_needed, of_stream};
 use crate::access::{AccessError, Freshness};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
 use crate::grpc::etcd_error as error;
 use crate::grpc::frame::PREFIX_BYTES;
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::{Code, Status};
 use crate::keyspace::{Keyspace, Store};
@@ -58,7 +58,7 @@ const EVICTED: &str = "too many half-closed watch streams of this client: the ol
 enum Step {
     PolicyChanged,
     Interrupted(Status),
-    Request(Result<RawMessage, ReadError>),
+    Request(Result<RawMessage, CallError>),
     HalfClosed,
     Hub(Result<Option<Response>, Failure>),
 }
@@ -120,8 +120,8 @@ async fn relay<E: Env, S: Store>(
                     return Some(status);
                 }
             }
-            Step::Interrupted(status) | Step::Request(Err(ReadError::Status(status))) => return Some(status),
-            Step::Request(Err(ReadError::Gone)) => return None,
+            Step::Interrupted(status) | Step::Request(Err(CallError::Failed(status))) => return Some(status),
+            Step::Request(Err(CallError::Gone)) => return None,
             Step::HalfClosed => is_half_closed = true,
             Step::Request(Ok(message)) => match submit(call, &mut watches, message).await {
                 Ok(cost) => unpaid.set(Some(cost)),
@@ -133,8 +133,8 @@ async fn relay<E: Env, S: Store>(
                 was_denied = is_denial(&response);
                 match send(call, answers, response, interrupted.as_mut()).await {
                     Ok(()) => unpaid.set(Some(Cost::default())),
-                    Err(SendError::Failed(status)) => return Some(status),
-                    Err(SendError::Gone) => return None,
+                    Err(CallError::Failed(status)) => return Some(status),
+                    Err(CallError::Gone) => return None,
                 }
             }
         }
@@ -298,17 +298,17 @@ async fn send<E: Env, S: Store>(
     answers: &mut Answers<E>,
     response: Response,
     mut interrupted: Pin<&mut impl Future<Output = Status>>,
-) -> Result<(), SendError> {
+) -> Result<(), CallError> {
     if matches!(&response.body, Body::Rejected(reason) if reason == TOO_MANY) {
         call.edge.log_refusal(TOO_MANY);
     }
-    for mut part in encode(call, response).map_err(SendError::Failed)? {
+    for mut part in encode(call, response)? {
         while !part.is_empty() {
             let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
             call.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(chunk.len())).await;
             let stalled = async {
                 call.edge.env().sleep(STALL).await;
-                Err(SendError::Failed(or(interrupted.as_mut(), short_of_memory(call)).await))
+                Err(CallError::Failed(or(interrupted.as_mut(), short_of_memory(call)).await))
             };
             or(answers.send(chunk), stalled).await?;
         }

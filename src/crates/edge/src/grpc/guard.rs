@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use distribkv_env::{Env, Instant};
 
+use super::status::Status;
 use crate::http2::Gone;
 
 /// The result of [`guard`].
@@ -16,6 +17,38 @@ pub(crate) enum Guarded<T> {
     TimedOut,
     /// The client cancelled the call first.
     Gone,
+}
+
+impl<T, Error: Into<CallError>> Guarded<Result<T, Error>> {
+    /// The result of the work, or the reason why the call ends without one.
+    pub(crate) fn flatten(self) -> Result<T, CallError> {
+        match self {
+            Self::Done(result) => result.map_err(Into::into),
+            Self::TimedOut => Err(Status::deadline_exceeded().into()),
+            Self::Gone => Err(CallError::Gone),
+        }
+    }
+}
+
+/// Why a call ends before its request is read, or its answer is sent completely.
+#[derive(Debug)]
+pub(crate) enum CallError {
+    /// The client cancelled the call, or the connection is lost.
+    Gone,
+    /// The client gets this status: it sent an invalid request, it was too slow, or the work failed.
+    Failed(Status),
+}
+
+impl From<Status> for CallError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
+impl From<Gone> for CallError {
+    fn from(_: Gone) -> Self {
+        Self::Gone
+    }
 }
 
 /// Runs work until it is complete, the client cancels the call, or the deadline passes. Unfinished work is

@@ -15,9 +15,9 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 
 use super::{Scope, encode};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::guard::{Guarded, guard};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::is_etcd_service;
 use crate::grpc::status::{Code, Status, quoted};
@@ -62,31 +62,24 @@ pub(crate) async fn watch<E: Env, S: Store>(
     let request_due = edge.deadline(deadline);
     let first =
         guard(edge.env(), Some(request_due), |context| reply.poll_gone(context), messages.single()).await;
-    let request = match first {
-        Guarded::Done(Ok(message)) => message.decode::<wire::HealthCheckRequest>(),
-        Guarded::Done(Err(ReadError::Status(status))) => Err(status),
-        Guarded::TimedOut => Err(Status::deadline_exceeded()),
-        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
-    };
-    let service = match request {
+    let service = match first.flatten().and_then(|message| Ok(message.decode::<wire::HealthCheckRequest>()?))
+    {
         // No service has a longer name, so the stream need not keep it.
         Ok((request, _reserved)) => request.service.chars().take(NAME_CHARS_MAX).collect::<String>(),
-        Err(status) => return reply.fail(edge, &status),
+        Err(error) => return reply.abort(edge, error),
     };
     let Ok(mut answers) = reply.start(edge, deadline) else { return };
-    if let Some(status) = follow(edge, &service, &mut answers, deadline).await {
-        answers.finish(Err(status));
-    }
+    let outcome = follow(edge, &service, &mut answers, deadline).await;
+    answers.end(outcome);
 }
 
-/// Sends each new status of a service. Returns the status for the end of the stream, or `None` if the
-/// client is gone.
+/// Sends each new status of a service, until the stream has to end.
 async fn follow<E: Env, S: Store>(
     edge: &Scope<E, S>,
     service: &str,
     answers: &mut Answers<E>,
     deadline: Option<Instant>,
-) -> Option<Status> {
+) -> Result<(), CallError> {
     let mut sent = None;
     loop {
         // Read the version first: a later change then ends the wait below.
@@ -94,22 +87,14 @@ async fn follow<E: Env, S: Store>(
         let status = serving(edge, service).map_or(ServingStatus::ServiceUnknown, status_of);
         if sent != Some(status) {
             sent = Some(status);
-            let frame = match encode(edge, &response(status)) {
-                Ok(frame) => frame,
-                Err(status) => return Some(status),
-            };
-            match answers.send(frame).await {
-                Ok(()) => {}
-                Err(SendError::Failed(status)) => return Some(status),
-                Err(SendError::Gone) => return None,
-            }
+            answers.send(encode(edge, &response(status))?).await?;
         }
         let changed = changed_or_draining(edge, version);
         match guard(edge.env(), deadline, |context| answers.poll_gone(context), changed).await {
             Guarded::Done(true) => {}
-            Guarded::Done(false) => return Some(Status::shutting_down()),
-            Guarded::TimedOut => return Some(Status::deadline_exceeded()),
-            Guarded::Gone => return None,
+            Guarded::Done(false) => return Err(Status::shutting_down().into()),
+            Guarded::TimedOut => return Err(Status::deadline_exceeded().into()),
+            Guarded::Gone => return Err(CallError::Gone),
         }
     }
 }

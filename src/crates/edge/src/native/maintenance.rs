@@ -17,9 +17,9 @@ use distribkv_shard::route::place::additional_groups;
 
 use super::{Scope, Service, encode};
 use crate::access::{Caller, Freshness};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Reply, SendError};
-use crate::grpc::guard::{Guarded, guard};
+use crate::call::messages::Messages;
+use crate::call::reply::Reply;
+use crate::grpc::guard::{CallError, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::method::Method;
 use crate::grpc::status::Status;
@@ -63,15 +63,13 @@ pub(crate) async fn backup<E: Env, S: Store>(
 ) {
     let requested = async {
         let message = messages.single().await?;
-        let (v1::BackupRequest {}, _reserved) = message.decode().map_err(ReadError::Status)?;
-        Ok(())
+        let (v1::BackupRequest {}, _reserved) = message.decode()?;
+        Ok::<_, CallError>(())
     };
     let due = edge.deadline(deadline);
-    match guard(edge.env(), Some(due), |context| reply.poll_gone(context), requested).await {
-        Guarded::Done(Ok(())) => {}
-        Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
-        Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
-        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    let requested = guard(edge.env(), Some(due), |context| reply.poll_gone(context), requested).await;
+    if let Err(error) = requested.flatten() {
+        return reply.abort(edge, error);
     }
     let has_room = Rc::strong_count(&service.backups) <= edge.limits().backups_max;
     let Some(_slot) = has_room.then(|| Rc::clone(&service.backups)) else {
@@ -86,30 +84,22 @@ pub(crate) async fn backup<E: Env, S: Store>(
     if method == Method::BackupShards {
         backup.omit_groups();
     }
-    let outcome = loop {
-        let next = backup.next();
-        let chunk = match guard(edge.env(), deadline, |context| answers.poll_gone(context), next).await {
-            Guarded::Done(Ok(Some(chunk))) => chunk,
-            Guarded::Done(Ok(None)) => break Ok(()),
-            Guarded::Done(Err(failure)) => break Err(status_of(&failure, edge.store().identity().shards)),
-            Guarded::TimedOut => break Err(Status::deadline_exceeded()),
-            Guarded::Gone => return,
-        };
-        // The chunk may hold changes that are newer than the request.
-        let confirmed = wait_for_policy(edge, Freshness::Confirmed, edge.deadline(deadline)).await;
-        if let Err(error) = confirmed.and_then(|()| edge.access().check(caller, |rights| rights.root())) {
-            break Err(error.into());
-        }
-        let frame = match encode(edge, &v1::BackupResponse { chunk }) {
-            Ok(frame) => frame,
-            Err(status) => break Err(status),
-        };
-        let reserved = budget.force_reserve(frame.len());
-        match answers.send(frame).await {
-            Ok(()) => drop(reserved),
-            Err(SendError::Failed(status)) => break Err(status),
-            Err(SendError::Gone) => return,
+    let sending = async {
+        loop {
+            let next =
+                async { backup.next().await.map_err(|it| status_of(&it, edge.store().identity().shards)) };
+            let next = guard(edge.env(), deadline, |context| answers.poll_gone(context), next).await;
+            let Some(chunk) = next.flatten()? else { return Ok(()) };
+            // The chunk may hold changes that are newer than the request.
+            let confirmed = wait_for_policy(edge, Freshness::Confirmed, edge.deadline(deadline)).await;
+            confirmed
+                .and_then(|()| edge.access().check(caller, |rights| rights.root()))
+                .map_err(Status::from)?;
+            let frame = encode(edge, &v1::BackupResponse { chunk })?;
+            let _reserved = budget.force_reserve(frame.len());
+            answers.send(frame).await?;
         }
     };
-    answers.finish(outcome);
+    let outcome = sending.await;
+    answers.end(outcome);
 }

@@ -37,10 +37,10 @@ use slab::Slab;
 
 use super::Scope;
 use crate::access::Caller;
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
+use crate::call::messages::Messages;
+use crate::call::reply::{Answers, Reply};
 use crate::grpc::frame;
-use crate::grpc::guard::{Guarded, guard};
+use crate::grpc::guard::{CallError, Guarded, guard};
 use crate::grpc::message::RawMessage;
 use crate::grpc::status::Status;
 use crate::http2::Gone;
@@ -78,17 +78,16 @@ pub(crate) async fn serve<E: Env, S: Store>(
         counters: Rc::clone(edge.counters()),
     };
     let reader = read(edge, caller, &state, messages, deadline);
-    if let Some(outcome) = run(reader, &state, &mut answers).await {
-        answers.finish(outcome);
-    }
+    let outcome = run(reader, &state, &mut answers).await;
+    answers.end(outcome);
 }
 
-/// Runs reader and writer to their end. Returns the result of the stream, or `None` if the client is gone.
+/// Runs reader and writer to their end. Returns the result of the stream.
 async fn run<E: Env, O: PipelineOrder>(
-    reader: impl Future<Output = Result<(), ReadError>>,
+    reader: impl Future<Output = Result<(), CallError>>,
     state: &PipelineState<O>,
     answers: &mut Answers<E>,
-) -> Option<Result<(), Status>> {
+) -> Result<(), CallError> {
     let mut reader = pin!(reader);
     let mut writer = pin!(write(state, answers));
     let mut read = None;
@@ -100,21 +99,15 @@ async fn run<E: Env, O: PipelineOrder>(
             state.is_input_finished.set(true);
             read = Some(outcome);
         }
-        if matches!(read, Some(Err(ReadError::Gone))) {
-            return Poll::Ready(None);
+        if matches!(read, Some(Err(CallError::Gone))) {
+            return Poll::Ready(Err(CallError::Gone));
         }
         state.collect(context);
         state.counters.settle_now();
-        match writer.as_mut().poll(context) {
-            Poll::Ready(Ok(())) => match read.take() {
-                Some(Err(ReadError::Status(status))) => Poll::Ready(Some(Err(status))),
-                Some(Ok(())) => Poll::Ready(Some(Ok(()))),
-                Some(Err(ReadError::Gone)) | None => Poll::Ready(None),
-            },
-            Poll::Ready(Err(SendError::Failed(status))) => Poll::Ready(Some(Err(status))),
-            Poll::Ready(Err(SendError::Gone)) => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
+        writer
+            .as_mut()
+            .poll(context)
+            .map(|written| written.and_then(|()| read.take().unwrap_or(Err(CallError::Gone))))
     })
     .await
 }
@@ -235,7 +228,7 @@ impl<O: PipelineOrder> PipelineState<O> {
 async fn write<E: Env, O: PipelineOrder>(
     state: &PipelineState<O>,
     answers: &mut Answers<E>,
-) -> Result<(), SendError> {
+) -> Result<(), CallError> {
     loop {
         let taken = poll_fn(|context| match answers.poll_gone(context) {
             Poll::Ready(gone) => Poll::Ready(Err(gone)),
@@ -255,7 +248,7 @@ async fn read<E: Env, S: Store>(
     state: &PipelineState<S::Pipeline>,
     mut messages: Messages,
     deadline: Option<Instant>,
-) -> Result<(), ReadError> {
+) -> Result<(), CallError> {
     let limits = *edge.limits();
     let mut begun = pin!(edge.closing().begun());
     loop {
@@ -272,9 +265,9 @@ async fn read<E: Env, S: Store>(
             Guarded::Done(Ok(Some(message))) => message,
             Guarded::Done(Ok(None)) => return Ok(()),
             Guarded::Done(Err(error)) => return Err(error),
-            Guarded::TimedOut => return Err(ReadError::Status(Status::deadline_exceeded())),
+            Guarded::TimedOut => return Err(CallError::Failed(Status::deadline_exceeded())),
             // This is the shutdown of the core. If the client is gone, the read itself fails.
-            Guarded::Gone => return Err(ReadError::Status(Status::shutting_down())),
+            Guarded::Gone => return Err(CallError::Failed(Status::shutting_down())),
         };
         match decode(edge, state, message, deadline)? {
             Some(decoded) if edge.access().is_off() && !edge.depends_on_catalog() => state.begin(decoded),
@@ -299,7 +292,7 @@ async fn gather<E: Env, S: Store>(
     messages: &mut Messages,
     batch: &mut Vec<Decoded>,
     deadline: Option<Instant>,
-) -> Option<Result<(), ReadError>> {
+) -> Option<Result<(), CallError>> {
     let mut bytes: usize = batch.iter().map(|decoded| decoded.operation.bytes).sum();
     while state.has_room(edge.limits().pipeline_operations_max - batch.len(), bytes) {
         let message = match poll_once(messages.next()).await? {
@@ -339,9 +332,9 @@ fn decode<E: Env, S: Store>(
     state: &PipelineState<S::Pipeline>,
     message: RawMessage,
     deadline: Option<Instant>,
-) -> Result<Option<Decoded>, ReadError> {
+) -> Result<Option<Decoded>, CallError> {
     let bytes = message.bytes.len();
-    let (message, reserved) = message.decode::<v1::PipelineRequest>().map_err(ReadError::Status)?;
+    let (message, reserved) = message.decode::<v1::PipelineRequest>()?;
     let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
     let at = state.round_start.get().unwrap_or_else(|| edge.env().now());
     state.round_start.set(Some(at));

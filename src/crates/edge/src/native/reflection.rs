@@ -15,12 +15,11 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
 use super::{Scope, Service, encode};
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Answers, Reply, SendError};
-use crate::grpc::guard::{Guarded, guard};
-use crate::grpc::message::RawMessage;
+use crate::call::messages::Messages;
+use crate::call::reply::Reply;
+use crate::grpc::guard::guard;
 use crate::grpc::method::{SERVICES, Services};
-use crate::grpc::status::{Code, Status, quoted};
+use crate::grpc::status::{Code, quoted};
 use crate::keyspace::Store;
 use v1::server_reflection_request::MessageRequest;
 use v1::server_reflection_response::MessageResponse;
@@ -157,40 +156,18 @@ pub(crate) async fn serve<E: Env, S: Store>(
     deadline: Option<Instant>,
 ) {
     let Ok(mut answers) = reply.start(edge, deadline) else { return };
-    let outcome = loop {
-        // Without a client's deadline, the default limits the wait for each request.
-        let due = edge.deadline(deadline);
-        match guard(edge.env(), Some(due), |context| answers.poll_gone(context), messages.next()).await {
-            Guarded::Done(Ok(Some(message))) => {
-                match answer_one(edge, service, message, &mut answers).await {
-                    Ok(true) => {}
-                    Ok(false) => return,
-                    Err(status) => break Err(status),
-                }
-            }
-            Guarded::Done(Ok(None)) => break Ok(()),
-            Guarded::Done(Err(ReadError::Status(status))) => break Err(status),
-            Guarded::TimedOut => break Err(Status::deadline_exceeded()),
-            Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    let answering = async {
+        loop {
+            // Without a client's deadline, the default limits the wait for each request.
+            let due = Some(edge.deadline(deadline));
+            let next = guard(edge.env(), due, |context| answers.poll_gone(context), messages.next()).await;
+            let Some(message) = next.flatten()? else { return Ok(()) };
+            let (request, _reserved) = message.decode()?;
+            answers.send(encode(edge, &service.reflection.answer(request))?).await?;
         }
     };
-    answers.finish(outcome);
-}
-
-/// Answers one request. Returns false if the client is gone.
-async fn answer_one<E: Env, S: Store>(
-    edge: &Scope<E, S>,
-    service: &Service,
-    message: RawMessage,
-    answers: &mut Answers<E>,
-) -> Result<bool, Status> {
-    let (request, _reserved) = message.decode()?;
-    let frame = encode(edge, &service.reflection.answer(request))?;
-    match answers.send(frame).await {
-        Ok(()) => Ok(true),
-        Err(SendError::Failed(status)) => Err(status),
-        Err(SendError::Gone) => Ok(false),
-    }
+    let outcome = answering.await;
+    answers.end(outcome);
 }
 
 #[cfg(test)]

@@ -32,9 +32,9 @@ use prost::Message as _;
 
 use super::{Scope, encode};
 use crate::access::Caller;
-use crate::call::messages::{Messages, ReadError};
-use crate::call::reply::{Reply, SendError};
-use crate::grpc::guard::{Guarded, guard};
+use crate::call::messages::Messages;
+use crate::call::reply::Reply;
+use crate::grpc::guard::{CallError, guard};
 use crate::grpc::status::Status;
 use crate::keyspace::Store;
 use crate::limits::budget::Budget;
@@ -58,44 +58,36 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let page_deadline = || edge.deadline(deadline);
     let begin = async {
         let message = messages.single().await?;
-        let (message, _reserved) = message.decode::<v1::ScanRequest>().map_err(ReadError::Status)?;
-        let mut scan = Scan::new(edge, message).map_err(ReadError::Status)?;
-        let page = scan.permitted_page(edge, caller, page_deadline()).await.map_err(ReadError::Status)?;
-        Ok((scan, page))
+        let (message, _reserved) = message.decode::<v1::ScanRequest>()?;
+        let mut scan = Scan::new(edge, message)?;
+        let page = scan.permitted_page(edge, caller, page_deadline()).await?;
+        Ok::<_, CallError>((scan, page))
     };
     let due = Some(page_deadline());
-    let (mut scan, mut page) = match guard(edge.env(), due, |context| reply.poll_gone(context), begin).await {
-        Guarded::Done(Ok(begun)) => begun,
-        Guarded::Done(Err(ReadError::Status(status))) => return reply.fail(edge, &status),
-        Guarded::TimedOut => return reply.fail(edge, &Status::deadline_exceeded()),
-        Guarded::Done(Err(ReadError::Gone)) | Guarded::Gone => return,
+    let begun = guard(edge.env(), due, |context| reply.poll_gone(context), begin).await;
+    let (mut scan, mut page) = match begun.flatten() {
+        Ok(begun) => begun,
+        Err(error) => return reply.abort(edge, error),
     };
     let Ok(mut answers) = reply.start(edge, deadline) else { return };
-    let outcome = loop {
-        if page.headers.is_empty() {
-            break Ok(());
+    let sending = async {
+        while !page.headers.is_empty() {
+            let frame = encode(edge, &page)?;
+            let reserved = budget.force_reserve(frame.len());
+            answers.send(frame).await?;
+            drop(reserved);
+            let due = page_deadline();
+            let next = scan.permitted_page(edge, caller, due);
+            page =
+                guard(edge.env(), Some(due), |context| answers.poll_gone(context), next).await.flatten()?;
+            if page.kvs.is_empty() {
+                break;
+            }
         }
-        let frame = match encode(edge, &page) {
-            Ok(frame) => frame,
-            Err(status) => break Err(status),
-        };
-        let reserved = budget.force_reserve(frame.len());
-        match answers.send(frame).await {
-            Ok(()) => drop(reserved),
-            Err(SendError::Failed(status)) => break Err(status),
-            Err(SendError::Gone) => return,
-        }
-        let due = page_deadline();
-        let next = scan.permitted_page(edge, caller, due);
-        match guard(edge.env(), Some(due), |context| answers.poll_gone(context), next).await {
-            Guarded::Done(Ok(next)) if next.kvs.is_empty() => break Ok(()),
-            Guarded::Done(Ok(next)) => page = next,
-            Guarded::Done(Err(status)) => break Err(status),
-            Guarded::TimedOut => break Err(Status::deadline_exceeded()),
-            Guarded::Gone => return,
-        }
+        Ok(())
     };
-    answers.finish(outcome);
+    let outcome = sending.await;
+    answers.end(outcome);
 }
 
 struct Scan {

@@ -23,10 +23,10 @@ use super::Dispatcher;
 use super::exchange::{BodyBuffer, Exchange, within};
 use super::stream::{self, Accepted, Incoming, MethodCache, Opened};
 use crate::access::{Caller, Callers, ClientInfo};
-use crate::call::messages::ReadError;
 use crate::grpc::ends::{Inlet, Pipe};
 use crate::grpc::etcd_error as error;
 use crate::grpc::frame::PREFIX_BYTES;
+use crate::grpc::guard::CallError;
 use crate::grpc::status::{Code, Status};
 use crate::http2::{Gone, RequestFields};
 use crate::keyspace::Store;
@@ -100,7 +100,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
     }
 
     /// Reads a request, and starts its call. After an error, the connection may have unread bytes of it.
-    async fn start(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<Answers, ReadError> {
+    async fn start(&mut self, wire: &mut impl Exchange, request: &Request) -> Result<Answers, CallError> {
         let route = route_of(request).map_err(|status| {
             if let Some(route) = Route::of(&request.path) {
                 let edge = &self.dispatcher.scope;
@@ -111,11 +111,11 @@ impl<E: Env, S: Store> Gateway<E, S> {
                     &status,
                 );
             }
-            ReadError::Status(status)
+            CallError::Failed(status)
         })?;
         let closed = async {
             wire.closed().await;
-            Err(ReadError::Gone)
+            Err(CallError::Gone)
         };
         let (answers, accepted) = or(async { Ok(self.admit(route, request).await) }, closed).await?;
         let (dispatcher, budget) = (Rc::clone(&self.dispatcher), self.budget.clone());
@@ -130,7 +130,7 @@ impl<E: Env, S: Store> Gateway<E, S> {
         let timeout = edge.limits().stall_timeout;
         within(edge.env(), timeout, wire.read_body(&mut body)).await.unwrap_or_else(|| {
             let text = format!("the request is incomplete after {timeout:?}");
-            Err(ReadError::Status(Status::new(Code::DeadlineExceeded, Reason::Unspecified, text)))
+            Err(CallError::Failed(Status::new(Code::DeadlineExceeded, Reason::Unspecified, text)))
         })?;
         let Some(mut accepted) = accepted else { return Ok(answers) };
         let converted = self.convert(route, &accepted.caller, body).await;
@@ -202,9 +202,9 @@ impl<E: Env, S: Store> Gateway<E, S> {
                 Ok(Some((line, memory))) => (line, Some(memory)),
                 Ok(None) => break,
                 // The last watcher has ended, and its own line has the reason.
-                Err(ReadError::Status(status)) if status.code() == Code::Cancelled => break,
-                Err(ReadError::Gone) => return Err(Gone),
-                Err(ReadError::Status(status)) => (error_line(&status).into_bytes(), None),
+                Err(CallError::Failed(status)) if status.code() == Code::Cancelled => break,
+                Err(CallError::Gone) => return Err(Gone),
+                Err(CallError::Failed(status)) => (error_line(&status).into_bytes(), None),
             };
             wire.send_line(&line).await?;
             let Some(memory) = memory else { break };
@@ -219,18 +219,18 @@ impl<E: Env, S: Store> Gateway<E, S> {
         &self,
         answers: &mut Answers,
         wire: &mut impl Exchange,
-    ) -> Result<Option<Converted>, ReadError> {
+    ) -> Result<Option<Converted>, CallError> {
         let closed = async {
             wire.closed().await;
-            Err(ReadError::Gone)
+            Err(CallError::Gone)
         };
-        let next = or(async { self.next_message(answers).await.map_err(ReadError::Status) }, closed).await?;
+        let next = or(async { self.next_message(answers).await.map_err(CallError::Failed) }, closed).await?;
         let (Some((message, memory)), route) = (next, answers.route) else { return Ok(None) };
         let json = match message.len() <= SHORT_BYTES_MAX {
             true => route.json_of(&message),
             false => self.dispatcher.scope.env().offload(move || route.json_of(&message)).await,
         };
-        Ok(Some((json.ok_or_else(|| ReadError::Status(error::mismatch()))?, memory)))
+        Ok(Some((json.ok_or_else(|| CallError::Failed(error::mismatch()))?, memory)))
     }
 
     async fn next_message(&self, answers: &mut Answers) -> Result<Option<(Bytes, Reservation)>, Status> {
@@ -268,8 +268,8 @@ impl<E: Env, S: Store> Gateway<E, S> {
 }
 
 /// Answers with an error, unless the client is gone.
-pub(crate) async fn fail(wire: &mut impl Exchange, error: ReadError) -> Result<(), Gone> {
-    let ReadError::Status(status) = error else { return Err(Gone) };
+pub(crate) async fn fail(wire: &mut impl Exchange, error: CallError) -> Result<(), Gone> {
+    let CallError::Failed(status) = error else { return Err(Gone) };
     let text = &status.error().message;
     let body = json!({ "error": text, "code": status.code() as i32, "message": text });
     let response = Response::json(HttpCode::Other(http_status(status.code())), &body);
