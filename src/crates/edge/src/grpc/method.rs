@@ -70,80 +70,67 @@ pub(crate) enum Method {
     Etcd(EtcdMethod),
 }
 
-/// A method with one request message and one answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unary {
-    /// A request to one shard.
-    Shard(ShardCall),
-    /// `distribkv.v1.KV/Batch`.
-    Batch,
-    /// `distribkv.v1.Cluster/Status`.
-    ClusterStatus,
-    /// `distribkv.v1.Cluster/Shards`.
-    ClusterShards,
-    /// `distribkv.v1.Cluster/Groups`.
-    ClusterGroups,
-    /// `distribkv.v1.Cluster/Members`.
-    ClusterMembers,
-    /// `distribkv.v1.Cluster/Problems`.
-    ClusterProblems,
-    /// `distribkv.v1.Cluster/Identify`.
-    ClusterIdentify,
-    /// `distribkv.v1.Cluster/Archivers`.
-    ClusterArchivers,
-    /// `distribkv.v1.Maintenance/ReportArchiver`.
-    ReportArchiver,
-    /// `distribkv.v1.Maintenance/ForgetArchiver`.
-    ForgetArchiver,
-    /// `distribkv.v1.Maintenance/ChangeMembers`.
-    ChangeMembers,
-    /// `distribkv.v1.Maintenance/ListKeyspaces`.
-    ListKeyspaces,
-    /// `distribkv.v1.Maintenance/ChangeKeyspace`.
-    ChangeKeyspace,
-    /// `distribkv.v1.Maintenance/ImportKeys`.
-    ImportKeys,
-    /// `distribkv.v1.Maintenance/ExportSettings`.
-    ExportSettings,
-    /// `distribkv.v1.Maintenance/ExportAccounts`.
-    ExportAccounts,
-    /// `distribkv.v1.Maintenance/SetCertificate`.
-    SetCertificate,
-    /// `distribkv.v1.Maintenance/SetRateLimits`.
-    SetRateLimits,
-    /// `distribkv.v1.Maintenance/ListRateLimits`.
-    ListRateLimits,
-    /// `distribkv.v1.Maintenance/Mirror`.
-    Mirror,
-    /// `distribkv.v1.Maintenance/Snapshot`.
-    Snapshot,
-    /// `grpc.health.v1.Health/Check`.
-    HealthCheck,
-    /// `grpc.health.v1.Health/List`.
-    HealthList,
+/// Defines an enum of methods, and finds them by their paths. The variants in braces have no path.
+macro_rules! methods {
+    ($(#[$doc:meta])* $name:ident { $($other:tt)* } $($method:ident = $path:literal,)+) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum $name {
+            $($other)*
+            $(#[doc = $path] $method,)+
+        }
+
+        impl $name {
+            fn of_path(path: &str) -> Option<Self> {
+                match path {
+                    $($path => Some(Self::$method),)+
+                    _ => None,
+                }
+            }
+        }
+    };
 }
 
-/// A method that sends a request to one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ShardCall {
-    /// `distribkv.v1.KV/Get`.
-    Get,
-    /// `distribkv.v1.KV/Put`.
-    Put,
-    /// `distribkv.v1.KV/Append`.
-    Append,
-    /// `distribkv.v1.KV/Delete`.
-    Delete,
-    /// `distribkv.v1.KV/Txn`.
-    Txn,
-    /// `distribkv.v1.Session/Open`.
-    SessionOpen,
-    /// `distribkv.v1.Session/KeepAlive`.
-    SessionKeepAlive,
-    /// `distribkv.v1.Session/Close`.
-    SessionClose,
-    /// `distribkv.v1.Maintenance/TransferLeadership`.
-    TransferLeadership,
+methods! {
+    /// A method with one request message and one answer.
+    Unary { Shard(ShardCall), }
+    Batch = "/distribkv.v1.KV/Batch",
+    ClusterStatus = "/distribkv.v1.Cluster/Status",
+    ClusterShards = "/distribkv.v1.Cluster/Shards",
+    ClusterGroups = "/distribkv.v1.Cluster/Groups",
+    ClusterMembers = "/distribkv.v1.Cluster/Members",
+    ClusterProblems = "/distribkv.v1.Cluster/Problems",
+    ClusterIdentify = "/distribkv.v1.Cluster/Identify",
+    ClusterArchivers = "/distribkv.v1.Cluster/Archivers",
+    ReportArchiver = "/distribkv.v1.Maintenance/ReportArchiver",
+    ForgetArchiver = "/distribkv.v1.Maintenance/ForgetArchiver",
+    ChangeMembers = "/distribkv.v1.Maintenance/ChangeMembers",
+    ListKeyspaces = "/distribkv.v1.Maintenance/ListKeyspaces",
+    ChangeKeyspace = "/distribkv.v1.Maintenance/ChangeKeyspace",
+    ImportKeys = "/distribkv.v1.Maintenance/ImportKeys",
+    ExportSettings = "/distribkv.v1.Maintenance/ExportSettings",
+    ExportAccounts = "/distribkv.v1.Maintenance/ExportAccounts",
+    SetCertificate = "/distribkv.v1.Maintenance/SetCertificate",
+    SetRateLimits = "/distribkv.v1.Maintenance/SetRateLimits",
+    ListRateLimits = "/distribkv.v1.Maintenance/ListRateLimits",
+    Mirror = "/distribkv.v1.Maintenance/Mirror",
+    Snapshot = "/distribkv.v1.Maintenance/Snapshot",
+    HealthCheck = "/grpc.health.v1.Health/Check",
+    HealthList = "/grpc.health.v1.Health/List",
+}
+
+methods! {
+    /// A method that sends a request to one shard.
+    ShardCall {}
+    Get = "/distribkv.v1.KV/Get",
+    Put = "/distribkv.v1.KV/Put",
+    Append = "/distribkv.v1.KV/Append",
+    Delete = "/distribkv.v1.KV/Delete",
+    Txn = "/distribkv.v1.KV/Txn",
+    SessionOpen = "/distribkv.v1.Session/Open",
+    SessionKeepAlive = "/distribkv.v1.Session/KeepAlive",
+    SessionClose = "/distribkv.v1.Session/Close",
+    TransferLeadership = "/distribkv.v1.Maintenance/TransferLeadership",
 }
 
 impl Method {
@@ -153,87 +140,18 @@ impl Method {
         if !services.has(service) {
             return None;
         }
-        match service {
-            "distribkv.v1.KV" => Self::of_kv(name),
-            "distribkv.v1.Session" => Self::of_session(name),
-            "distribkv.v1.Cluster" => Self::of_cluster(name),
-            "distribkv.v1.Maintenance" => Self::of_maintenance(name),
-            "grpc.health.v1.Health" => Self::of_health(name),
-            "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection" => {
-                (name == "ServerReflectionInfo").then_some(Self::Reflection)
+        match path {
+            "/distribkv.v1.KV/Scan" => Some(Self::Scan),
+            "/distribkv.v1.KV/Pipeline" => Some(Self::Pipeline),
+            "/distribkv.v1.Maintenance/Backup" => Some(Self::Backup),
+            "/distribkv.v1.Maintenance/BackupShards" => Some(Self::BackupShards),
+            "/grpc.health.v1.Health/Watch" => Some(Self::HealthWatch),
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+            | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => Some(Self::Reflection),
+            _ => {
+                let unary = ShardCall::of_path(path).map(Unary::Shard).or_else(|| Unary::of_path(path));
+                unary.map(Self::Unary).or_else(|| EtcdMethod::of(service, name).map(Self::Etcd))
             }
-            _ => EtcdMethod::of(service, name).map(Self::Etcd),
-        }
-    }
-
-    fn to_shard(call: ShardCall) -> Self {
-        Self::Unary(Unary::Shard(call))
-    }
-
-    fn of_kv(name: &str) -> Option<Self> {
-        match name {
-            "Get" => Some(Self::to_shard(ShardCall::Get)),
-            "Put" => Some(Self::to_shard(ShardCall::Put)),
-            "Append" => Some(Self::to_shard(ShardCall::Append)),
-            "Delete" => Some(Self::to_shard(ShardCall::Delete)),
-            "Txn" => Some(Self::to_shard(ShardCall::Txn)),
-            "Batch" => Some(Self::Unary(Unary::Batch)),
-            "Scan" => Some(Self::Scan),
-            "Pipeline" => Some(Self::Pipeline),
-            _ => None,
-        }
-    }
-
-    fn of_session(name: &str) -> Option<Self> {
-        match name {
-            "Open" => Some(Self::to_shard(ShardCall::SessionOpen)),
-            "KeepAlive" => Some(Self::to_shard(ShardCall::SessionKeepAlive)),
-            "Close" => Some(Self::to_shard(ShardCall::SessionClose)),
-            _ => None,
-        }
-    }
-
-    fn of_cluster(name: &str) -> Option<Self> {
-        match name {
-            "Status" => Some(Self::Unary(Unary::ClusterStatus)),
-            "Groups" => Some(Self::Unary(Unary::ClusterGroups)),
-            "Problems" => Some(Self::Unary(Unary::ClusterProblems)),
-            "Identify" => Some(Self::Unary(Unary::ClusterIdentify)),
-            "Archivers" => Some(Self::Unary(Unary::ClusterArchivers)),
-            "Members" => Some(Self::Unary(Unary::ClusterMembers)),
-            "Shards" => Some(Self::Unary(Unary::ClusterShards)),
-            _ => None,
-        }
-    }
-
-    fn of_maintenance(name: &str) -> Option<Self> {
-        match name {
-            "TransferLeadership" => Some(Self::to_shard(ShardCall::TransferLeadership)),
-            "Snapshot" => Some(Self::Unary(Unary::Snapshot)),
-            "ChangeMembers" => Some(Self::Unary(Unary::ChangeMembers)),
-            "ListKeyspaces" => Some(Self::Unary(Unary::ListKeyspaces)),
-            "ChangeKeyspace" => Some(Self::Unary(Unary::ChangeKeyspace)),
-            "ImportKeys" => Some(Self::Unary(Unary::ImportKeys)),
-            "Backup" => Some(Self::Backup),
-            "BackupShards" => Some(Self::BackupShards),
-            "ExportAccounts" => Some(Self::Unary(Unary::ExportAccounts)),
-            "SetCertificate" => Some(Self::Unary(Unary::SetCertificate)),
-            "SetRateLimits" => Some(Self::Unary(Unary::SetRateLimits)),
-            "ListRateLimits" => Some(Self::Unary(Unary::ListRateLimits)),
-            "ReportArchiver" => Some(Self::Unary(Unary::ReportArchiver)),
-            "ForgetArchiver" => Some(Self::Unary(Unary::ForgetArchiver)),
-            "Mirror" => Some(Self::Unary(Unary::Mirror)),
-            "ExportSettings" => Some(Self::Unary(Unary::ExportSettings)),
-            _ => None,
-        }
-    }
-
-    fn of_health(name: &str) -> Option<Self> {
-        match name {
-            "Check" => Some(Self::Unary(Unary::HealthCheck)),
-            "List" => Some(Self::Unary(Unary::HealthList)),
-            "Watch" => Some(Self::HealthWatch),
-            _ => None,
         }
     }
 }
