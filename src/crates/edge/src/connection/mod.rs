@@ -308,6 +308,7 @@ where
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<End> {
         for _ in 0..READS_PER_TURN_MAX {
             let read = self.poll_requests(context);
+            // Answers are collected before the flush, so that all of this turn share one write to the socket.
             let has_gone = self.channel.session().has_gone();
             self.calls.poll(&self.scope, &self.budget, has_gone, context);
             match self.poll_flush(context) {
@@ -329,6 +330,7 @@ where
                 Poll::Ready(Ok(ReadOutcome::Data | ReadOutcome::Paused)) => {}
             }
         }
+        // The socket may have more input, but the other connections and the shards of this core run first.
         context.waker().wake_by_ref();
         Poll::Pending
     }

@@ -198,6 +198,7 @@ pub(crate) fn accept<E: Env, S: Store>(
     Incoming { headers, caller, body, sender }: Incoming<'_>,
 ) -> Result<Opened, Box<Rejection>> {
     let (found, counters) = (methods.of(headers.path.as_ref(), edge.options().services), edge.counters());
+    // The timer and the audit entry begin before any check, so that they also record a refusal.
     let timer = match found {
         Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
             let mut timer = counters.start(row);
@@ -223,6 +224,8 @@ pub(crate) fn accept<E: Env, S: Store>(
                 requires_root_login,
                 caller,
             };
+            // Most calls pass with the policy and the catalog that the node has. Any other call waits in a
+            // task, and its request stays unread, so a client without a login takes no memory for it.
             let is_settled = freshness::first_freshness(edge, method).is_none();
             Ok(match is_settled && edge.access().admits_at_once(&stream.caller, method) {
                 true => Opened::Admitted(stream.admitted(edge, budget)),
@@ -338,6 +341,7 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         return;
     };
     reply.restart_gateway_timer();
+    // A task takes memory even if its request is empty, so it counts before the request is read.
     let _task = match long_calls::reserve_task(edge, &service.half_closed, budget, &caller, method) {
         Ok(reserved) => reserved,
         Err(status) => return reply.fail(edge, &status),

@@ -225,7 +225,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         self.try_change(command).await?.map_err(|error| self.status_of(&error))
     }
 
-    /// Like [`Self::change`], with the error of the keyspace as it is.
+    /// Like [`Self::change`], with the error of the keyspace as it is. The quota is checked last, so that a
+    /// command without permission cannot raise its alarm.
     pub(super) async fn try_change(
         &self,
         command: Command,
@@ -244,6 +245,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Counts a command that adds data towards the quota, or refuses it.
     pub(super) async fn check_quota(&self, command: &Command) -> Result<(), Status> {
+        // Deletes and compactions always pass, so that a full keyspace can be emptied.
         let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
         let admitted = self.service.usage.admit(self.edge, quota, command, self.due());
         Box::pin(admitted).await.map_err(|error| self.status_of(&error))
@@ -353,6 +355,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             }
             handler(message).await
         });
+        // No timer here: only the keyspace knows whether a late change may have been executed.
         match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
             Guarded::Done(Ok(response)) => response.finish(self, reply).await,
             Guarded::Done(Err(status)) => reply.fail(edge, &status),

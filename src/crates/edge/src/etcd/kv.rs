@@ -53,6 +53,7 @@ async fn change<E: Env, S: Store>(call: &Call<'_, E, S>, command: Command) -> Re
         }
         (outcome, _) => outcome.map_err(|error| call.status_of(&error))?,
     };
+    // The change is applied. Only now is the size of its answer known, which `prev_kv` can make large.
     let reserved = large_reads::reserve_for_change(call, served.value.weight())?;
     respond(call, served, reserved).await
 }

@@ -185,6 +185,7 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         }
         Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) | Request::Members => None,
     };
+    // Without a check, nothing can wait before the shard, so the call needs no boxed future.
     let answer = if edge.access().is_off() && !edge.depends_on_catalog() {
         Answering::Sent(edge.store().call(shard, request, deadline))
     } else {
