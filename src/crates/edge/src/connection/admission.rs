@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::Edge;
 use super::graceful_close::close_gracefully;
-use super::slots::ConnectionSlot;
+use super::slots::Slot;
 use super::web_streams::WebStreams;
 use crate::access::ClientInfo;
 use crate::keyspace::Store;
@@ -28,7 +28,7 @@ pub(super) async fn admit_http2<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: S
     info: ClientInfo,
     role: Role,
     may_be_probe: bool,
-) -> Option<(IO, WebStreams, Option<ConnectionSlot<E, S>>)> {
+) -> Option<(IO, WebStreams, Option<Slot>)> {
     let (scope, slots) = (edge.scope(), edge.slots());
     if scope.closing().deadline().is_some() {
         refuse(edge, io, Code::NoError, "the node is shutting down").await;

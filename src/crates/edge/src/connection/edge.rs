@@ -53,7 +53,7 @@ impl<E: Env, S: Store> Clone for Edge<E, S> {
 /// The state that the connections to all keyspaces share.
 struct Shared<E: Env, S: Store> {
     tenants: Tenants<E, S>,
-    slots: Rc<Slots>,
+    slots: Slots,
     input_buffers: InputBuffers,
     moves: Moves,
     probes: ProbeCounters,
@@ -268,7 +268,7 @@ impl<E: Env, S: Store> Edge<E, S> {
         &self.dispatcher.scope
     }
 
-    pub(super) fn slots(&self) -> &Rc<Slots> {
+    pub(super) fn slots(&self) -> &Slots {
         &self.shared.slots
     }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use super::Edge;
 use super::graceful_close::close_gracefully;
 use super::http1_wire::{READ_BYTES, Wire};
-use super::slots::{ConnectionSlot, HttpSlot};
+use super::slots::Slot;
 use crate::access::ClientInfo;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use crate::dispatch::gateway::Gateway;
@@ -58,8 +58,8 @@ struct Connection<'a, IO, E: Env, S: Store> {
     client: ClientInfo,
     role: Role,
     /// Its place among the HTTP connections, until it uses the gateway.
-    slot: Option<HttpSlot>,
-    gateway: Option<(Gateway<E, S>, ConnectionSlot<E, S>)>,
+    slot: Option<Slot>,
+    gateway: Option<(Gateway<E, S>, Slot)>,
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin, E: Env, S: Store> Connection<'_, IO, E, S> {

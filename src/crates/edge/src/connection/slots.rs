@@ -9,35 +9,34 @@ use std::rc::Rc;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::signal::Signal;
+use distribkv_shard::share::Share;
 
 use crate::keyspace::Store;
 use crate::limits::EdgeLimits;
 use crate::scope::Scope;
 use crate::scope::port::{Entrance, Role};
 
-/// One of the `http_connections_max` places of a core, counted for the core and for the keyspace.
-pub(super) type HttpSlot = [Rc<()>; 2];
-
+/// Each `Rc` is a counter: see [`count`].
 #[derive(Default)]
 pub(super) struct Slots {
-    connections: Cell<usize>,
+    grpc: Rc<()>,
+    http: Rc<()>,
+    /// The accepted sockets that are no admitted links.
+    sockets: Rc<()>,
     /// Raised when a connection or a guest ends.
     pub(super) ended: Signal,
-    /// One reference for each accepted socket that is no admitted link, plus this one.
-    sockets: Rc<()>,
-    /// One reference for each HTTP connection, plus this one.
-    http: Rc<()>,
     /// The refused connections that wait until their client has read its GOAWAY.
     pub(super) go_aways: Cell<usize>,
 }
 
+/// The value of a counter that has one reference for each counted thing, plus that of its owner.
+pub(super) fn count(counter: &Rc<()>) -> usize {
+    Rc::strong_count(counter) - 1
+}
+
 impl Slots {
     pub(super) fn connections(&self) -> usize {
-        self.connections.get()
-    }
-
-    fn http_connections(&self) -> usize {
-        Rc::strong_count(&self.http) - 1
+        count(&self.grpc)
     }
 
     /// Created keyspaces leave sockets to the other clients, and those to the ports for peers and probes.
@@ -48,26 +47,23 @@ impl Slots {
             Role::All | Role::Clients | Role::Http => spare / 4,
             Role::Metrics | Role::Peers => 0,
         };
-        Rc::strong_count(&self.sockets) - 1 + left_free < limits.sockets_max()
+        count(&self.sockets) + left_free < limits.sockets_max()
     }
 
     pub(super) fn take_socket(&self) -> Rc<()> {
         Rc::clone(&self.sockets)
     }
 
-    pub(super) fn take<E: Env, S: Store>(
-        self: &Rc<Self>,
-        scope: &Scope<E, S>,
-    ) -> Option<ConnectionSlot<E, S>> {
-        let (connections, own) = (self.connections.get(), &scope.served().connections);
-        // A created keyspace gets three quarters of what the others leave.
-        let left_free = if scope.tenant().is_some() { own.get() / 3 } else { 0 };
-        if connections + left_free >= scope.limits().connections_max {
-            return None;
-        }
-        own.update(|own| own + 1);
-        self.connections.set(connections + 1);
-        Some(ConnectionSlot { slots: Rc::clone(self), scope: scope.clone() })
+    /// Counts a connection for its core and its keyspace, if the core then has at most `max`.
+    fn take_within(&self, max: usize, [all, own]: [&Rc<()>; 2], is_tenant: bool) -> Option<Slot> {
+        let free = max.saturating_sub(count(all));
+        let has_room = if is_tenant { Share::THREE_QUARTERS.admits(count(own), 1, free) } else { free > 0 };
+        has_room.then(|| Slot { _counters: [all, own].map(Rc::clone), ended: self.ended.clone() })
+    }
+
+    pub(super) fn take<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> Option<Slot> {
+        let counters = [&self.grpc, &scope.served().connections];
+        self.take_within(scope.limits().connections_max, counters, scope.tenant().is_some())
     }
 
     /// Logs that the core has too many connections, and returns the reason for the client.
@@ -78,44 +74,39 @@ impl Slots {
     }
 
     /// The error is the reason for the client. It is logged.
-    pub(super) fn take_http<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> Result<HttpSlot, String> {
-        let (max, own) = (scope.limits().http_connections_max, &scope.served().http_slots);
-        // Created keyspaces leave places to each other, and to the node's probes.
-        let left_free = if scope.tenant().is_some() { (Rc::strong_count(own) - 1) / 3 + max / 8 } else { 0 };
-        if self.http_connections() + left_free < max {
-            return Ok([&self.http, own].map(Rc::clone));
+    pub(super) fn take_http<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> Result<Slot, String> {
+        let (max, is_tenant) = (scope.limits().http_connections_max, scope.tenant().is_some());
+        // Created keyspaces also leave places to the node's probes.
+        let max = if is_tenant { max - max / 8 } else { max };
+        if let Some(slot) = self.take_within(max, [&self.http, &scope.served().http_connections], is_tenant) {
+            return Ok(slot);
         }
-        let reason =
-            format!("{} HTTP connections on this core: no more are accepted", self.http_connections());
+        let reason = format!("{} HTTP connections on this core: no more are accepted", count(&self.http));
         scope.log_refusal(reason.clone());
         Err(reason)
     }
 
     /// Whether an HTTP connection may keep its place between requests.
     pub(super) fn may_http_idle(&self, limits: &EdgeLimits) -> bool {
-        self.http_connections() <= limits.http_connections_max / 2
+        count(&self.http) <= limits.http_connections_max / 2
     }
 
     pub(super) fn measure(&self, limits: &EdgeLimits, readings: &mut Readings) {
         readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
-        readings.add(Metric::Connections, &["http"], self.http_connections() as u64);
+        readings.add(Metric::Connections, &["http"], count(&self.http) as u64);
         readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);
         readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
     }
 }
 
-/// One of the `connections_max` connections of a core.
-pub(super) struct ConnectionSlot<E: Env, S: Store> {
-    slots: Rc<Slots>,
-    scope: Scope<E, S>,
+/// The place of one gRPC or HTTP connection, counted for its core and for its keyspace.
+pub(super) struct Slot {
+    _counters: [Rc<()>; 2],
+    ended: Signal,
 }
 
-impl<E: Env, S: Store> Drop for ConnectionSlot<E, S> {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let connections = self.slots.connections.get();
-        assert!(connections > 0, "a connection ended, but none is counted");
-        self.slots.connections.set(connections - 1);
-        self.scope.served().connections.update(|own| own - 1);
-        self.slots.ended.raise();
+        self.ended.raise();
     }
 }

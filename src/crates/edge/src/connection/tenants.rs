@@ -18,6 +18,7 @@ use futures_lite::future::or;
 
 use super::Edge;
 use super::keyspace_ports::Ports;
+use super::slots;
 use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::heap_level;
@@ -173,7 +174,7 @@ impl<E: Env, S: Store> Tenants<E, S> {
             if let Some(created) = created {
                 own.watchers = created.watches().watchers() as u64;
                 own.work = created.scope.tenant().map(|it| *it.meter.work.borrow()).unwrap_or_default();
-                own.connections = created.scope.served().connections.get() as u64;
+                own.connections = slots::count(&created.scope.served().connections) as u64;
             }
         }
     }

@@ -15,7 +15,7 @@ use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
 use super::Edge;
-use super::slots::HttpSlot;
+use super::slots::Slot;
 use crate::access::{Caller, ClientInfo};
 use crate::call::long_calls;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
@@ -46,7 +46,7 @@ pub(super) struct WebStreams {
     client: ClientInfo,
     role: Role,
     /// The connection's own place, if it serves only pages.
-    slot: Option<HttpSlot>,
+    slot: Option<Slot>,
     pages: Semaphore,
 }
 

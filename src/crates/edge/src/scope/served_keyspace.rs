@@ -23,11 +23,12 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) drain: Drain,
     /// The quota that the catalog sets.
     pub(crate) quota_bytes: Cell<Option<u64>>,
-    pub(crate) connections: Cell<usize>,
+    /// One reference for each of its gRPC connections, plus this one.
+    pub(crate) connections: Rc<()>,
+    /// The same for its HTTP connections.
+    pub(crate) http_connections: Rc<()>,
     /// The bytes that are stuck in its connections.
     pub(crate) backlog: Rc<Cell<usize>>,
-    /// One reference for each of its HTTP connections, plus this one.
-    pub(crate) http_slots: Rc<()>,
 }
 
 /// A created keyspace.
@@ -44,8 +45,8 @@ impl<E: Env, S: Store> ServedKeyspace<E, S> {
         access: Access,
         budget: CoreBudget,
     ) -> Self {
-        let (drain, quota_bytes, connections, backlog, http_slots) = Default::default();
+        let (drain, quota_bytes, connections, http_connections, backlog) = Default::default();
         let access = Rc::new(access);
-        Self { tenant, handle, access, budget, drain, quota_bytes, connections, backlog, http_slots }
+        Self { tenant, handle, access, budget, drain, quota_bytes, connections, http_connections, backlog }
     }
 }
