@@ -80,6 +80,6 @@ pub use grpc::frame::Encoding;
 pub use grpc::method::{SERVICES, Services, is_etcd_service};
 pub use keyspace::{Store, store};
 pub use limits::EdgeLimits;
-pub use limits::memory::ClientMemory;
+pub use scope::memory::ClientMemory;
 pub use scope::options::{ETCD_VERSION, EdgeOptions, EtcdOptions};
 pub use scope::port::KeyspacePorts;

@@ -26,8 +26,8 @@ use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
-use crate::limits::memory::MEMORY_PER_WEIGHT;
 use crate::limits::pool::Allocation;
+use crate::scope::memory::MEMORY_PER_WEIGHT;
 
 /// The factor between the limits of two attempts. It bounds the work of the failed ones.
 const GROWTH: usize = 4;

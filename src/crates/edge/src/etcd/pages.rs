@@ -10,7 +10,7 @@ use crate::grpc::etcd_error as error;
 use crate::grpc::status::Status;
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
-use crate::limits::memory::MEMORY_PER_WEIGHT;
+use crate::scope::memory::MEMORY_PER_WEIGHT;
 
 /// The largest page with several keys.
 pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;

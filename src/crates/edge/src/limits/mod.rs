@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`budget`] | the bytes in flight of a connection, a keyspace and a core |
 //! | `backlog` | the bytes that are stuck in the connections of a keyspace |
-//! | `memory`, `pool` | the limits that follow from the node's memory; memory that all cores share |
+//! | `pool` | memory that all cores share |
 //! | `heap_level` | whether the heap is almost full |
 //! | `rate_limit`, `meter` | a keyspace's limits on calls and bytes a second; the counters of its work |
 //! | `snapshot_turns` | the order in which etcd snapshots run |
@@ -18,7 +18,7 @@
 //! Invariants:
 //! - The limits that are announced to clients are enforced, except for reduced initial windows.
 //! - Everything that a client can make the server store is limited here, in [`distribkv_state::kv::Limits`],
-//!   or by the memory of the node (see `memory`).
+//!   or by the memory of the node (see `scope::memory`).
 //!
 //! The limits of keys and values belong to the state machine.
 
@@ -34,7 +34,6 @@ pub mod budget;
 pub(crate) mod backlog;
 pub(crate) mod rate_limit;
 pub(crate) mod snapshot_turns;
-pub(crate) mod memory;
 pub(crate) mod meter;
 
 /// The limits of a core's gRPC server. [`EdgeLimits::DEFAULT`] has the defaults, which are also listed for

@@ -3,6 +3,7 @@
 //! | module | content |
 //! |---|---|
 //! | `options`, [`port`] | the settings of an edge; those of its listeners |
+//! | `memory` | the settings and pools that follow from the node's memory |
 //! | `served_keyspace` | the state that all services share for one keyspace |
 //! | `selection`, `binding` | how a connection names its keyspace; how it loses it |
 //! | `freshness` | the read of the policy and the catalog that precedes a check |
@@ -15,6 +16,7 @@ pub(crate) mod binding;
 pub(crate) mod counters;
 pub(crate) mod drain;
 pub(crate) mod freshness;
+pub(crate) mod memory;
 pub(crate) mod options;
 pub mod port;
 mod refusals;
@@ -41,8 +43,8 @@ use crate::grpc::status::Status;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::EdgeLimits;
 use crate::limits::budget::{Budget, CoreBudget};
-use crate::limits::memory::ClientMemory;
 use crate::limits::pool::{Allocation, Holder, Pool};
+use crate::scope::memory::ClientMemory;
 use binding::{Binding, Choice};
 use counters::CallCounters;
 use drain::Drain;

@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use distribkv_env::metrics::{Metric, Readings};
 
-use super::EdgeLimits;
+use super::options::{EdgeOptions, EtcdOptions};
+use crate::limits::EdgeLimits;
 use crate::limits::pool::Pool;
 use crate::limits::rate_limit::RateLimiters;
 use crate::limits::snapshot_turns::SnapshotTurns;
-use crate::scope::options::{EdgeOptions, EtcdOptions};
 use crate::watch::WatchLimits;
 
 /// The memory of an answer while it is built and encoded, as a multiple of its weight. Short keys take twice
