@@ -15,8 +15,7 @@ use super::caller::Caller;
 use super::error::AccessError;
 use super::methods::{Freshness, Requirement};
 use super::node::{NodeAccess, NodePolicy, Stored};
-use crate::grpc::etcd_method::EtcdMethod;
-use crate::grpc::method::Method;
+use crate::grpc::{EtcdMethod, Method};
 
 /// Access control of one keyspace on one core.
 pub(crate) struct Access {

@@ -6,7 +6,7 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_shard::route::call::Failure;
 use distribkv_state::auth::{Denied, Refusal, UnreadablePolicy};
 
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, Status};
 
 /// Why access was refused, or the policy was not read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]

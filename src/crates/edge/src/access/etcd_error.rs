@@ -3,11 +3,9 @@
 use distribkv_state::auth::Refusal;
 
 use super::AccessError;
+use crate::grpc::Code::{self, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
+use crate::grpc::Status;
 use crate::grpc::etcd_error::{self as error, etcd};
-use crate::grpc::status::Code::{
-    self, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,
-};
-use crate::grpc::status::Status;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::auth_error";
 

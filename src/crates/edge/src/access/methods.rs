@@ -4,10 +4,10 @@
 
 use distribkv_state::auth::{Action, Denied, Rights};
 
-use crate::grpc::etcd_method::{
-    AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall,
+use crate::grpc::{
+    AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall, Method, ShardCall,
+    Unary,
 };
-use crate::grpc::method::{Method, ShardCall, Unary};
 
 /// The condition for starting a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,9 +16,7 @@ use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
 use crate::access::Caller;
-use crate::grpc::etcd_method::{ElectionCall, EtcdMethod, LockCall};
-use crate::grpc::method::Method;
-use crate::grpc::status::Status;
+use crate::grpc::{ElectionCall, EtcdMethod, LockCall, Method, Status};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::pool::Allocation;

@@ -13,11 +13,8 @@ use bytes::Bytes;
 use distribkv_env::Env;
 
 use crate::access::audit;
-use crate::grpc::ends::Inlet;
 use crate::grpc::frame::{Deframer, PREFIX_BYTES};
-use crate::grpc::guard::CallError;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::{CallError, Inlet, RawMessage, Status};
 use crate::limits::meter::Meter;
 
 /// Bytes that are read and discarded after the first message of a unary call, before it is answered without

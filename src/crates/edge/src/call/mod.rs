@@ -7,6 +7,9 @@
 //! | `long_calls` | the memory of streams and waiting calls |
 
 pub(crate) mod long_calls;
-pub(crate) mod messages;
+mod messages;
 pub(crate) mod reply;
 pub(crate) mod uploads;
+
+pub(crate) use messages::Messages;
+pub(crate) use reply::{Answers, BlockedReply, Reply};

@@ -24,10 +24,8 @@ use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 
 use crate::access::audit;
-use crate::grpc::ends::Outlet;
 use crate::grpc::etcd_error::of_login;
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::status::Status;
+use crate::grpc::{CallError, Guarded, Outlet, Status, guard};
 use crate::http2::{Gone, Library, Sender};
 use crate::keyspace::Store;
 use crate::limits::meter::CallMeter;

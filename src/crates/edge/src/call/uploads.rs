@@ -20,8 +20,7 @@ use std::time::Duration;
 use distribkv_env::{Env, Instant};
 
 use super::messages::Messages;
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::message::RawMessage;
+use crate::grpc::{CallError, Guarded, RawMessage, guard};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, UploadPermit};
 use crate::scope::Scope;

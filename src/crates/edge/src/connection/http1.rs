@@ -16,7 +16,7 @@ use super::slots::Slot;
 use crate::access::ClientInfo;
 use crate::dispatch::exchange::{BodyBuffer, Exchange, WRITE_BYTES, unless_stalled, within};
 use crate::dispatch::gateway::Gateway;
-use crate::grpc::guard::CallError;
+use crate::grpc::CallError;
 use crate::http2::Gone;
 use crate::keyspace::Store;
 use crate::scope::Scope;

@@ -3,8 +3,7 @@
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::dispatch::exchange::BodyBuffer;
-use crate::grpc::guard::CallError;
-use crate::grpc::status::Status;
+use crate::grpc::{CallError, Status};
 use crate::web::request::{BadRequest, Framing, Request};
 
 /// The size of a read of a head.

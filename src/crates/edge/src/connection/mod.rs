@@ -71,7 +71,7 @@ use crate::access::Callers;
 use crate::dispatch::activity::{ActiveStream, Activity, shared_due};
 use crate::dispatch::calls::Calls;
 use crate::dispatch::stream::{self, Incoming, MethodCache, Rejection};
-use crate::grpc::ends::{Inlet, Outlet};
+use crate::grpc::{Inlet, Outlet};
 use crate::http2::{Channel, NewStream, PausedSession, Session};
 use crate::keyspace::Store;
 use crate::limits::backlog;

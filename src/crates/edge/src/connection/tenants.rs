@@ -16,9 +16,8 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
-use super::Edge;
 use super::keyspace_ports::Ports;
-use super::slots;
+use super::{Edge, slots};
 use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::heap_level;

@@ -17,9 +17,8 @@ use distribkv_shard::route::call::Answered;
 
 use super::activity::ActiveStream;
 use super::stream::{self, Opened};
-use crate::call::reply::Reply;
-use crate::grpc::method::{Method, ShardCall, Unary};
-use crate::grpc::status::Status;
+use crate::call::Reply;
+use crate::grpc::{Method, ShardCall, Status, Unary};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::{self, Answer, PendingCall, Retry};

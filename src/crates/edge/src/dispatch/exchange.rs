@@ -7,9 +7,7 @@ use futures_lite::future::or;
 
 use crate::access::Caller;
 use crate::call::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
-use crate::grpc::guard::CallError;
-use crate::grpc::method::Method;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{CallError, Code, Method, Status};
 use crate::http2::Gone;
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;

@@ -11,11 +11,9 @@ use distribkv_state::kv::Limits;
 use prost::Message;
 
 use crate::etcd::request::{self as etcd_request, KvRequest};
-use crate::grpc::etcd_method::EtcdMethod;
 use crate::grpc::frame::{Deframer, Encoding};
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::{Method, Services, Unary};
-use crate::grpc::status::Status;
+use crate::grpc::method::Services;
+use crate::grpc::{EtcdMethod, Method, RawMessage, Status, Unary};
 use crate::limits::budget::CoreBudget;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::native::{answer_message, batch};

@@ -23,26 +23,22 @@ use futures_lite::future::or;
 use super::Dispatcher;
 use crate::access::audit::Topic;
 use crate::access::{self, AccessError, Caller};
-use crate::call::long_calls;
-use crate::call::messages::Messages;
-use crate::call::reply::{BlockedReply, Reply};
+use crate::call::{BlockedReply, Messages, Reply, long_calls};
 use crate::etcd::call::Call;
 use crate::etcd::{self, refused_watch};
-use crate::grpc::ends::{Inlet, Outlet};
-use crate::grpc::etcd_error;
-use crate::grpc::etcd_method::{AuthCall, EtcdMethod};
 use crate::grpc::frame::{Deframer, Encoding};
-use crate::grpc::guard::{Guarded, guard};
 use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
-use crate::grpc::method::{Method, Services, Unary};
-use crate::grpc::status::{Code, Status};
+use crate::grpc::method::Services;
+use crate::grpc::{
+    AuthCall, Code, EtcdMethod, Guarded, Inlet, Method, Outlet, Status, Unary, etcd_error, guard,
+};
 use crate::http2::RequestFields;
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::meter::CallMeter;
 use crate::native::{self, Retry};
 use crate::scope::counters::Row;
-use crate::scope::{Scope, freshness};
+use crate::scope::{self, Scope};
 
 /// The time that a rejected stream waits for the end of its request.
 pub(crate) const REQUEST_END_TIMEOUT: Duration = Duration::from_millis(100);
@@ -226,7 +222,7 @@ pub(crate) fn accept<E: Env, S: Store>(
             };
             // Most calls pass with the policy and the catalog that the node has. Any other call waits in a
             // task, and its request stays unread, so a client without a login takes no memory for it.
-            let is_settled = freshness::first_freshness(edge, method).is_none();
+            let is_settled = scope::first_freshness(edge, method).is_none();
             Ok(match is_settled && edge.access().admits_at_once(&stream.caller, method) {
                 true => Opened::Admitted(stream.admitted(edge, budget)),
                 false => Opened::Waiting(Box::new(stream)),
@@ -294,8 +290,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     mut stream: Unchecked,
 ) -> Option<Accepted> {
     let library = stream.reply.library();
-    let admitting =
-        freshness::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
+    let admitting = scope::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
     match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
         Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
         Guarded::Done(Err(error))

@@ -23,10 +23,7 @@ use super::call::{Call, Response};
 use super::convert::{permission_message, permission_of};
 use crate::access::etcd_error::of_access;
 use crate::access::{AccessError, Login, PolicyStore};
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::AuthCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{AuthCall, Code, RawMessage, Status, etcd_error as error};
 use crate::keyspace::Store;
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::auth";

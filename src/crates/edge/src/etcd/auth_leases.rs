@@ -9,8 +9,7 @@ use distribkv_state::auth::Action;
 use distribkv_state::mvcc::{Command, KeySet, LeaseId, Query};
 
 use super::call::Call;
-use crate::grpc::etcd_error as error;
-use crate::grpc::status::Status;
+use crate::grpc::{Status, etcd_error as error};
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
 

@@ -17,21 +17,16 @@ use super::convert::signed;
 use super::{Service, auth_leases, kept_values};
 use crate::access::etcd_error::{of_access, of_stream};
 use crate::access::{Caller, Freshness};
-use crate::call::messages::Messages;
-use crate::call::reply::{Answers, Reply};
-use crate::call::uploads;
-use crate::grpc::etcd_method::{ElectionCall, EtcdMethod};
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::Method;
-use crate::grpc::status::Status;
-use crate::grpc::{etcd_error as error, frame};
+use crate::call::{Answers, Messages, Reply, uploads};
+use crate::grpc::{
+    CallError, ElectionCall, EtcdMethod, Guarded, Method, RawMessage, Status, etcd_error as error, frame,
+    guard,
+};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::members::{client_id, wait_for_client_ids};
-use crate::scope::Scope;
-use crate::scope::freshness::wait_for_policy;
 use crate::scope::options::EtcdOptions;
+use crate::scope::{Scope, wait_for_policy};
 
 /// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;

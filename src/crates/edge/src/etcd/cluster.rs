@@ -14,10 +14,7 @@ use distribkv_state::mvcc::Query;
 
 use super::call::{Call, Response};
 use crate::access::Freshness;
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::MemberCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, MemberCall, RawMessage, Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Store};
 use crate::members::{CatalogStore, MemberError, described, read_missing_urls, urls_of};
 use crate::scope::selection::selecting_urls;

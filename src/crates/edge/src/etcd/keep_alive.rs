@@ -21,11 +21,8 @@ use super::auth_leases;
 use super::call::Call;
 use super::convert::signed;
 use crate::access::Freshness;
-use crate::call::messages::Messages;
-use crate::call::reply::{Answers, Reply};
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::status::Status;
-use crate::grpc::{etcd_error as error, frame};
+use crate::call::{Answers, Messages, Reply};
+use crate::grpc::{CallError, Guarded, Status, etcd_error as error, frame, guard};
 use crate::keyspace::Store;
 
 /// The most concurrent renewals of one stream.

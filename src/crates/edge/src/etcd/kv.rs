@@ -11,13 +11,10 @@ use super::call::{Call, Response, encode};
 use super::lists::{self, KvResponse};
 use super::request::{self, KvRequest};
 use super::{convert, large_reads};
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::KvCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::{KvCall, RawMessage, Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
-use crate::scope::freshness::read_with_check;
+use crate::scope::read_with_check;
 
 /// Larger answers are encoded on another thread, because they would block the executor for milliseconds.
 const INLINE_ENCODE_BYTES_MAX: usize = 2 << 20;

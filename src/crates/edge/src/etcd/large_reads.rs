@@ -22,8 +22,7 @@ use futures_lite::future::or;
 
 use super::call::Call;
 use super::request::SHORT_ANSWER_BYTES;
-use crate::grpc::etcd_error as error;
-use crate::grpc::status::Status;
+use crate::grpc::{Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::limits::pool::Allocation;

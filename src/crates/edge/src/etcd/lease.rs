@@ -11,10 +11,7 @@ use tokio::sync::MutexGuard;
 use super::call::{Call, Response, encode};
 use super::convert::signed;
 use super::{auth_leases, large_reads, lock_queue};
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::LeaseCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, LeaseCall, RawMessage, Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::scope::options::TTL_MAX;
 

@@ -22,10 +22,8 @@ use super::convert::{key_value, signed};
 use super::large_reads;
 use super::pages::{self, Pages};
 use super::request::SHORT_ANSWER_BYTES;
-use crate::call::reply::{Answers, Reply};
-use crate::grpc::etcd_error as error;
-use crate::grpc::guard::CallError;
-use crate::grpc::status::Status;
+use crate::call::{Answers, Reply};
+use crate::grpc::{CallError, Status, etcd_error as error};
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
 

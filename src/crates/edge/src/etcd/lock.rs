@@ -8,12 +8,8 @@ use distribkv_state::mvcc::LeaseId;
 use super::call::{Call, Response};
 use super::lock_queue as queue;
 use super::lock_waiter::{Claim, Granted, Waiter};
-use crate::call::long_calls;
-use crate::call::messages::Messages;
-use crate::call::reply::Reply;
-use crate::grpc::etcd_method::LockCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::call::{Messages, Reply, long_calls};
+use crate::grpc::{LockCall, RawMessage, Status};
 use crate::keyspace::Store;
 
 pub(super) async fn serve<E: Env, S: Store>(

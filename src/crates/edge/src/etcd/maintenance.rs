@@ -17,12 +17,8 @@ use pb::alarm_request::AlarmAction;
 use super::call::{Call, Response};
 use super::convert::signed;
 use super::{lock_queue, request};
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::MaintenanceCall;
-use crate::grpc::guard::{Guarded, guard};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
 use crate::grpc::table_status::status_of;
+use crate::grpc::{Code, Guarded, MaintenanceCall, RawMessage, Status, etcd_error as error, guard};
 use crate::keyspace::{Store, store};
 use crate::scope::options::{CLUSTER_VERSION, ETCD_VERSION};
 

@@ -22,10 +22,8 @@ use distribkv_env::Env;
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::call::long_calls::HalfClosed;
-use crate::call::messages::Messages;
-use crate::call::reply::Reply;
-use crate::grpc::etcd_error as error;
-use crate::grpc::status::Status;
+use crate::call::{Messages, Reply};
+use crate::grpc::{EtcdMethod, Status, etcd_error as error};
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::budget::CoreBudget;
 use crate::watch::Hub;
@@ -56,7 +54,6 @@ mod auth;
 mod auth_leases;
 pub mod snapshot_files;
 
-use crate::grpc::etcd_method::EtcdMethod;
 use call::Call;
 use pacing::Admission;
 

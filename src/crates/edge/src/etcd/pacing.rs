@@ -21,13 +21,12 @@ use futures_lite::future::or;
 
 use super::call::Call;
 use crate::call::long_calls::SHORT_CALL_BYTES;
-use crate::call::messages::Messages;
-use crate::call::reply::{Answers, Reply};
-use crate::grpc::etcd_method::{AuthCall, ElectionCall, EtcdMethod, KvCall, MaintenanceCall};
+use crate::call::{Answers, Messages, Reply};
 use crate::grpc::frame::PREFIX_BYTES;
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::{
+    AuthCall, CallError, ElectionCall, EtcdMethod, Guarded, KvCall, MaintenanceCall, RawMessage, Status,
+    guard,
+};
 use crate::keyspace::Store;
 use crate::limits::meter::Meter;
 use crate::limits::rate_limit::{Cost, Work};

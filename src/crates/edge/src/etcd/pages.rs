@@ -6,8 +6,7 @@ use distribkv_state::mvcc::{Answer, ITEM_BYTES, OpResult, Pin, PinnedRead, Range
 
 use super::call::Call;
 use super::large_reads;
-use crate::grpc::etcd_error as error;
-use crate::grpc::status::Status;
+use crate::grpc::{Status, etcd_error as error};
 use crate::keyspace::{KeyspaceError, Served, Store};
 use crate::limits::budget::Reservation;
 use crate::scope::memory::MEMORY_PER_WEIGHT;

@@ -8,10 +8,8 @@ use super::call::{Call, encode};
 use super::convert::{key_value, signed};
 use super::pages::{self, Pages};
 use super::request;
-use crate::call::reply::Answers;
-use crate::grpc::guard::CallError;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::call::Answers;
+use crate::grpc::{CallError, RawMessage, Status};
 use crate::keyspace::Store;
 
 pub(super) async fn send<E: Env, S: Store>(

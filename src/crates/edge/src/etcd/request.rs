@@ -13,10 +13,7 @@ use distribkv_state::mvcc::{
     Returned, RevisionBounds, Sort, SortTarget, Txn,
 };
 
-use crate::grpc::etcd_error as error;
-use crate::grpc::etcd_method::KvCall;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, KvCall, RawMessage, Status, etcd_error as error};
 use crate::limits::budget::Reservation;
 use crate::scope::options::EtcdOptions;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -8,9 +8,9 @@
 //! | `frame`, `gzip`, `message` | the framing, compression and decoding of messages |
 //! | [`status`], `etcd_error`, `table_status` | the statuses of failed calls |
 
-pub(crate) mod ends;
+mod ends;
 pub(crate) mod frame;
-pub(crate) mod guard;
+mod guard;
 pub(crate) mod gzip;
 pub(crate) mod message;
 pub(crate) mod metadata;
@@ -18,4 +18,13 @@ pub(crate) mod method;
 pub mod status;
 pub(crate) mod table_status;
 pub(crate) mod etcd_error;
-pub(crate) mod etcd_method;
+mod etcd_method;
+
+pub(crate) use ends::{Inlet, Outlet, Pipe};
+pub(crate) use etcd_method::{
+    AuthCall, ElectionCall, EtcdMethod, KvCall, LeaseCall, LockCall, MaintenanceCall, MemberCall,
+};
+pub(crate) use guard::{CallError, Guarded, guard};
+pub(crate) use message::RawMessage;
+pub(crate) use method::{Method, ShardCall, Unary};
+pub(crate) use status::{Code, Status};

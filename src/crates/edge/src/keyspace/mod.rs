@@ -31,7 +31,7 @@ use distribkv_state::mvcc::{
 use futures_lite::future::or;
 
 pub use distribkv_shard::route::etcd::LeaseTime;
-pub use store::Store;
+pub use store::{BackupSource, Identity, PipelineOrder, Serving, ShardRoute, Store};
 
 /// The pause before an overloaded leader gets a change again, or a mirror gets a client's call again.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);

@@ -25,7 +25,7 @@ use distribkv_state::kv::{self, KeyValue, Query, QueryAnswer, ScanKeys};
 use serde::{Deserialize, Serialize};
 
 use super::{AdminError, CatalogStore};
-use crate::grpc::status::Status;
+use crate::grpc::Status;
 use crate::keyspace::Store;
 
 /// The reports under one key. A further one replaces the oldest.

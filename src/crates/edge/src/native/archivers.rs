@@ -9,8 +9,7 @@ use tokio::sync::MutexGuard;
 use super::keyspaces::require_operator;
 use super::{Scope, Service, encode};
 use crate::access::Caller;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::{RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::archivers::{self, ReportStore, Viewer};
 

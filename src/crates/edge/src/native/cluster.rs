@@ -8,8 +8,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::route::place::GROUP_NAMES;
 
 use super::{Scope, encode};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::{base_id, read_missing_urls};
 use crate::native::convert::answer;

@@ -15,14 +15,11 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 
 use super::{Scope, encode};
-use crate::call::messages::Messages;
-use crate::call::reply::{Answers, Reply};
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::message::RawMessage;
+use crate::call::{Answers, Messages, Reply};
 use crate::grpc::method::is_etcd_service;
-use crate::grpc::status::{Code, Status, quoted};
-use crate::keyspace::Store;
-use crate::keyspace::store::Serving;
+use crate::grpc::status::quoted;
+use crate::grpc::{CallError, Code, Guarded, RawMessage, Status, guard};
+use crate::keyspace::{Serving, Store};
 
 /// The service name for liveness probes. It is healthy as long as the process responds: a restart would not
 /// restore a missing quorum.

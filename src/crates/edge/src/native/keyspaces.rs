@@ -21,12 +21,11 @@ use distribkv_state::mvcc::{Import, LeaseId, Stage};
 use super::{Scope, encode};
 use crate::access::etcd_error::of_access;
 use crate::access::{Caller, Freshness, PolicyStore};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::{Store, key_messages as imported_key};
 use crate::members::{AdminError, CatalogStore, KeyspaceAdmin, MemberError};
-use crate::scope::freshness::wait_for_policy;
 use crate::scope::options::TTL_MAX;
+use crate::scope::wait_for_policy;
 
 const LOG_TARGET: &str = "distribkv::edge::keyspaces";
 /// The periods of a retention in milliseconds: from a second to a hundred years.

@@ -17,17 +17,12 @@ use distribkv_shard::route::place::additional_groups;
 
 use super::{Scope, Service, encode};
 use crate::access::{Caller, Freshness};
-use crate::call::messages::Messages;
-use crate::call::reply::Reply;
-use crate::grpc::guard::{CallError, guard};
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::Method;
-use crate::grpc::status::Status;
+use crate::call::{Messages, Reply};
 use crate::grpc::table_status::status_of;
-use crate::keyspace::Store;
-use crate::keyspace::store::BackupSource;
+use crate::grpc::{CallError, Method, RawMessage, Status, guard};
+use crate::keyspace::{BackupSource, Store};
 use crate::limits::budget::Budget;
-use crate::scope::freshness::wait_for_policy;
+use crate::scope::wait_for_policy;
 
 pub(crate) async fn snapshot<E: Env, S: Store>(
     edge: &Scope<E, S>,

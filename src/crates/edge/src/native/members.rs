@@ -11,12 +11,11 @@ use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, Member
 use super::cluster::complete_urls;
 use super::{Scope, encode};
 use crate::access::{Caller, Freshness};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::{CatalogStore, MemberError, described, urls_of};
-use crate::scope::freshness::wait_for_policy;
 use crate::scope::source::NodeView;
+use crate::scope::wait_for_policy;
 
 pub(super) async fn list<E: Env, S: Store>(
     edge: &Scope<E, S>,

@@ -1,7 +1,7 @@
 //! The methods of all services: from a received message to an encoded answer.
 //!
 //! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
-//! HTTP/2 only through [`Messages`](crate::call::messages::Messages) and [`Reply`](crate::call::reply::Reply).
+//! HTTP/2 only through [`Messages`](crate::call::Messages) and [`Reply`](crate::call::Reply).
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -17,14 +17,11 @@ use futures_lite::future::or;
 use prost::Message;
 
 use crate::access::Caller;
-use crate::grpc::frame;
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::{Services, ShardCall, Unary};
-use crate::grpc::status::Status;
+use crate::grpc::method::Services;
+use crate::grpc::{RawMessage, ShardCall, Status, Unary, frame};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
-use crate::scope::Scope;
-use crate::scope::freshness::{read_with_check, wait_for_policy};
+use crate::scope::{Scope, read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
 use reflection::Reflection;

@@ -37,20 +37,15 @@ use slab::Slab;
 
 use super::Scope;
 use crate::access::Caller;
-use crate::call::messages::Messages;
-use crate::call::reply::{Answers, Reply};
-use crate::grpc::frame;
-use crate::grpc::guard::{CallError, Guarded, guard};
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::call::{Answers, Messages, Reply};
+use crate::grpc::{CallError, Guarded, RawMessage, Status, frame, guard};
 use crate::http2::Gone;
-use crate::keyspace::Store;
-use crate::keyspace::store::PipelineOrder;
+use crate::keyspace::{PipelineOrder, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::scope::PolicyWait;
 use crate::scope::counters::{Begun, CallCounters, Row};
-use crate::scope::freshness::PolicyWait;
 use v1::pipeline_response::Outcome;
 
 pub(crate) async fn serve<E: Env, S: Store>(

@@ -15,11 +15,10 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
 use super::{Scope, Service, encode};
-use crate::call::messages::Messages;
-use crate::call::reply::Reply;
-use crate::grpc::guard::guard;
+use crate::call::{Messages, Reply};
 use crate::grpc::method::{SERVICES, Services};
-use crate::grpc::status::{Code, quoted};
+use crate::grpc::status::quoted;
+use crate::grpc::{Code, guard};
 use crate::keyspace::Store;
 use v1::server_reflection_request::MessageRequest;
 use v1::server_reflection_response::MessageResponse;

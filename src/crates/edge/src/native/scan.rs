@@ -32,14 +32,12 @@ use prost::Message as _;
 
 use super::{Scope, encode};
 use crate::access::Caller;
-use crate::call::messages::Messages;
-use crate::call::reply::Reply;
-use crate::grpc::guard::{CallError, guard};
-use crate::grpc::status::Status;
+use crate::call::{Messages, Reply};
+use crate::grpc::{CallError, Status, guard};
 use crate::keyspace::Store;
 use crate::limits::budget::Budget;
 use crate::native::convert::{answer, request};
-use crate::scope::freshness::wait_for_policy;
+use crate::scope::wait_for_policy;
 
 /// The smallest part that is requested from a shard, in bytes.
 const PART_BYTES_MIN: usize = 4 << 10;

@@ -10,8 +10,7 @@ use distribkv_state::auth::{PARTS_PER_CALL_MAX, Policy};
 use super::{Scope, encode};
 use crate::access::{Caller, PolicyStore};
 use crate::grpc::etcd_error::selection_outdated;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
+use crate::grpc::{RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
 

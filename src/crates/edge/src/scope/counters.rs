@@ -20,7 +20,7 @@ use prost::Message as _;
 
 use crate::access::audit;
 use crate::grpc::method::is_etcd_service;
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, Status};
 use crate::limits::meter::CallMeter;
 
 /// The gRPC status codes by number, spelled as in the metrics of Go servers.

@@ -28,8 +28,7 @@ use super::selection::Doubt;
 use crate::access::{
     AccessError, Caller, Freshness, NodeAccess, PolicyStore, Requirement, may_be_linearizable,
 };
-use crate::grpc::etcd_method::{AuthCall, EtcdMethod};
-use crate::grpc::method::Method;
+use crate::grpc::{AuthCall, EtcdMethod, Method};
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
 use crate::members::{CatalogStore, MemberError};

@@ -15,7 +15,7 @@
 pub(crate) mod binding;
 pub(crate) mod counters;
 pub(crate) mod drain;
-pub(crate) mod freshness;
+mod freshness;
 pub(crate) mod memory;
 pub(crate) mod options;
 pub mod port;
@@ -39,7 +39,7 @@ use distribkv_state::kv;
 
 use crate::access::audit::{Auditor, Limiter};
 use crate::access::{Access, Caller, NodeAccess};
-use crate::grpc::status::Status;
+use crate::grpc::Status;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::EdgeLimits;
 use crate::limits::budget::{Budget, CoreBudget};
@@ -48,6 +48,7 @@ use crate::scope::memory::ClientMemory;
 use binding::{Binding, Choice};
 use counters::CallCounters;
 use drain::Drain;
+pub(crate) use freshness::{PolicyWait, admit_late, first_freshness, read_with_check, wait_for_policy};
 use options::EdgeOptions;
 use port::KeyspacePorts;
 use refusals::Refusals;

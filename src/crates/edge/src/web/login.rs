@@ -6,11 +6,9 @@ use distribkv_env::Env;
 
 use super::response::{Code, Response};
 use crate::access::{AccessError, Caller, ClientInfo, Login};
-use crate::grpc::method::{Method, Unary};
-use crate::grpc::status::Status;
+use crate::grpc::{Method, Status, Unary};
 use crate::keyspace::Store;
-use crate::scope::Scope;
-use crate::scope::freshness::admit_late;
+use crate::scope::{Scope, admit_late};
 
 /// Checks that a client may call a method. Returns whether it is an operator, or else the response.
 pub(super) async fn admit<E: Env, S: Store>(

@@ -13,7 +13,7 @@ use distribkv_shard::members::{Catalog, Keyspace};
 use serde_json::{Value, json};
 
 use super::response::{Code, Response};
-use crate::keyspace::store::Identity;
+use crate::keyspace::Identity;
 use crate::scope::source::NodeView;
 
 const HTML: &str = include_str!("page/page.html");

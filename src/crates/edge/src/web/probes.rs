@@ -21,9 +21,8 @@ use serde_json::json;
 use super::probe_counters::ProbeCounters;
 use super::request::Request;
 use super::response::{Code, Response};
-use crate::grpc::status::Status;
-use crate::keyspace::store::Serving;
-use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::grpc::Status;
+use crate::keyspace::{KeyspaceError, Served, Serving, Store};
 use crate::scope::Scope;
 
 /// The most shards that one check reads.

@@ -9,7 +9,7 @@ use super::request::Request;
 use super::response::{Code, Response};
 use super::{login, page};
 use crate::access::ClientInfo;
-use crate::grpc::method::Unary;
+use crate::grpc::Unary;
 use crate::keyspace::Store;
 use crate::members::archivers::{self, Viewer};
 use crate::scope::Scope;

@@ -21,9 +21,8 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_env::Env;
 
 use super::{Access, Caller};
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::{Method, Services};
-use crate::grpc::status::{Code, Status};
+use crate::grpc::method::Services;
+use crate::grpc::{Code, Method, RawMessage, Status};
 
 mod limiter;
 mod line;

@@ -5,9 +5,7 @@ use distribkv_state::mvcc::{Command, Step};
 use prost::Message;
 
 use super::line::shortened;
-use crate::grpc::etcd_method::{AuthCall, EtcdMethod, MaintenanceCall, MemberCall};
-use crate::grpc::message::RawMessage;
-use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::grpc::{AuthCall, EtcdMethod, MaintenanceCall, MemberCall, Method, RawMessage, ShardCall, Unary};
 
 /// The most bytes that a line shows of each end of a permission's range.
 const KEY_BYTES_MAX: usize = 100;

@@ -1,7 +1,6 @@
 //! The methods that are audited. The matches have no wildcard, so a new method needs a decision here.
 
-use crate::grpc::etcd_method::{AuthCall, EtcdMethod, MaintenanceCall};
-use crate::grpc::method::{Method, ShardCall, Unary};
+use crate::grpc::{AuthCall, EtcdMethod, MaintenanceCall, Method, ShardCall, Unary};
 
 /// The subject of an audit line. Each has its own rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,17 +22,13 @@ use distribkv_state::kv::Command;
 use futures_lite::future::or;
 
 use crate::access::Caller;
-use crate::grpc::frame;
-use crate::grpc::message::RawMessage;
-use crate::grpc::status::Status;
-use crate::keyspace::Store;
-use crate::keyspace::store::PipelineOrder as _;
+use crate::grpc::{RawMessage, Status, frame};
+use crate::keyspace::{PipelineOrder as _, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
-use crate::scope::Scope;
 use crate::scope::counters::{Begun, Row};
-use crate::scope::freshness::PolicyWait;
+use crate::scope::{PolicyWait, Scope};
 use outcomes::Outcomes;
 
 /// The bytes in flight that an operation takes besides its message: its decoded form and a short outcome.

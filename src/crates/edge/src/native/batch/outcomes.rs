@@ -11,7 +11,7 @@ use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::batch_outcome::Outcome;
 use prost::Message as _;
 
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, Status};
 use crate::limits::budget::{Budget, Reservation};
 
 /// The room of every outcome, with its tags and lengths.

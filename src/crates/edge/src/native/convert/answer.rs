@@ -11,8 +11,8 @@ use distribkv_shard::route::call::{Answered, Body};
 use distribkv_shard::{self as shard, LaneStatus, ReplicaStatus};
 use distribkv_state::kv::{Answer, KeyValue, OperationResult, QueryAnswer};
 
-use crate::grpc::status::{Code, Status};
-use crate::keyspace::store::ShardRoute;
+use crate::grpc::{Code, Status};
+use crate::keyspace::ShardRoute;
 
 /// The header with the node, shard and revision that served the request.
 pub(crate) fn header(cluster: ClusterId, answered: &Answered) -> v1::ResponseHeader {

@@ -15,7 +15,7 @@ use distribkv_state::kv::{
     Write, session_shard,
 };
 
-use crate::grpc::status::{Code, Status};
+use crate::grpc::{Code, Status};
 
 /// The most bytes of a key in a status message.
 const SHOWN_KEY_BYTES_MAX: usize = 64;
