@@ -60,7 +60,7 @@ fn no_memory() -> Status {
 /// Reserves the memory for the task of a new call: in the pool if it is long-lived, or else as bytes in
 /// flight.
 pub(crate) fn reserve_task<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     half_closed: &HalfClosed,
     budget: &Budget,
     caller: &Caller,
@@ -69,7 +69,7 @@ pub(crate) fn reserve_task<E: Env, S: Store>(
     let Some(bytes) = bytes_of(method) else {
         return budget.try_reserve(SHORT_CALL_BYTES).ok_or_else(Status::too_many_bytes_in_flight);
     };
-    let mut memory = edge.long_call_memory(budget, caller);
+    let mut memory = scope.long_call_memory(budget, caller);
     if memory.is_tight() {
         half_closed.evict(budget.connection_id());
     }
@@ -83,11 +83,11 @@ pub(crate) fn reserve_task<E: Env, S: Store>(
 
 /// Moves a request that a long-lived call keeps from the bytes in flight to the pool.
 pub(crate) fn keep_request<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     request: Reservation,
 ) -> Result<Allocation, Status> {
-    let mut memory = edge.long_call_memory(request.budget(), caller);
+    let mut memory = scope.long_call_memory(request.budget(), caller);
     if memory.try_grow(request.bytes() * MEMORY_PER_REQUEST_BYTE) { Ok(memory) } else { Err(no_memory()) }
 }
 

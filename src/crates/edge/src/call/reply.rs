@@ -113,31 +113,31 @@ impl Reply {
     }
 
     /// Fails the call with a single HEADERS frame. Logs the failure if a limit of this node is its cause.
-    pub(crate) fn fail<E: Env, S: Store>(mut self, edge: &Scope<E, S>, status: &Status) {
+    pub(crate) fn fail<E: Env, S: Store>(mut self, scope: &Scope<E, S>, status: &Status) {
         let is_login = self.timer.audit.as_ref().is_some_and(|entry| entry.is_login());
         let replacement = if is_login { of_login(status) } else { None };
         let status = replacement.as_ref().unwrap_or(status);
         self.timer.end(Some(status));
-        edge.log_if_overloaded(status);
+        scope.log_if_overloaded(status);
         self.stream.fail(status);
     }
 
     /// Like [`Self::fail`], but a client that is gone gets nothing.
-    pub(crate) fn abort<E: Env, S: Store>(self, edge: &Scope<E, S>, error: CallError) {
+    pub(crate) fn abort<E: Env, S: Store>(self, scope: &Scope<E, S>, error: CallError) {
         if let CallError::Failed(status) = error {
-            self.fail(edge, &status);
+            self.fail(scope, &status);
         }
     }
 
     /// Like [`Self::fail`], and logs a reason that the status cannot name.
     pub(crate) fn refuse<E: Env, S: Store>(
         mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         status: &Status,
         reason: &'static str,
     ) {
         self.timer.end(Some(status));
-        edge.log_refusal(reason);
+        scope.log_refusal(reason);
         self.stream.fail(status);
     }
 
@@ -165,11 +165,11 @@ impl Reply {
     /// there is one.
     pub(crate) fn start<E: Env, S: Store>(
         mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         deadline: Option<Instant>,
     ) -> Result<Answers<E>, Gone> {
         self.stream.http2().map(Sender::head).transpose()?;
-        Ok(Answers::new(self.stream, self.timer, edge, deadline))
+        Ok(Answers::new(self.stream, self.timer, scope, deadline))
     }
 }
 
@@ -181,8 +181,8 @@ pub(crate) struct BlockedReply {
 
 impl BlockedReply {
     /// Sends the message as the client's windows open, and then the trailers.
-    pub(crate) async fn send<E: Env, S: Store>(self, edge: &Scope<E, S>, deadline: Instant, frame: Bytes) {
-        let mut answers = Answers::new(self.stream, self.timer, edge, Some(deadline));
+    pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {
+        let mut answers = Answers::new(self.stream, self.timer, scope, Some(deadline));
         if answers.send(frame).await.is_ok() {
             answers.finish(Ok(()));
         }
@@ -204,13 +204,13 @@ impl<E: Env> Answers<E> {
     fn new<S: Store>(
         stream: Outlet,
         timer: CallTimer,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         deadline: Option<Instant>,
     ) -> Self {
-        let (env, stall_timeout) = (edge.env().clone(), edge.limits().stall_timeout);
+        let (env, stall_timeout) = (scope.env().clone(), scope.limits().stall_timeout);
         let mut answers = Self { stream, timer, env, deadline, stall_timeout, rivals: None };
-        if let Some(tenant) = edge.tenant() {
-            let (pool, keyspace) = (edge.memory().answers.clone(), tenant.id);
+        if let Some(tenant) = scope.tenant() {
+            let (pool, keyspace) = (scope.memory().answers.clone(), tenant.id);
             answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
         }
         answers

@@ -34,7 +34,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Receives the only message of a call. `None`: the deadline has passed. The wait for a permit does not count
 /// towards the default deadline.
 pub(crate) async fn receive<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,
@@ -44,8 +44,8 @@ pub(crate) async fn receive<E: Env, S: Store>(
         Poll::Pending if messages.missing_bytes() > 0 => Poll::Ready(None),
         polled => polled.map(Some),
     });
-    let Some(mut received) = within(edge.env(), edge.deadline(deadline), begun).await? else {
-        return Box::pin(receive_rest(edge, budget, messages, deadline)).await;
+    let Some(mut received) = within(scope.env(), scope.deadline(deadline), begun).await? else {
+        return Box::pin(receive_rest(scope, budget, messages, deadline)).await;
     };
     if let Ok(message) = &mut received
         && message.bytes.len() > SMALL_BYTES_MAX
@@ -68,12 +68,12 @@ fn try_admit(budget: &Budget, messages: &mut Messages, length: usize) -> Option<
 
 /// Receives a message whose prefix has arrived.
 async fn receive_rest<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     messages: &mut Messages,
     deadline: Option<Instant>,
 ) -> Option<Result<RawMessage, CallError>> {
-    let (env, length) = (edge.env(), messages.announced_bytes());
+    let (env, length) = (scope.env(), messages.announced_bytes());
     let is_large = length > SMALL_BYTES_MAX;
     let mut permit = if is_large { try_admit(budget, messages, length) } else { None };
     if is_large && permit.is_none() {
@@ -87,13 +87,13 @@ async fn receive_rest<E: Env, S: Store>(
             messages.set_throttled(true);
             messages.poll_single(context).map(Some)
         });
-        let due = deadline.unwrap_or_else(|| env.now() + edge.limits().deadline_max);
+        let due = deadline.unwrap_or_else(|| env.now() + scope.limits().deadline_max);
         if let Some(received) = within(env, due, waiting).await? {
             return Some(received);
         }
     }
     messages.set_waiting(false);
-    let due = edge.deadline(deadline);
+    let due = scope.deadline(deadline);
     while env.now() < due {
         let missing = messages.missing_bytes();
         let check = due.min(env.now() + PROGRESS_INTERVAL);

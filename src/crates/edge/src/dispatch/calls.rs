@@ -53,7 +53,7 @@ impl<E: Env, S: Store> Calls<E, S> {
     /// own. Only [`Self::poll`] checks for the answer.
     pub(crate) fn begin(
         &mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         budget: &Budget,
         opened: Opened,
         active: ActiveStream<E>,
@@ -71,18 +71,18 @@ impl<E: Env, S: Store> Calls<E, S> {
         let message = match accepted.messages.poll_single(context) {
             Poll::Ready(Ok(message)) => message,
             Poll::Ready(Err(error)) => {
-                accepted.reply.abort(edge, error);
+                accepted.reply.abort(scope, error);
                 return None;
             }
             Poll::Pending => return Some((Opened::Admitted(accepted), active)),
         };
-        let deadline = edge.deadline(accepted.deadline);
-        match native::send_to_shard(edge, budget, &accepted.caller, call, message, deadline) {
+        let deadline = scope.deadline(accepted.deadline);
+        match native::send_to_shard(scope, budget, &accepted.caller, call, message, deadline) {
             Ok((pending, reserved)) => {
                 let reply = accepted.reply;
                 self.waiting.push(Waiting { call, pending, reply, deadline, active, _reserved: reserved });
             }
-            Err(status) => accepted.reply.fail(edge, &status),
+            Err(status) => accepted.reply.fail(scope, &status),
         }
         None
     }
@@ -91,7 +91,7 @@ impl<E: Env, S: Store> Calls<E, S> {
     /// there are such calls.
     pub(crate) fn poll(
         &mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         budget: &Budget,
         has_gone: bool,
         context: &mut Context<'_>,
@@ -99,7 +99,7 @@ impl<E: Env, S: Store> Calls<E, S> {
         let mut index = 0;
         while let Some(waiting) = self.waiting.get_mut(index) {
             if let Poll::Ready(outcome) = Pin::new(&mut waiting.pending.answer).poll(context) {
-                self.waiting.swap_remove(index).answer(edge, budget, outcome);
+                self.waiting.swap_remove(index).answer(scope, budget, outcome);
             } else if has_gone && waiting.reply.is_gone() {
                 self.waiting.swap_remove(index);
             } else {
@@ -110,26 +110,26 @@ impl<E: Env, S: Store> Calls<E, S> {
 }
 
 impl<E: Env, S: Store> Waiting<E, S> {
-    fn answer(self, edge: &Scope<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
+    fn answer(self, scope: &Scope<E, S>, budget: &Budget, outcome: Result<Answered, Status>) {
         let Self { call, pending, reply, deadline, active, .. } = self;
-        let frame = match native::answer(edge, budget, call, outcome) {
+        let frame = match native::answer(scope, budget, call, outcome) {
             Ok(Answer::Frame(frame)) => frame,
             Ok(Answer::NoRoom(bytes)) => {
                 let retry = Retry { call, read: pending.read, bytes, deadline };
-                let (edge, budget) = (edge.clone(), budget.clone());
-                edge.env().clone().spawn(async move {
-                    stream::retry(&edge, &budget, retry, reply).await;
+                let (scope, budget) = (scope.clone(), budget.clone());
+                scope.env().clone().spawn(async move {
+                    stream::retry(&scope, &budget, retry, reply).await;
                     drop(active);
                 });
                 return;
             }
-            Err(status) => return reply.fail(edge, &status),
+            Err(status) => return reply.fail(scope, &status),
         };
         if let Some(blocked) = reply.finish(&frame) {
             // Reserved here, because other answers may be sent before the first turn of the task.
-            let (edge, reserved) = (edge.clone(), budget.force_reserve(frame.len()));
-            edge.env().clone().spawn(async move {
-                stream::finish(&edge, reserved, blocked, frame, deadline).await;
+            let (scope, reserved) = (scope.clone(), budget.force_reserve(frame.len()));
+            scope.env().clone().spawn(async move {
+                stream::finish(&scope, reserved, blocked, frame, deadline).await;
                 drop(active);
             });
         }

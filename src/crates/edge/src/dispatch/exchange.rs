@@ -77,18 +77,18 @@ impl BodyBuffer {
 /// Runs a write of at most [`WRITE_BYTES`]. `None`: the client has stalled it for too long. As with gRPC, a
 /// keyspace gets less time while others wait for the memory of its answers.
 pub(crate) async fn unless_stalled<E: Env, S: Store, T>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     write: impl Future<Output = T>,
 ) -> Option<T> {
     let displaced = async {
-        let Some(tenant) = edge.tenant() else { return std::future::pending().await };
-        edge.env().sleep(MEMORY_PATIENCE).await;
-        while !edge.memory().answers.is_in_the_way(tenant.id) {
-            edge.env().sleep(RIVALS_CHECK_INTERVAL).await;
+        let Some(tenant) = scope.tenant() else { return std::future::pending().await };
+        scope.env().sleep(MEMORY_PATIENCE).await;
+        while !scope.memory().answers.is_in_the_way(tenant.id) {
+            scope.env().sleep(RIVALS_CHECK_INTERVAL).await;
         }
         None
     };
-    or(within(edge.env(), edge.limits().stall_timeout, write), displaced).await
+    or(within(scope.env(), scope.limits().stall_timeout, write), displaced).await
 }
 
 /// `None` if the work takes longer than `limit`.

@@ -79,16 +79,16 @@ pub(crate) struct Unchecked {
 }
 
 impl Unchecked {
-    fn admitted<E: Env, S: Store>(self, edge: &Scope<E, S>, budget: &Budget) -> Accepted {
+    fn admitted<E: Env, S: Store>(self, scope: &Scope<E, S>, budget: &Budget) -> Accepted {
         let Self { method, body, encoding, reply, deadline, requires_leader, requires_root_login, caller } =
             self;
-        let mut deframer = Deframer::new(budget.clone(), edge.limits().message_bytes_max, encoding);
+        let mut deframer = Deframer::new(budget.clone(), scope.limits().message_bytes_max, encoding);
         if let Method::Etcd(_) = method {
             budget.widen();
-            deframer.set_limit(edge.options().etcd.message_bytes_max(), etcd_error::message_too_large);
+            deframer.set_limit(scope.options().etcd.message_bytes_max(), etcd_error::message_too_large);
         } else if matches!(method, Method::Unary(Unary::ImportKeys | Unary::Mirror)) {
             budget.widen();
-            deframer.set_limit(edge.options().etcd.import_bytes_max(), etcd_error::message_too_large);
+            deframer.set_limit(scope.options().etcd.import_bytes_max(), etcd_error::message_too_large);
         }
         Accepted {
             method,
@@ -96,7 +96,7 @@ impl Unchecked {
                 body,
                 deframer,
                 reply.audit(),
-                edge.tenant().map(|it| Rc::clone(&it.meter)),
+                scope.tenant().map(|it| Rc::clone(&it.meter)),
             ),
             reply,
             deadline,
@@ -153,14 +153,14 @@ pub(crate) struct Rejection {
 impl Rejection {
     /// For a call on a connection that serves no gRPC. Clients try another endpoint after this status.
     pub(crate) fn unserved<E: Env, S: Store>(
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         incoming: Incoming<'_>,
         reason: &str,
     ) -> Box<Self> {
-        let checked = grpc_metadata::check(incoming.headers, edge.limits().header_list_bytes_max);
+        let checked = grpc_metadata::check(incoming.headers, scope.limits().header_list_bytes_max);
         let error =
             checked.err().unwrap_or_else(|| HeaderError::Grpc(etcd_error::etcd(Code::Unavailable, reason)));
-        let reply = Reply::new(incoming.sender, edge.counters().reject());
+        let reply = Reply::new(incoming.sender, scope.counters().reject());
         Box::new(Self { body: incoming.body, reply, error })
     }
 
@@ -178,36 +178,36 @@ impl Rejection {
     }
 
     /// Sends the error.
-    pub(crate) fn answer<E: Env, S: Store>(self, edge: &Scope<E, S>) {
+    pub(crate) fn answer<E: Env, S: Store>(self, scope: &Scope<E, S>) {
         match self.error {
             HeaderError::Http(status) => self.reply.http(status),
-            HeaderError::Grpc(status) => self.reply.fail(edge, &status),
+            HeaderError::Grpc(status) => self.reply.fail(scope, &status),
         }
     }
 }
 
 /// Checks the headers of a new stream.
 pub(crate) fn accept<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     methods: &mut MethodCache,
     Incoming { headers, caller, body, sender }: Incoming<'_>,
 ) -> Result<Opened, Box<Rejection>> {
-    let (found, counters) = (methods.of(headers.path.as_ref(), edge.options().services), edge.counters());
+    let (found, counters) = (methods.of(headers.path.as_ref(), scope.options().services), scope.counters());
     // The timer and the audit entry begin before any check, so that they also record a refusal.
     let timer = match found {
         Some((method, row)) if headers.is_post == Some(true) && headers.is_grpc == Some(true) => {
             let mut timer = counters.start(row);
-            timer.meter = edge.tenant().map(|tenant| CallMeter::new(&tenant.meter));
+            timer.meter = scope.tenant().map(|tenant| CallMeter::new(&tenant.meter));
             if let (Some(topic), Some(path)) = (Topic::of(method), &headers.path) {
-                timer.audit = Some(edge.auditor().call(topic, method, path, &caller));
+                timer.audit = Some(scope.auditor().call(topic, method, path, &caller));
             }
             timer
         }
         _ => counters.reject(),
     };
     let reply = Reply::new(sender, timer);
-    match check(edge, found.map(|(method, _)| method), headers) {
+    match check(scope, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
             let RequestFields { requires_leader, requires_root_login, .. } = *headers;
             let stream = Unchecked {
@@ -222,9 +222,9 @@ pub(crate) fn accept<E: Env, S: Store>(
             };
             // Most calls pass with the policy and the catalog that the node has. Any other call waits in a
             // task, and its request stays unread, so a client without a login takes no memory for it.
-            let is_settled = scope::first_freshness(edge, method).is_none();
-            Ok(match is_settled && edge.access().admits_at_once(&stream.caller, method) {
-                true => Opened::Admitted(stream.admitted(edge, budget)),
+            let is_settled = scope::first_freshness(scope, method).is_none();
+            Ok(match is_settled && scope.access().admits_at_once(&stream.caller, method) {
+                true => Opened::Admitted(stream.admitted(scope, budget)),
                 false => Opened::Waiting(Box::new(stream)),
             })
         }
@@ -234,19 +234,19 @@ pub(crate) fn accept<E: Env, S: Store>(
 
 /// Returns the method, the client's deadline and the compression of the messages.
 fn check<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     method: Option<Method>,
     fields: &RequestFields,
 ) -> Result<(Method, Option<Instant>, Encoding), HeaderError> {
-    let limits = edge.limits();
+    let limits = scope.limits();
     let (mut timeout, encoding) = grpc_metadata::check(fields, limits.header_list_bytes_max)?;
     let Some(method) = method else {
         return Err(HeaderError::Grpc(unknown_method(fields.path.as_deref().unwrap_or_default())));
     };
-    if edge.is_selection_outdated() {
+    if scope.is_selection_outdated() {
         return Err(HeaderError::Grpc(etcd_error::selection_outdated()));
     }
-    if let Some(tenant) = edge.tenant() {
+    if let Some(tenant) = scope.tenant() {
         tenant.meter.work.borrow_mut().calls += 1;
         if !method.is_for_any_keyspace() {
             // The caller has not logged in yet, so the text omits the name of the keyspace.
@@ -260,15 +260,15 @@ fn check<E: Env, S: Store>(
     if let Method::Etcd(call) = method {
         // A Go client logs in with the metadata of the watch that it resumes, and gives up if that fails.
         let is_login = matches!(call, EtcdMethod::Auth(AuthCall::Authenticate));
-        if fields.requires_leader && !is_login && edge.keyspace().leader().leader.is_none() {
-            let is_starting = edge.store().awaits_first_leader(edge.keyspace().group());
+        if fields.requires_leader && !is_login && scope.keyspace().leader().leader.is_none() {
+            let is_starting = scope.store().awaits_first_leader(scope.keyspace().group());
             let status = if is_starting { etcd_error::starting(call) } else { etcd_error::no_leader() };
             return Err(HeaderError::Grpc(status));
         }
         // Watches, keep-alives and locks may last for days. The client enforces such a deadline itself.
         timeout = timeout.filter(|timeout| *timeout <= limits.deadline_max);
     }
-    let deadline = timeout.map(|timeout| edge.env().now() + timeout.min(limits.deadline_max));
+    let deadline = timeout.map(|timeout| scope.env().now() + timeout.min(limits.deadline_max));
     Ok((method, deadline, encoding))
 }
 
@@ -285,31 +285,31 @@ fn denial(method: Method, error: AccessError) -> Status {
 
 /// Checks a stream that has to wait for the access policy. `None`: the stream has ended.
 pub(crate) async fn admit_late<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     mut stream: Unchecked,
 ) -> Option<Accepted> {
     let library = stream.reply.library();
-    let admitting = scope::admit_late(edge, &stream.caller, stream.method, edge.deadline(stream.deadline));
-    match guard(edge.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
-        Guarded::Done(Ok(())) => return Some(stream.admitted(edge, budget)),
+    let admitting = scope::admit_late(scope, &stream.caller, stream.method, scope.deadline(stream.deadline));
+    match guard(scope.env(), None, |context| stream.reply.poll_gone(context), admitting).await {
+        Guarded::Done(Ok(())) => return Some(stream.admitted(scope, budget)),
         Guarded::Done(Err(error))
-            if refused_watch::applies(stream.method, &error, library) && !edge.is_selection_outdated() =>
+            if refused_watch::applies(stream.method, &error, library) && !scope.is_selection_outdated() =>
         {
             if let Inlet::Whole(body) = &mut stream.body {
                 *body = Some(Bytes::from_static(refused_watch::ANY_CREATE));
             }
-            let Accepted { messages, reply, caller, .. } = stream.admitted(edge, budget);
-            Box::pin(refused_watch::serve(edge, budget, &caller, messages, reply)).await;
+            let Accepted { messages, reply, caller, .. } = stream.admitted(scope, budget);
+            Box::pin(refused_watch::serve(scope, budget, &caller, messages, reply)).await;
         }
         Guarded::Done(Err(error)) => {
-            let error = HeaderError::Grpc(match edge.is_selection_outdated() {
+            let error = HeaderError::Grpc(match scope.is_selection_outdated() {
                 true => etcd_error::selection_outdated(),
                 false => denial(stream.method, error),
             });
             let mut rejection = Rejection { body: stream.body, reply: stream.reply, error };
-            rejection.wait_for_end(edge.env()).await;
-            rejection.answer(edge);
+            rejection.wait_for_end(scope.env()).await;
+            rejection.answer(scope);
         }
         Guarded::TimedOut | Guarded::Gone => {}
     }
@@ -318,10 +318,10 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
 
 /// Serves a stream with valid headers.
 pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budget: &Budget, opened: Opened) {
-    let Dispatcher { scope: edge, etcd: service, native } = dispatcher;
+    let Dispatcher { scope, etcd: service, native } = dispatcher;
     let accepted = match opened {
         Opened::Admitted(accepted) => Some(accepted),
-        Opened::Waiting(stream) => Box::pin(admit_late(edge, budget, *stream)).await,
+        Opened::Waiting(stream) => Box::pin(admit_late(scope, budget, *stream)).await,
     };
     let Some(Accepted {
         method,
@@ -337,9 +337,9 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
     };
     reply.restart_gateway_timer();
     // A task takes memory even if its request is empty, so it counts before the request is read.
-    let _task = match long_calls::reserve_task(edge, &service.half_closed, budget, &caller, method) {
+    let _task = match long_calls::reserve_task(scope, &service.half_closed, budget, &caller, method) {
         Ok(reserved) => reserved,
-        Err(status) => return reply.fail(edge, &status),
+        Err(status) => return reply.fail(scope, &status),
     };
     if long_calls::is_long(method) {
         reply.mark_long_lived();
@@ -354,7 +354,7 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         }
         Method::Etcd(method) => {
             let call = Call {
-                edge,
+                scope,
                 service,
                 budget,
                 method,
@@ -365,17 +365,19 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
             };
             Box::pin(etcd::serve(call, method, messages, reply)).await;
         }
-        Method::Scan => Box::pin(native::scan::serve(edge, budget, &caller, messages, reply, deadline)).await,
-        Method::Pipeline => {
-            Box::pin(native::pipeline::serve(edge, budget, &caller, messages, reply, deadline)).await
+        Method::Scan => {
+            Box::pin(native::scan::serve(scope, budget, &caller, messages, reply, deadline)).await
         }
-        Method::HealthWatch => Box::pin(native::health::watch(edge, messages, reply, deadline)).await,
+        Method::Pipeline => {
+            Box::pin(native::pipeline::serve(scope, budget, &caller, messages, reply, deadline)).await
+        }
+        Method::HealthWatch => Box::pin(native::health::watch(scope, messages, reply, deadline)).await,
         Method::Reflection => {
-            Box::pin(native::reflection::serve(edge, native, messages, reply, deadline)).await
+            Box::pin(native::reflection::serve(scope, native, messages, reply, deadline)).await
         }
         Method::Backup | Method::BackupShards => {
             Box::pin(native::maintenance::backup(
-                edge, native, budget, &caller, method, messages, reply, deadline,
+                scope, native, budget, &caller, method, messages, reply, deadline,
             ))
             .await
         }
@@ -383,7 +385,7 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
 }
 
 async fn serve_unary<E: Env, S: Store>(
-    Dispatcher { scope: edge, native, .. }: &Dispatcher<E, S>,
+    Dispatcher { scope, native, .. }: &Dispatcher<E, S>,
     budget: &Budget,
     caller: &Caller,
     method: Unary,
@@ -392,12 +394,12 @@ async fn serve_unary<E: Env, S: Store>(
     deadline: Option<Instant>,
 ) {
     use Unary::*;
-    let deadline = edge.deadline(deadline);
+    let deadline = scope.deadline(deadline);
     let reading = messages.single();
-    let read = guard(edge.env(), Some(deadline), |context| reply.poll_gone(context), reading).await;
+    let read = guard(scope.env(), Some(deadline), |context| reply.poll_gone(context), reading).await;
     let message = match read.flatten() {
         Ok(message) => message,
-        Err(error) => return reply.abort(edge, error),
+        Err(error) => return reply.abort(scope, error),
     };
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
@@ -407,34 +409,34 @@ async fn serve_unary<E: Env, S: Store>(
         ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),
         ClusterArchivers | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
     };
-    let answering = pin!(native::answer_unary(edge, native, budget, caller, method, message, deadline));
-    match guard(edge.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {
+    let answering = pin!(native::answer_unary(scope, native, budget, caller, method, message, deadline));
+    match guard(scope.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {
         Ok(frame) => {
             if let Some(blocked) = reply.finish(&frame) {
                 let reserved = budget.force_reserve(frame.len());
-                Box::pin(finish(edge, reserved, blocked, frame, deadline)).await;
+                Box::pin(finish(scope, reserved, blocked, frame, deadline)).await;
             }
         }
-        Err(error) => reply.abort(edge, error),
+        Err(error) => reply.abort(scope, error),
     }
 }
 
 /// Repeats a read whose answer exceeded the bytes in flight, as soon as there is room for it.
 pub(crate) async fn retry<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     retry: Retry,
     mut reply: Reply,
 ) {
     let deadline = retry.deadline;
-    let answering = pin!(retry.when_free(edge, budget));
-    match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
+    let answering = pin!(retry.when_free(scope, budget));
+    match guard(scope.env(), None, |context| reply.poll_gone(context), answering).await {
         Guarded::Done(Ok((frame, reserved))) => {
             if let Some(blocked) = reply.finish(&frame) {
-                finish(edge, reserved, blocked, frame, deadline).await;
+                finish(scope, reserved, blocked, frame, deadline).await;
             }
         }
-        Guarded::Done(Err(status)) => reply.fail(edge, &status),
+        Guarded::Done(Err(status)) => reply.fail(scope, &status),
         Guarded::TimedOut | Guarded::Gone => {}
     }
 }
@@ -442,11 +444,11 @@ pub(crate) async fn retry<E: Env, S: Store>(
 /// Sends the rest of an answer as the client's windows open. It is dropped after the deadline or the stall
 /// timeout.
 pub(crate) async fn finish<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     _reserved: Reservation,
     blocked: BlockedReply,
     frame: Bytes,
     deadline: Instant,
 ) {
-    blocked.send(edge, deadline, frame).await;
+    blocked.send(scope, deadline, frame).await;
 }

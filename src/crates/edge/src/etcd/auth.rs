@@ -118,16 +118,16 @@ struct Service<'a, E: Env, S: Store> {
 impl<E: Env, S: Store> Service<'_, E, S> {
     async fn authenticate(&self, message: RawMessage) -> Result<Response, Status> {
         let (pb::AuthenticateRequest { name, password }, _reserved) = message.decode()?;
-        let (edge, address) = (self.call.edge, self.call.caller.client().address);
-        let login = Login { address, keyspace: edge.access().keyspace(), user: name, password };
-        let token = edge.access().node().log_in(edge.env(), login).await;
+        let (scope, address) = (self.call.scope, self.call.caller.client().address);
+        let login = Login { address, keyspace: scope.access().keyspace(), user: name, password };
+        let token = scope.access().node().log_in(scope.env(), login).await;
         let token = token.map_err(of_access)?;
         Response::of(&pb::AuthenticateResponse { header: self.header().await, token })
     }
 
     async fn status(&self, _: pb::AuthStatusRequest) -> Result<Response, Status> {
         let policy = self.store().read().await.map_err(of_access)?.policy;
-        let policy = self.call.edge.access().enforced(&policy);
+        let policy = self.call.scope.access().enforced(&policy);
         let (enabled, auth_revision) = (policy.is_enabled(), policy.revision);
         Response::of(&pb::AuthStatusResponse { header: self.header().await, enabled, auth_revision })
     }
@@ -182,7 +182,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let prepare = Change::PrepareEnable { has_root_certificate };
         let prepared =
             self.store().change(&prepare, |policy| self.require_root(policy)).await.map_err(of_access)?;
-        let secret = self.call.edge.access().node().new_secret();
+        let secret = self.call.scope.access().node().new_secret();
         let enable = Change::Enable { has_root_certificate, secret };
         let (mut revision, mut is_confirmed) = (prepared.revision, prepared.was_enabled);
         let enabled = loop {
@@ -227,10 +227,10 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// Applies a change. If it affects calls, waits for the nodes and names those that did not confirm it.
     async fn change(&self, change: &Change) -> Result<Option<String>, Status> {
-        let (id, edited) = (self.call.edge.access().keyspace(), change.clone());
+        let (id, edited) = (self.call.scope.access().keyspace(), change.clone());
         let sharing = self.sharing;
         let edit = Arc::new(move |policy: &Policy| edited.apply_on(sharing, id, policy));
-        let keyspace = self.call.edge.tenant().map(|tenant| &tenant.name);
+        let keyspace = self.call.scope.tenant().map(|tenant| &tenant.name);
         let turn = self.turn().await;
         let changed =
             self.store().edit(edit, &|policy| self.require_root(policy)).await.map_err(of_access)?;
@@ -260,20 +260,20 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// An operator who adds a user without a password, or with that of its namesake, means the same client.
     async fn sharing_of(&self, name: &str, password: Option<&str>) -> Result<Sharing, Status> {
-        let (edge, policy) = (self.call.edge, self.store().read().await.map_err(of_access)?.policy);
+        let (scope, policy) = (self.call.scope, self.store().read().await.map_err(of_access)?.policy);
         let operator =
             |rights: Rights<'_>| policy.is_operator(rights.name()).then_some(()).ok_or(Denied::NotRoot);
-        if self.call.caller.check(&edge.access().enforced(&policy), operator).is_err() {
+        if self.call.caller.check(&scope.access().enforced(&policy), operator).is_err() {
             return Ok(Sharing::Refused);
         }
         let Some(password) = password else { return Ok(Sharing::Allowed) };
         let is_same =
-            edge.access().node().is_password_of_holder(edge.env(), policy, name.into(), password.into());
+            scope.access().node().is_password_of_holder(scope.env(), policy, name.into(), password.into());
         Ok(if is_same.await.map_err(of_access)? { Sharing::Allowed } else { Sharing::Unasked })
     }
 
     fn require_root(&self, policy: &Arc<Policy>) -> Result<(), AccessError> {
-        self.call.caller.check(&self.call.edge.access().enforced(policy), |rights| rights.root())
+        self.call.caller.check(&self.call.scope.access().enforced(policy), |rights| rights.root())
     }
 
     async fn read(
@@ -281,7 +281,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
     ) -> Result<Arc<Policy>, Status> {
         let policy = self.store().read().await.map_err(of_access)?.policy;
-        let access = self.call.edge.access();
+        let access = self.call.scope.access();
         self.call.caller.check(&access.enforced(&policy), requirement).map_err(of_access)?;
         Ok(if access.keyspace().is_some() { Arc::new(policy.accounts_of(access.keyspace())) } else { policy })
     }
@@ -293,22 +293,22 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     }
 
     async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.call.edge.tenant()?;
+        self.call.scope.tenant()?;
         Some(self.call.service.auth_turn.lock().await)
     }
 
     fn store(&self) -> PolicyStore<'_, E, S> {
         PolicyStore::new(
-            self.call.edge.env(),
-            self.call.edge.store(),
-            self.call.edge.access().node(),
+            self.call.scope.env(),
+            self.call.scope.store(),
+            self.call.scope.access().node(),
             self.call.due(),
         )
     }
 
     /// The revision is 0 if the local replica of the keyspace does not answer. A login must not depend on it.
     async fn header(&self) -> Option<pb::ResponseHeader> {
-        let (keyspace, due) = (self.call.edge.keyspace(), self.call.edge.env().now() + HEADER_WAIT_MAX);
+        let (keyspace, due) = (self.call.scope.keyspace(), self.call.scope.env().now() + HEADER_WAIT_MAX);
         match keyspace.read(Query::Summary, Consistency::Stale, due).await {
             Ok(served) => self.call.header(&served),
             Err(_) => self.call.header_at(Revision(0), keyspace.leader().term),

@@ -67,7 +67,7 @@ pub(super) async fn check<E: Env, S: Store>(
 ) -> Result<(), Status> {
     let Some(permitted) = permitted(call, action)?.filter(|_| !leases.is_empty()) else { return Ok(()) };
     let query = Query::CheckLeases { leases: leases.to_vec(), permitted };
-    let outcome = call.edge.keyspace().read(query, Consistency::Stale, call.due()).await;
+    let outcome = call.scope.keyspace().read(query, Consistency::Stale, call.due()).await;
     outcome.map(drop).map_err(|error| call.lease_status_of(&error))
 }
 

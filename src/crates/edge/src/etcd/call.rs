@@ -33,7 +33,7 @@ const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 /// One call of the etcd API.
 pub(crate) struct Call<'a, E: Env, S: Store> {
-    pub(crate) edge: &'a Scope<E, S>,
+    pub(crate) scope: &'a Scope<E, S>,
     pub(crate) service: &'a Rc<Service<E, S>>,
     /// The bytes in flight of its connection.
     pub(crate) budget: &'a Budget,
@@ -71,10 +71,10 @@ impl Finish for Response {
         if let Some(blocked) = reply.finish(&self.frame) {
             // Thousands of admitted calls may each have an answer that is larger than their reservation.
             if self.reserved.is_none() && call.budget.is_keyspace_overdrawn() {
-                return call.edge.log_dropped_answer();
+                return call.scope.log_dropped_answer();
             }
             let _reserved = self.reserved.unwrap_or_else(|| call.budget.force_reserve(self.frame.len()));
-            Box::pin(blocked.send(call.edge, call.due_late(), self.frame)).await;
+            Box::pin(blocked.send(call.scope, call.due_late(), self.frame)).await;
         }
     }
 }
@@ -86,23 +86,23 @@ pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
 
 impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) fn options(&self) -> &EtcdOptions {
-        &self.edge.options().etcd
+        &self.scope.options().etcd
     }
 
     /// The deadline of a request to the keyspace that starts now.
     pub(super) fn due(&self) -> Instant {
-        let due = self.edge.env().now() + self.options().request_timeout();
+        let due = self.scope.env().now() + self.options().request_timeout();
         self.deadline.map_or(due, |deadline| deadline.min(due))
     }
 
     /// The deadline of work whose duration depends on the amount of data.
     pub(super) fn due_late(&self) -> Instant {
-        self.deadline.unwrap_or_else(|| self.edge.env().now() + self.edge.limits().deadline_max)
+        self.deadline.unwrap_or_else(|| self.scope.env().now() + self.scope.limits().deadline_max)
     }
 
     /// Waits until the node knows the cluster id of its headers.
     pub(super) async fn wait_for_id(&self) -> Result<(), Status> {
-        let known = wait_for_client_ids(self.edge.env(), self.edge.store(), self.due());
+        let known = wait_for_client_ids(self.scope.env(), self.scope.store(), self.due());
         let known = async { known.await.map_err(|_| error::starting(self.method)) };
         or(known, async { Err(self.interrupted().await) }).await
     }
@@ -112,9 +112,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     pub(super) fn header_at(&self, revision: Revision, term: Term) -> Option<ResponseHeader> {
-        let identity = self.edge.store().identity();
+        let identity = self.scope.store().identity();
         Some(ResponseHeader {
-            cluster_id: client_id(self.edge.store(), self.edge.keyspace().group())?,
+            cluster_id: client_id(self.scope.store(), self.scope.keyspace().group())?,
             member_id: identity.node.0.into(),
             revision: signed(revision.0),
             raft_term: term.0,
@@ -122,17 +122,17 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     }
 
     pub(super) fn has_leader(&self) -> bool {
-        self.edge.keyspace().leader().leader.is_some()
+        self.scope.keyspace().leader().leader.is_some()
     }
 
     pub(super) fn status_of(&self, error: &KeyspaceError) -> Status {
-        let is_late = self.deadline.is_some_and(|deadline| deadline <= self.edge.env().now());
+        let is_late = self.deadline.is_some_and(|deadline| deadline <= self.scope.env().now());
         match error {
             KeyspaceError::Refused(refusal) => error::of_refusal(*refusal),
             KeyspaceError::Failed(_) if is_late => error::deadline_exceeded(),
             // The keyspace has never had a leader: it waits for a majority of the founders.
             KeyspaceError::Failed(failure)
-                if failure.kind == FailureKind::NoLeader && self.edge.keyspace().leader().term.0 == 0 =>
+                if failure.kind == FailureKind::NoLeader && self.scope.keyspace().leader().term.0 == 0 =>
             {
                 error::no_leader()
             }
@@ -153,11 +153,11 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Waits until the node's policy is fresh enough for the checks that follow. Fails if the connection has
     /// lost its keyspace in a catalog that is as fresh.
     pub(super) async fn wait_for_policy(&self, freshness: Freshness) -> Result<(), Status> {
-        if self.edge.access().is_off() && !self.edge.depends_on_catalog() {
+        if self.scope.access().is_off() && !self.scope.depends_on_catalog() {
             return Ok(());
         }
-        wait_for_policy(self.edge, freshness, self.due()).await.map_err(|refusal| {
-            if self.edge.is_selection_outdated() { error::selection_outdated() } else { of_access(refusal) }
+        wait_for_policy(self.scope, freshness, self.due()).await.map_err(|refusal| {
+            if self.scope.is_selection_outdated() { error::selection_outdated() } else { of_access(refusal) }
         })
     }
 
@@ -169,7 +169,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Confirms the policy, and repeats the check of the headers.
     async fn confirm(&self) -> Result<(), Status> {
         self.wait_for_policy(Freshness::Confirmed).await?;
-        self.edge.access().admit(&self.caller, Method::Etcd(self.method)).map_err(of_access)
+        self.scope.access().admit(&self.caller, Method::Etcd(self.method)).map_err(of_access)
     }
 
     /// Checks the permissions for a query against a policy that is as fresh as its result.
@@ -179,7 +179,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         consistency: Consistency,
     ) -> Result<(), Status> {
         let reads = |rights: Rights<'_>| rights.query(query);
-        self.wait_for_policy(self.edge.access().freshness_of_read(&self.caller, consistency, reads)).await?;
+        self.wait_for_policy(self.scope.access().freshness_of_read(&self.caller, consistency, reads)).await?;
         self.authorize(reads)
     }
 
@@ -188,14 +188,14 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         &self,
         requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
     ) -> Result<(), Status> {
-        self.edge.access().check(&self.caller, requirement).map_err(of_access)
+        self.scope.access().check(&self.caller, requirement).map_err(of_access)
     }
 
     /// Whether access control is on, and the caller is an operator.
     pub(super) fn is_operator(&self) -> bool {
         let mut is_operator = false;
         let checked = self.authorize(|rights| {
-            let known = self.edge.access().node().policy();
+            let known = self.scope.access().node().policy();
             is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
             Ok(())
         });
@@ -212,7 +212,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             EtcdMethod::LeaseKeepAlive | EtcdMethod::Election(ElectionCall::Observe) => of_stream,
             _ => of_access,
         };
-        or(async { Err(status_of(self.edge.access().revoked(&self.caller, requirement).await)) }, work).await
+        or(async { Err(status_of(self.scope.access().revoked(&self.caller, requirement).await)) }, work).await
     }
 
     /// Runs a command that has passed its `check`, if the caller has the permissions.
@@ -231,24 +231,24 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
         let writable = auth_leases::authorize(self, &command)?;
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
-        if let Some(quota) = self.edge.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
+        if let Some(quota) = self.scope.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
             return Ok(Box::pin(kept_values::change(self, quota, command, writable)).await);
         }
         self.check_quota(&command).await?;
-        Ok(self.edge.keyspace().change_within(command, writable, self.due()).await)
+        Ok(self.scope.keyspace().change_within(command, writable, self.due()).await)
     }
 
     /// Counts a command that adds data towards the quota, or refuses it.
     pub(super) async fn check_quota(&self, command: &Command) -> Result<(), Status> {
         // Deletes and compactions always pass, so that a full keyspace can be emptied.
-        let Some(quota) = self.edge.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
-        let admitted = self.service.usage.admit(self.edge, quota, command, self.due());
+        let Some(quota) = self.scope.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
+        let admitted = self.service.usage.admit(self.scope, quota, command, self.due());
         Box::pin(admitted).await.map_err(|error| self.status_of(&error))
     }
 
     /// A new pin for the reads of this call.
     pub(super) fn pin(&self) -> Pin {
-        Pin::new(self.edge.env().now().0)
+        Pin::new(self.scope.env().now().0)
     }
 
     /// Runs an authorized query. The timeout of requests limits its wait for the cluster, but not its work.
@@ -261,7 +261,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         let is_short = matches!(&query, Query::Range { range, .. } if range.keys.end.is_empty());
         let turns = &self.service.read_turns[usize::from(is_short)];
         let mut turn = None;
-        if self.edge.tenant().is_some() {
+        if self.scope.tenant().is_some() {
             turn = turns.try_acquire().ok();
             if turn.is_none() {
                 turn = Box::pin(turns.acquire()).await.ok();
@@ -270,7 +270,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             }
         }
         let deadline = if is_short { due } else { self.due_late() };
-        let outcome = self.edge.keyspace().read_long(query, consistency, due, deadline).await;
+        let outcome = self.scope.keyspace().read_long(query, consistency, due, deadline).await;
         drop(turn);
         outcome
     }
@@ -284,14 +284,14 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         if consistency == Consistency::Linearizable && !self.is_always_confirmed() {
             self.confirm().await?;
         }
-        let outcome = self.edge.keyspace().read(query, consistency, self.due()).await;
+        let outcome = self.scope.keyspace().read(query, consistency, self.due()).await;
         outcome.map_err(|error| self.status_of(&error))
     }
 
     /// Waits until a long-lived call has to end: the core shuts down, or a required leader is lost.
     pub(super) async fn interrupted(&self) -> Status {
         let stopped = async {
-            self.edge.closing().begun().await;
+            self.scope.closing().begun().await;
             error::stopped()
         };
         if !self.requires_leader {
@@ -300,7 +300,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         let leaderless = async {
             let mut timeouts = 0;
             while timeouts < LEADERLESS_TIMEOUTS_MAX {
-                self.edge.env().sleep(self.options().election_timeout).await;
+                self.scope.env().sleep(self.options().election_timeout).await;
                 timeouts = if self.has_leader() { 0 } else { timeouts + 1 };
             }
             error::no_leader()
@@ -310,7 +310,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Waits for the only request of a call.
     pub(super) async fn request(&self, messages: &mut Messages) -> Result<RawMessage, CallError> {
-        let received = uploads::receive(self.edge, self.budget, messages, self.deadline).await;
+        let received = uploads::receive(self.scope, self.budget, messages, self.deadline).await;
         received.unwrap_or_else(|| Err(CallError::Failed(error::deadline_exceeded())))
     }
 
@@ -324,9 +324,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     ) {
         let message = match self.request(&mut messages).await {
             Ok(message) => message,
-            Err(error) => return reply.abort(self.edge, error),
+            Err(error) => return reply.abort(self.scope, error),
         };
-        let Ok(mut answers) = reply.start(self.edge, self.deadline) else { return };
+        let Ok(mut answers) = reply.start(self.scope, self.deadline) else { return };
         let interrupted = async { Err(self.interrupted().await.into()) };
         let outcome = or(handler(message, &mut answers), interrupted).await;
         answers.end(outcome);
@@ -339,10 +339,10 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         mut reply: Reply,
         handler: impl FnOnce(RawMessage) -> F,
     ) {
-        let edge = self.edge;
+        let scope = self.scope;
         let message = match self.request(&mut messages).await {
             Ok(message) => message,
-            Err(error) => return reply.abort(edge, error),
+            Err(error) => return reply.abort(scope, error),
         };
         let answering = pin!(async {
             if self.is_always_confirmed() {
@@ -351,9 +351,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             handler(message).await
         });
         // No timer here: only the keyspace knows whether a late change may have been executed.
-        match guard(edge.env(), None, |context| reply.poll_gone(context), answering).await {
+        match guard(scope.env(), None, |context| reply.poll_gone(context), answering).await {
             Guarded::Done(Ok(response)) => response.finish(self, reply).await,
-            Guarded::Done(Err(status)) => reply.fail(edge, &status),
+            Guarded::Done(Err(status)) => reply.fail(scope, &status),
             Guarded::TimedOut | Guarded::Gone => {}
         }
     }

@@ -24,7 +24,7 @@ pub(super) async fn member_list<E: Env, S: Store>(
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::MemberListRequest { linearizable }, _) = message.decode()?;
-    let store = call.edge.store();
+    let store = call.scope.store();
     let mut catalog = store.catalog();
     if linearizable {
         // Clients also use this call to test the keyspace for a quorum. A learner may not have it yet.
@@ -33,10 +33,10 @@ pub(super) async fn member_list<E: Env, S: Store>(
         } else {
             call.read(Query::Summary, Consistency::Linearizable).await?;
         }
-        let current = CatalogStore::new(call.edge.env(), store, call.due()).current().await;
+        let current = CatalogStore::new(call.scope.env(), store, call.due()).current().await;
         catalog = current.map_err(|error| status_of(call, error))?;
     }
-    let due = call.due().min(call.edge.env().now() + call.options().election_timeout);
+    let due = call.due().min(call.scope.env().now() + call.options().election_timeout);
     read_missing_urls(store, due).await;
     let members = members_of(call, &described(store, catalog));
     Response::of(&pb::MemberListResponse { header: header(call), members })
@@ -65,7 +65,7 @@ pub(super) async fn change<E: Env, S: Store>(
             Change::Update(node(id), with_schemes(peer_ur_ls)?)
         }
     };
-    let catalogs = CatalogStore::new(call.edge.env(), call.edge.store(), call.due_late());
+    let catalogs = CatalogStore::new(call.scope.env(), call.scope.store(), call.due_late());
     let (id, catalog) = catalogs.complete(&change).await.map_err(|error| status_of(call, error))?;
     catalogs.wait_until_adopted(&catalog).await;
     let (header, members) = (header(call), members_of(call, &catalog));
@@ -89,14 +89,14 @@ fn invalid_urls() -> Status {
 }
 
 fn header<E: Env, S: Store>(call: &Call<'_, E, S>) -> Option<pb::ResponseHeader> {
-    call.header_at(Revision(0), call.edge.keyspace().leader().term)
+    call.header_at(Revision(0), call.scope.keyspace().leader().term)
 }
 
 fn members_of<E: Env, S: Store>(call: &Call<'_, E, S>, catalog: &Catalog) -> Vec<pb::Member> {
     let member = |member: &Member| {
         let (peer_ur_ls, client_ur_ls) = urls_of(member, call.caller.client().is_tls);
-        let client_ur_ls = selecting_urls(call.edge, catalog, member, client_ur_ls);
-        let peer_ur_ls = if call.edge.tenant().is_some() { Vec::new() } else { peer_ur_ls };
+        let client_ur_ls = selecting_urls(call.scope, catalog, member, client_ur_ls);
+        let peer_ur_ls = if call.scope.tenant().is_some() { Vec::new() } else { peer_ur_ls };
         // As in etcd, a member has neither name nor client URLs until it has caught up, so that clients do
         // not use it. They skip a learner anyway, and kubeadm waits for its name.
         let is_published = catalog.has_started(member) && member.state != MemberState::Joining;

@@ -48,7 +48,7 @@ async fn campaign<E: Env, S: Store>(
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::CampaignRequest { name, lease, value }, reserved) = queue::decode(call, message)?;
-    let _memory = long_calls::keep_request(call.edge, &call.caller, reserved)?;
+    let _memory = long_calls::keep_request(call.scope, &call.caller, reserved)?;
     let claim = Claim { name: name.clone(), lease: LeaseId(lease), value };
     let Granted { header, key, created, lease } = waiter.acquire(claim).await?;
     let leader = pb::LeaderKey { name, key, rev: signed(created.0), lease: lease.0 };
@@ -94,19 +94,19 @@ fn leader_query(keys: KeyRange) -> Query {
 }
 
 async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages, mut reply: Reply) {
-    let (edge, due) = (call.edge, Some(call.edge.deadline(call.deadline)));
-    let request = match guard(edge.env(), due, |context| reply.poll_gone(context), messages.single()).await {
+    let (scope, due) = (call.scope, Some(call.scope.deadline(call.deadline)));
+    let request = match guard(scope.env(), due, |context| reply.poll_gone(context), messages.single()).await {
         Guarded::Done(Ok(message)) => message.decode(),
         Guarded::Done(Err(CallError::Failed(status))) => Err(status),
         Guarded::TimedOut => Err(error::deadline_exceeded()),
         Guarded::Done(Err(CallError::Gone)) | Guarded::Gone => return,
     };
-    let keep = |(request, reserved)| Ok((request, long_calls::keep_request(edge, &call.caller, reserved)?));
+    let keep = |(request, reserved)| Ok((request, long_calls::keep_request(scope, &call.caller, reserved)?));
     let (pb::LeaderRequest { name }, _memory) = match request.and_then(keep) {
         Ok(request) => request,
-        Err(status) => return reply.fail(edge, &status),
+        Err(status) => return reply.fail(scope, &status),
     };
-    let Ok(mut answers) = reply.start(edge, call.deadline) else { return };
+    let Ok(mut answers) = reply.start(scope, call.deadline) else { return };
     let keys = queue::keys_of(&name);
     let mut observer =
         Observer { call, keys: keys.clone(), watches: None, events: DecodedEvents::default(), leader: None };
@@ -116,7 +116,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
             encode(&observer.next().await?)
         });
         let next = call.while_permitted(|rights| rights.range(Action::Read, &keys), next);
-        let frame = match guard(edge.env(), None, |context| answers.poll_gone(context), next).await {
+        let frame = match guard(scope.env(), None, |context| answers.poll_gone(context), next).await {
             Guarded::Done(Ok(frame)) => frame,
             Guarded::Done(Err(status)) => break status,
             Guarded::TimedOut | Guarded::Gone => return,
@@ -128,7 +128,7 @@ async fn observe<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages
             Err(CallError::Gone) => return,
         }
     };
-    edge.log_if_overloaded(&status);
+    scope.log_if_overloaded(&status);
     answers.finish(Err(status));
 }
 
@@ -183,7 +183,7 @@ impl<E: Env, S: Store> Observer<'_, E, S> {
             self.watches = None;
             return None;
         }
-        let term = self.call.edge.keyspace().leader().term;
+        let term = self.call.scope.keyspace().leader().term;
         let header = self.call.header_at(Revision(kv.mod_revision.cast_unsigned()), term);
         Some(pb::LeaderResponse { header, kv: Some(kv) })
     }

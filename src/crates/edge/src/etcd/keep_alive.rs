@@ -36,11 +36,11 @@ struct Batch {
 }
 
 pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages: Messages, reply: Reply) {
-    let Ok(mut answers) = reply.start(call.edge, call.deadline) else { return };
+    let Ok(mut answers) = reply.start(call.scope, call.deadline) else { return };
     let interrupted = async { Err(call.interrupted().await) };
     let answering = or(interrupted, answer_all(call, &mut messages, &mut answers));
     let outcome = call.while_permitted(|rights| rights.any_key(Action::Write), answering).await;
-    answers.finish(outcome.inspect_err(|status| call.edge.log_if_overloaded(status)));
+    answers.finish(outcome.inspect_err(|status| call.scope.log_if_overloaded(status)));
 }
 
 /// Answers requests until the client ends or cancels the stream.
@@ -52,7 +52,7 @@ async fn answer_all<E: Env, S: Store>(
     loop {
         let next = pin!(next_batch(call, messages));
         let batch =
-            match guard(call.edge.env(), call.deadline, |context| answers.poll_gone(context), next).await {
+            match guard(call.scope.env(), call.deadline, |context| answers.poll_gone(context), next).await {
                 Guarded::Done(batch) => batch,
                 Guarded::TimedOut => return Err(error::deadline_exceeded()),
                 Guarded::Gone => return Ok(()),
@@ -71,7 +71,7 @@ async fn answer_all<E: Env, S: Store>(
 async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Messages) -> Batch {
     let mut batch = Batch { frames: BytesMut::new(), end: None };
     let mut leases = Vec::new();
-    let mut next = Some(messages.next_within(call.edge.env(), call.edge.limits().deadline_default).await);
+    let mut next = Some(messages.next_within(call.scope.env(), call.scope.limits().deadline_default).await);
     while let Some(received) = next.take() {
         match received.map(|message| message.map(|message| message.decode::<LeaseKeepAliveRequest>())) {
             Ok(Some(Ok((request, _)))) => leases.push(LeaseId(request.id)),
@@ -82,7 +82,7 @@ async fn next_batch<E: Env, S: Store>(call: &Call<'_, E, S>, messages: &mut Mess
             next = poll_once(messages.next()).await;
         }
     }
-    call.edge.access().renew(&call.caller);
+    call.scope.access().renew(&call.caller);
     // `serve` checks the caller again before this task continues.
     if !leases.is_empty()
         && let Err(status) = call.wait_for_policy(Freshness::Brief).await
@@ -113,7 +113,7 @@ async fn renew<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     lease: LeaseId,
 ) -> Result<LeaseKeepAliveResponse, Status> {
-    let outcome = call.edge.keyspace().keep_alive(lease, call.due()).await;
+    let outcome = call.scope.keyspace().keep_alive(lease, call.due()).await;
     let served = outcome.map_err(|error| call.lease_status_of(&error))?;
     Ok(LeaseKeepAliveResponse {
         header: call.header(&served),

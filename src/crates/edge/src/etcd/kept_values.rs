@@ -53,8 +53,8 @@ pub(super) async fn change<E: Env, S: Store>(
     command: Command,
     writable: Option<KeySet>,
 ) -> Result<Served<Answer>, KeyspaceError> {
-    let (edge, service) = (call.edge, call.service);
-    let (env, options, deadline) = (edge.env(), call.options(), call.due());
+    let (scope, service) = (call.scope, call.service);
+    let (env, options, deadline) = (scope.env(), call.options(), call.due());
     let failed = |kind| KeyspaceError::Failed(Failure::of(kind));
     let timeout = async |kind| {
         env.sleep(deadline.since(env.now())).await;
@@ -66,11 +66,11 @@ pub(super) async fn change<E: Env, S: Store>(
     let turns = Arc::clone(&service.kept_values.0);
     let waiting = async { Ok(turns.acquire_many_owned(permits).await.expect("it is never closed")) };
     let turn = or(waiting, async { Err(timeout(FailureKind::NoLeader).await) }).await?;
-    service.usage.admit(edge, quota, &command, deadline).await?;
+    service.usage.admit(scope, quota, &command, deadline).await?;
 
     // The log keeps the command of a cancelled or late call, so a task holds the turn until it is applied.
     let (sender, receiver) = signal::answer();
-    let (keyspace, service) = (edge.keyspace().clone(), Rc::clone(service));
+    let (keyspace, service) = (scope.keyspace().clone(), Rc::clone(service));
     let task_deadline = env.now() + options.request_timeout();
     env.spawn(async move {
         sender.send(keyspace.change_within(command, writable, task_deadline).await);

@@ -24,14 +24,14 @@ pub(super) async fn answer<E: Env, S: Store>(
     method: KvCall,
     message: RawMessage,
 ) -> Result<KvResponse, Status> {
-    let (env, stages) = (call.edge.env(), call.edge.store().stages());
+    let (env, stages) = (call.scope.env(), call.scope.store().stages());
     let (request, _reserved) =
         stages.sample(Stage::Decode, || env.now(), || request::decode(method, message, call.options()))?;
     match request {
         KvRequest::Change(command) => change(call, command).await,
         KvRequest::Read(query, consistency) => {
-            let (access, check) = (call.edge.access(), call.authorize_query(&query, consistency));
-            let has_wait = !access.is_off() || call.edge.depends_on_catalog();
+            let (access, check) = (call.scope.access(), call.authorize_query(&query, consistency));
+            let has_wait = !access.is_off() || call.scope.depends_on_catalog();
             if has_wait && access.may_read_early(&call.caller, consistency, |rights| rights.query(&query)) {
                 let hold = |answer: &KvResponse| call.budget.try_reserve_spare(answer.unreserved_bytes());
                 return Box::pin(read_with_check(check, || read(call, &query, consistency), hold)).await;
@@ -75,7 +75,7 @@ async fn respond<E: Env, S: Store>(
     served: Served<Answer>,
     reserved: Option<Reservation>,
 ) -> Result<KvResponse, Status> {
-    let (env, stages) = (call.edge.env(), call.edge.store().stages());
+    let (env, stages) = (call.scope.env(), call.scope.store().stages());
     let (header, weight) = (call.header(&served), served.value.weight());
     let encoding = move || encode_answer(served.value, header);
     let (frame, mut reserved) = match reserved {

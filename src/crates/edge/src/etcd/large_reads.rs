@@ -108,7 +108,7 @@ async fn repeat<E: Env, S: Store>(
             Err(error) => return Err(call.status_of(&error)),
         }
     }
-    call.edge.log_refusal(format!("the answer to a read exceeds this node's limit of {limit_max} bytes"));
+    call.scope.log_refusal(format!("the answer to a read exceeds this node's limit of {limit_max} bytes"));
     Err(error::of_refusal(Refusal::AnswerTooLarge { bytes: estimate }))
 }
 
@@ -124,7 +124,7 @@ pub(super) fn reserve_for_change<E: Env, S: Store>(
     let bytes = weight * MEMORY_PER_WEIGHT;
     match try_reserve(call, bytes) {
         None if call.budget.is_overdrawn() => {
-            call.edge.log_dropped_answer();
+            call.scope.log_dropped_answer();
             Err(error::of_failure(&Failure::of(FailureKind::OutcomeUnknown)))
         }
         reserved => Ok(reserved.or_else(|| Some(call.budget.force_reserve(bytes)))),
@@ -143,8 +143,8 @@ pub(super) async fn offload<E: Env, S: Store>(
     reserved: Reservation,
     encoding: impl FnOnce() -> Result<Bytes, Status> + Send + 'static,
 ) -> Result<(Bytes, Reservation), Status> {
-    let ((sender, receiver), env) = (answer(), call.edge.env().clone());
-    call.edge.env().spawn(async move { sender.send((env.offload(encoding).await, reserved)) });
+    let ((sender, receiver), env) = (answer(), call.scope.env().clone());
+    call.scope.env().spawn(async move { sender.send((env.offload(encoding).await, reserved)) });
     let (frame, reserved) = receiver.await.ok_or_else(Status::shutting_down)?;
     Ok((frame?, reserved))
 }
@@ -165,10 +165,10 @@ pub(super) async fn reserve<E: Env, S: Store>(
     if let Some(reserved) = call.budget.try_reserve_spare(bytes) {
         return Ok(reserved);
     }
-    let (edge, mut memory) = (call.edge, allocation(call));
+    let (scope, mut memory) = (call.scope, allocation(call));
     let late = async {
-        edge.env().sleep(call.due_late().since(edge.env().now()).min(edge.limits().stall_timeout)).await;
-        edge.log_refusal(
+        scope.env().sleep(call.due_late().since(scope.env().now()).min(scope.limits().stall_timeout)).await;
+        scope.log_refusal(
             "no memory for a large answer: clients do not read their answers, or ask for too many",
         );
         Err(error::too_many_requests())
@@ -182,7 +182,7 @@ pub(super) async fn reserve<E: Env, S: Store>(
 }
 
 fn allocation<E: Env, S: Store>(call: &Call<'_, E, S>) -> Allocation {
-    call.edge.allocation(&call.edge.memory().answers, call.budget, &call.caller)
+    call.scope.allocation(&call.scope.memory().answers, call.budget, &call.caller)
 }
 
 #[cfg(test)]

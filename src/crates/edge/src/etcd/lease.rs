@@ -50,7 +50,7 @@ pub(super) async fn answer<E: Env, S: Store>(
 async fn list_turn<'a, E: Env, S: Store>(
     call: &Call<'a, E, S>,
 ) -> Result<Option<MutexGuard<'a, ()>>, Status> {
-    if call.edge.tenant().is_none() {
+    if call.scope.tenant().is_none() {
         return Ok(None);
     }
     let turn = call.service.list_turn.lock();
@@ -63,7 +63,7 @@ async fn leases<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Served<Vec<Le
     let query = auth_leases::permitted(call, Action::Read)?.map_or(Query::Leases, Query::LeasesWithin);
     let Served { revision, term, value } = call.read(query, Consistency::Linearizable).await?;
     let Answer::Leases(by_id) = value else { return Err(error::mismatch()) };
-    let keyspace = call.edge.keyspace();
+    let keyspace = call.scope.keyspace();
     if by_id.len() < 2 {
         return Ok(Served { revision, term, value: by_id });
     }
@@ -74,7 +74,7 @@ async fn leases<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Served<Vec<Le
         value.retain(|lease| by_id.binary_search(lease).is_ok());
         value
     };
-    Ok(Served { revision, term, value: call.edge.env().offload(checked).await })
+    Ok(Served { revision, term, value: call.scope.env().offload(checked).await })
 }
 
 /// Encodes a list that may be long, or refuses the call if too many answers are unread.
@@ -86,7 +86,7 @@ async fn list_response<E: Env, S: Store>(
     let reserved = large_reads::try_reserve(call, bytes).ok_or_else(error::too_many_requests)?;
     let frame = match bytes <= INLINE_ENCODE_BYTES_MAX {
         true => encode(&list)?,
-        false => call.edge.env().offload(move || encode(&list)).await?,
+        false => call.scope.env().offload(move || encode(&list)).await?,
     };
     Ok(Response { frame, reserved: Some(reserved) })
 }
@@ -100,7 +100,7 @@ pub(super) async fn grant<E: Env, S: Store>(
     }
     let ttl = u64::try_from(request.ttl).unwrap_or(0).max(call.options().ttl_min());
     let id = match request.id {
-        0 => signed(call.edge.env().random() >> 1).max(1),
+        0 => signed(call.scope.env().random() >> 1).max(1),
         id => id,
     };
     let served = call.change(Command::Grant { lease: LeaseId(id), ttl }).await?;
@@ -111,7 +111,7 @@ async fn time_to_live<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-    let (keyspace, lease, due) = (call.edge.keyspace(), LeaseId(request.id), call.due());
+    let (keyspace, lease, due) = (call.scope.keyspace(), LeaseId(request.id), call.due());
     let served = keyspace.time_to_live(lease, due).await.map_err(|error| call.lease_status_of(&error))?;
     let header = call.header(&served);
     let missing = pb::LeaseTimeToLiveResponse { header, id: lease.0, ttl: -1, ..Default::default() };

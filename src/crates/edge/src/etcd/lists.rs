@@ -210,7 +210,7 @@ impl Finish for KvResponse {
             Self::Whole(response) => return response.finish(call, reply).await,
             Self::List(list) => list,
         };
-        let Ok(mut answers) = reply.start(call.edge, Some(call.due_late())) else { return };
+        let Ok(mut answers) = reply.start(call.scope, Some(call.due_late())) else { return };
         // No status can follow a part of a message. Dropping the stream resets it.
         if Box::pin(list.send(call, &mut answers)).await.is_ok() {
             answers.finish(Ok(()));

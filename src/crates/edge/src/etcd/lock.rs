@@ -34,7 +34,7 @@ async fn lock<E: Env, S: Store>(
     message: RawMessage,
 ) -> Result<Response, Status> {
     let (pb::LockRequest { name, lease }, reserved) = queue::decode(call, message)?;
-    let _memory = long_calls::keep_request(call.edge, &call.caller, reserved)?;
+    let _memory = long_calls::keep_request(call.scope, &call.caller, reserved)?;
     let claim = Claim { name, lease: LeaseId(lease), value: Bytes::new() };
     let Granted { header, key, .. } = waiter.acquire(claim).await?;
     Response::of(&pb::LockResponse { header, key })

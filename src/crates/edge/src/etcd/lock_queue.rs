@@ -110,7 +110,7 @@ pub(super) async fn change<E: Env, S: Store>(
     command.check().map_err(|refusal| status_of(call, &KeyspaceError::Refused(refusal)))?;
     let writable = auth_leases::authorize(call, &command)?;
     call.check_quota(&command).await?;
-    let outcome = call.edge.keyspace().change_within(command, writable, call.due()).await;
+    let outcome = call.scope.keyspace().change_within(command, writable, call.due()).await;
     outcome.map_err(|error| status_of(call, &error))
 }
 
@@ -123,12 +123,12 @@ pub(super) async fn read_with_retries<E: Env, S: Store>(
 ) -> Result<Served<Answer>, Status> {
     query.check().map_err(error::of_refusal)?;
     loop {
-        match call.edge.keyspace().read(query.clone(), Consistency::Linearizable, call.due()).await {
+        match call.scope.keyspace().read(query.clone(), Consistency::Linearizable, call.due()).await {
             Err(KeyspaceError::Failed(failure)) if failure.kind != FailureKind::Damaged => {
-                call.edge.env().sleep(RETRY_DELAY).await;
+                call.scope.env().sleep(RETRY_DELAY).await;
             }
             Ok(_) if call.wait_for_policy(Freshness::Confirmed).await.is_err() => {
-                call.edge.env().sleep(RETRY_DELAY).await;
+                call.scope.env().sleep(RETRY_DELAY).await;
             }
             outcome => return outcome.map_err(|error| status_of(call, &error)),
         }
@@ -156,7 +156,7 @@ pub(super) async fn interruptible<T>(
 ) -> Result<T, Status> {
     let late = async {
         let Some(deadline) = call.deadline else { return pending().await };
-        call.edge.env().sleep(deadline.since(call.edge.env().now())).await;
+        call.scope.env().sleep(deadline.since(call.scope.env().now())).await;
         error::deadline_exceeded()
     };
     or(async { Err(or(late, call.interrupted()).await) }, work).await

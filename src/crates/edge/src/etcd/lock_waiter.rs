@@ -111,7 +111,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
             if self.written.is_none() {
                 return;
             }
-            self.call.edge.env().sleep(queue::RETRY_DELAY).await;
+            self.call.scope.env().sleep(queue::RETRY_DELAY).await;
         }
     }
 
@@ -143,7 +143,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
                     continue;
                 }
                 Some(ahead) => {
-                    self.timer_stop.update(|first| first.or_else(|| Some(call.edge.env().now())));
+                    self.timer_stop.update(|first| first.or_else(|| Some(call.scope.env().now())));
                     self.wait_for_delete(ahead.key.clone(), read.revision).await?;
                     continue;
                 }
@@ -207,7 +207,7 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         let writable = auth_leases::authorize(self.call, &command)?;
         self.call.check_quota(&command).await?;
         // The waiter needs the revision of its key to withdraw it, even if the local replica lags.
-        self.writing = Some(Box::pin(self.call.edge.keyspace().execute(command, writable, self.due())));
+        self.writing = Some(Box::pin(self.call.scope.keyspace().execute(command, writable, self.due())));
         let outcome = self.complete_write().await.expect("a write was started above");
         outcome.map_err(|error| queue::status_of(self.call, &error))
     }
@@ -229,13 +229,13 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         let Some(written) = self.written else { return };
         let is_unchanged = equals(&self.key, Operand::Mod(signed(written.0)));
         let command = only_if(vec![is_unchanged], queue::delete(self.key.clone()));
-        if self.call.edge.keyspace().change(command, self.due()).await.is_ok() {
+        if self.call.scope.keyspace().change(command, self.due()).await.is_ok() {
             self.written = None;
         }
     }
 
     /// The deadline of a change. It ignores the client's, because the result is needed after that.
     fn due(&self) -> Instant {
-        self.call.edge.env().now() + self.call.options().request_timeout()
+        self.call.scope.env().now() + self.call.options().request_timeout()
     }
 }

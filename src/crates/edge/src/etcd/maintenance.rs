@@ -67,7 +67,7 @@ async fn advance<E: Env, S: Store>(
     request: pb::AdvanceRevisionRequest,
 ) -> Result<pb::AdvanceRevisionResponse, Status> {
     // A restore of the keyspace needs room above it.
-    if call.edge.tenant().is_some() && request.revision > 1 << 50 {
+    if call.scope.tenant().is_some() && request.revision > 1 << 50 {
         return Err(error::of_refusal(Refusal::FutureRevision));
     }
     let command = Command::Advance { revision: Revision(request.revision.try_into().unwrap_or(0)) };
@@ -96,20 +96,20 @@ pub(super) async fn compact<E: Env, S: Store>(
 async fn merge<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<(), Status> {
     let waiting = async { Ok(Arc::clone(&call.service.merge_turn).lock_owned().await) };
     let turn = Box::pin(lock_queue::interruptible(call, waiting)).await?;
-    let (edge, due) = (call.edge.clone(), call.due_late());
+    let (scope, due) = (call.scope.clone(), call.due_late());
     let (sender, receiver) = signal::answer();
     // The replica keeps the request of a cancelled call, so a task holds the turn.
-    call.edge.env().spawn(async move {
-        sender.send(edge.store().snapshot(vec![edge.keyspace().group()], due).await);
+    call.scope.env().spawn(async move {
+        sender.send(scope.store().snapshot(vec![scope.keyspace().group()], due).await);
         drop(turn);
     });
     let merged = receiver.await.ok_or_else(Status::shutting_down)?;
-    merged.map_err(|failure| status_of(&failure, call.edge.store().identity().shards))
+    merged.map_err(|failure| status_of(&failure, call.scope.store().identity().shards))
 }
 
 async fn node_status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<store::Status, Status> {
-    let status = call.edge.store().group_status(call.edge.keyspace().group());
-    match guard(call.edge.env(), Some(call.due()), |_| Poll::Pending, status).await {
+    let status = call.scope.store().group_status(call.scope.keyspace().group());
+    match guard(call.scope.env(), Some(call.due()), |_| Poll::Pending, status).await {
         Guarded::Done(status) => Ok(status),
         Guarded::TimedOut | Guarded::Gone => Err(error::deadline_exceeded()),
     }
@@ -130,8 +130,8 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     let Answer::Summary { bytes, stored_bytes, alarms, .. } = served.value else {
         return Err(error::mismatch());
     };
-    let (node, identity) = (node_status(call).await?, call.edge.store().identity());
-    let replica = node.groups.iter().find(|replica| replica.shard == call.edge.keyspace().group());
+    let (node, identity) = (node_status(call).await?, call.scope.store().identity());
+    let replica = node.groups.iter().find(|replica| replica.shard == call.scope.keyspace().group());
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);
     let alarms = with_disk_alarm(alarms, identity, &node).into_iter().map(|alarm| match alarm.member {
@@ -140,11 +140,11 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     });
     // Never 0, because monitors divide by it.
     let db_size = stored_bytes.max(bytes).max(1);
-    let quota = match call.edge.quota_bytes() {
+    let quota = match call.scope.quota_bytes() {
         Some(quota) => quota,
         // The room on the disk is no business of a tenant.
-        None if call.edge.tenant().is_some() => 0,
-        None => call.service.usage.disk_quota(call.edge).await,
+        None if call.scope.tenant().is_some() => 0,
+        None => call.service.usage.disk_quota(call.scope).await,
     };
     Ok(pb::StatusResponse {
         header,
@@ -156,7 +156,7 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
         raft_applied_index: replica.applied_index.0,
         errors: leaderless.into_iter().chain(alarms).collect(),
         db_size_in_use: signed(bytes.max(1)),
-        is_learner: call.edge.store().catalog().member(identity.node).is_some_and(|own| own.is_learner),
+        is_learner: call.scope.store().catalog().member(identity.node).is_some_and(|own| own.is_learner),
         storage_version: CLUSTER_VERSION.to_owned(),
         db_size_quota: signed(quota),
         downgrade_info: Some(pb::DowngradeInfo::default()),
@@ -186,7 +186,7 @@ async fn alarm<E: Env, S: Store>(
     let alarms = match served.value {
         Answer::Alarm(changed) => changed.into_iter().collect(),
         Answer::Summary { alarms, .. } if action == AlarmAction::Get && kind != AlarmType::Corrupt => {
-            with_disk_alarm(alarms, call.edge.store().identity(), &node_status(call).await?)
+            with_disk_alarm(alarms, call.scope.store().identity(), &node_status(call).await?)
         }
         Answer::Summary { .. } => Vec::new(),
         _ => return Err(error::mismatch()),
@@ -212,12 +212,12 @@ async fn move_leader<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     request: pb::MoveLeaderRequest,
 ) -> Result<(), Status> {
-    let (keyspace, own) = (call.edge.keyspace(), call.edge.store().identity().node);
+    let (keyspace, own) = (call.scope.keyspace(), call.scope.store().identity().node);
     if keyspace.leader().leader != Some(own) {
         return Err(error::etcd(Code::FailedPrecondition, "not leader"));
     }
     let Some(target) =
-        call.edge.store().catalog().voters().find(|node| u64::from(node.0) == request.target_id)
+        call.scope.store().catalog().voters().find(|node| u64::from(node.0) == request.target_id)
     else {
         return Err(error::etcd(Code::FailedPrecondition, "bad leader transferee"));
     };

@@ -103,25 +103,25 @@ pub(super) async fn serve<E: Env, S: Store>(
     mut reply: Reply,
 ) {
     let call = &call;
-    if call.edge.store().awaits_instance()
+    if call.scope.store().awaits_instance()
         && let Err(status) = Box::pin(call.wait_for_id()).await
     {
-        return reply.fail(call.edge, &status);
+        return reply.fail(call.scope, &status);
     }
     let began = reply.began();
     if let Some(meter) = call.limiting_meter() {
         match Box::pin(call.admit(meter, &mut messages, &mut reply)).await {
             Ok(Admission::Admitted) => {}
             Ok(Admission::Refused) => {
-                return reply.refuse(call.edge, &error::too_many_requests(), pacing::REFUSED);
+                return reply.refuse(call.scope, &error::too_many_requests(), pacing::REFUSED);
             }
-            Err(error) => return reply.abort(call.edge, error),
+            Err(error) => return reply.abort(call.scope, error),
         }
     }
     match method {
         EtcdMethod::Kv(kv) => {
             call.unary(messages, reply, |message| kv::answer(call, kv, message)).await;
-            if let Some(tenant) = call.edge.tenant() {
+            if let Some(tenant) = call.scope.tenant() {
                 tenant.meter.record_latency(began);
             }
         }

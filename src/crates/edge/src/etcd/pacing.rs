@@ -68,7 +68,7 @@ fn work_of(method: EtcdMethod) -> Work {
 impl<E: Env, S: Store> Call<'_, E, S> {
     /// The meter of its keyspace, if the call needs [`Self::admit`]. A stream may outlast a change of limits.
     pub(super) fn limiting_meter(&self) -> Option<&Meter> {
-        let meter = &self.edge.tenant()?.meter;
+        let meter = &self.scope.tenant()?.meter;
         let is_stream = !matches!(work_of(self.method), Work::Calls);
         ((meter.is_limited() || is_stream) && !is_exempt(self.method) && !self.is_operator()).then_some(meter)
     }
@@ -117,12 +117,12 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         message: &mut RawMessage,
         reply: &mut Reply,
     ) -> Result<Option<u64>, CallError> {
-        let env = self.edge.env();
+        let env = self.scope.env();
         let bytes = SHORT_CALL_BYTES + cost.request_bytes;
         let Some(_delayed) = self.budget.try_delay(bytes, WAITER_BYTES) else { return Ok(None) };
         message.reserved.keep_permit(None);
         reply.mark_long_lived();
-        let due = env.now() + self.edge.deadline(self.deadline).since(env.now()) * 3 / 4;
+        let due = env.now() + self.scope.deadline(self.deadline).since(env.now()) * 3 / 4;
         let taking = async { Ok(meter.take(env, cost).await) };
         let waiting = Box::pin(or(async { Err::<_, Status>(self.interrupted().await) }, taking));
         let waited = guard(env, Some(due), |context| reply.poll_gone(context), waiting).await;
@@ -139,7 +139,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     pub(super) async fn send(&self, answers: &mut Answers<E>, mut bytes: Bytes) -> Result<(), CallError> {
         while !bytes.is_empty() {
             let piece = bytes.split_to(bytes.len().min(PIECE_BYTES_MAX));
-            self.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(piece.len())).await;
+            self.scope.keyspace().wait_for_share(fair_queue::Cost::of_sending(piece.len())).await;
             answers.send(piece).await?;
         }
         Ok(())
@@ -148,12 +148,12 @@ impl<E: Env, S: Store> Call<'_, E, S> {
     /// Waits until a stream may continue, for any time.
     pub(super) async fn pace(&self, cost: Cost) {
         let cost = Cost { work: work_of(self.method), ..cost };
-        if let Some(tenant) = self.edge.tenant()
+        if let Some(tenant) = self.scope.tenant()
             && tenant.meter.is_limited()
             && !self.is_operator()
             && tenant.meter.try_take(cost).is_none()
         {
-            Box::pin(tenant.meter.take(self.edge.env(), cost)).await;
+            Box::pin(tenant.meter.take(self.scope.env(), cost)).await;
         }
     }
 }

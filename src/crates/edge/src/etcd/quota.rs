@@ -41,14 +41,14 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// The size that the disk allows, or 0 if it is unknown. Reading it takes a round of metrics.
-    pub(super) async fn disk_quota<E: Env, S: Store>(&self, edge: &Scope<E, S>) -> u64 {
-        let now = edge.env().now();
+    pub(super) async fn disk_quota<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> u64 {
+        let now = scope.env().now();
         if now >= self.disk_valid_until.get() {
             let timeout = async {
-                edge.env().sleep(DISK_WAIT_MAX).await;
+                scope.env().sleep(DISK_WAIT_MAX).await;
                 None
             };
-            if let Some(quota) = or(edge.gatherer().total(Metric::EtcdQuotaBytes), timeout).await {
+            if let Some(quota) = or(scope.gatherer().total(Metric::EtcdQuotaBytes), timeout).await {
                 self.disk_quota.set(quota);
             }
             self.disk_valid_until.set(now + DISK_AGE_MAX);
@@ -64,12 +64,12 @@ impl Usage {
     /// Counts a command that adds data, or refuses it.
     pub(super) async fn admit<E: Env, S: Store>(
         &self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         quota: u64,
         command: &Command,
         deadline: Instant,
     ) -> Result<(), KeyspaceError> {
-        let (keyspace, now) = (edge.keyspace(), edge.env().now());
+        let (keyspace, now) = (scope.keyspace(), scope.env().now());
         let added = match command {
             Command::Grant { .. } => LEASE_SIZE_BYTES as u64,
             _ => command.encoded_len() as u64,
@@ -89,9 +89,9 @@ impl Usage {
                 let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
                 let audit = is_first.then(|| {
                     tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
-                    edge.auditor().quota_alarm(edge.store().identity().node)
+                    scope.auditor().quota_alarm(scope.store().identity().node)
                 });
-                let alarm = Alarm { member: edge.store().identity().node.0.into() };
+                let alarm = Alarm { member: scope.store().identity().node.0.into() };
                 keyspace.change(Command::Alarm { alarm, is_raised: true }, deadline).await?;
                 self.raised.update(|raised| raised + 1);
                 if let Some(audit) = audit {

@@ -39,23 +39,23 @@ pub(crate) fn applies(method: Method, error: &AccessError, library: Library) -> 
 }
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     messages: Messages,
     reply: Reply,
 ) {
-    let Some(_task) = budget.try_reserve(TASK_BYTES) else { return reply.fail(edge, &login_needed()) };
-    let Ok(mut answers) = reply.start(edge, None) else { return };
+    let Some(_task) = budget.try_reserve(TASK_BYTES) else { return reply.fail(scope, &login_needed()) };
+    let Ok(mut answers) = reply.start(scope, None) else { return };
     let expired = async {
-        edge.env().sleep(edge.limits().deadline_default).await;
+        scope.env().sleep(scope.limits().deadline_default).await;
         Ok(login_needed())
     };
     let stopped = async {
-        edge.closing().begun().await;
+        scope.closing().begun().await;
         Ok(error::stopped())
     };
-    match or(or(expired, stopped), cancel_all(edge, caller, messages, &mut answers)).await {
+    match or(or(expired, stopped), cancel_all(scope, caller, messages, &mut answers)).await {
         Ok(status) | Err(CallError::Failed(status)) => answers.finish(Err(status)),
         Err(CallError::Gone) => {}
     }
@@ -63,14 +63,14 @@ pub(crate) async fn serve<E: Env, S: Store>(
 
 /// Answers the requests. Returns the status for the end of the stream.
 async fn cancel_all<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     mut messages: Messages,
     answers: &mut Answers<E>,
 ) -> Result<Status, CallError> {
     messages.count_backlog();
     // If the caller has become acceptable, its next stream is served.
-    let refusal = || edge.access().admit(caller, WATCH).err().map(of_access).ok_or_else(login_needed);
+    let refusal = || scope.access().admit(caller, WATCH).err().map(of_access).ok_or_else(login_needed);
     loop {
         let is_create = match messages.next().await {
             Ok(Some(message)) => message.bytes.first() == Some(&CREATE_TAG),
@@ -79,7 +79,7 @@ async fn cancel_all<E: Env, S: Store>(
             Err(CallError::Gone) => return Err(CallError::Gone),
         };
         if is_create {
-            answers.send(encode(&cancellation(edge, &refusal()?))?).await?;
+            answers.send(encode(&cancellation(scope, &refusal()?))?).await?;
         }
         yield_now().await;
     }
@@ -87,10 +87,10 @@ async fn cancel_all<E: Env, S: Store>(
     Ok(refusal()?)
 }
 
-fn cancellation<E: Env, S: Store>(edge: &Scope<E, S>, refusal: &Status) -> WatchResponse {
+fn cancellation<E: Env, S: Store>(scope: &Scope<E, S>, refusal: &Status) -> WatchResponse {
     let header = ResponseHeader {
-        cluster_id: client_id(edge.store(), edge.keyspace().group()).unwrap_or_default(),
-        member_id: edge.store().identity().node.0.into(),
+        cluster_id: client_id(scope.store(), scope.keyspace().group()).unwrap_or_default(),
+        member_id: scope.store().identity().node.0.into(),
         ..ResponseHeader::default()
     };
     WatchResponse {

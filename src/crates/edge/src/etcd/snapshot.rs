@@ -74,15 +74,15 @@ pub(super) async fn send<E: Env, S: Store>(
     let (pb::SnapshotRequest {}, _) = message.decode()?;
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
-    let tenant = call.edge.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
-    let waiting = async { Ok(call.edge.memory().snapshots.wait(tenant).await) };
+    let tenant = call.scope.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
+    let waiting = async { Ok(call.scope.memory().snapshots.wait(tenant).await) };
     let turn = Rc::new(answers.unless_gone(lock_queue::interruptible(call, waiting)).await?);
     // The stream keeps the turn until it ends.
     let kept = Rc::clone(&turn);
     answers.give_way(PATIENCE, move || kept.is_wanted());
-    let store = call.edge.store();
+    let store = call.scope.store();
     let others = store.catalog().keyspaces().all().len();
-    if others > 0 && call.edge.keyspace().group().0 == store.identity().shards {
+    if others > 0 && call.scope.keyspace().group().0 == store.identity().shards {
         tracing::warn!(
             target: LOG_TARGET, others,
             "this snapshot has only the keyspace etcd: `kvctl backup` saves all keyspaces"
@@ -91,7 +91,7 @@ pub(super) async fn send<E: Env, S: Store>(
     // Without a quorum, the local replica is all that can be saved.
     let consistency = if call.has_leader() { Consistency::Linearizable } else { Consistency::Stale };
     let pin = call.pin();
-    let served = call.edge.keyspace().read(PinnedRead::Grants.with(&pin), consistency, call.due()).await;
+    let served = call.scope.keyspace().read(PinnedRead::Grants.with(&pin), consistency, call.due()).await;
     let served = served.map_err(|error| call.status_of(&error))?;
     let (header, revision) = (call.header(&served), served.revision);
     let Answer::Grants(mut leases) = served.value else { return Err(error::mismatch().into()) };
@@ -105,7 +105,7 @@ pub(super) async fn send<E: Env, S: Store>(
 async fn pace<E: Env, S: Store>(call: &Call<'_, E, S>, turn: &Turn) -> Result<(), Status> {
     let wanted = async {
         while !turn.is_wanted_by_others() {
-            call.edge.env().sleep(RIVALS_CHECK_INTERVAL).await;
+            call.scope.env().sleep(RIVALS_CHECK_INTERVAL).await;
         }
     };
     or(call.pace(Cost::default()), wanted).await;
@@ -114,26 +114,32 @@ async fn pace<E: Env, S: Store>(call: &Call<'_, E, S>, turn: &Turn) -> Result<()
 
 /// A node that is short of disk space releases its pins, but a backup must still be possible. Never returns.
 async fn delay_compactions_on_full_disk<E: Env, S: Store, T>(call: &Call<'_, E, S>, revision: Revision) -> T {
-    let edge = call.edge;
+    let scope = call.scope;
     loop {
-        let next = edge.env().now() + HISTORY_KEPT_FOR / 5;
-        if edge.store().group_status(edge.keyspace().group()).await.lanes.iter().any(|lane| lane.is_disk_full)
+        let next = scope.env().now() + HISTORY_KEPT_FOR / 5;
+        if scope
+            .store()
+            .group_status(scope.keyspace().group())
+            .await
+            .lanes
+            .iter()
+            .any(|lane| lane.is_disk_full)
         {
-            edge.keyspace().keep_history(revision, next).await;
+            scope.keyspace().keep_history(revision, next).await;
         }
-        edge.env().sleep(next.since(edge.env().now())).await;
+        scope.env().sleep(next.since(scope.env().now())).await;
     }
 }
 
 /// The newest policy, or the node's own one without a quorum.
 async fn current_policy<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<Policy, Status> {
-    let (edge, node) = (call.edge, call.edge.access().node());
-    let due = edge.env().now() + call.options().election_timeout;
-    let newest = PolicyStore::new(edge.env(), edge.store(), node, due).read().await.ok();
+    let (scope, node) = (call.scope, call.scope.access().node());
+    let due = scope.env().now() + call.options().election_timeout;
+    let newest = PolicyStore::new(scope.env(), scope.store(), node, due).read().await.ok();
     let policy =
         newest.or_else(|| node.policy()).ok_or_else(|| of_access(AccessError::UnknownPolicy))?.policy;
-    let is_foreign = edge.store().planted().is(PlantedBug::SnapshotHasForeignUsers);
-    let policy = policy.accounts_of(if is_foreign { None } else { edge.access().keyspace() });
+    let is_foreign = scope.store().planted().is(PlantedBug::SnapshotHasForeignUsers);
+    let policy = policy.accounts_of(if is_foreign { None } else { scope.access().keyspace() });
     let users =
         policy.users.iter().filter(|(_, user)| user.password.as_ref().is_some_and(|it| !it.is_portable()));
     let users: Vec<_> = users.map(|(name, _)| name).collect();
@@ -170,7 +176,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
 
     /// Sorts the keys from a place on. These are all of them, unless the disk is full.
     async fn scan(&mut self, first: Place) -> Result<Sorter<E>, CallError> {
-        let mut sorter = Sorter::new(self.call.edge.env().clone(), first);
+        let mut sorter = Sorter::new(self.call.scope.env().clone(), first);
         let (mut start, mut number) = (KeyRange::all().key, 0);
         loop {
             let answer = self.read(PinnedRead::Stored { start, bytes_max: PAGE_BYTES_MAX }).await?;
@@ -235,7 +241,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     }
 
     async fn spill(&self, sorter: &mut Sorter<E>) -> io::Result<()> {
-        let (env, store) = (self.call.edge.env(), self.call.edge.store());
+        let (env, store) = (self.call.scope.env(), self.call.scope.store());
         let dir = store.scratch_dir().ok_or(io::ErrorKind::Unsupported)?;
         let needed = store.disk_watermark().saturating_add(FREE_FACTOR * sorter.memory_bytes() as u64);
         if env.free_bytes(dir).await? < needed {
@@ -308,7 +314,7 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     async fn values_of(&mut self, batch: &[(Revision, Record)]) -> Result<Vec<Bytes>, CallError> {
         let references: Vec<_> = batch.iter().filter_map(|(_, record)| record.reference()).collect();
         if self.remaining.is_none() || references.is_empty() {
-            self.call.edge.env().sleep(PAUSE).await;
+            self.call.scope.env().sleep(PAUSE).await;
             let zeros = Bytes::from(vec![0; references.iter().map(value_length).max().unwrap_or(0)]);
             return Ok(references.iter().map(|reference| zeros.slice(..value_length(reference))).collect());
         }

@@ -60,10 +60,10 @@ enum Step {
 }
 
 pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, messages: Messages, reply: Reply) {
-    let Ok(mut answers) = reply.start(call.edge, call.deadline) else { return };
+    let Ok(mut answers) = reply.start(call.scope, call.deadline) else { return };
     answers.disable_stall_timeout();
     if let Some(status) = relay(call, messages, &mut answers).await {
-        call.edge.log_if_overloaded(&status);
+        call.scope.log_if_overloaded(&status);
         answers.finish(Err(status));
     }
 }
@@ -104,7 +104,7 @@ async fn relay<E: Env, S: Store>(
         };
         let work = or(policy_changed.as_mut(), work);
         let work = or(async { Step::Interrupted(interrupted.as_mut().await) }, work);
-        let step = match guard(call.edge.env(), call.deadline, |cx| answers.poll_gone(cx), work).await {
+        let step = match guard(call.scope.env(), call.deadline, |cx| answers.poll_gone(cx), work).await {
             Guarded::Done(step) => step,
             Guarded::TimedOut => return Some(error::deadline_exceeded()),
             Guarded::Gone => return None,
@@ -162,8 +162,8 @@ async fn wait_for_reset<E: Env, S: Store>(
     answers: &mut Answers<E>,
     evicted: impl Future,
 ) -> Option<Status> {
-    let env = call.edge.env();
-    let due = env.now() + call.edge.limits().stall_timeout;
+    let env = call.scope.env();
+    let due = env.now() + call.scope.limits().stall_timeout;
     let evicted = async {
         evicted.await;
         None
@@ -180,14 +180,14 @@ fn requests<'a, E: Env, S: Store>(
     call: &'a Call<'_, E, S>,
     messages: Messages,
 ) -> impl Stream<Item = Step> + 'a {
-    let edge = call.edge;
+    let scope = call.scope;
     stream::unfold(Some(messages), move |messages| async move {
         let Some(mut messages) = messages else {
             call.service.half_closed.evicted(call.budget).await;
-            edge.log_refusal(EVICTED);
+            scope.log_refusal(EVICTED);
             return Some((Step::Interrupted(error::etcd(Code::Unavailable, EVICTED)), None));
         };
-        Some(match messages.next_within(edge.env(), edge.limits().stall_timeout).await.transpose() {
+        Some(match messages.next_within(scope.env(), scope.limits().stall_timeout).await.transpose() {
             Some(request) => (Step::Request(request), Some(messages)),
             None => (Step::HalfClosed, None),
         })
@@ -197,13 +197,13 @@ fn requests<'a, E: Env, S: Store>(
 impl<E: Env, S: Store> Call<'_, E, S> {
     /// Opens a stream whose watchers count towards the memory of the caller.
     pub(super) fn open_watches(&self) -> WatchStream<E, Keyspace<E, S>> {
-        self.service.watches.open_with(self.edge.long_call_memory(self.budget, &self.caller))
+        self.service.watches.open_with(self.scope.long_call_memory(self.budget, &self.caller))
     }
 }
 
 /// Waits for the first change of users or roles after this call.
 fn policy_change<'a, E: Env, S: Store>(call: &Call<'a, E, S>) -> impl Future<Output = Step> + use<'a, E, S> {
-    let changed = call.edge.access().changed();
+    let changed = call.scope.access().changed();
     async {
         changed.await;
         Step::PolicyChanged
@@ -227,7 +227,7 @@ fn reauthorize<E: Env, S: Store>(
     had_user: &mut bool,
 ) -> Result<(), Status> {
     let had_user = std::mem::replace(had_user, has_user(call));
-    let checked = call.edge.access().check(&call.caller, |rights| {
+    let checked = call.scope.access().check(&call.caller, |rights| {
         if !had_user {
             return watches.ranges().try_for_each(|keys| rights.range(Action::Read, &keys));
         }
@@ -255,7 +255,7 @@ async fn submit<E: Env, S: Store>(
         Some(RequestUnion::CreateRequest(create)) => {
             let create = create_of(create);
             let (access, reads) =
-                (call.edge.access(), |rights: Rights<'_>| rights.range(Action::Read, &create.keys));
+                (call.scope.access(), |rights: Rights<'_>| rights.range(Action::Read, &create.keys));
             access.renew(&call.caller);
             if access.check(&call.caller, reads).is_err() {
                 // The permission may be new. Without a leader, the node's policy decides.
@@ -296,14 +296,14 @@ async fn send<E: Env, S: Store>(
     mut interrupted: Pin<&mut impl Future<Output = Status>>,
 ) -> Result<(), CallError> {
     if matches!(&response.body, Body::Rejected(reason) if reason == TOO_MANY) {
-        call.edge.log_refusal(TOO_MANY);
+        call.scope.log_refusal(TOO_MANY);
     }
     for mut part in encode(call, response)? {
         while !part.is_empty() {
             let chunk = part.split_to(part.len().min(CHUNK_BYTES_MAX));
-            call.edge.keyspace().wait_for_share(fair_queue::Cost::of_sending(chunk.len())).await;
+            call.scope.keyspace().wait_for_share(fair_queue::Cost::of_sending(chunk.len())).await;
             let stalled = async {
-                call.edge.env().sleep(STALL).await;
+                call.scope.env().sleep(STALL).await;
                 Err(CallError::Failed(or(interrupted.as_mut(), short_of_memory(call)).await))
             };
             or(answers.send(chunk), stalled).await?;
@@ -314,9 +314,9 @@ async fn send<E: Env, S: Store>(
 
 async fn short_of_memory<E: Env, S: Store>(call: &Call<'_, E, S>) -> Status {
     while !call.service.watches.is_short_of_memory() {
-        call.edge.env().sleep(STALL).await;
+        call.scope.env().sleep(STALL).await;
     }
-    call.edge.log_refusal("too many unread watch responses: the streams of stalled clients end");
+    call.scope.log_refusal("too many unread watch responses: the streams of stalled clients end");
     error::etcd(Code::Unavailable, "too many unread watch responses on this node: resume the watch")
 }
 
@@ -339,7 +339,7 @@ fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result
     }
     let length = i32::try_from(head.encoded_len() + events.bytes())
         .map_err(|_| error::etcd(Code::ResourceExhausted, "a revision exceeds 2 GiB: watch with fragment"))?;
-    call.edge.counters().add_events(events.count(), call.edge.tenant().is_none());
+    call.scope.counters().add_events(events.count(), call.scope.tenant().is_none());
     let joined = if events.bytes() <= JOINED_BYTES_MAX { events.bytes() } else { 0 };
     let mut first = BytesMut::with_capacity(1 + size_of_val(&length) + head.encoded_len() + joined);
     first.put_u8(0);

@@ -18,25 +18,25 @@ const URL_BYTES_MAX: usize = 256;
 const POINTS_MAX: usize = KEYSPACES_MAX as usize + 2;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::ArchiversRequest {}, _reserved) = message.decode()?;
-    let is_root = edge.access().check(caller, |rights| rights.root()).is_ok();
-    let viewer = Viewer { tenant: edge.access().keyspace(), is_root };
-    encode(edge, &archivers::list(edge.env(), edge.store(), viewer).await?)
+    let is_root = scope.access().check(caller, |rights| rights.root()).is_ok();
+    let viewer = Viewer { tenant: scope.access().keyspace(), is_root };
+    encode(scope, &archivers::list(scope.env(), scope.store(), viewer).await?)
 }
 
 pub(super) async fn report<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &Service,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (request, _reserved) = message.decode::<v1::ReportArchiverRequest>()?;
-    require_operator(edge, caller, deadline).await?;
+    require_operator(scope, caller, deadline).await?;
     if !(1..=URL_BYTES_MAX).contains(&request.url.len()) || request.url.contains(char::is_control) {
         return Err(Status::invalid(format!(
             "the URL must have 1 to {URL_BYTES_MAX} bytes, and no control character"
@@ -45,25 +45,25 @@ pub(super) async fn report<E: Env, S: Store>(
     if request.points.len() > POINTS_MAX {
         return Err(Status::invalid("the request names too many keyspaces"));
     }
-    if edge.tenant().is_some_and(|own| request.points.iter().any(|point| point.keyspace != own.name)) {
+    if scope.tenant().is_some_and(|own| request.points.iter().any(|point| point.keyspace != own.name)) {
         return Err(Status::invalid("a report may name only the keyspace of its connection"));
     }
     let _turn = take_turn(service)?;
-    reports(edge, deadline).add(request).await?;
-    encode(edge, &v1::ReportArchiverResponse {})
+    reports(scope, deadline).add(request).await?;
+    encode(scope, &v1::ReportArchiverResponse {})
 }
 
 pub(super) async fn forget<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &Service,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ForgetArchiverRequest { url }, _reserved) = message.decode()?;
-    require_operator(edge, caller, deadline).await?;
+    require_operator(scope, caller, deadline).await?;
     let _turn = take_turn(service)?;
-    encode(edge, &v1::ForgetArchiverResponse { found: reports(edge, deadline).remove(&url).await? })
+    encode(scope, &v1::ForgetArchiverResponse { found: reports(scope, deadline).remove(&url).await? })
 }
 
 /// All keyspaces need the system group, so none may fill its queue.
@@ -72,6 +72,6 @@ fn take_turn(service: &Service) -> Result<MutexGuard<'_, ()>, Status> {
     turn.map_err(|_| Status::overloaded("another report of this keyspace is being stored; try again"))
 }
 
-fn reports<E: Env, S: Store>(edge: &Scope<E, S>, deadline: Instant) -> ReportStore<'_, E, S> {
-    ReportStore { env: edge.env(), store: edge.store(), tenant: edge.access().keyspace(), deadline }
+fn reports<E: Env, S: Store>(scope: &Scope<E, S>, deadline: Instant) -> ReportStore<'_, E, S> {
+    ReportStore { env: scope.env(), store: scope.store(), tenant: scope.access().keyspace(), deadline }
 }

@@ -17,12 +17,12 @@ use crate::native::convert::answer;
 const URLS_WAIT_MAX: Duration = Duration::from_millis(250);
 
 pub(crate) async fn status<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::StatusRequest {}, _reserved) = message.decode()?;
-    let identity = edge.store().identity();
-    let status = edge.store().status().await;
+    let identity = scope.store().identity();
+    let status = scope.store().status().await;
     let response = v1::StatusResponse {
         cluster_id: identity.cluster.0,
         node_id: identity.node.0,
@@ -37,72 +37,72 @@ pub(crate) async fn status<E: Env, S: Store>(
             .flat_map(|(core, tallies)| answer::stage_statuses(*core, tallies))
             .collect(),
     };
-    encode(edge, &response)
+    encode(scope, &response)
 }
 
 pub(crate) async fn groups<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::GroupsRequest {}, _reserved) = message.decode()?;
-    let status = edge.store().status().await;
+    let status = scope.store().status().await;
     let groups = GROUP_NAMES.into_iter().zip(&status.groups).map(|(name, replica)| v1::GroupStatus {
         name: name.to_owned(),
         replica: Some(answer::replica_status(replica)),
     });
-    encode(edge, &v1::GroupsResponse { groups: groups.collect() })
+    encode(scope, &v1::GroupsResponse { groups: groups.collect() })
 }
 
 pub(crate) async fn problems<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::ProblemsRequest {}, _reserved) = message.decode()?;
-    let source = edge.gatherer().source().map_err(Status::unimplemented)?;
+    let source = scope.gatherer().source().map_err(Status::unimplemented)?;
     let readings = source.readings().await;
     let readings = readings.map_err(|text| Status::new(Code::Unavailable, v1::Reason::Unspecified, text))?;
     let problems =
         readings.problems().map(|(it, text)| v1::Problem { name: it.name().into(), text }).collect();
-    let tls = edge.tls().borrow();
-    let peers_unprotected = (tls.is_for_clients() || !edge.access().is_off()) && !tls.authenticates_peers();
+    let tls = scope.tls().borrow();
+    let peers_unprotected = (tls.is_for_clients() || !scope.access().is_off()) && !tls.authenticates_peers();
     let io = distribkv_env::backend::Backend::of_process().name().into();
-    encode(edge, &v1::ProblemsResponse { problems, peers_unprotected, io })
+    encode(scope, &v1::ProblemsResponse { problems, peers_unprotected, io })
 }
 
 /// Reads the client URLs that the node lacks. The call that follows needs no quorum, so the wait is short.
-pub(super) async fn complete_urls<E: Env, S: Store>(edge: &Scope<E, S>, deadline: Instant) {
-    let now = edge.env().now();
-    Box::pin(read_missing_urls(edge.store(), now + URLS_WAIT_MAX.min(deadline.since(now) / 2))).await;
+pub(super) async fn complete_urls<E: Env, S: Store>(scope: &Scope<E, S>, deadline: Instant) {
+    let now = scope.env().now();
+    Box::pin(read_missing_urls(scope.store(), now + URLS_WAIT_MAX.min(deadline.since(now) / 2))).await;
 }
 
 pub(crate) async fn shards<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ShardsRequest {}, _reserved) = message.decode()?;
-    complete_urls(edge, deadline).await;
-    let shards = edge.store().identity().shards;
-    let routing = edge.store().routing();
+    complete_urls(scope, deadline).await;
+    let shards = scope.store().identity().shards;
+    let routing = scope.store().routing();
     let nodes = routing.nodes.into_iter();
     let response = v1::ShardsResponse {
         shards: routing.shards.iter().map(|route| answer::shard_info(route, shards)).collect(),
         nodes: nodes.map(|node| v1::NodeInfo { node_id: node.node.0, address: node.address }).collect(),
     };
-    encode(edge, &response)
+    encode(scope, &response)
 }
 
-pub(crate) fn identify<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn identify<E: Env, S: Store>(scope: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (v1::IdentifyRequest {}, _reserved) = message.decode()?;
-    let identity = edge.store().identity();
-    let instance = edge.store().instance();
+    let identity = scope.store().identity();
+    let instance = scope.store().instance();
     let response = v1::IdentifyResponse {
         cluster_id: identity.cluster.0,
         instance: instance.map_or(0, |instance| instance.id),
         node_id: identity.node.0,
         is_public: instance.is_some_and(|instance| instance.is_public),
-        keyspace_id: edge.tenant().map_or(0, |tenant| tenant.id),
-        base_id: base_id(edge.store(), edge.keyspace().group()),
+        keyspace_id: scope.tenant().map_or(0, |tenant| tenant.id),
+        base_id: base_id(scope.store(), scope.keyspace().group()),
     };
-    encode(edge, &response)
+    encode(scope, &response)
 }

@@ -27,10 +27,10 @@ const LIVENESS: &str = "liveness";
 /// More than the length of any service name.
 const NAME_CHARS_MAX: usize = 128;
 
-pub(crate) fn check<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn check<E: Env, S: Store>(scope: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (wire::HealthCheckRequest { service }, _reserved) = message.decode()?;
-    match serving(edge, &service) {
-        Some(serving) => encode(edge, &response(status_of(serving))),
+    match serving(scope, &service) {
+        Some(serving) => encode(scope, &response(status_of(serving))),
         None => Err(Status::new(
             Code::NotFound,
             Reason::Unspecified,
@@ -39,40 +39,40 @@ pub(crate) fn check<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -
     }
 }
 
-pub(crate) fn list<E: Env, S: Store>(edge: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
+pub(crate) fn list<E: Env, S: Store>(scope: &Scope<E, S>, message: RawMessage) -> Result<Bytes, Status> {
     let (wire::HealthListRequest {}, _reserved) = message.decode()?;
-    let names = edge.store().health_names().into_iter().chain([LIVENESS.to_owned()]);
+    let names = scope.store().health_names().into_iter().chain([LIVENESS.to_owned()]);
     let statuses = names.filter_map(|name| {
-        let status = status_of(serving(edge, &name)?);
+        let status = status_of(serving(scope, &name)?);
         Some((name, response(status)))
     });
-    encode(edge, &wire::HealthListResponse { statuses: statuses.collect() })
+    encode(scope, &wire::HealthListResponse { statuses: statuses.collect() })
 }
 
 pub(crate) async fn watch<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
 ) {
     // Without a deadline from the client, the default still applies to receiving the request.
-    let request_due = edge.deadline(deadline);
+    let request_due = scope.deadline(deadline);
     let first =
-        guard(edge.env(), Some(request_due), |context| reply.poll_gone(context), messages.single()).await;
+        guard(scope.env(), Some(request_due), |context| reply.poll_gone(context), messages.single()).await;
     let service = match first.flatten().and_then(|message| Ok(message.decode::<wire::HealthCheckRequest>()?))
     {
         // No service has a longer name, so the stream need not keep it.
         Ok((request, _reserved)) => request.service.chars().take(NAME_CHARS_MAX).collect::<String>(),
-        Err(error) => return reply.abort(edge, error),
+        Err(error) => return reply.abort(scope, error),
     };
-    let Ok(mut answers) = reply.start(edge, deadline) else { return };
-    let outcome = follow(edge, &service, &mut answers, deadline).await;
+    let Ok(mut answers) = reply.start(scope, deadline) else { return };
+    let outcome = follow(scope, &service, &mut answers, deadline).await;
     answers.end(outcome);
 }
 
 /// Sends each new status of a service, until the stream has to end.
 async fn follow<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &str,
     answers: &mut Answers<E>,
     deadline: Option<Instant>,
@@ -80,14 +80,14 @@ async fn follow<E: Env, S: Store>(
     let mut sent = None;
     loop {
         // Read the version first: a later change then ends the wait below.
-        let version = edge.store().health_version();
-        let status = serving(edge, service).map_or(ServingStatus::ServiceUnknown, status_of);
+        let version = scope.store().health_version();
+        let status = serving(scope, service).map_or(ServingStatus::ServiceUnknown, status_of);
         if sent != Some(status) {
             sent = Some(status);
-            answers.send(encode(edge, &response(status))?).await?;
+            answers.send(encode(scope, &response(status))?).await?;
         }
-        let changed = changed_or_draining(edge, version);
-        match guard(edge.env(), deadline, |context| answers.poll_gone(context), changed).await {
+        let changed = changed_or_draining(scope, version);
+        match guard(scope.env(), deadline, |context| answers.poll_gone(context), changed).await {
             Guarded::Done(true) => {}
             Guarded::Done(false) => return Err(Status::shutting_down().into()),
             Guarded::TimedOut => return Err(Status::deadline_exceeded().into()),
@@ -97,9 +97,9 @@ async fn follow<E: Env, S: Store>(
 }
 
 /// Waits until the health of the store changes (true) or the core shuts down (false).
-async fn changed_or_draining<E: Env, S: Store>(edge: &Scope<E, S>, seen: u64) -> bool {
-    let mut changed = pin!(edge.store().health_changed(seen));
-    let mut begun = pin!(edge.closing().begun());
+async fn changed_or_draining<E: Env, S: Store>(scope: &Scope<E, S>, seen: u64) -> bool {
+    let mut changed = pin!(scope.store().health_changed(seen));
+    let mut begun = pin!(scope.closing().begun());
     poll_fn(|context| {
         // If both happen, the change is sent before the stream ends.
         if changed.as_mut().poll(context).is_ready() {
@@ -111,18 +111,18 @@ async fn changed_or_draining<E: Env, S: Store>(edge: &Scope<E, S>, seen: u64) ->
 }
 
 /// The health of a service, or `None` if it is unknown.
-fn serving<E: Env, S: Store>(edge: &Scope<E, S>, service: &str) -> Option<Serving> {
+fn serving<E: Env, S: Store>(scope: &Scope<E, S>, service: &str) -> Option<Serving> {
     if service == LIVENESS {
         Some(Serving::Yes)
-    } else if edge.tenant().is_some() {
-        let serves = edge.store().serves(edge.keyspace().group());
+    } else if scope.tenant().is_some() {
+        let serves = scope.store().serves(scope.keyspace().group());
         (service.is_empty() || is_etcd_service(service)).then_some(if serves {
             Serving::Yes
         } else {
             Serving::No
         })
     } else {
-        edge.store().health(service)
+        scope.store().health(service)
     }
 }
 

@@ -32,21 +32,21 @@ const LOG_TARGET: &str = "distribkv::edge::keyspaces";
 const PERIODS: std::ops::RangeInclusive<u64> = 1000..=3_153_600_000_000;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ListKeyspacesRequest { name, linearizable, replicas }, _reserved) = message.decode()?;
-    let mut catalog = edge.store().catalog();
+    let mut catalog = scope.store().catalog();
     if linearizable {
-        wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
-        let catalogs = CatalogStore::new(edge.env(), edge.store(), deadline);
+        wait_for_policy(scope, Freshness::Confirmed, deadline).await?;
+        let catalogs = CatalogStore::new(scope.env(), scope.store(), deadline);
         catalog = catalogs.current().await.map_err(AdminError::from)?;
         catalogs.wait_until_adopted(&catalog).await;
     }
-    edge.access().check(caller, |rights| rights.root())?;
-    let readings = match edge.gatherer().source() {
+    scope.access().check(caller, |rights| rights.root())?;
+    let readings = match scope.gatherer().source() {
         Ok(source) if replicas => source.readings().await.unwrap_or_default(),
         _ => Arc::default(),
     };
@@ -54,32 +54,33 @@ pub(super) async fn list<E: Env, S: Store>(
     let response = v1::ListKeyspacesResponse {
         keyspaces: wanted.map(|it| info_of(it, readings.keyspaces.get(&it.name))).collect(),
         domain: catalog.keyspaces().domain.clone(),
-        node_id: edge.store().identity().node.0,
-        access_control: edge.access().node().policy().is_some_and(|stored| stored.policy.is_enabled()),
+        node_id: scope.store().identity().node.0,
+        access_control: scope.access().node().policy().is_some_and(|stored| stored.policy.is_enabled()),
     };
-    encode(edge, &response)
+    encode(scope, &response)
 }
 
 pub(super) async fn change<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ChangeKeyspaceRequest { name, settings, request_id, change }, _reserved) = message.decode()?;
-    require_operator(edge, caller, deadline).await?;
+    require_operator(scope, caller, deadline).await?;
     let change = change.ok_or_else(|| Status::invalid("the request names no change"))?;
-    let (settings, id) = (settings_of(settings.unwrap_or_default())?, edge.env().random().max(1));
+    let (settings, id) = (settings_of(settings.unwrap_or_default())?, scope.env().random().max(1));
     let new = NewGroup { request: if request_id == 0 { id } else { request_id }, id, settings };
-    let (admin, catalog) = (KeyspaceAdmin::new(edge.env(), edge.store(), deadline), edge.store().catalog());
+    let (admin, catalog) =
+        (KeyspaceAdmin::new(scope.env(), scope.store(), deadline), scope.store().catalog());
     if let Change::Check(_) | Change::Create(_) | Change::Update(_) | Change::BeginRestore(_) = change {
-        let node = edge.store().identity().node;
+        let node = scope.store().identity().node;
         let refused =
             |text| Status::new(Code::FailedPrecondition, Reason::Unspecified, format!("node {node}: {text}"));
-        edge.keyspace_ports().borrow().check(&catalog, &name, settings.port.flatten()).map_err(refused)?;
+        scope.keyspace_ports().borrow().check(&catalog, &name, settings.port.flatten()).map_err(refused)?;
     }
     let change = match change {
-        Change::Check(_) => return encode(edge, &v1::ChangeKeyspaceResponse::default()),
+        Change::Check(_) => return encode(scope, &v1::ChangeKeyspaceResponse::default()),
         Change::Create(_) => KeyspaceChange::Create(new),
         Change::Update(_) => KeyspaceChange::Update(settings),
         Change::Delete(delete) => KeyspaceChange::Delete { id: delete.id, force: delete.force },
@@ -90,7 +91,7 @@ pub(super) async fn change<E: Env, S: Store>(
         }
         Change::CancelRestore(group) => KeyspaceChange::Unstage(ShardId(group)),
         Change::FinishRestore(finish) => {
-            prepare_switch(edge, &name, &finish, deadline).await?;
+            prepare_switch(scope, &name, &finish, deadline).await?;
             KeyspaceChange::Switch { group: ShardId(finish.group), settings, force: finish.force }
         }
     };
@@ -99,20 +100,20 @@ pub(super) async fn change<E: Env, S: Store>(
     admin.settle(&name).await;
     // The answer to the start of a restore names its own group, even if another one has followed.
     if !matches!(change, KeyspaceChange::Stage { .. }) {
-        catalog = std::cmp::max_by_key(catalog, edge.store().catalog(), |catalog| catalog.revision);
+        catalog = std::cmp::max_by_key(catalog, scope.store().catalog(), |catalog| catalog.revision);
     }
     let keyspace = catalog.keyspaces().named(&name).map(|keyspace| info_of(keyspace, None));
-    encode(edge, &v1::ChangeKeyspaceResponse { keyspace })
+    encode(scope, &v1::ChangeKeyspaceResponse { keyspace })
 }
 
 /// Verifies the staged group, and gives a new keyspace its users. A repeated request skips both.
 async fn prepare_switch<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     name: &str,
     finish: &FinishRestore,
     deadline: Instant,
 ) -> Result<(), Status> {
-    let (env, store, group) = (edge.env(), edge.store(), ShardId(finish.group));
+    let (env, store, group) = (scope.env(), scope.store(), ShardId(finish.group));
     let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
     let is_staged =
         |it: &&Keyspace| it.closing.is_none() && it.staged.as_ref().is_some_and(|it| it.id() == group);
@@ -122,7 +123,7 @@ async fn prepare_switch<E: Env, S: Store>(
         let accounts =
             if finish.users.is_empty() { Ok(Policy::default()) } else { Policy::decode(&finish.users) };
         let (id, accounts) = (keyspace.id, accounts.map_err(|_| Status::invalid("invalid users and roles"))?);
-        let policies = PolicyStore::new(env, store, edge.access().node(), deadline);
+        let policies = PolicyStore::new(env, store, scope.access().node(), deadline);
         if !accounts.users.is_empty() {
             policies.read().await.map_err(of_access)?;
             policies.purge().await.map_err(of_access)?;
@@ -134,51 +135,51 @@ async fn prepare_switch<E: Env, S: Store>(
 }
 
 pub(super) async fn import<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ImportKeysRequest { name, group, leases, keys }, _reserved) = message.decode()?;
-    require_operator(edge, caller, deadline).await?;
+    require_operator(scope, caller, deadline).await?;
     let import = Import {
         leases: leases.iter().map(|it| (LeaseId(it.id), it.ttl.clamp(1, TTL_MAX.cast_unsigned()))).collect(),
         keys: keys.into_iter().map(imported_key::version_of).collect(),
         ..Import::default()
     };
-    KeyspaceAdmin::new(edge.env(), edge.store(), deadline).import(&name, ShardId(group), import).await?;
-    encode(edge, &v1::ImportKeysResponse {})
+    KeyspaceAdmin::new(scope.env(), scope.store(), deadline).import(&name, ShardId(group), import).await?;
+    encode(scope, &v1::ImportKeysResponse {})
 }
 
 pub(super) async fn set_certificate<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::SetCertificateRequest { keyspace, user, allowed }, _reserved) = message.decode()?;
-    require_operator(edge, caller, deadline).await?;
-    let (env, store) = (edge.env(), edge.store());
+    require_operator(scope, caller, deadline).await?;
+    let (env, store) = (scope.env(), scope.store());
     let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
     let id = catalog.keyspaces().named(&keyspace).map(|it| it.id);
     if id.is_none() && keyspace != DEFAULT_NAME {
         return Err(AdminError::from(KeyspaceRefusal::NotFound(keyspace)).into());
     }
-    let policies = PolicyStore::new(env, store, edge.access().node(), deadline);
+    let policies = PolicyStore::new(env, store, scope.access().node(), deadline);
     let edit = Arc::new(move |policy: &Policy| policy.with_certificate(id, &user, allowed));
     let changed = policies.edit(edit, &|policy| caller.check(policy, |rights| rights.root())).await;
     policies.wait_for_nodes(changed.map_err(of_access)?.revision).await;
-    encode(edge, &v1::SetCertificateResponse {})
+    encode(scope, &v1::SetCertificateResponse {})
 }
 
 pub(super) async fn set_rate_limits<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::SetRateLimitsRequest { keyspace, limits }, _reserved) = message.decode()?;
-    require_operator(edge, caller, deadline).await?;
+    require_operator(scope, caller, deadline).await?;
     let limits = limits.unwrap_or_default();
     if limits.weight > Some(WEIGHT_MAX) {
         return Err(Status::invalid(format!("the weight exceeds {WEIGHT_MAX}")));
@@ -189,18 +190,18 @@ pub(super) async fn set_rate_limits<E: Env, S: Store>(
         bytes_per_second: limits.bytes_per_second.map(NonZeroU64::new),
         ..SettingsChange::default()
     });
-    KeyspaceAdmin::new(edge.env(), edge.store(), deadline).change(&keyspace, &change).await?;
-    encode(edge, &v1::SetRateLimitsResponse {})
+    KeyspaceAdmin::new(scope.env(), scope.store(), deadline).change(&keyspace, &change).await?;
+    encode(scope, &v1::SetRateLimitsResponse {})
 }
 
 pub(super) fn list_rate_limits<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
 ) -> Result<Bytes, Status> {
     let (v1::ListRateLimitsRequest {}, _reserved) = message.decode()?;
-    edge.access().check(caller, |rights| rights.root())?;
-    let (catalog, mut response) = (edge.store().catalog(), v1::ListRateLimitsResponse::default());
+    scope.access().check(caller, |rights| rights.root())?;
+    let (catalog, mut response) = (scope.store().catalog(), v1::ListRateLimitsResponse::default());
     for keyspace in catalog.keyspaces().all().iter() {
         let limits = v1::RateLimits {
             calls_per_second: keyspace.settings.calls_per_second.map(NonZeroU64::get),
@@ -211,17 +212,17 @@ pub(super) fn list_rate_limits<E: Env, S: Store>(
             response.keyspaces.insert(keyspace.name.clone(), limits);
         }
     }
-    encode(edge, &response)
+    encode(scope, &response)
 }
 
 /// The request may arrive long after the check of its headers.
 pub(super) async fn require_operator<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<(), Status> {
-    wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
-    Ok(edge.access().check(caller, |rights| rights.root())?)
+    wait_for_policy(scope, Freshness::Confirmed, deadline).await?;
+    Ok(scope.access().check(caller, |rights| rights.root())?)
 }
 
 fn settings_of(

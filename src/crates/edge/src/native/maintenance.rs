@@ -25,29 +25,29 @@ use crate::limits::budget::Budget;
 use crate::scope::wait_for_policy;
 
 pub(crate) async fn snapshot<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::SnapshotRequest { shards }, _reserved) = message.decode()?;
-    let count = edge.store().identity().shards;
+    let count = scope.store().identity().shards;
     let requested: BTreeSet<u32> = shards.into_iter().collect();
     if let Some(unknown) = requested.last().filter(|last| **last >= count) {
         return Err(Status::invalid(format!("there is no shard {unknown}: the last one is {}", count - 1)));
     }
     let requested = if requested.is_empty() {
-        let catalog = edge.store().catalog();
+        let catalog = scope.store().catalog();
         let created = catalog.keyspaces().all().iter().filter_map(|keyspace| keyspace.served_group());
         (0..count).map(ShardId).chain(additional_groups(count)).chain(created).collect()
     } else {
         requested.into_iter().map(ShardId).collect()
     };
-    edge.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure, count))?;
-    encode(edge, &v1::SnapshotResponse {})
+    scope.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure, count))?;
+    encode(scope, &v1::SnapshotResponse {})
 }
 
 pub(crate) async fn backup<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &Service,
     budget: &Budget,
     caller: &Caller,
@@ -61,36 +61,36 @@ pub(crate) async fn backup<E: Env, S: Store>(
         let (v1::BackupRequest {}, _reserved) = message.decode()?;
         Ok::<_, CallError>(())
     };
-    let due = edge.deadline(deadline);
-    let requested = guard(edge.env(), Some(due), |context| reply.poll_gone(context), requested).await;
+    let due = scope.deadline(deadline);
+    let requested = guard(scope.env(), Some(due), |context| reply.poll_gone(context), requested).await;
     if let Err(error) = requested.flatten() {
-        return reply.abort(edge, error);
+        return reply.abort(scope, error);
     }
-    let has_room = Rc::strong_count(&service.backups) <= edge.limits().backups_max;
+    let has_room = Rc::strong_count(&service.backups) <= scope.limits().backups_max;
     let Some(_slot) = has_room.then(|| Rc::clone(&service.backups)) else {
         let text = format!(
             "{} backups are running on this core, the maximum; try again later",
-            edge.limits().backups_max
+            scope.limits().backups_max
         );
-        return reply.fail(edge, &Status::overloaded(text));
+        return reply.fail(scope, &Status::overloaded(text));
     };
-    let Ok(mut answers) = reply.start(edge, deadline) else { return };
-    let mut backup = edge.store().backup();
+    let Ok(mut answers) = reply.start(scope, deadline) else { return };
+    let mut backup = scope.store().backup();
     if method == Method::BackupShards {
         backup.omit_groups();
     }
     let sending = async {
         loop {
             let next =
-                async { backup.next().await.map_err(|it| status_of(&it, edge.store().identity().shards)) };
-            let next = guard(edge.env(), deadline, |context| answers.poll_gone(context), next).await;
+                async { backup.next().await.map_err(|it| status_of(&it, scope.store().identity().shards)) };
+            let next = guard(scope.env(), deadline, |context| answers.poll_gone(context), next).await;
             let Some(chunk) = next.flatten()? else { return Ok(()) };
             // The chunk may hold changes that are newer than the request.
-            let confirmed = wait_for_policy(edge, Freshness::Confirmed, edge.deadline(deadline)).await;
+            let confirmed = wait_for_policy(scope, Freshness::Confirmed, scope.deadline(deadline)).await;
             confirmed
-                .and_then(|()| edge.access().check(caller, |rights| rights.root()))
+                .and_then(|()| scope.access().check(caller, |rights| rights.root()))
                 .map_err(Status::from)?;
-            let frame = encode(edge, &v1::BackupResponse { chunk })?;
+            let frame = encode(scope, &v1::BackupResponse { chunk })?;
             let _reserved = budget.force_reserve(frame.len());
             answers.send(frame).await?;
         }

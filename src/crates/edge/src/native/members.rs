@@ -18,33 +18,33 @@ use crate::scope::source::NodeView;
 use crate::scope::wait_for_policy;
 
 pub(super) async fn list<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::MembersRequest { linearizable, progress }, _reserved) = message.decode()?;
-    let store = edge.store();
-    let nodes = if progress { edge.gatherer().nodes().await } else { Vec::new() };
+    let store = scope.store();
+    let nodes = if progress { scope.gatherer().nodes().await } else { Vec::new() };
     let catalog = match linearizable {
-        true => CatalogStore::new(edge.env(), store, deadline).current().await.map_err(status_of)?,
+        true => CatalogStore::new(scope.env(), store, deadline).current().await.map_err(status_of)?,
         false => store.catalog(),
     };
-    complete_urls(edge, deadline).await;
+    complete_urls(scope, deadline).await;
     let members = members_of(&described(store, catalog), caller, &nodes);
-    encode(edge, &v1::MembersResponse { members, node_id: store.identity().node.0 })
+    encode(scope, &v1::MembersResponse { members, node_id: store.identity().node.0 })
 }
 
 pub(super) async fn change<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (v1::ChangeMembersRequest { change }, _reserved) = message.decode()?;
     // The request may arrive long after the check of its headers.
-    wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
-    edge.access().check(caller, |rights| rights.root())?;
+    wait_for_policy(scope, Freshness::Confirmed, deadline).await?;
+    scope.access().check(caller, |rights| rights.root())?;
     let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
         Requested::Add(add) => Change::Add(Add {
             name: add.name,
@@ -56,10 +56,10 @@ pub(super) async fn change<E: Env, S: Store>(
         Requested::Remove(id) => Change::Remove(NodeId(id)),
         Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
     };
-    let catalogs = CatalogStore::new(edge.env(), edge.store(), deadline);
+    let catalogs = CatalogStore::new(scope.env(), scope.store(), deadline);
     let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
     catalogs.wait_until_adopted(&catalog).await;
-    encode(edge, &v1::ChangeMembersResponse { node_id: id.0, members: members_of(&catalog, caller, &[]) })
+    encode(scope, &v1::ChangeMembersResponse { node_id: id.0, members: members_of(&catalog, caller, &[]) })
 }
 
 fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1::MemberInfo> {

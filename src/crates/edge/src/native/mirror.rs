@@ -29,31 +29,33 @@ const PAGE_BYTES: [usize; 2] = [1 << 20, 16 << 20];
 const TENANT_REVISION_MAX: u64 = 1 << 50;
 
 struct Service<'a, E: Env, S: Store> {
-    edge: &'a Scope<E, S>,
+    scope: &'a Scope<E, S>,
     caller: &'a Caller,
     deadline: Instant,
 }
 
 pub(super) async fn answer<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (request, _reserved) = message.decode::<v1::MirrorRequest>()?;
-    let (service, store) = (Service { edge, caller, deadline }, edge.store());
-    wait_for_client_ids(edge.env(), store, deadline).await.map_err(|failure| Status::of_failure(&failure))?;
-    require_operator(edge, caller, deadline).await?;
+    let (service, store) = (Service { scope, caller, deadline }, scope.store());
+    wait_for_client_ids(scope.env(), store, deadline)
+        .await
+        .map_err(|failure| Status::of_failure(&failure))?;
+    require_operator(scope, caller, deadline).await?;
     // A tenant's own user may have the role root in its keyspace.
-    edge.access().check(caller, |rights| {
-        let known = edge.access().node().policy();
+    scope.access().check(caller, |rights| {
+        let known = scope.access().node().policy();
         let is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
         if is_operator { Ok(()) } else { Err(Denied::NotRoot) }
     })?;
-    if edge.is_selection_outdated() {
+    if scope.is_selection_outdated() {
         return Err(selection_outdated());
     }
-    let cluster_id = client_id(store, edge.keyspace().group()).expect("the wait has ended");
+    let cluster_id = client_id(store, scope.keyspace().group()).expect("the wait has ended");
     let mut response = v1::MirrorResponse { cluster_id, ..Default::default() };
     // The client learns from the response that its keyspace was replaced.
     match request.call.filter(|_| [0, cluster_id].contains(&request.cluster_id)) {
@@ -67,7 +69,7 @@ pub(super) async fn answer<E: Env, S: Store>(
         Some(Call::Command(command)) => response.result = encoded(service.change(command).await?),
         Some(Call::GetUsers(_)) => {
             let policy = service.policies().read().await.map_err(of_access)?.policy;
-            response.result = policy.restorable_accounts(edge.access().keyspace()).encode().into();
+            response.result = policy.restorable_accounts(scope.access().keyspace()).encode().into();
         }
         Some(Call::SetUsers(users)) => response.result = encoded(service.set_users(users).await?),
         None => {}
@@ -78,7 +80,7 @@ pub(super) async fn answer<E: Env, S: Store>(
 
 impl<E: Env, S: Store> Service<'_, E, S> {
     async fn read(&self, query: MirrorQuery) -> Result<Answer, KeyspaceError> {
-        let read = self.edge.keyspace().read(Query::Mirror(query), Consistency::Linearizable, self.deadline);
+        let read = self.scope.keyspace().read(Query::Mirror(query), Consistency::Linearizable, self.deadline);
         Ok(read.await?.value)
     }
 
@@ -106,7 +108,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             return Err(Status::invalid("the request has no command of a mirror"));
         };
         if let Step::Begin { base, .. } = command.step {
-            if self.edge.tenant().is_some() && base.0 > TENANT_REVISION_MAX {
+            if self.scope.tenant().is_some() && base.0 > TENANT_REVISION_MAX {
                 return Ok(Err(Refusal::FutureRevision));
             }
             self.check_first_users().await?;
@@ -119,7 +121,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         if let Err(refusal) = command.check() {
             return Ok(Err(refusal));
         }
-        match self.edge.keyspace().change(command, self.deadline).await {
+        match self.scope.keyspace().change(command, self.deadline).await {
             Ok(_) => Ok(Ok(())),
             Err(KeyspaceError::Refused(refusal)) if refusal != Refusal::Closed => Ok(Err(refusal)),
             Err(error) => Err(status_of(error)),
@@ -127,13 +129,13 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     }
 
     fn policies(&self) -> PolicyStore<'_, E, S> {
-        PolicyStore::new(self.edge.env(), self.edge.store(), self.edge.access().node(), self.deadline)
+        PolicyStore::new(self.scope.env(), self.scope.store(), self.scope.access().node(), self.deadline)
     }
 
     /// The first copy of the source's users would delete those of the keyspace.
     async fn check_first_users(&self) -> Result<(), Status> {
         let policy = self.policies().read().await.map_err(of_access)?.policy;
-        let own = policy.accounts_of(self.edge.access().keyspace()).users;
+        let own = policy.accounts_of(self.scope.access().keyspace()).users;
         match own.keys().find(|name| !policy.is_operator(name)) {
             Some(name) if self.status(Some(Vec::new())).await?.is_unused() => Err(refused(&format!(
                 "the keyspace has the user {name:?}, and a mirror has only the users of its source: delete \
@@ -149,7 +151,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         let accounts =
             Policy::decode(&users.accounts).map_err(|_| Status::invalid("invalid users and roles"))?;
         let mirror = self.status(Some(Vec::new())).await?.mirror;
-        let (policies, tenant) = (self.policies(), self.edge.access().keyspace());
+        let (policies, tenant) = (self.policies(), self.scope.access().keyspace());
         let policy = policies.read().await.map_err(of_access)?.policy;
         let mut operators = Vec::new();
         if tenant.is_none() {

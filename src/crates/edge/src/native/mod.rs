@@ -69,7 +69,7 @@ impl Service {
 
 /// Serves a unary call.
 pub(super) async fn answer_unary<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &Service,
     budget: &Budget,
     caller: &Caller,
@@ -79,49 +79,49 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
 ) -> Result<Bytes, Status> {
     match method {
         Unary::Shard(call) => {
-            let (pending, _reserved) = send_to_shard(edge, budget, caller, call, message, deadline)?;
+            let (pending, _reserved) = send_to_shard(scope, budget, caller, call, message, deadline)?;
             let mut outcome = pending.answer.await;
             if let Ok(Answered { body: Body::Command(kv::Answer::SessionOpened { session, .. }), .. }) =
                 &mut outcome
             {
-                edge.access().bind_session(caller, session)?;
+                scope.access().bind_session(caller, session)?;
             }
-            match answer(edge, budget, call, outcome)? {
+            match answer(scope, budget, call, outcome)? {
                 Answer::Frame(frame) => Ok(frame),
                 Answer::NoRoom(bytes) => {
                     let retry = Retry { call, read: pending.read, bytes, deadline };
-                    let (frame, _reserved) = Box::pin(retry.when_free(edge, budget)).await?;
+                    let (frame, _reserved) = Box::pin(retry.when_free(scope, budget)).await?;
                     Ok(frame)
                 }
             }
         }
-        Unary::Batch => Box::pin(batch::answer(edge, budget, caller, message, deadline)).await,
-        Unary::ClusterStatus => Box::pin(cluster::status(edge, message)).await,
-        Unary::ClusterGroups => cluster::groups(edge, message).await,
-        Unary::ClusterIdentify => cluster::identify(edge, message),
-        Unary::ClusterShards => cluster::shards(edge, message, deadline).await,
-        Unary::ClusterProblems => Box::pin(cluster::problems(edge, message)).await,
-        Unary::ClusterMembers => Box::pin(members::list(edge, caller, message, deadline)).await,
-        Unary::ClusterArchivers => Box::pin(archivers::list(edge, caller, message)).await,
-        Unary::ReportArchiver => Box::pin(archivers::report(edge, service, caller, message, deadline)).await,
-        Unary::ForgetArchiver => Box::pin(archivers::forget(edge, service, caller, message, deadline)).await,
-        Unary::ChangeMembers => Box::pin(members::change(edge, caller, message, deadline)).await,
-        Unary::ListKeyspaces => Box::pin(keyspaces::list(edge, caller, message, deadline)).await,
-        Unary::ChangeKeyspace => Box::pin(keyspaces::change(edge, caller, message, deadline)).await,
-        Unary::ImportKeys => Box::pin(keyspaces::import(edge, caller, message, deadline)).await,
-        Unary::SetCertificate => Box::pin(keyspaces::set_certificate(edge, caller, message, deadline)).await,
-        Unary::SetRateLimits => Box::pin(keyspaces::set_rate_limits(edge, caller, message, deadline)).await,
-        Unary::ListRateLimits => keyspaces::list_rate_limits(edge, caller, message),
-        Unary::Mirror => Box::pin(mirror::answer(edge, caller, message, deadline)).await,
-        Unary::ExportAccounts => Box::pin(settings::export_accounts(edge, caller, message, deadline)).await,
-        Unary::ExportSettings => Box::pin(settings::export(edge, caller, message, deadline)).await,
+        Unary::Batch => Box::pin(batch::answer(scope, budget, caller, message, deadline)).await,
+        Unary::ClusterStatus => Box::pin(cluster::status(scope, message)).await,
+        Unary::ClusterGroups => cluster::groups(scope, message).await,
+        Unary::ClusterIdentify => cluster::identify(scope, message),
+        Unary::ClusterShards => cluster::shards(scope, message, deadline).await,
+        Unary::ClusterProblems => Box::pin(cluster::problems(scope, message)).await,
+        Unary::ClusterMembers => Box::pin(members::list(scope, caller, message, deadline)).await,
+        Unary::ClusterArchivers => Box::pin(archivers::list(scope, caller, message)).await,
+        Unary::ReportArchiver => Box::pin(archivers::report(scope, service, caller, message, deadline)).await,
+        Unary::ForgetArchiver => Box::pin(archivers::forget(scope, service, caller, message, deadline)).await,
+        Unary::ChangeMembers => Box::pin(members::change(scope, caller, message, deadline)).await,
+        Unary::ListKeyspaces => Box::pin(keyspaces::list(scope, caller, message, deadline)).await,
+        Unary::ChangeKeyspace => Box::pin(keyspaces::change(scope, caller, message, deadline)).await,
+        Unary::ImportKeys => Box::pin(keyspaces::import(scope, caller, message, deadline)).await,
+        Unary::SetCertificate => Box::pin(keyspaces::set_certificate(scope, caller, message, deadline)).await,
+        Unary::SetRateLimits => Box::pin(keyspaces::set_rate_limits(scope, caller, message, deadline)).await,
+        Unary::ListRateLimits => keyspaces::list_rate_limits(scope, caller, message),
+        Unary::Mirror => Box::pin(mirror::answer(scope, caller, message, deadline)).await,
+        Unary::ExportAccounts => Box::pin(settings::export_accounts(scope, caller, message, deadline)).await,
+        Unary::ExportSettings => Box::pin(settings::export(scope, caller, message, deadline)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
-            edge.access().check(caller, |rights| rights.root())?;
-            Box::pin(maintenance::snapshot(edge, message, deadline)).await
+            scope.access().check(caller, |rights| rights.root())?;
+            Box::pin(maintenance::snapshot(scope, message, deadline)).await
         }
-        Unary::HealthCheck => health::check(edge, message),
-        Unary::HealthList => health::list(edge, message),
+        Unary::HealthCheck => health::check(scope, message),
+        Unary::HealthList => health::list(scope, message),
     }
 }
 
@@ -163,17 +163,17 @@ pub(super) struct Read {
 /// Decodes and validates a message, and sends the request to its shard. The bytes of the message stay in
 /// flight until the reservation is dropped.
 pub(super) fn send_to_shard<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     call: ShardCall,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<(PendingCall<S>, Reservation), Status> {
-    let decoded = edge.store().stages().sample(
+    let decoded = scope.store().stages().sample(
         Stage::Decode,
-        || edge.env().now(),
-        || decode_request(edge, call, message),
+        || scope.env().now(),
+        || decode_request(scope, call, message),
     );
     let (ShardRequest { shard, request }, reserved) = decoded?;
     let read = match &request {
@@ -183,12 +183,12 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) | Request::Members => None,
     };
     // Without a check, nothing can wait before the shard, so the call needs no boxed future.
-    let answer = if edge.access().is_off() && !edge.depends_on_catalog() {
-        Answering::Sent(edge.store().call(shard, request, deadline))
+    let answer = if scope.access().is_off() && !scope.depends_on_catalog() {
+        Answering::Sent(scope.store().call(shard, request, deadline))
     } else {
-        let (edge, budget, caller) = (edge.clone(), budget.clone(), caller.clone());
+        let (scope, budget, caller) = (scope.clone(), budget.clone(), caller.clone());
         Answering::Checked(Box::pin(async move {
-            call_checked(&edge, &budget, &caller, ShardRequest { shard, request }, deadline).await
+            call_checked(&scope, &budget, &caller, ShardRequest { shard, request }, deadline).await
         }))
     };
     Ok((PendingCall { answer, read }, reserved))
@@ -196,16 +196,16 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
 
 /// Calls a shard, if a fresh policy permits that.
 async fn call_checked<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     ShardRequest { shard, mut request }: ShardRequest,
     deadline: Instant,
 ) -> Result<Answered, Status> {
-    let access = edge.access();
-    let fresh = wait_for_policy(edge, access.freshness_of(caller, &request), deadline);
+    let access = scope.access();
+    let fresh = wait_for_policy(scope, access.freshness_of(caller, &request), deadline);
     let send = |request| async move {
-        edge.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
+        scope.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
     };
     if let Request::Query { query, consistency } = &request
         && access.may_read_early(caller, *consistency, |rights| rights.native_query(query))
@@ -224,20 +224,20 @@ async fn call_checked<E: Env, S: Store>(
 
 /// Decodes and validates a message.
 fn decode_request<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     call: ShardCall,
     message: RawMessage,
 ) -> Result<(ShardRequest, Reservation), Status> {
     match call {
-        ShardCall::Get => decode(edge, message, request::get),
-        ShardCall::Put => decode(edge, message, request::put),
-        ShardCall::Append => decode(edge, message, request::append),
-        ShardCall::Delete => decode(edge, message, request::delete),
-        ShardCall::Txn => decode(edge, message, request::txn),
-        ShardCall::SessionOpen => decode(edge, message, request::open),
-        ShardCall::SessionKeepAlive => decode(edge, message, request::keep_alive),
-        ShardCall::SessionClose => decode(edge, message, request::close),
-        ShardCall::TransferLeadership => decode(edge, message, request::transfer),
+        ShardCall::Get => decode(scope, message, request::get),
+        ShardCall::Put => decode(scope, message, request::put),
+        ShardCall::Append => decode(scope, message, request::append),
+        ShardCall::Delete => decode(scope, message, request::delete),
+        ShardCall::Txn => decode(scope, message, request::txn),
+        ShardCall::SessionOpen => decode(scope, message, request::open),
+        ShardCall::SessionKeepAlive => decode(scope, message, request::keep_alive),
+        ShardCall::SessionClose => decode(scope, message, request::close),
+        ShardCall::TransferLeadership => decode(scope, message, request::transfer),
     }
 }
 
@@ -257,7 +257,7 @@ pub(super) enum Answer {
 /// ([`Retry`]). A long answer to a write is dropped only far beyond the limits, and leaves the outcome
 /// unknown.
 pub(super) fn answer<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     call: ShardCall,
     outcome: Result<Answered, Status>,
@@ -268,20 +268,20 @@ pub(super) fn answer<E: Env, S: Store>(
         return Ok(Answer::NoRoom(answered.weight()));
     }
     if budget.is_overdrawn() && answered.weight() > ANSWER_BYTES_SHORT {
-        edge.log_dropped_answer();
+        scope.log_dropped_answer();
         return Err(Status::of_failure(&Failure::of(FailureKind::OutcomeUnknown)));
     }
-    encode_answer(edge, call, answered).map(Answer::Frame)
+    encode_answer(scope, call, answered).map(Answer::Frame)
 }
 
 fn encode_answer<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     call: ShardCall,
     answered: Answered,
 ) -> Result<Bytes, Status> {
-    let cluster = edge.store().identity().cluster;
-    let encode = || answer_message(call, cluster, answered, edge.limits().message_bytes_max);
-    edge.store().stages().sample(Stage::Encode, || edge.env().now(), encode)
+    let cluster = scope.store().identity().cluster;
+    let encode = || answer_message(call, cluster, answered, scope.limits().message_bytes_max);
+    scope.store().stages().sample(Stage::Encode, || scope.env().now(), encode)
 }
 
 /// A read whose answer was dropped.
@@ -297,23 +297,23 @@ impl Retry {
     /// Waits for room, asks the shard again, and returns the encoded answer with the bytes that it holds.
     pub(super) async fn when_free<E: Env, S: Store>(
         self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         budget: &Budget,
     ) -> Result<(Bytes, Reservation), Status> {
         let Self { call, read, mut bytes, deadline } = self;
         let Read { shard, query, consistency } = read.expect("only answers to reads are dropped");
         loop {
             let late = async {
-                edge.env().sleep(deadline.since(edge.env().now())).await;
+                scope.env().sleep(deadline.since(scope.env().now())).await;
                 Err(Status::no_room_for_answer())
             };
             let mut reserved = or(async { Ok(budget.reserve_when_free(bytes).await) }, late).await?;
             let request = Request::Query { query: query.clone(), consistency };
-            let answered = edge.store().call(shard, request, deadline).await;
+            let answered = scope.store().call(shard, request, deadline).await;
             let answered = answered.map_err(|failure| Status::of_failure(&failure))?;
             let grown = answered.weight().saturating_sub(bytes);
             if grown == 0 || reserved.try_grow(grown) {
-                return Ok((encode_answer(edge, call, answered)?, reserved));
+                return Ok((encode_answer(scope, call, answered)?, reserved));
             }
             bytes = answered.weight();
         }
@@ -342,15 +342,15 @@ pub(super) fn answer_message(
 
 /// Decodes a message, and converts it to a request.
 fn decode<E: Env, S: Store, M: Message + Default + 'static>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     message: RawMessage,
     convert: impl FnOnce(M, &Bounds<'_>) -> Result<ShardRequest, Status>,
 ) -> Result<(ShardRequest, Reservation), Status> {
     let (message, reserved) = message.decode::<M>()?;
-    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     Ok((convert(message, &bounds)?, reserved))
 }
 
-fn encode<E: Env, S: Store>(edge: &Scope<E, S>, message: &impl Message) -> Result<Bytes, Status> {
-    frame::encode(message, edge.limits().message_bytes_max)
+fn encode<E: Env, S: Store>(scope: &Scope<E, S>, message: &impl Message) -> Result<Bytes, Status> {
+    frame::encode(message, scope.limits().message_bytes_max)
 }

@@ -49,19 +49,19 @@ use crate::scope::counters::{Begun, CallCounters, Row};
 use v1::pipeline_response::Outcome;
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     messages: Messages,
     reply: Reply,
     deadline: Option<Instant>,
 ) {
-    let Ok(mut answers) = reply.start(edge, deadline) else { return };
+    let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let state = PipelineState {
-        order: edge.store().pipeline(),
-        cluster: edge.store().identity().cluster,
-        message_bytes_max: edge.limits().message_bytes_max,
-        bytes_max: edge.limits().pipeline_bytes_max,
+        order: scope.store().pipeline(),
+        cluster: scope.store().identity().cluster,
+        message_bytes_max: scope.limits().message_bytes_max,
+        bytes_max: scope.limits().pipeline_bytes_max,
         budget: budget.clone(),
         out: RefCell::default(),
         operations: RefCell::default(),
@@ -70,9 +70,9 @@ pub(crate) async fn serve<E: Env, S: Store>(
         is_input_finished: Cell::new(false),
         is_full: Cell::new(false),
         round_start: Cell::new(None),
-        counters: Rc::clone(edge.counters()),
+        counters: Rc::clone(scope.counters()),
     };
-    let reader = read(edge, caller, &state, messages, deadline);
+    let reader = read(scope, caller, &state, messages, deadline);
     let outcome = run(reader, &state, &mut answers).await;
     answers.end(outcome);
 }
@@ -238,23 +238,23 @@ async fn write<E: Env, O: PipelineOrder>(
 /// Reads and submits operations until the client ends the stream, the core shuts down or the deadline
 /// passes.
 async fn read<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     mut messages: Messages,
     deadline: Option<Instant>,
 ) -> Result<(), CallError> {
-    let limits = *edge.limits();
-    let mut begun = pin!(edge.closing().begun());
+    let limits = *scope.limits();
+    let mut begun = pin!(scope.closing().begun());
     loop {
         while !state.has_room(limits.pipeline_operations_max, 0) {
             state.room.wait().await;
         }
         let next = guard(
-            edge.env(),
+            scope.env(),
             deadline,
             |context| begun.as_mut().poll(context).map(|_| Gone),
-            messages.next_within(edge.env(), limits.deadline_default),
+            messages.next_within(scope.env(), limits.deadline_default),
         );
         let message = match next.await {
             Guarded::Done(Ok(Some(message))) => message,
@@ -264,12 +264,12 @@ async fn read<E: Env, S: Store>(
             // This is the shutdown of the core. If the client is gone, the read itself fails.
             Guarded::Gone => return Err(CallError::Failed(Status::shutting_down())),
         };
-        match decode(edge, state, message, deadline)? {
-            Some(decoded) if edge.access().is_off() && !edge.depends_on_catalog() => state.begin(decoded),
+        match decode(scope, state, message, deadline)? {
+            Some(decoded) if scope.access().is_off() && !scope.depends_on_catalog() => state.begin(decoded),
             Some(decoded) => {
                 let mut batch = vec![decoded];
-                let end = gather(edge, state, &mut messages, &mut batch, deadline).await;
-                submit_checked(edge, caller, state, batch).await;
+                let end = gather(scope, state, &mut messages, &mut batch, deadline).await;
+                submit_checked(scope, caller, state, batch).await;
                 if let Some(end) = end {
                     return end;
                 }
@@ -282,20 +282,20 @@ async fn read<E: Env, S: Store>(
 /// Adds the operations that have arrived to a batch, within the limits of the stream. Returns the end of the
 /// requests, if it has arrived too.
 async fn gather<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     state: &PipelineState<S::Pipeline>,
     messages: &mut Messages,
     batch: &mut Vec<Decoded>,
     deadline: Option<Instant>,
 ) -> Option<Result<(), CallError>> {
     let mut bytes: usize = batch.iter().map(|decoded| decoded.operation.bytes).sum();
-    while state.has_room(edge.limits().pipeline_operations_max - batch.len(), bytes) {
+    while state.has_room(scope.limits().pipeline_operations_max - batch.len(), bytes) {
         let message = match poll_once(messages.next()).await? {
             Ok(Some(message)) => message,
             end => return Some(end.map(drop)),
         };
         bytes += message.bytes.len();
-        match decode(edge, state, message, deadline) {
+        match decode(scope, state, message, deadline) {
             Ok(decoded) => batch.extend(decoded),
             Err(error) => return Some(Err(error)),
         }
@@ -305,14 +305,14 @@ async fn gather<E: Env, S: Store>(
 
 /// Waits for the policy, and submits the permitted operations.
 async fn submit_checked<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     state: &PipelineState<S::Pipeline>,
     batch: Vec<Decoded>,
 ) {
-    edge.access().renew(caller);
+    scope.access().renew(caller);
     let requests = batch.iter().map(|decoded| &decoded.request.request);
-    let policy = PolicyWait::of(edge, caller, requests, batch[0].deadline).await;
+    let policy = PolicyWait::of(scope, caller, requests, batch[0].deadline).await;
     for mut decoded in batch {
         match policy.check(&mut decoded.request.request) {
             Ok(()) => state.begin(decoded),
@@ -323,21 +323,21 @@ async fn submit_checked<E: Env, S: Store>(
 
 /// Decodes one operation. An invalid one is answered immediately.
 fn decode<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     state: &PipelineState<S::Pipeline>,
     message: RawMessage,
     deadline: Option<Instant>,
 ) -> Result<Option<Decoded>, CallError> {
     let bytes = message.bytes.len();
     let (message, reserved) = message.decode::<v1::PipelineRequest>()?;
-    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
-    let at = state.round_start.get().unwrap_or_else(|| edge.env().now());
+    let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
+    let at = state.round_start.get().unwrap_or_else(|| scope.env().now());
     state.round_start.set(Some(at));
     let begun = Begun { row: Row::of_operation(message.operation.as_ref()), at };
     match request::operation(message.operation, &bounds) {
         Ok(request) => {
             let operation = Operation { tag: message.tag, begun, bytes, _reserved: reserved };
-            let deadline = deadline.unwrap_or_else(|| at + edge.limits().deadline_default);
+            let deadline = deadline.unwrap_or_else(|| at + scope.limits().deadline_default);
             Ok(Some(Decoded { operation, request, deadline }))
         }
         Err(status) => {

@@ -148,21 +148,21 @@ fn error(code: Code, error_message: String) -> MessageResponse {
 
 /// `ServerReflectionInfo`: one answer for each request, in order.
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     service: &Service,
     mut messages: Messages,
     reply: Reply,
     deadline: Option<Instant>,
 ) {
-    let Ok(mut answers) = reply.start(edge, deadline) else { return };
+    let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let answering = async {
         loop {
             // Without a client's deadline, the default limits the wait for each request.
-            let due = Some(edge.deadline(deadline));
-            let next = guard(edge.env(), due, |context| answers.poll_gone(context), messages.next()).await;
+            let due = Some(scope.deadline(deadline));
+            let next = guard(scope.env(), due, |context| answers.poll_gone(context), messages.next()).await;
             let Some(message) = next.flatten()? else { return Ok(()) };
             let (request, _reserved) = message.decode()?;
-            answers.send(encode(edge, &service.reflection.answer(request))?).await?;
+            answers.send(encode(scope, &service.reflection.answer(request))?).await?;
         }
     };
     let outcome = answering.await;

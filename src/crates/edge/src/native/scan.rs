@@ -46,38 +46,38 @@ const PART_BYTES_MIN: usize = 4 << 10;
 const PAIR_OVERHEAD_BYTES: usize = 64;
 
 pub(crate) async fn serve<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     mut messages: Messages,
     mut reply: Reply,
     deadline: Option<Instant>,
 ) {
-    let page_deadline = || edge.deadline(deadline);
+    let page_deadline = || scope.deadline(deadline);
     let begin = async {
         let message = messages.single().await?;
         let (message, _reserved) = message.decode::<v1::ScanRequest>()?;
-        let mut scan = Scan::new(edge, message)?;
-        let page = scan.permitted_page(edge, caller, page_deadline()).await?;
+        let mut scan = Scan::new(scope, message)?;
+        let page = scan.permitted_page(scope, caller, page_deadline()).await?;
         Ok::<_, CallError>((scan, page))
     };
     let due = Some(page_deadline());
-    let begun = guard(edge.env(), due, |context| reply.poll_gone(context), begin).await;
+    let begun = guard(scope.env(), due, |context| reply.poll_gone(context), begin).await;
     let (mut scan, mut page) = match begun.flatten() {
         Ok(begun) => begun,
-        Err(error) => return reply.abort(edge, error),
+        Err(error) => return reply.abort(scope, error),
     };
-    let Ok(mut answers) = reply.start(edge, deadline) else { return };
+    let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let sending = async {
         while !page.headers.is_empty() {
-            let frame = encode(edge, &page)?;
+            let frame = encode(scope, &page)?;
             let reserved = budget.force_reserve(frame.len());
             answers.send(frame).await?;
             drop(reserved);
             let due = page_deadline();
-            let next = scan.permitted_page(edge, caller, due);
+            let next = scan.permitted_page(scope, caller, due);
             page =
-                guard(edge.env(), Some(due), |context| answers.poll_gone(context), next).await.flatten()?;
+                guard(scope.env(), Some(due), |context| answers.poll_gone(context), next).await.flatten()?;
             if page.kvs.is_empty() {
                 break;
             }
@@ -119,18 +119,19 @@ impl Scan {
     /// The next page, if the caller may still read the whole range.
     async fn permitted_page<E: Env, S: Store>(
         &mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
-        let (access, reads_range) = (edge.access(), |rights: Rights<'_>| rights.scan(&self.start, &self.end));
-        wait_for_policy(edge, access.freshness_of_read(caller, self.consistency, reads_range), deadline)
+        let (access, reads_range) =
+            (scope.access(), |rights: Rights<'_>| rights.scan(&self.start, &self.end));
+        wait_for_policy(scope, access.freshness_of_read(caller, self.consistency, reads_range), deadline)
             .await?;
         access.check(caller, reads_range)?;
-        self.page(edge, deadline).await
+        self.page(scope, deadline).await
     }
 
-    fn new<E: Env, S: Store>(edge: &Scope<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
+    fn new<E: Env, S: Store>(scope: &Scope<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
         let consistency = request::consistency(message.consistency)?;
         let check = Query::Scan {
             start: message.start.clone(),
@@ -139,7 +140,7 @@ impl Scan {
             bytes_max: 0,
             keys: ScanKeys::Whole,
         };
-        check.check(edge.kv_limits()).map_err(|refusal| Status::of_refusal(&refusal))?;
+        check.check(scope.kv_limits()).map_err(|refusal| Status::of_refusal(&refusal))?;
         let part = |shard| Part {
             shard: ShardId(shard),
             kvs: VecDeque::new(),
@@ -148,7 +149,7 @@ impl Scan {
             is_in_page: false,
         };
         let is_empty = !message.end.is_empty() && message.start >= message.end;
-        let shards = if is_empty { 0 } else { edge.store().identity().shards };
+        let shards = if is_empty { 0 } else { scope.store().identity().shards };
         Ok(Self {
             start: message.start.clone(),
             end: message.end,
@@ -162,17 +163,17 @@ impl Scan {
     /// Returns the next page. An empty one is the end.
     async fn page<E: Env, S: Store>(
         &mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
-        let limits = *edge.limits();
+        let limits = *scope.limits();
         let mut page = v1::ScanResponse::default();
         let mut bytes = 0;
         while self.left != Some(0)
             && page.kvs.len() < limits.scan_keys_max as usize
             && bytes < limits.scan_bytes_max
         {
-            self.refill(edge, deadline).await?;
+            self.refill(scope, deadline).await?;
             let Some(kv) = self.take_smallest() else { break };
             bytes += kv.key.len() + kv.value.len() + PAIR_OVERHEAD_BYTES;
             page.kvs.push(answer::key_value(kv));
@@ -183,7 +184,7 @@ impl Scan {
             // Release the buffered keys, because the client may take long to read the last page.
             self.parts.clear();
         }
-        assert!(bytes <= limits.scan_bytes_max + largest_pair(edge), "a page of {bytes} bytes");
+        assert!(bytes <= limits.scan_bytes_max + largest_pair(scope), "a page of {bytes} bytes");
         debug_assert!(page.encoded_len() <= bytes + page.headers.len() * PAIR_OVERHEAD_BYTES);
         Ok(page)
     }
@@ -192,23 +193,23 @@ impl Scan {
     /// contains only deleted keys.
     async fn refill<E: Env, S: Store>(
         &mut self,
-        edge: &Scope<E, S>,
+        scope: &Scope<E, S>,
         deadline: Instant,
     ) -> Result<(), Status> {
         while self.parts.iter().any(Part::needs_more) {
-            self.ask(edge, deadline).await?;
+            self.ask(scope, deadline).await?;
         }
         Ok(())
     }
 
     /// Requests the next part of every unfinished shard without buffered keys, some shards at a time.
-    async fn ask<E: Env, S: Store>(&mut self, edge: &Scope<E, S>, deadline: Instant) -> Result<(), Status> {
-        let cluster = edge.store().identity().cluster;
+    async fn ask<E: Env, S: Store>(&mut self, scope: &Scope<E, S>, deadline: Instant) -> Result<(), Status> {
+        let cluster = scope.store().identity().cluster;
         let wanted: Vec<usize> = (0..self.parts.len()).filter(|at| self.parts[*at].needs_more()).collect();
-        for group in wanted.chunks(edge.limits().scan_parallel_max) {
+        for group in wanted.chunks(scope.limits().scan_parallel_max) {
             let calls = group.iter().map(|at| {
                 let part = &self.parts[*at];
-                edge.store().call(part.shard, self.request(edge, part), deadline)
+                scope.store().call(part.shard, self.request(scope, part), deadline)
             });
             let answers = join_all(calls).await;
             for (at, answered) in group.iter().zip(answers) {
@@ -220,8 +221,8 @@ impl Scan {
         Ok(())
     }
 
-    fn request<E: Env, S: Store>(&self, edge: &Scope<E, S>, part: &Part) -> Request {
-        let limits = edge.limits();
+    fn request<E: Env, S: Store>(&self, scope: &Scope<E, S>, part: &Part) -> Request {
+        let limits = scope.limits();
         let bytes_max = (limits.scan_bytes_max / self.parts.len()).max(PART_BYTES_MIN);
         let left = self.left.map_or(limits.scan_keys_max, |left| u32::try_from(left).unwrap_or(u32::MAX));
         let query = Query::Scan {
@@ -261,8 +262,8 @@ impl Part {
     }
 }
 
-fn largest_pair<E: Env, S: Store>(edge: &Scope<E, S>) -> usize {
-    let limits = edge.kv_limits();
+fn largest_pair<E: Env, S: Store>(scope: &Scope<E, S>) -> usize {
+    let limits = scope.kv_limits();
     limits.key_bytes_max + limits.value_bytes_max + PAIR_OVERHEAD_BYTES
 }
 

@@ -18,25 +18,25 @@ use crate::members::{AdminError, CatalogStore, client_id, wait_for_client_ids};
 const TENANTS_BYTES_MAX: usize = 2_000_000;
 
 pub(super) async fn export<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (known, _reserved) = message.decode::<v1::ExportSettingsRequest>()?;
-    let (env, store) = (edge.env(), edge.store());
+    let (env, store) = (scope.env(), scope.store());
     wait_for_client_ids(env, store, deadline).await.map_err(|failure| Status::of_failure(&failure))?;
     // A restored keyspace gets its users before it serves, so the policy is read last.
     let catalog = CatalogStore::new(env, store, deadline).current().await.map_err(AdminError::from)?;
-    let stored = PolicyStore::new(env, store, edge.access().node(), deadline).read().await?;
-    edge.compare_selection(&catalog);
-    if edge.is_selection_outdated() {
+    let stored = PolicyStore::new(env, store, scope.access().node(), deadline).read().await?;
+    scope.compare_selection(&catalog);
+    if scope.is_selection_outdated() {
         return Err(selection_outdated());
     }
-    edge.access().check(caller, |rights| rights.root())?;
-    let cluster_id = client_id(store, edge.keyspace().group()).expect("the wait has ended");
+    scope.access().check(caller, |rights| rights.root())?;
+    let cluster_id = client_id(store, scope.keyspace().group()).expect("the wait has ended");
     let version = catalog.revision + stored.written_at.0;
-    let settings = match edge.access().keyspace() {
+    let settings = match scope.access().keyspace() {
         _ if (known.cluster_id, known.version) == (cluster_id, version) => None,
         None => Some(of_cluster(store, &catalog, Policy::clone(&stored.policy))),
         tenant => {
@@ -44,11 +44,14 @@ pub(super) async fn export<E: Env, S: Store>(
             Some(v1::ExportedSettings { policy, ..Default::default() })
         }
     };
-    encode(edge, &v1::ExportSettingsResponse { cluster_id, version, time_ms: store.unix_time_ms(), settings })
+    encode(
+        scope,
+        &v1::ExportSettingsResponse { cluster_id, version, time_ms: store.unix_time_ms(), settings },
+    )
 }
 
 pub(super) async fn export_accounts<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     message: RawMessage,
     deadline: Instant,
@@ -58,10 +61,10 @@ pub(super) async fn export_accounts<E: Env, S: Store>(
         return Err(Status::invalid("the request names too many keyspaces"));
     }
     let policy =
-        PolicyStore::new(edge.env(), edge.store(), edge.access().node(), deadline).read().await?.policy;
-    edge.access().check(caller, |rights| rights.root())?;
+        PolicyStore::new(scope.env(), scope.store(), scope.access().node(), deadline).read().await?.policy;
+    scope.access().check(caller, |rights| rights.root())?;
     let part_of = |id: &u64| policy.tenants.get(id).map(|it| it.encoded().clone()).unwrap_or_default();
-    encode(edge, &v1::ExportAccountsResponse { accounts: keyspaces.iter().map(part_of).collect() })
+    encode(scope, &v1::ExportAccountsResponse { accounts: keyspaces.iter().map(part_of).collect() })
 }
 
 fn of_cluster(store: &impl Store, catalog: &Catalog, mut policy: Policy) -> v1::ExportedSettings {

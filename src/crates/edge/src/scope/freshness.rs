@@ -68,21 +68,21 @@ struct Waiter {
 ///
 /// Fails if the connection has lost its keyspace in a catalog that is as fresh.
 pub(crate) async fn wait_for_policy<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     freshness: Freshness,
     deadline: Instant,
 ) -> Result<(), AccessError> {
-    let access = edge.access();
+    let access = scope.access();
     let is_local =
         freshness == Freshness::Local || access.node().planted().is(PlantedBug::PolicyNotConfirmed);
     let has_policy = access.is_off() || (is_local && access.is_known());
-    let needs_catalog = !is_local && edge.depends_on_catalog();
+    let needs_catalog = !is_local && scope.depends_on_catalog();
     if (needs_catalog || !has_policy)
-        && let Some(catalog) = wait_for_read(edge, freshness, deadline, needs_catalog).await?
+        && let Some(catalog) = wait_for_read(scope, freshness, deadline, needs_catalog).await?
     {
-        edge.compare_selection(&catalog);
+        scope.compare_selection(&catalog);
     }
-    if edge.is_selection_outdated() {
+    if scope.is_selection_outdated() {
         return Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown)));
     }
     Ok(())
@@ -90,7 +90,7 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
 
 /// One wait for the policy, which native requests share if they have arrived together.
 pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
-    edge: &'a Scope<E, S>,
+    scope: &'a Scope<E, S>,
     caller: &'a Caller,
     waited: Result<(), AccessError>,
 }
@@ -98,19 +98,19 @@ pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
 impl<'a, E: Env, S: Store> PolicyWait<'a, E, S> {
     /// Waits until the policy is fresh enough for each of the requests.
     pub(crate) async fn of(
-        edge: &'a Scope<E, S>,
+        scope: &'a Scope<E, S>,
         caller: &'a Caller,
         requests: impl Iterator<Item = &Request>,
         deadline: Instant,
     ) -> Self {
-        let freshness = requests.map(|request| edge.access().freshness_of(caller, request)).max();
-        let waited = wait_for_policy(edge, freshness.unwrap_or(Freshness::Local), deadline).await;
-        Self { edge, caller, waited }
+        let freshness = requests.map(|request| scope.access().freshness_of(caller, request)).max();
+        let waited = wait_for_policy(scope, freshness.unwrap_or(Freshness::Local), deadline).await;
+        Self { scope, caller, waited }
     }
 
     /// Checks one of the requests, and converts its session id. Stale reads do not fail with the wait.
     pub(crate) fn check(&self, request: &mut Request) -> Result<(), AccessError> {
-        let access = self.edge.access();
+        let access = self.scope.access();
         match &self.waited {
             Err(error) if access.freshness_of(self.caller, request) == Freshness::Confirmed => {
                 Err(error.clone())
@@ -147,8 +147,8 @@ pub(crate) async fn read_with_check<T, Error, Read: Future<Output = Result<T, Er
 }
 
 /// The freshness of the catalog for the first calls of a connection. `None`: this call needs no such wait.
-pub(crate) fn first_freshness<E: Env, S: Store>(edge: &Scope<E, S>, method: Method) -> Option<Freshness> {
-    let freshness = match edge.unsettled_doubt() {
+pub(crate) fn first_freshness<E: Env, S: Store>(scope: &Scope<E, S>, method: Method) -> Option<Freshness> {
+    let freshness = match scope.unsettled_doubt() {
         Doubt::None => return None,
         Doubt::Slight if has_own_wait(method) => return None,
         Doubt::Slight => Freshness::Preferred,
@@ -166,13 +166,13 @@ fn has_own_wait(method: Method) -> bool {
 }
 
 async fn wait_for_read<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     freshness: Freshness,
     deadline: Instant,
     needs_catalog: bool,
 ) -> Outcome {
     // All keyspaces of the core share one read.
-    let (now, waiters) = (edge.env().now(), &edge.core.waiters);
+    let (now, waiters) = (scope.env().now(), &scope.core.waiters);
     let wait = deadline.since(now);
     let settles_at = match freshness {
         Freshness::Local => now,
@@ -185,7 +185,7 @@ async fn wait_for_read<E: Env, S: Store>(
     let fails_at = now + (wait - early);
     waiters.queue.borrow_mut().push(Waiter { needs_catalog, settles_at, fails_at, sender });
     if !waiters.has_task.replace(true) {
-        edge.env().spawn(read_for_waiters(edge.clone()));
+        scope.env().spawn(read_for_waiters(scope.clone()));
     }
     receiver.await.unwrap_or_else(|| Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown))))
 }
@@ -193,25 +193,25 @@ async fn wait_for_read<E: Env, S: Store>(
 /// Checks a new call that [`Access::admits_at_once`](crate::access::Access::admits_at_once) did not admit. Before a
 /// refusal it reads the policy, because the user or the permission may be new.
 pub(crate) async fn admit_late<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     caller: &Caller,
     method: Method,
     deadline: Instant,
 ) -> Result<(), AccessError> {
-    let access = edge.access();
-    if let Some(freshness) = first_freshness(edge, method) {
-        let due = deadline.min(edge.env().now() + edge.options().etcd.request_timeout());
-        wait_for_policy(edge, freshness, due).await?;
-        edge.settle_selection();
+    let access = scope.access();
+    if let Some(freshness) = first_freshness(scope, method) {
+        let due = deadline.min(scope.env().now() + scope.options().etcd.request_timeout());
+        wait_for_policy(scope, freshness, due).await?;
+        scope.settle_selection();
     }
     if access.admit(caller, method) == Err(AccessError::UnknownPolicy) {
-        let known = async { wait_for_policy(edge, Freshness::Local, deadline).await.map(|()| false) };
+        let known = async { wait_for_policy(scope, Freshness::Local, deadline).await.map(|()| false) };
         let is_open = async {
             if Requirement::of(method) != Requirement::Status {
                 return std::future::pending().await;
             }
-            while !edge.gatherer().has_peer_without_access_control().await {
-                edge.env().sleep(PEERS_POLL_INTERVAL).await;
+            while !scope.gatherer().has_peer_without_access_control().await {
+                scope.env().sleep(PEERS_POLL_INTERVAL).await;
             }
             Ok(true)
         };
@@ -222,23 +222,23 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     if access.admits_at_once(caller, method) {
         return Ok(());
     }
-    wait_for_policy(edge, Freshness::of(method).max(Freshness::Preferred), deadline).await?;
+    wait_for_policy(scope, Freshness::of(method).max(Freshness::Preferred), deadline).await?;
     if access.admit(caller, method) == Err(AccessError::InvalidToken) && caller.is_expired() {
         // The token may be in use on other nodes.
-        access.node().tokens().refresh(edge.env()).await;
+        access.node().tokens().refresh(scope.env()).await;
     }
     // A node that is cut off may have missed the user, and clients do not retry a denial on another node.
     if may_be_linearizable(method)
         && matches!(access.admit(caller, method), Err(AccessError::UnknownCommonName(_)))
     {
-        wait_for_policy(edge, Freshness::Confirmed, deadline).await?;
+        wait_for_policy(scope, Freshness::Confirmed, deadline).await?;
     }
     access.admit(caller, method)
 }
 
 /// Reads the policy until no request waits.
-async fn read_for_waiters<E: Env, S: Store>(edge: Scope<E, S>) {
-    let (env, node, waiters) = (edge.env(), edge.access().node(), &edge.core.waiters);
+async fn read_for_waiters<E: Env, S: Store>(scope: Scope<E, S>) {
+    let (env, node, waiters) = (scope.env(), scope.access().node(), &scope.core.waiters);
     let mut covered: Vec<Waiter> = Vec::new();
     loop {
         // The other requests of this round of the event loop share the read.
@@ -255,7 +255,7 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Scope<E, S>) {
                 release_due(&mut waiters.queue.borrow_mut(), node, env.now());
             }
         };
-        let outcome = or(read(&edge, needs_catalog), ticks).await;
+        let outcome = or(read(&scope, needs_catalog), ticks).await;
         let may_retry = match &outcome {
             Err(AccessError::Failed(failure)) => failure.kind != FailureKind::ShuttingDown,
             Err(error) => *error == AccessError::UnknownPolicy,
@@ -274,13 +274,13 @@ async fn read_for_waiters<E: Env, S: Store>(edge: Scope<E, S>) {
 }
 
 /// Reads the policy, and the catalog at the same time.
-async fn read<E: Env, S: Store>(edge: &Scope<E, S>, needs_catalog: bool) -> Outcome {
-    let (env, node, deadline) = (edge.env(), edge.access().node(), edge.env().now() + READ_TIMEOUT);
-    let policies = PolicyStore::new(env, edge.store(), node, deadline);
+async fn read<E: Env, S: Store>(scope: &Scope<E, S>, needs_catalog: bool) -> Outcome {
+    let (env, node, deadline) = (scope.env(), scope.access().node(), scope.env().now() + READ_TIMEOUT);
+    let policies = PolicyStore::new(env, scope.store(), node, deadline);
     if !needs_catalog {
         return policies.read().await.map(|_| None);
     }
-    let catalogs = CatalogStore::new(env, edge.store(), deadline);
+    let catalogs = CatalogStore::new(env, scope.store(), deadline);
     let policy = async { if node.is_off() { Ok(()) } else { policies.read().await.map(drop) } };
     let (policy, catalog) = zip(policy, catalogs.current()).await;
     policy?;

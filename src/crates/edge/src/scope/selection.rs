@@ -70,12 +70,12 @@ impl Selection {
     }
 
     /// The doubt about a selection that has resulted in this scope.
-    pub(crate) fn doubt<E: Env, S: Store>(&self, edge: &Scope<E, S>) -> Doubt {
+    pub(crate) fn doubt<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> Doubt {
         match self {
             Self { port: Some(_), preamble: None, .. } => Doubt::Serious,
-            _ if edge.tenant().is_some() => Doubt::Slight,
-            Self { server_name: Some(host), preamble: None, .. } if may_select(edge, host) => {
-                if edge.store().catalog().keyspaces().are_enabled() { Doubt::Serious } else { Doubt::Slight }
+            _ if scope.tenant().is_some() => Doubt::Slight,
+            Self { server_name: Some(host), preamble: None, .. } if may_select(scope, host) => {
+                if scope.store().catalog().keyspaces().are_enabled() { Doubt::Serious } else { Doubt::Slight }
             }
             _ => Doubt::None,
         }
@@ -83,40 +83,40 @@ impl Selection {
 }
 
 /// Whether some domain would make a server name select a created keyspace.
-fn may_select<E: Env, S: Store>(edge: &Scope<E, S>, host: &str) -> bool {
+fn may_select<E: Env, S: Store>(scope: &Scope<E, S>, host: &str) -> bool {
     let label = host.trim_end_matches('.').split_once('.').map(|(label, _)| label);
     if !label.is_some_and(|label| is_name(label) && label != DEFAULT_NAME) {
         return false;
     }
-    let catalog = described(edge.store(), edge.store().catalog());
-    let own = catalog.member(edge.store().identity().node);
+    let catalog = described(scope.store(), scope.store().catalog());
+    let own = catalog.member(scope.store().identity().node);
     !own.into_iter().flat_map(Member::client_hosts).any(|it| it == host)
 }
 
 /// Whether the `:authority` of a request names another keyspace than that of its connection. Browsers and
 /// some libraries use one HTTP/2 connection for all hosts in its certificate.
-pub(crate) fn is_misdirected<E: Env, S: Store>(edge: &Scope<E, S>, authority: &str) -> bool {
-    let selection = edge.binding.as_ref().map(|binding| &binding.selection);
+pub(crate) fn is_misdirected<E: Env, S: Store>(scope: &Scope<E, S>, authority: &str) -> bool {
+    let selection = scope.binding.as_ref().map(|binding| &binding.selection);
     if selection.is_some_and(|it| it.port.is_some()) {
         return false;
     }
     let host = authority.split(':').next().unwrap_or_default().to_ascii_lowercase();
-    let catalog = edge.store().catalog();
+    let catalog = scope.store().catalog();
     let Some(name) = selected_by_host(&catalog, &host) else { return false };
     // A proxy that sends no server name may have its own host below the domain.
     let is_meant = selection.is_some() || catalog.keyspaces().named(name).is_some();
-    is_meant && name != edge.binding.as_ref().map_or(DEFAULT_NAME, |it| it.selected.name.as_str())
+    is_meant && name != scope.binding.as_ref().map_or(DEFAULT_NAME, |it| it.selected.name.as_str())
 }
 
 /// Turns the client URLs of a member into those that select this keyspace as this client has.
 pub(crate) fn selecting_urls<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     catalog: &Catalog,
     member: &Member,
     urls: Vec<String>,
 ) -> Vec<String> {
-    let selected_by = edge.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
-    let Some(tenant) = edge.tenant().filter(|_| selected_by != SelectedBy::Name) else {
+    let selected_by = scope.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
+    let Some(tenant) = scope.tenant().filter(|_| selected_by != SelectedBy::Name) else {
         return urls;
     };
     let (all, name) = (catalog.keyspaces(), &tenant.name);

@@ -12,13 +12,13 @@ use crate::scope::{Scope, admit_late};
 
 /// Checks that a client may call a method. Returns whether it is an operator, or else the response.
 pub(super) async fn admit<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
     method: Unary,
 ) -> Result<bool, Response> {
-    let error = match check(edge, client, authorization, Method::Unary(method)).await {
-        Ok(caller) => return Ok(edge.access().check(&caller, |rights| rights.root()).is_ok()),
+    let error = match check(scope, client, authorization, Method::Unary(method)).await {
+        Ok(caller) => return Ok(scope.access().check(&caller, |rights| rights.root()).is_ok()),
         Err(error) => error,
     };
     let code = match error {
@@ -30,18 +30,18 @@ pub(super) async fn admit<E: Env, S: Store>(
 }
 
 async fn check<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     client: &ClientInfo,
     authorization: Option<&str>,
     method: Method,
 ) -> Result<Caller, AccessError> {
-    let access = edge.access();
+    let access = scope.access();
     let by_certificate = Caller::new(client.clone(), None);
-    let Err(error) = admit_late(edge, &by_certificate, method, edge.deadline(None)).await else {
+    let Err(error) = admit_late(scope, &by_certificate, method, scope.deadline(None)).await else {
         return Ok(by_certificate);
     };
     let refuse = |caller: &Caller, error: AccessError| {
-        edge.auditor().page_login(caller, None).end(Some(&error.clone().into()));
+        scope.auditor().page_login(caller, None).end(Some(&error.clone().into()));
         error
     };
     let token = match authorization.and_then(|header| header.split_once(' ')) {
@@ -49,8 +49,8 @@ async fn check<E: Env, S: Store>(
         Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
             let login = login_of(client, encoded)
                 .ok_or_else(|| refuse(&by_certificate, AccessError::WrongPassword))?;
-            let audit = edge.auditor().page_login(&by_certificate, Some(&login.user));
-            let token = access.node().log_in(edge.env(), login).await;
+            let audit = scope.auditor().page_login(&by_certificate, Some(&login.user));
+            let token = access.node().log_in(scope.env(), login).await;
             audit.end(token.clone().err().map(Status::from).as_ref());
             token?
         }
@@ -59,7 +59,7 @@ async fn check<E: Env, S: Store>(
         _ => return Err(refuse(&by_certificate, error)),
     };
     let caller = Caller::new(client.clone(), Some(token.into()));
-    admit_late(edge, &caller, method, edge.deadline(None)).await.map_err(|error| refuse(&caller, error))?;
+    admit_late(scope, &caller, method, scope.deadline(None)).await.map_err(|error| refuse(&caller, error))?;
     Ok(caller)
 }
 

@@ -75,23 +75,23 @@ impl Check {
         }
     }
 
-    async fn run<E: Env, S: Store>(self, edge: &Scope<E, S>, node: &NodeState) -> Result<(), String> {
+    async fn run<E: Env, S: Store>(self, scope: &Scope<E, S>, node: &NodeState) -> Result<(), String> {
         let readings = node.as_ref()?;
         match self {
-            Self::Alive => read_shards(edge, Consistency::Stale).await,
+            Self::Alive => read_shards(scope, Consistency::Stale).await,
             Self::DataCorruption => expect_none(readings, Problem::Damaged, "damaged"),
             Self::NonLearner => expect_complete(readings),
             Self::KeyspacePorts => match unbound_ports(readings) {
                 0 => Ok(()),
                 count => Err(format!("ports that are not bound: {count}; see `kvctl keyspace list`")),
             },
-            Self::SerializableRead => read(edge, Consistency::Stale).await.map(drop),
-            Self::LinearizableRead if is_serving(edge) => {
-                read(edge, Consistency::Linearizable).await.map(drop)
+            Self::SerializableRead => read(scope, Consistency::Stale).await.map(drop),
+            Self::LinearizableRead if is_serving(scope) => {
+                read(scope, Consistency::Linearizable).await.map(drop)
             }
             Self::LinearizableRead => {
                 expect_none(readings, Problem::NoLeader, "leaderless")?;
-                expect_no_lag(edge)?;
+                expect_no_lag(scope)?;
                 Err("the node is starting or shutting down".to_owned())
             }
         }
@@ -103,10 +103,10 @@ fn unbound_ports(readings: &Readings) -> usize {
 }
 
 /// Whether another voter is ready and serves all keyspaces, so that it can take the clients of this node.
-async fn has_substitute<E: Env, S: Store>(edge: &Scope<E, S>) -> bool {
+async fn has_substitute<E: Env, S: Store>(scope: &Scope<E, S>) -> bool {
     let is_obstacle = |problem: &&Problem| problem.prevents_readiness() || **problem == Problem::Unavailable;
-    let own = edge.store().identity().node.0;
-    let others = edge.gatherer().nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
+    let own = scope.store().identity().node.0;
+    let others = scope.gatherer().nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
     others
         .filter_map(|node| node.summary)
         .any(|summary| Problem::ALL.iter().filter(is_obstacle).all(|it| it.count_in(&summary.totals) == 0))
@@ -129,11 +129,11 @@ fn expect_complete(readings: &Readings) -> Result<(), String> {
     if texts.is_empty() { Ok(()) } else { Err(texts.join(", ")) }
 }
 
-fn expect_no_lag<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<(), String> {
-    let count = if edge.tenant().is_some() {
-        usize::from(!is_serving(edge))
+fn expect_no_lag<E: Env, S: Store>(scope: &Scope<E, S>) -> Result<(), String> {
+    let count = if scope.tenant().is_some() {
+        usize::from(!is_serving(scope))
     } else {
-        edge.store().lagging_replicas()
+        scope.store().lagging_replicas()
     };
     match count {
         0 => Ok(()),
@@ -143,28 +143,28 @@ fn expect_no_lag<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<(), String> {
 
 /// Answers `/livez`, `/readyz` and the paths below them. A failure always lists the checks.
 pub(super) async fn run<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     counters: &ProbeCounters,
     checks: &[Check],
     request: &Request,
 ) -> Response {
-    let node = node_state(edge).await;
+    let node = node_state(scope).await;
     let (mut lines, mut has_failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !is_excluded(request, check.name())) {
-        let outcome = check.run(edge, &node).await;
+        let outcome = check.run(scope, &node).await;
         if matches!(check, Check::KeyspacePorts) && checks.len() > 1 {
             let (Ok(_), Err(reason)) = (&node, &outcome) else { continue };
             // The port of one tenant must not take all nodes out of service.
-            if !has_substitute(edge).await {
+            if !has_substitute(scope).await {
                 lines +=
                     &format!("[!]{} ignored, no other node serves all keyspaces: {reason}\n", check.name());
                 continue;
             }
         }
         has_failed |= outcome.is_err();
-        if edge.tenant().is_none() {
+        if scope.tenant().is_none() {
             let probe = if matches!(check, Check::Alive) { "livez" } else { "readyz" };
-            counters.count_check([check.name(), probe], outcome.is_ok(), edge.env().now());
+            counters.count_check([check.name(), probe], outcome.is_ok(), scope.env().now());
         }
         lines += &match outcome {
             Ok(()) => format!("[+]{} ok\n", check.name()),
@@ -180,12 +180,12 @@ pub(super) async fn run<E: Env, S: Store>(
 
 /// Answers `/health`.
 pub(super) async fn health<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     counters: &ProbeCounters,
     request: &Request,
 ) -> Response {
-    let outcome = check_health(edge, request).await;
-    if edge.tenant().is_none() {
+    let outcome = check_health(scope, request).await;
+    if scope.tenant().is_none() {
         counters.count_health(outcome.is_ok());
     }
     match outcome {
@@ -194,9 +194,9 @@ pub(super) async fn health<E: Env, S: Store>(
     }
 }
 
-async fn check_health<E: Env, S: Store>(edge: &Scope<E, S>, request: &Request) -> Result<(), String> {
+async fn check_health<E: Env, S: Store>(scope: &Scope<E, S>, request: &Request) -> Result<(), String> {
     let read_error = |reason| format!("RANGE ERROR:{reason}");
-    let readings = node_state(edge).await.map_err(read_error)?;
+    let readings = node_state(scope).await.map_err(read_error)?;
     for (alarm, problem) in [("NOSPACE", Problem::DiskFull), ("CORRUPT", Problem::Damaged)] {
         if readings.problem_count(problem) > 0 && !is_excluded(request, alarm) {
             return Err(format!("ALARM {alarm}"));
@@ -204,28 +204,28 @@ async fn check_health<E: Env, S: Store>(edge: &Scope<E, S>, request: &Request) -
     }
     let consistency = match request.parameter("serializable").next() {
         Some("true") => Consistency::Stale,
-        _ if is_serving(edge) => {
+        _ if is_serving(scope) => {
             expect_complete(&readings).map(|()| Consistency::Linearizable).map_err(read_error)?
         }
         _ => {
             if readings.problem_count(Problem::NoLeader) == 0 {
-                expect_no_lag(edge).map_err(read_error)?;
+                expect_no_lag(scope).map_err(read_error)?;
             }
             return Err("RAFT NO LEADER".to_owned());
         }
     };
-    let has_alarm = read(edge, consistency).await.map_err(read_error)?;
+    let has_alarm = read(scope, consistency).await.map_err(read_error)?;
     if has_alarm && !is_excluded(request, "NOSPACE") { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
 }
 
-async fn node_state<E: Env, S: Store>(edge: &Scope<E, S>) -> NodeState {
-    if edge.tenant().is_none() {
-        return edge.gatherer().source()?.readings().await;
+async fn node_state<E: Env, S: Store>(scope: &Scope<E, S>) -> NodeState {
+    if scope.tenant().is_none() {
+        return scope.gatherer().source()?.readings().await;
     }
-    let status = edge.store().group_status(edge.keyspace().group()).await;
+    let status = scope.store().group_status(scope.keyspace().group()).await;
     let (replica, mut readings) = (status.groups.first().ok_or("the keyspace is gone")?, Readings::default());
     for (problem, applies) in [
-        (Problem::NoLeader, !edge.keyspace().leader().is_serving),
+        (Problem::NoLeader, !scope.keyspace().leader().is_serving),
         (Problem::DiskFull, status.lanes.iter().any(|lane| lane.is_disk_full)),
         (Problem::Damaged, replica.is_state_damaged),
         (Problem::Recovering, !replica.is_whole),
@@ -241,31 +241,31 @@ fn is_excluded(request: &Request, name: &str) -> bool {
     request.parameter("exclude").any(|excluded| excluded == name)
 }
 
-fn is_serving<E: Env, S: Store>(edge: &Scope<E, S>) -> bool {
-    let serves = match edge.tenant() {
-        Some(_) => edge.store().serves(edge.keyspace().group()),
-        None => edge.store().health("") == Some(Serving::Yes),
+fn is_serving<E: Env, S: Store>(scope: &Scope<E, S>) -> bool {
+    let serves = match scope.tenant() {
+        Some(_) => scope.store().serves(scope.keyspace().group()),
+        None => scope.store().health("") == Some(Serving::Yes),
     };
-    serves && !edge.access().node().awaits_root()
+    serves && !scope.access().node().awaits_root()
 }
 
 /// Reads from every kind of group. Returns whether the keyspace has a NOSPACE alarm.
-async fn read<E: Env, S: Store>(edge: &Scope<E, S>, consistency: Consistency) -> Result<bool, String> {
-    let (shards, keyspace) = zip(read_shards(edge, consistency), read_keyspace(edge, consistency)).await;
+async fn read<E: Env, S: Store>(scope: &Scope<E, S>, consistency: Consistency) -> Result<bool, String> {
+    let (shards, keyspace) = zip(read_shards(scope, consistency), read_keyspace(scope, consistency)).await;
     shards.and(keyspace)
 }
 
 /// Reads the local replica of the etcd keyspace, as a Range does. Returns whether it has a NOSPACE alarm.
 async fn read_keyspace<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     consistency: Consistency,
 ) -> Result<bool, String> {
     // The health of the node already reports a missing leader.
-    let leader = edge.keyspace().leader();
+    let leader = scope.keyspace().leader();
     if leader.term.0 == 0 || (consistency == Consistency::Linearizable && !leader.is_serving) {
         return Ok(false);
     }
-    match edge.keyspace().read(mvcc::Query::Summary, consistency, edge.env().now() + READ_TIMEOUT).await {
+    match scope.keyspace().read(mvcc::Query::Summary, consistency, scope.env().now() + READ_TIMEOUT).await {
         Ok(Served { value: Answer::Summary { alarms, .. }, .. }) => Ok(!alarms.is_empty()),
         Err(KeyspaceError::Failed(failure)) if failure.kind != FailureKind::Overloaded => {
             Err(format!("etcd keyspace: {}", Status::of_failure(&failure).error().message))
@@ -275,18 +275,18 @@ async fn read_keyspace<E: Env, S: Store>(
 }
 
 /// Reads a key from consecutive shards, beginning with a random one, and from the system group.
-async fn read_shards<E: Env, S: Store>(edge: &Scope<E, S>, consistency: Consistency) -> Result<(), String> {
-    if edge.tenant().is_some() {
+async fn read_shards<E: Env, S: Store>(scope: &Scope<E, S>, consistency: Consistency) -> Result<(), String> {
+    if scope.tenant().is_some() {
         return Ok(());
     }
-    let (shards, deadline) = (edge.store().identity().shards, edge.env().now() + READ_TIMEOUT);
-    let first = edge.env().random() as u32 % shards;
+    let (shards, deadline) = (scope.store().identity().shards, scope.env().now() + READ_TIMEOUT);
+    let first = scope.env().random() as u32 % shards;
     let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));
-    let system = edge.store().identity().system_group();
-    let system = edge.store().leader(system).is_serving.then_some(system);
+    let system = scope.store().identity().system_group();
+    let system = scope.store().leader(system).is_serving.then_some(system);
     let start = |shard: ShardId| {
         let query = Query::Get { key: Bytes::from_static(b"health") };
-        (shard, edge.store().call(shard, call::Request::Query { query, consistency }, deadline))
+        (shard, scope.store().call(shard, call::Request::Query { query, consistency }, deadline))
     };
     let reads: Vec<_> = hashed.chain(system).map(start).collect();
     for (shard, answer) in reads {

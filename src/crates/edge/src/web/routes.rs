@@ -39,7 +39,7 @@ impl Route {
 }
 
 pub(crate) async fn respond<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     counters: &ProbeCounters,
     client: &ClientInfo,
     role: Role,
@@ -55,62 +55,62 @@ pub(crate) async fn respond<E: Env, S: Store>(
     if !matches!(request.method.as_str(), "GET" | "HEAD") {
         return Response::text(Code::MethodNotAllowed, "only GET and HEAD are supported");
     }
-    let admit = |method| login::admit(edge, client, request.authorization.as_deref(), method);
+    let admit = |method| login::admit(scope, client, request.authorization.as_deref(), method);
     let response = match route {
-        Route::StatusPage | Route::Metrics | Route::KeyspaceMetrics if edge.tenant().is_some() => {
+        Route::StatusPage | Route::Metrics | Route::KeyspaceMetrics if scope.tenant().is_some() => {
             Ok(Response::text(
                 Code::NotFound,
                 "a keyspace serves only /health, /livez, /readyz, /version and /v3",
             ))
         }
         Route::StatusPage => match admit(Unary::ClusterStatus).await {
-            Ok(is_operator) => status_page(edge, request, is_operator).await,
+            Ok(is_operator) => status_page(scope, request, is_operator).await,
             Err(refusal) => Ok(refusal),
         },
-        Route::KeyspaceMetrics if role == Role::Metrics => keyspace_metrics(edge).await,
+        Route::KeyspaceMetrics if role == Role::Metrics => keyspace_metrics(scope).await,
         Route::KeyspaceMetrics => match admit(Unary::ListKeyspaces).await {
-            Ok(_) => keyspace_metrics(edge).await,
+            Ok(_) => keyspace_metrics(scope).await,
             Err(refusal) => Ok(refusal),
         },
-        Route::Metrics => metrics(edge).await,
-        Route::Health => Ok(probes::health(edge, counters, request).await),
-        Route::Checks(checks) => Ok(probes::run(edge, counters, checks, request).await),
+        Route::Metrics => metrics(scope).await,
+        Route::Health => Ok(probes::health(scope, counters, request).await),
+        Route::Checks(checks) => Ok(probes::run(scope, counters, checks, request).await),
         Route::Version => Ok(version()),
     };
     response.unwrap_or_else(|reason| Response::text(Code::Unavailable, reason))
 }
 
 async fn status_page<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     request: &Request,
     is_operator: bool,
 ) -> Result<Response, String> {
     if request.path == "/" {
         return Ok(page::document());
     }
-    let (identity, nodes) = (edge.store().identity(), edge.gatherer().source()?.nodes().await?);
-    let catalog = edge.store().catalog();
+    let (identity, nodes) = (scope.store().identity(), scope.gatherer().source()?.nodes().await?);
+    let catalog = scope.store().catalog();
     let has_keyspaces = is_operator && !catalog.keyspaces().all().is_empty();
-    let readings = if has_keyspaces { Some(edge.gatherer().source()?.readings().await?) } else { None };
+    let readings = if has_keyspaces { Some(scope.gatherer().source()?.readings().await?) } else { None };
     // The page must also work while the replica of the system group cannot be read.
     let viewer = Viewer { tenant: None, is_root: is_operator };
-    let listed = Box::pin(archivers::list(edge.env(), edge.store(), viewer)).await.unwrap_or_default();
+    let listed = Box::pin(archivers::list(scope.env(), scope.store(), viewer)).await.unwrap_or_default();
     let data = move || {
         let keyspaces = readings.map(|it| page::keyspaces(&catalog, &it)).unwrap_or_default();
         page::data(identity, &nodes, keyspaces, &listed.archivers)
     };
-    Ok(edge.env().offload(data).await)
+    Ok(scope.env().offload(data).await)
 }
 
-async fn keyspace_metrics<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<Response, String> {
-    let readings = edge.gatherer().source()?.readings().await?;
-    let body = edge.env().offload(move || keyspaces::encode(&readings.keyspaces)).await;
+async fn keyspace_metrics<E: Env, S: Store>(scope: &Scope<E, S>) -> Result<Response, String> {
+    let readings = scope.gatherer().source()?.readings().await?;
+    let body = scope.env().offload(move || keyspaces::encode(&readings.keyspaces)).await;
     Ok(Response::new(Code::Ok, text::CONTENT_TYPE, body))
 }
 
-async fn metrics<E: Env, S: Store>(edge: &Scope<E, S>) -> Result<Response, String> {
-    let readings = edge.gatherer().source()?.readings().await?;
-    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, edge.env().offload(|| text::encode(readings)).await))
+async fn metrics<E: Env, S: Store>(scope: &Scope<E, S>) -> Result<Response, String> {
+    let readings = scope.gatherer().source()?.readings().await?;
+    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, scope.env().offload(|| text::encode(readings)).await))
 }
 
 /// Clients of etcd choose their API by the first two fields.

@@ -54,7 +54,7 @@ pub(crate) fn decode(message: RawMessage) -> Result<(v1::BatchRequest, Reservati
 
 /// Serves a call.
 pub(super) async fn answer<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     budget: &Budget,
     caller: &Caller,
     message: RawMessage,
@@ -64,21 +64,21 @@ pub(super) async fn answer<E: Env, S: Store>(
     if !reserved.try_grow(batch.operations.len() * OPERATION_BYTES) {
         return Err(Status::too_many_bytes_in_flight());
     }
-    let at = edge.env().now();
+    let at = scope.env().now();
     let timeout = deadline.since(at);
     let deadline = at + (timeout - answer_margin(timeout));
     let begun = |operation| Begun { row: Row::of_operation(Some(operation)), at };
     let begun: Vec<Begun> = batch.operations.iter().map(begun).collect();
-    let mut outcomes = Outcomes::new(begun.len(), edge.limits().message_bytes_max, budget);
+    let mut outcomes = Outcomes::new(begun.len(), scope.limits().message_bytes_max, budget);
 
-    let valid = convert(edge, batch, &mut outcomes);
+    let valid = convert(scope, batch, &mut outcomes);
     let requests = valid.iter().map(|decoded| &decoded.request.request);
-    let policy = PolicyWait::of(edge, caller, requests, deadline).await;
+    let policy = PolicyWait::of(scope, caller, requests, deadline).await;
     // Clients log in again after the status of a call, not after that of an operation.
-    edge.access().check(caller, |_| Ok(()))?;
-    let stream = edge.store().pipeline();
+    scope.access().check(caller, |_| Ok(()))?;
+    let stream = scope.store().pipeline();
     for Decoded { number, is_ordered, request: ShardRequest { shard, mut request } } in valid {
-        if edge.store().planted().is(PlantedBug::BatchAppliedTwice)
+        if scope.store().planted().is(PlantedBug::BatchAppliedTwice)
             && let Request::Command(Command::Write { id, .. }) = &mut request
         {
             *id = None;
@@ -90,7 +90,7 @@ pub(super) async fn answer<E: Env, S: Store>(
         }
     }
 
-    let cluster = edge.store().identity().cluster;
+    let cluster = scope.store().identity().cluster;
     let collect = async {
         while !outcomes.is_complete() {
             let (number, outcome) = poll_fn(|context| stream.poll_answer(context)).await;
@@ -105,9 +105,9 @@ pub(super) async fn answer<E: Env, S: Store>(
         }
     };
     // The store notices a deadline only at its next tick.
-    or(collect, edge.env().sleep(deadline.since(edge.env().now()))).await;
+    or(collect, scope.env().sleep(deadline.since(scope.env().now()))).await;
 
-    let counters = edge.counters();
+    let counters = scope.counters();
     let response = outcomes.finish(|number, failure| match failure {
         None => counters.succeed(begun[number]),
         Some(code) => counters.fail(begun[number], code),
@@ -119,11 +119,11 @@ pub(super) async fn answer<E: Env, S: Store>(
 
 /// Converts the valid operations, and fails the others.
 fn convert<E: Env, S: Store>(
-    edge: &Scope<E, S>,
+    scope: &Scope<E, S>,
     batch: v1::BatchRequest,
     outcomes: &mut Outcomes,
 ) -> Vec<Decoded> {
-    let bounds = Bounds { limits: edge.kv_limits(), shards: edge.store().identity().shards };
+    let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     let conflicts = order::conflicts(&batch);
     let mut valid = Vec::with_capacity(conflicts.len());
     for (number, (operation, is_ordered)) in batch.operations.into_iter().zip(conflicts).enumerate() {
