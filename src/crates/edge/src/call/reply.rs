@@ -180,7 +180,8 @@ pub(crate) struct BlockedReply {
 }
 
 impl BlockedReply {
-    /// Sends the message as the client's windows open, and then the trailers.
+    /// Sends the message as the client's windows open, and then the trailers. It is dropped after the
+    /// deadline or the stall timeout. The caller holds its reservation.
     pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {
         let mut answers = Answers::new(self.stream, self.timer, scope, Some(deadline));
         if answers.send(frame).await.is_ok() {

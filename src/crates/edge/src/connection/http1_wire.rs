@@ -7,7 +7,7 @@ use crate::grpc::{CallError, Status};
 use crate::web::request::{BadRequest, Framing, Request};
 
 /// The size of a read of a head.
-pub(crate) const READ_BYTES: usize = 4 << 10;
+pub(super) const READ_BYTES: usize = 4 << 10;
 /// The size of a read of a long body.
 const BODY_READ_BYTES: usize = 64 << 10;
 /// The longest line in the framing of a chunked body.
@@ -15,23 +15,23 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 /// The most fields after the last chunk.
 const TRAILERS_MAX: usize = 16;
 
-pub(crate) struct Wire<IO> {
-    pub(crate) io: IO,
+pub(super) struct Wire<IO> {
+    pub(super) io: IO,
     /// The received bytes that are not processed yet.
     input: Vec<u8>,
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
-    pub(crate) fn new(io: IO) -> Self {
+    pub(super) fn new(io: IO) -> Self {
         Self { io, input: Vec::new() }
     }
 
-    pub(crate) fn has_input(&self) -> bool {
+    pub(super) fn has_input(&self) -> bool {
         !self.input.is_empty()
     }
 
     /// Reads once. Returns false at the end of the connection.
-    pub(crate) async fn read(&mut self) -> bool {
+    pub(super) async fn read(&mut self) -> bool {
         self.read_up_to(READ_BYTES).await
     }
 
@@ -41,7 +41,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
     }
 
     /// Waits until the client closes the connection. That is not noticed behind many pipelined requests.
-    pub(crate) async fn closed(&mut self) {
+    pub(super) async fn closed(&mut self) {
         while self.input.len() < READ_BYTES {
             if !self.read().await {
                 return;
@@ -51,12 +51,12 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
     }
 
     /// Returns whether the output was written.
-    pub(crate) async fn send(&mut self, output: &[u8]) -> bool {
+    pub(super) async fn send(&mut self, output: &[u8]) -> bool {
         self.io.write_all(output).await.is_ok() && self.io.flush().await.is_ok()
     }
 
     /// `None`: the client has closed the connection.
-    pub(crate) async fn read_head(&mut self, bytes_max: usize) -> Result<Option<Request>, BadRequest> {
+    pub(super) async fn read_head(&mut self, bytes_max: usize) -> Result<Option<Request>, BadRequest> {
         loop {
             if let Some(request) = Request::parse(&self.input, bytes_max)? {
                 self.input.drain(..request.bytes);
@@ -68,7 +68,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Wire<IO> {
         }
     }
 
-    pub(crate) async fn read_body(
+    pub(super) async fn read_body(
         &mut self,
         request: &Request,
         body: &mut BodyBuffer,

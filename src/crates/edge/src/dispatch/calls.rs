@@ -129,8 +129,8 @@ impl<E: Env, S: Store> Waiting<E, S> {
             // Reserved here, because other answers may be sent before the first turn of the task.
             let (scope, reserved) = (scope.clone(), budget.force_reserve(frame.len()));
             scope.env().clone().spawn(async move {
-                stream::finish(&scope, reserved, blocked, frame, deadline).await;
-                drop(active);
+                blocked.send(&scope, deadline, frame).await;
+                drop((reserved, active));
             });
         }
     }

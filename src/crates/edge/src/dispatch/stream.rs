@@ -23,7 +23,7 @@ use futures_lite::future::or;
 use super::Dispatcher;
 use crate::access::audit::Topic;
 use crate::access::{self, AccessError, Caller};
-use crate::call::{BlockedReply, Messages, Reply, long_calls};
+use crate::call::{Messages, Reply, long_calls};
 use crate::etcd::call::Call;
 use crate::etcd::{self, refused_watch};
 use crate::grpc::frame::{Deframer, Encoding};
@@ -34,7 +34,7 @@ use crate::grpc::{
 };
 use crate::http2::RequestFields;
 use crate::keyspace::Store;
-use crate::limits::budget::{Budget, Reservation};
+use crate::limits::budget::Budget;
 use crate::limits::meter::CallMeter;
 use crate::native::{self, Retry};
 use crate::scope::counters::Row;
@@ -376,10 +376,9 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
             Box::pin(native::reflection::serve(scope, native, messages, reply, deadline)).await
         }
         Method::Backup | Method::BackupShards => {
-            Box::pin(native::maintenance::backup(
-                scope, native, budget, &caller, method, messages, reply, deadline,
-            ))
-            .await
+            let ends = (messages, reply);
+            Box::pin(native::maintenance::backup(scope, native, budget, &caller, method, ends, deadline))
+                .await
         }
     }
 }
@@ -413,8 +412,8 @@ async fn serve_unary<E: Env, S: Store>(
     match guard(scope.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {
         Ok(frame) => {
             if let Some(blocked) = reply.finish(&frame) {
-                let reserved = budget.force_reserve(frame.len());
-                Box::pin(finish(scope, reserved, blocked, frame, deadline)).await;
+                let _reserved = budget.force_reserve(frame.len());
+                Box::pin(blocked.send(scope, deadline, frame)).await;
             }
         }
         Err(error) => reply.abort(scope, error),
@@ -431,24 +430,12 @@ pub(crate) async fn retry<E: Env, S: Store>(
     let deadline = retry.deadline;
     let answering = pin!(retry.when_free(scope, budget));
     match guard(scope.env(), None, |context| reply.poll_gone(context), answering).await {
-        Guarded::Done(Ok((frame, reserved))) => {
+        Guarded::Done(Ok((frame, _reserved))) => {
             if let Some(blocked) = reply.finish(&frame) {
-                finish(scope, reserved, blocked, frame, deadline).await;
+                blocked.send(scope, deadline, frame).await;
             }
         }
         Guarded::Done(Err(status)) => reply.fail(scope, &status),
         Guarded::TimedOut | Guarded::Gone => {}
     }
-}
-
-/// Sends the rest of an answer as the client's windows open. It is dropped after the deadline or the stall
-/// timeout.
-pub(crate) async fn finish<E: Env, S: Store>(
-    scope: &Scope<E, S>,
-    _reserved: Reservation,
-    blocked: BlockedReply,
-    frame: Bytes,
-    deadline: Instant,
-) {
-    blocked.send(scope, deadline, frame).await;
 }

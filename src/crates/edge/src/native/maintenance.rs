@@ -52,8 +52,7 @@ pub(crate) async fn backup<E: Env, S: Store>(
     budget: &Budget,
     caller: &Caller,
     method: Method,
-    mut messages: Messages,
-    mut reply: Reply,
+    (mut messages, mut reply): (Messages, Reply),
     deadline: Option<Instant>,
 ) {
     let requested = async {
