@@ -28,14 +28,14 @@
 //! watchers ◄─ edge/watch, on each node ◄┘
 //! ```
 //!
-//! 1. **Select the keyspace** (`edge/tenants`). The connection got its keyspace before its first call, from
+//! 1. **Select the keyspace** (`edge/scope`). The connection got its keyspace before its first call, from
 //!    its port, its TLS server name or its preamble. The keyspace is the Raft group of all its writes.
 //! 2. **Decode** (`edge/http2`, `edge/etcd/kv.rs`). The call waits if its keyspace exceeds a rate limit
 //!    (`edge/etcd/pacing.rs`). Then the request becomes an `mvcc::Command`, which is plain data. A Txn
 //!    without writes becomes a query instead, and needs no log entry.
 //! 3. **Check** (`Call::try_change` in `edge/etcd/call.rs`). If the call depends on the access policy or the
 //!    catalog, the node confirms that its copy is current. It then checks the permissions and the quota.
-//! 4. **Route** (`edge/keyspace.rs`, `shard/calls`). The command waits for its keyspace's share of the core,
+//! 4. **Route** (`edge/keyspace`, `shard/calls`). The command waits for its keyspace's share of the core,
 //!    and is sent to the core of the group's leader.
 //! 5. **Propose** (`shard/runner`, `shard/replica`). The leader appends the command to its Raft log in
 //!    memory, and remembers the caller under the entry's index and term.

@@ -84,7 +84,7 @@ impl Access {
         }
     }
 
-    /// Whether a read may [run beside its check](super::read_with_check). A caller without the permission
+    /// Whether a read may [run beside its check](crate::scope::read_with_check). A caller without the permission
     /// causes no work.
     pub(crate) fn may_read_early(
         &self,
@@ -165,7 +165,7 @@ impl Access {
         self.admit_by(caller, method)
     }
 
-    /// Whether a new call may start without [`admit_late`](super::admit_late).
+    /// Whether a new call may start without [`admit_late`](crate::scope::admit_late).
     #[inline]
     pub(crate) fn admits_at_once(&self, caller: &Caller, method: Method) -> bool {
         (self.is_off() || Freshness::of(method) != Freshness::Preferred) && self.admit(caller, method).is_ok()

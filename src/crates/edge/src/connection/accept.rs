@@ -1,4 +1,4 @@
-//! Clients and peers share a port, unless its [`Port`] excludes one of them. A client starts with HTTP, a
+//! Clients and peers share a port, unless its `Port` excludes one of them. A client starts with HTTP, a
 //! peer with something else:
 //!
 //! ```text

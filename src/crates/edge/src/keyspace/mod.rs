@@ -3,6 +3,12 @@
 //!
 //! Changes and lease times go to the leader. Reads go to this node's replica; see [`etcd`].
 //!
+//! | module | content |
+//! |---|---|
+//! | [`store`] | the interface to all groups of the node |
+//! | `published` | the names and URLs of the founders, before there is a catalog |
+//! | [`key_messages`] | a version of a key in the messages of both APIs |
+//!
 //! Invariants:
 //! - Linearizable reads share a read index only if all of them began before it was requested.
 //! - A client's change succeeds only when the local replica has applied it, or refuses all reads.

@@ -1,4 +1,4 @@
-//! The methods of all services: from a received message to an encoded answer.
+//! The native API, health checks and reflection: from a received message to an encoded answer.
 //!
 //! [`answer_unary`] serves the unary methods. Each streaming method has its own module. The services access
 //! HTTP/2 only through [`Messages`](crate::call::Messages) and [`Reply`](crate::call::Reply).

@@ -190,7 +190,7 @@ async fn wait_for_read<E: Env, S: Store>(
     receiver.await.unwrap_or_else(|| Err(AccessError::Failed(Failure::of(FailureKind::ShuttingDown))))
 }
 
-/// Checks a new call that [`Access::admits_at_once`](crate::access::Access::admits_at_once) did not admit. Before a
+/// Checks a new call that `Access::admits_at_once` did not admit. Before a
 /// refusal it reads the policy, because the user or the permission may be new.
 pub(crate) async fn admit_late<E: Env, S: Store>(
     scope: &Scope<E, S>,

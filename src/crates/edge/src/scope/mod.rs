@@ -10,7 +10,7 @@
 //! | `counters`, `refusals` | the statistics of calls; the log of refused clients |
 //! | [`source`], `drain` | the interface to the other cores and nodes; the shutdown of a core |
 //!
-//! Invariant: a [`Scope`] has one keyspace. No service names another one.
+//! Invariant: a `Scope` has one keyspace. No service names another one.
 
 pub(crate) mod binding;
 pub(crate) mod counters;
