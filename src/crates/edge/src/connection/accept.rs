@@ -220,13 +220,13 @@ impl<E: Env, S: Store> Acceptor<E, S> {
     /// Waits until another connection fits.
     async fn make_room(&self) {
         let (scope, handshakes) = (self.edge.scope(), &self.handshakes);
+        let is_of_keyspace = self.entrance.keyspace.is_some();
         loop {
             let free = scope.limits().connections_max.saturating_sub(self.edge.connections());
             let fit = if !self.edge.slots().has_socket_for(self.entrance, scope.limits()) {
                 handshakes.evict_silent(scope.env().now());
                 Fit::No { retry_after: SOCKET_PAUSE }
-            } else if self.entrance.keyspace.is_some() && Rc::strong_count(&self.own) <= GUARANTEED_HANDSHAKES
-            {
+            } else if is_of_keyspace && Rc::strong_count(&self.own) <= GUARANTEED_HANDSHAKES {
                 Fit::Yes
             } else {
                 handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), scope.env().now())
@@ -252,14 +252,8 @@ impl<E: Env, S: Store> Acceptor<E, S> {
             let nodelay = from.map_or(Ok(()), |_| stream.set_nodelay());
             let from = from.map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip().to_canonical());
             let mut io = TcpIo::accepted(stream, accepted);
-            let identified = match nodelay {
-                Ok(()) => {
-                    Negotiation { edge: &edge, io: &mut io, from, handshake: &handshake }
-                        .identify(entrance)
-                        .await
-                }
-                Err(_) => None,
-            };
+            let negotiation = Negotiation { edge: &edge, io: &mut io, from, handshake: &handshake };
+            let identified = if nodelay.is_ok() { negotiation.identify(entrance).await } else { None };
             drop((handshake, of_listener));
             let Some((protocol, info, edge)) = identified else { return };
             match protocol {
