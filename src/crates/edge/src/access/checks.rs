@@ -84,8 +84,8 @@ impl Access {
         }
     }
 
-    /// Whether a read may [run beside its check](crate::scope::read_with_check). A caller without the permission
-    /// causes no work.
+    /// Whether a read may [run beside its check](crate::scope::read_with_check). A caller without the
+    /// permission causes no work.
     pub(crate) fn may_read_early(
         &self,
         caller: &Caller,

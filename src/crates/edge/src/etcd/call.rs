@@ -232,7 +232,8 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         let writable = auth_leases::authorize(self, &command)?;
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
         if let Some(quota) = self.scope.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
-            return Ok(Box::pin(kept_values::change(self, quota, command, writable)).await);
+            let change = kept_values::change(self.scope, self.service, quota, command, writable, self.due());
+            return Ok(Box::pin(change).await);
         }
         self.check_quota(&command).await?;
         Ok(self.scope.keyspace().change_within(command, writable, self.due()).await)

@@ -7,14 +7,15 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use distribkv_env::{Env, signal};
+use distribkv_env::{Env, Instant, signal};
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_state::mvcc::{Answer, Command, KeySet, Op, Txn};
 use futures_lite::future::or;
 use tokio::sync::Semaphore;
 
-use super::call::Call;
+use super::Service;
 use crate::keyspace::{KeyspaceError, Served, Store};
+use crate::scope::Scope;
 
 /// The permits of a keyspace on one core. Together they stand for a quarter of its quota.
 const PERMITS_MAX: u32 = 1024;
@@ -48,13 +49,14 @@ fn count_in(txn: &Txn) -> u64 {
 
 /// Runs an authorized command that keeps values in its turn, unless the quota refuses it.
 pub(super) async fn change<E: Env, S: Store>(
-    call: &Call<'_, E, S>,
+    scope: &Scope<E, S>,
+    service: &Rc<Service<E, S>>,
     quota: u64,
     command: Command,
     writable: Option<KeySet>,
+    deadline: Instant,
 ) -> Result<Served<Answer>, KeyspaceError> {
-    let (scope, service) = (call.scope, call.service);
-    let (env, options, deadline) = (scope.env(), call.options(), call.due());
+    let (env, options) = (scope.env(), &scope.options().etcd);
     let failed = |kind| KeyspaceError::Failed(Failure::of(kind));
     let timeout = async |kind| {
         env.sleep(deadline.since(env.now())).await;

@@ -5,8 +5,8 @@
 //! read is repeated with a higher limit. A Txn with many operations starts higher if memory is free.
 //!
 //! The memory comes from the spare half of the connection's bytes in flight, or else from a
-//! [pool](crate::limits::pool) that the node has only for this purpose. So large answers never take the room of
-//! requests, and a client that does not read its answers cannot block those of other clients.
+//! [pool](crate::limits::pool) that the node has only for this purpose. So large answers never take the room
+//! of requests, and a client that does not read its answers cannot block those of other clients.
 //!
 //! Invariants:
 //! - A read holds no memory for its answer while it waits for more, so reads cannot deadlock.
