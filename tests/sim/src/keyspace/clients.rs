@@ -12,7 +12,7 @@ use distribkv_state::mvcc::{
     Put, Query, Range, Refusal, Relation, Sort, Txn,
 };
 
-use super::context::{Client, Edge, STRAY_CALLS};
+use super::context::{Client, STRAY_CALLS};
 use super::pair::Side;
 use super::record::{Archived, Operation, Outcome, Stage};
 use crate::marks::Mark;
