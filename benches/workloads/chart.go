@@ -12,18 +12,20 @@ import (
 )
 
 type chartRow struct {
-	name, label string
-	detail      string // # stands for the size
+	name, against, label string
+	detail               string // # stands for the size
 }
 
-// The rows are fixed, so that no run chooses its own best ones. etcd is expected to win the last.
+// The rows are fixed, so that no run chooses its own best ones. Valkey is expected to win both of its rows.
 var chartRows = []chartRow{
-	{"80mb-create", "Creates a second", "three nodes, # objects of 4 KiB"},
-	{"80mb-update", "Updates a second", "three nodes, # objects of 4 KiB"},
-	{"80mb-get", "Gets a second", "three nodes, # objects of 4 KiB"},
-	{"light-put", "CPU time of a put", "three nodes, # puts a second"},
-	{"idle-connections", "Memory", "one node, # idle connections"},
-	{"restart-list", "CPU time of the first list", "one restarted node, # objects of 4 KiB"},
+	{"program-put", etcdName, "Puts a second", "the Clerk; both sync on a quorum"},
+	{"program-put", zooKeeperName, "Puts a second", "the Clerk; both sync on a quorum"},
+	{"program-put", valkeyName, "Puts a second", "the Clerk; Valkey syncs, but has no consensus"},
+	{"program-get", etcdName, "Gets a second", "the Clerk; both are linearizable"},
+	{"program-get", zooKeeperName, "Gets a second", "the Clerk; ZooKeeper's are not linearizable"},
+	{"program-get", valkeyName, "Gets a second", "the Clerk; Valkey's are not linearizable"},
+	{"80mb-update", etcdName, "Updates a second", "etcd API, # Kubernetes objects of 4 KiB"},
+	{"light-put", etcdName, "CPU time of a put", "etcd's Go client, # puts a second"},
 }
 
 func chartRowNames() string {
@@ -37,10 +39,10 @@ func chartRowNames() string {
 const (
 	chartWidth = 900
 	chartLeft  = 16
-	oursRight  = 400
-	etcdRight  = 480
-	plotLeft   = 520
-	plotRight  = 750
+	oursRight  = 360
+	otherRight = 520
+	plotLeft   = 545
+	plotRight  = 755
 	ratioLeft  = 770
 	plotTop    = 72
 	barPitch   = 44
@@ -55,7 +57,7 @@ const (
 
 type bar struct {
 	label, detail string
-	ours, etcd    string    // the medians
+	ours, other   string    // the medians
 	advantages    []float64 // of each pair; above 1 if distribKV wins
 }
 
@@ -73,10 +75,10 @@ func (b bar) color() string {
 // chartBar fails unless all runs of the row have succeeded, because a range must not hide a failure.
 func chartBar(r chartRow, lines []comparison) (bar, error) {
 	at := slices.IndexFunc(lines, func(c comparison) bool {
-		return c.row.name == r.name && c.against == etcdName
+		return c.row.name == r.name && c.against == r.against
 	})
 	if at < 0 {
-		return bar{}, fmt.Errorf("no chart: %s has not run on etcd", r.name)
+		return bar{}, fmt.Errorf("no chart: %s has not run on %s", r.name, r.against)
 	}
 	c := lines[at]
 	ratios, by := c.ratios(), c.row.cost
@@ -96,7 +98,7 @@ func chartBar(r chartRow, lines []comparison) (bar, error) {
 		return by.format(median(figures))
 	}
 	detail := strings.ReplaceAll(r.detail, "#", formatCount(c.size))
-	return bar{r.label, detail, typical(c.ours), typical(c.other), ratios}, nil
+	return bar{r.label, detail, typical(c.ours), r.against + " " + typical(c.other), ratios}, nil
 }
 
 func writeChart(file string, lines []comparison) error {
@@ -128,22 +130,25 @@ func drawChart(bars []bar) string {
 		`viewBox="0 0 %[1]d %[2]d" font-family="Helvetica, Arial, sans-serif" font-size="13">`+"\n",
 		chartWidth, bottom+40)
 	svg.rect(0, 0, chartWidth, bottom+40, "#ffffff")
-	svg.text(chartLeft, 30, `font-size="17" font-weight="bold"`, textColor, "distribKV compared with etcd")
+	svg.text(chartLeft, 30, `font-size="17" font-weight="bold"`, textColor, "What a program gets from three nodes")
 	svg.text(oursRight, plotTop-8, alignEnd, mutedColor, oursName)
-	svg.text(etcdRight, plotTop-8, alignEnd, mutedColor, etcdName)
+	svg.text(otherRight, plotTop-8, alignEnd, mutedColor, "other store")
 	svg.text(plotLeft, plotTop-30, alignStart, mutedColor, "Advantage of distribKV (right is better)")
 	svg.text(ratioLeft, plotTop-8, alignStart, mutedColor, "median (range)")
 	for exponent := low; exponent <= high; exponent++ {
 		ratio := math.Exp2(exponent)
 		svg.rect(x(ratio), plotTop, 1, bottom-plotTop, gridColor)
-		svg.text(x(ratio), plotTop-8, alignMiddle, mutedColor, fmt.Sprint(ratio, "×"))
+		// Labels at every line would overlap.
+		if int(exponent)%2 == 0 {
+			svg.text(x(ratio), plotTop-8, alignMiddle, mutedColor, fmt.Sprint(ratio, "×"))
+		}
 	}
 	for i, b := range bars {
 		svg.bar(b, plotTop+i*barPitch+barPitch/2, x)
 	}
 	svg.rect(x(1), plotTop, 1, bottom-plotTop, textColor)
 	svg.text(chartLeft, bottom+24, alignStart, mutedColor, fmt.Sprintf(
-		"Medians and ranges of %d pairs of runs on fresh servers. A gray bar has a range that includes 1.",
+		"Medians and ranges of %d alternating runs. A gray bar has a range that includes 1.",
 		len(bars[0].advantages)))
 	return svg.String() + "</svg>\n"
 }
@@ -163,7 +168,7 @@ func (c *canvas) bar(b bar, y int, x func(float64) int) {
 	c.text(chartLeft, y-3, `font-weight="bold"`, textColor, b.label)
 	c.text(chartLeft, y+13, `font-size="12"`, mutedColor, b.detail)
 	c.text(oursRight, y+4, alignEnd, textColor, b.ours)
-	c.text(etcdRight, y+4, alignEnd, textColor, b.etcd)
+	c.text(otherRight, y+4, alignEnd, textColor, b.other)
 	c.text(ratioLeft, y+4, alignStart, textColor, formatSpread(b.advantages, formatRatio))
 	end, least, most := x(median(b.advantages)), x(slices.Min(b.advantages)), x(slices.Max(b.advantages))
 	c.rect(min(end, x(1)), y-10, max(end, x(1))-min(end, x(1)), 21, b.color())

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"cmp"
 	"crypto/sha256"
@@ -46,33 +47,41 @@ func snapshotPath(t *trial) string {
 
 // save creates snapshotPath only if the snapshot is complete.
 func save(t *trial) error {
-	response, err := t.client().SnapshotWithVersion(t.ctx)
-	if err != nil {
-		return err
-	}
-	defer response.Snapshot.Close()
 	file, err := os.Create(snapshotPath(t) + ".part")
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	length, err := io.Copy(file, response.Snapshot)
+	if err := copySnapshot(t, file); err != nil {
+		return err
+	}
+	return os.Rename(file.Name(), snapshotPath(t))
+}
+
+// copySnapshot checks that a snapshot ends with the SHA-256 of its other bytes.
+func copySnapshot(t *trial, to io.Writer) error {
+	response, err := t.client().SnapshotWithVersion(t.ctx)
 	if err != nil {
 		return err
 	}
-	// A snapshot ends with the SHA-256 of its other bytes.
-	stored := make([]byte, sha256.Size)
-	if _, err := file.ReadAt(stored, length-sha256.Size); err != nil {
-		return err
+	defer response.Snapshot.Close()
+	hash, reader := sha256.New(), bufio.NewReaderSize(io.TeeReader(response.Snapshot, to), 1<<20)
+	for {
+		unread, err := reader.Peek(reader.Size())
+		// The last bytes may be the checksum, so they stay in the reader.
+		length := max(0, len(unread)-sha256.Size)
+		hash.Write(unread[:length])
+		switch {
+		case err == nil:
+			_, _ = reader.Discard(length) // They are buffered.
+		case err != io.EOF:
+			return err
+		case bytes.Equal(hash.Sum(nil), unread[length:]):
+			return nil
+		default:
+			return errors.New("wrong checksum of the snapshot")
+		}
 	}
-	hash := sha256.New()
-	if _, err := io.Copy(hash, io.NewSectionReader(file, 0, length-sha256.Size)); err != nil {
-		return err
-	}
-	if !bytes.Equal(hash.Sum(nil), stored) {
-		return errors.New("wrong checksum of the snapshot")
-	}
-	return os.Rename(file.Name(), snapshotPath(t))
 }
 
 func saveBesideRanges(t *trial) error {

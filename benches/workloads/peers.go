@@ -47,11 +47,25 @@ func (p *peer) newCluster(s server, dir string, shape scenario) (*cluster, error
 	return c, p.configure(s, c.nodes)
 }
 
-func nativeOrPeer(t *trial, verb string) (sample, error) {
-	if p := peers[t.server.name]; p != nil {
-		return p.run(t, verb)
+// loadOwnAPI writes the keys of loadgen to etcd, or to the native keys of kvserver.
+func loadOwnAPI(t *trial) error {
+	if t.server.name == etcdName {
+		return txnDriver.load(t)
 	}
-	return t.runNative(deepPipeline, verb, batchSpans)
+	return loadNative(t)
+}
+
+// againstPeers takes loadgen's flags for kvserver. Each other store gets one call for each key in its own API.
+func againstPeers(flags string) func(*trial, string) (sample, error) {
+	return func(t *trial, verb string) (sample, error) {
+		if p := peers[t.server.name]; p != nil {
+			return p.run(t, verb)
+		}
+		if t.server.name == etcdName {
+			return t.runNative(deepEtcd, verb, batchSpans)
+		}
+		return t.runNative(flags, verb, batchSpans)
+	}
 }
 
 // ask returns all that a node sends before it closes the connection, or nothing after a failure.

@@ -21,6 +21,8 @@ const (
 
 	// One Pipeline has at most 1,024 operations in flight, so this needs several for each node.
 	deepPipeline = "--target pipeline --in-flight 4096" + spread
+	deepClerk    = "--target clerk --in-flight 4096"
+	deepEtcd     = "--target etcd --in-flight 4096" + spread
 	// The length of a run, as a multiple of --duration.
 	batchSpans = 4
 )
@@ -39,8 +41,9 @@ var batchScenarios = []scenario{
 		putsAndGets("python-%s", "%ss of Python in Batches of 100", runPython)),
 	batchScenario(scenario{load: txnDriver.load},
 		putsAndGets("txn-%s", "%ss of the etcd API in Txns of 100", runTxns)),
-	batchScenario(scenario{load: loadNative, hasPeers: true},
-		withoutEtcd(putsAndGets("peers-%s", "native %ss, 4,096 in flight", nativeOrPeer))),
+	batchScenario(scenario{load: loadOwnAPI, hasPeers: true},
+		putsAndGets("program-%s", "%ss of the Clerk, 4,096 in flight", againstPeers(deepClerk)),
+		putsAndGets("peers-%s", "%ss in Pipelines, 4,096 in flight", againstPeers(deepPipeline))),
 	batchScenario(scenario{load: loadNative}, []row{
 		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
 			moreCosts: []cost{costCPU, costPeak, costRestart}, oursOnly: true, run: sustainedPuts},
@@ -61,13 +64,6 @@ func putsAndGets(name, title string, run func(t *trial, verb string) (sample, er
 			cost: costRate, moreCosts: []cost{costCPU, costClient},
 			run: func(t *trial) (sample, error) { return run(t, verb) },
 		})
-	}
-	return rows
-}
-
-func withoutEtcd(rows []row) []row {
-	for i := range rows {
-		rows[i].oursOnly = true
 	}
 	return rows
 }

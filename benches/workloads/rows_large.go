@@ -5,6 +5,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -27,13 +28,14 @@ var largeScenarios = []scenario{
 	phaseScenario("4gb", objectBytes, 50, scenario{size: 1_000_000}),
 	phaseScenario("small", smallBytes, 50, scenario{size: 5_000_000}),
 	phaseScenario("20gb", objectBytes, 50, scenario{size: 5_000_000, memoryMiB: 2048}),
+	phaseScenario("30gb", 16<<10, 50, scenario{size: 1_850_000, memoryMiB: 4096}),
 	{size: 4_000_000, bothSizes: true, load: preload(nativeValues), pause: 1, rows: []row{
 		{name: "native-overwrite", title: "native overwrites of # values of 1 KiB",
 			cost: costRate, oursOnly: true, run: loadRow(nativeValues+" --timeout 60s", 40)},
 	}},
 	{size: 500_000, followers: 2, load: createObjects(""), pause: 1, rows: []row{
 		{name: "join", title: "1,000 updates a second while a fourth node joins, # objects",
-			cost: costP99, oursOnly: true, run: join},
+			cost: costP99, oursOnly: true, run: func(t *trial) (sample, error) { return join(t, pacedUpdates) }},
 	}},
 	{size: 1_000_000, followers: 2, load: createObjects(""), pause: 1, rows: []row{
 		{name: "wiped", title: "1,000 updates a second while a wiped node recovers, # objects",
@@ -48,7 +50,7 @@ func createObjects(flags string) func(*trial) error {
 	}
 }
 
-// phaseScenario has a row for each phase of the load, and one for a restart.
+// phaseScenario has a row for each phase of the load, and for a restart, a snapshot and a join.
 func phaseScenario(prefix string, valueBytes, incompressiblePercent int, s scenario) scenario {
 	values := fmt.Sprintf("--value-size %d --incompressible-percent %d", valueBytes, incompressiblePercent)
 	phase := func(flags string, multiple int) func(*trial) (sample, error) {
@@ -79,6 +81,9 @@ func phaseScenario(prefix string, valueBytes, incompressiblePercent int, s scena
 		{name: "keys", title: "list of keys", run: phase("keys", 0)},
 		{name: "steady", title: "update after three of each key", oursOnly: true, prepare: age, run: update},
 		{name: "restart", title: "restart after a kill", cost: costLongest, run: restart},
+		{name: "snapshot", title: "snapshot", cost: costLongest, run: receiveSnapshot},
+		{name: "join", title: "1,000 updates a second while a node joins", cost: costP99, oursOnly: true,
+			run: func(t *trial) (sample, error) { return join(t, pacedUpdates+" "+values) }},
 	}
 	for i, r := range s.rows {
 		r.name, r.cost = prefix+"-"+r.name, cmp.Or(r.cost, costRate)
@@ -95,13 +100,21 @@ func restart(t *trial) (sample, error) {
 	return w.sample(), err
 }
 
+// receiveSnapshot verifies a snapshot without storing it, so that the disk needs no room for it.
+func receiveSnapshot(t *trial) (sample, error) {
+	t.reconnect()
+	s, err := t.once(func() error { return copySnapshot(t, io.Discard) })
+	s.Note = fmt.Sprintf("CPU %s, peak RSS %s", formatTime(s.CPU), formatBytes(s.PeakRSS))
+	return s, err
+}
+
 // join measures from the addition of a member to its promotion.
-func join(t *trial) (sample, error) {
+func join(t *trial, updates string) (sample, error) {
 	urls := t.cluster.urls()
 	var before sample
 	// The first updates run during the merges that the creates have left.
 	err := parallel(2, 1, func(int) (err error) {
-		before, err = t.runLoad(urls, pacedUpdates, 40)
+		before, err = t.runLoad(urls, updates, 40)
 		return err
 	})
 	peerURLs, portErr := freeURLs(1)
@@ -113,7 +126,7 @@ func join(t *trial) (sample, error) {
 		t.server.args...)...)
 	cmd.Env = environment()
 	start := time.Now()
-	s, err := t.duringLoad(urls, pacedUpdates, func() error {
+	s, err := t.duringLoad(urls, updates, func() error {
 		if _, err := t.run(t.tool("kvctl", urls, "member add new --peer-urls "+peerURLs[0])); err != nil {
 			return err
 		}
