@@ -76,9 +76,10 @@ async fn a_peer_links_to_a_node_whose_clients_have_all_connections() {
     cluster.start_all().await;
     cluster.kill(2);
     let Some(_clients) = idle_clients(&cluster.node(1).address, &[GRPC]) else { return };
+    cluster.node(1).process().wait_for_line("no more are accepted").await;
     cluster.start_all().await;
     let log = cluster.node(1).process().output();
-    assert!(log.contains("no more are accepted") && !log.contains("Too many open files"), "{log}");
+    assert!(!log.contains("Too many open files"), "{log}");
 }
 
 #[tokio::test]
