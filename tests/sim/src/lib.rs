@@ -85,3 +85,7 @@ pub fn plant(options: &mut run::Options, name: &str) -> Result<(), String> {
     options.planted = Planted::named(name).ok_or_else(|| format!("unknown planted bug {name:?}"))?;
     Ok(())
 }
+
+/// A run spends a tenth of its time in the allocator of the C library.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
