@@ -8,10 +8,6 @@ mkdir -p "$tools/bin"
 export PATH=$tools/bin:$PATH:/usr/sbin:/sbin
 # A test that this machine cannot run fails; see tests/nodes/processes/skip.rs.
 export FAIL_ON_SKIP=${FAIL_ON_SKIP:-1}
-# Nothing is built twice here, so incremental builds gain nothing, and one unit for each crate is fastest.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
-# A failure names its line without debug information, which only slows the build down.
-export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_TEST_DEBUG=false
 
 fail() {
   echo "$0: $*" >&2
@@ -131,6 +127,10 @@ install_test_tools() {
 # cargo_test ARGUMENTS: runs `cargo test`, appends its output to $log, and fails if no test has run.
 cargo_test() {
   local output=${log:?}.last
-  cargo test --locked "$@" 2>&1 | tee "$output" | tee -a "$log"
+  cargo test --locked "$@" 2>&1 | tee "$output" | tee -a "$log" || {
+    # A later test program may have pushed the reason far up.
+    sed -n '/^failures:$/,/^test result:/p' "$output" | cut -c -300 | tail -n 150
+    fail "cargo test $* failed"
+  }
   grep -qE '^test result: ok\. [1-9]' "$output" || fail "no test has run: cargo test $*"
 }
