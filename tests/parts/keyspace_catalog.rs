@@ -229,3 +229,14 @@ fn a_former_domain_selects_until_it_is_forgotten() {
         [None, Some("a")]
     );
 }
+
+#[test]
+fn a_catalog_replaces_its_copy_without_rate_limits_or_weights() {
+    let stripped = two_keyspaces();
+    for setting in ["calls_per_second", "bytes_per_second", "weight"] {
+        let whole = edited(&stripped, |json| json["keyspaces"]["list"][0]["settings"][setting] = json!(5));
+        let whole = whole.expect("a valid setting");
+        assert!(stripped.is_replaced_by(&whole), "{setting}");
+        assert!(!whole.is_replaced_by(&stripped) && !whole.is_replaced_by(&whole), "{setting}");
+    }
+}

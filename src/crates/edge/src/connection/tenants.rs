@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Revision, ShardId};
@@ -125,11 +126,12 @@ impl<E: Env, S: Store> Tenants<E, S> {
     /// Follows the catalog until the core shuts down. `edge` serves the ports of the keyspaces.
     pub(super) async fn follow(&self, edge: &Edge<E, S>) {
         let (store, env) = (edge.scope().store(), edge.scope().env());
-        let (mut revision, mut retry_at) = (0, None);
+        let (mut followed, mut retry_at) = (None::<Arc<Catalog>>, None);
         while self.default.scope.closing().deadline().is_none() {
             let (seen, catalog) = (store.health_version(), store.catalog());
-            if revision != catalog.revision || retry_at.is_some_and(|at| at <= env.now()) {
-                revision = catalog.revision;
+            let is_new = followed.as_ref().map_or(catalog.is_activated(), |it| it.is_replaced_by(&catalog));
+            if is_new || retry_at.is_some_and(|at| at <= env.now()) {
+                followed = Some(Arc::clone(&catalog));
                 heap_level::set_keyspaces(catalog.keyspaces().all().len());
                 self.adopt(&catalog, env.now());
                 self.bindings.follow(&catalog, env);

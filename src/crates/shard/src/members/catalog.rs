@@ -13,7 +13,7 @@ use distribkv_log::{PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Target};
 use serde::{Deserialize, Serialize};
 
-use super::keyspaces::{Keyspaces, first_group};
+use super::keyspaces::{Keyspace, Keyspaces, first_group};
 use crate::config::Cluster;
 
 /// The versions of the encoding. A reader of the first one would ignore the keyspaces.
@@ -368,7 +368,10 @@ impl Catalog {
     /// Whether `other` is a later catalog of the same cluster.
     #[must_use]
     pub fn is_replaced_by(&self, other: &Self) -> bool {
-        self.is_same_cluster(other) && self.revision < other.revision
+        // A node of 0.2.0 may store a catalog before it is refused, and drops the settings that it does not
+        // know. After its upgrade, the whole catalog of the same revision replaces that copy.
+        let order = |it: &Self| (it.revision, it.keyspaces.all().iter().any(Keyspace::is_limited));
+        self.is_same_cluster(other) && order(self) < order(other)
     }
 
     /// Whether nothing tells the clusters of two catalogs apart.

@@ -150,6 +150,11 @@ impl KeyspaceGroup {
 }
 
 impl Keyspace {
+    /// Whether it has a rate limit or a weight.
+    pub(super) fn is_limited(&self) -> bool {
+        self.settings.has_rate_limit() || self.settings.weight.is_some()
+    }
+
     /// The group with its keys, and the staged one.
     pub fn groups(&self) -> impl Iterator<Item = &KeyspaceGroup> {
         self.group.iter().chain(&self.staged)
