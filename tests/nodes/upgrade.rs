@@ -17,12 +17,13 @@ use distribkv::wire::v1;
 use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use tokio::task::LocalSet;
 
+use crate::access::support::{add_users, as_root};
 use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::stored::noise;
 use crate::processes::tools::fixture;
 use crate::processes::wait::{observe, wait_until};
-use crate::processes::{Cluster, KVSERVER, put, sample, web};
+use crate::processes::{Cluster, KVSERVER, free_port, put, sample, web};
 
 /// Gives a node a copy of the fixture `directory-1`, whose identity is changed to a recovered directory of
 /// that node. Its version stays 1.
@@ -161,6 +162,44 @@ async fn an_older_cluster_is_upgraded_after_a_stop_and_its_backup_restores() {
         }
     };
     LocalSet::new().run_until(journey).await;
+}
+
+/// The node that starts last was stopped first, and has the newest changes only in its log.
+#[tokio::test]
+#[ignore = "needs an older release in EARLIER_KVSERVER, and its features in EARLIER_FEATURES"]
+async fn users_members_and_keyspaces_outlast_an_upgrade_after_a_stop() {
+    let features = std::env::var("EARLIER_FEATURES").expect("it is set");
+    let add_member = format!("member add absent --peer-urls http://127.0.0.1:{}", free_port());
+    // For each feature: the commands for the old nodes, and a command with its output for the new ones.
+    let steps = [
+        ("members", vec![&*add_member], "member list", "absent"),
+        (
+            "keyspaces",
+            vec!["keyspace create red", "--keyspace red put k rose"],
+            "--keyspace red get k",
+            "rose",
+        ),
+        ("users", vec!["put app/k secret", "auth enable"], "get app/k", "secret"),
+    ];
+    let steps = Vec::from_iter(steps.iter().filter(|(feature, ..)| features.contains(feature)));
+    let mut cluster = earlier_cluster().await;
+    add_users(&cluster).await;
+    cluster.back_up(1).await;
+    for (_, commands, ..) in &steps {
+        as_root(&cluster, commands).await;
+    }
+    [3, 2, 1].into_iter().for_each(|id| cluster.kill(id));
+    cluster.start_ready(&[1, 2]).await;
+    cluster.start_ready(&[3]).await;
+    // Each call now needs the late node.
+    cluster.kill(1);
+    for (.., command, output) in steps {
+        cluster.kvctl_at(3, &format!("--user root:root-secret {command}")).await.assert_prints(&[output]);
+    }
+    cluster.kvctl_at(3, "--user app:app-secret get app/k").await.assert_prints(&["secret"]);
+    for refused in ["get app/k", "--user app:app-secret put other v"] {
+        assert_ne!(cluster.kvctl_at(3, refused).await.code, Some(0), "{refused}");
+    }
 }
 
 #[tokio::test]
