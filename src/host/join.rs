@@ -68,7 +68,7 @@ impl Contacts {
                 Ok(invitation) => answers.push(invitation),
                 Err(error) if is_closed(&error) => {
                     errors.push(format!(
-                        "{address} closed the connection: it is no port for peers, or runs an earlier version"
+                        "{address} closed the connection: it is no port for peers, or is older than 0.3.0"
                     ));
                 }
                 Err(error) => errors.push(format!("no answer from {address}: {error}")),
