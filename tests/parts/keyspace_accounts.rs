@@ -87,7 +87,7 @@ fn a_tenant_changes_neither_the_operators_nor_the_mode() {
 }
 
 #[test]
-fn large_tenants_leave_room_for_all_others_during_an_upgrade() {
+fn large_tenants_leave_room_for_all_others() {
     let accounts = |ranges: u8, key_bytes| {
         let empty = Change::AddRole { role: "r".into() }.apply(&Policy::default()).expect("a new role");
         (0..ranges).fold(empty, |policy, byte| {
