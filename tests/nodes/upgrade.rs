@@ -125,13 +125,13 @@ async fn an_older_cluster_is_upgraded_after_a_stop_and_its_backup_restores() {
             sample::write(cluster.node(1)).await;
         }
         cluster.node(1).kv().put(put("native", "early")).await.expect("the key is put");
+        assert_eq!(cluster.back_up(1).await, 1 + u8::from(has_keyspace));
         let load = Load::start(cluster.addresses(), 2);
         cluster.wipe(2);
         cluster.start_program(2, earlier_kvserver(), &["--recover"]);
         cluster.wait_until_ready(2).await;
         wait_until("node 2 recovers", async || observe(cluster.recovering_replicas(2).await, |it| *it == 0))
             .await;
-        assert_eq!(cluster.back_up(1).await, 1 + u8::from(has_keyspace));
 
         // The late node has missed writes of both versions.
         cluster.kill(3);
