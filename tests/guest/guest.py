@@ -10,7 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 AGENT = Path(__file__).with_name("agent.sh")
-PACKAGES = "linux-image-cloud-amd64,systemd,systemd-sysv,udev,dbus,procps,sudo,xfsprogs"
+PACKAGES = (
+    "linux-image-cloud-amd64,systemd,systemd-sysv,udev,dbus,procps,sudo,xfsprogs,"
+    "age,ca-certificates,cryptsetup,iproute2,openssl"
+)
 AGENT_UNIT = """\
 [Unit]
 Wants=dev-virtio\\x2dports-commands.device

@@ -1,0 +1,169 @@
+"""Runs the commands of tuning/production.md in a new guest. `.ci/long deb` runs these tests, in their order.
+
+The page's admin host and its node 1 are two users of the guest. Two small nodes in network namespaces stand
+in for the other hosts.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from guest import WAIT_SECONDS, Guest, Result, make_system
+
+PAGE = Path(__file__).parents[2] / "tuning/production.md"
+UNIT = "distribkv@1"
+KEY = "/etc/cryptsetup-keys.d/distribkv.key"
+USERS = {"each node": "kv1", "the admin host": "admin"}
+# A command continues in a here-document or in indented lines. Its output follows.
+STEP = re.compile(
+    r"^# On (?P<host>.+)|^\$ (?P<command>.*<<END\n(?:.*\n)*?END|.*(?:\n  .*)*)(?P<shown>(?:\n[^$#`].*)*)",
+    re.MULTILINE,
+)
+# All differences from the page.
+SUBSTITUTIONS = {
+    "apt install": "apt install --yes",
+    "/dev/nvme1n1": "/dev/nvme0n1",
+    # The emulated CPUs are slow, and stall for seconds.
+    "cryptsetup luksFormat": "cryptsetup luksFormat --pbkdf pbkdf2 --pbkdf-force-iterations 1000",
+    "shards = 8": "shards = 2\nelection_timeout_ms = 10000\nheartbeat_ms = 1000",
+    "[node]": '[node]\ncores = "1"\npin = false\nspin_us = 0',
+    "kvctl ": "kvctl --timeout 120s ",
+}
+PREPARE_HOSTS = r"""
+mount -o ro /dev/vdb /mnt
+mkdir -p /var/cache/apt/archives/partial
+for user in admin kv1 kv2 kv3; do
+  useradd --create-home --shell /bin/bash $user
+  echo "$user ALL=(ALL) NOPASSWD: ALL" >>/etc/sudoers
+  cp /mnt/*.deb /home/$user
+done
+for id in 1 2 3; do echo 10.0.0.$id kv$id.example; done >>/etc/hosts
+install /dev/stdin /usr/local/bin/scp <<'END'
+#!/bin/bash
+target=${!#}
+user=${target%.example:}
+sudo install -m 600 -o $user "${@:1:$#-1}" /home/$user
+END
+"""
+CONNECT_HOSTS = """
+ip link add hosts up type bridge
+ip address add 10.0.0.1/24 dev hosts
+for id in 2 3; do
+  ip netns add kv$id
+  ip link add kv$id up master hosts type veth peer name eth0 netns kv$id
+  ip -n kv$id address add 10.0.0.$id/24 dev eth0
+  ip -n kv$id link set eth0 up
+  ip -n kv$id link set lo up
+done
+"""
+
+
+def matches(shown: str, output: str) -> bool:
+    """Whether a command has printed what the page shows. `...` is any text, and words with digits may vary."""
+    shown, output = (" ".join(re.sub(r"[\w.]*\d[\w.]*", "N", text).split()) for text in (shown, output))
+    pattern = ".*".join(re.escape(part.strip()) for part in shown.split("..."))
+    return not shown or re.fullmatch(pattern, output) is not None
+
+
+class Hosts:
+    def __init__(self, guest: Guest) -> None:
+        self.guest = guest
+        # Each command gets a new shell, which first repeats its user's earlier assignments and `cd`.
+        self.preludes = dict.fromkeys(USERS.values(), "set -e -o pipefail\n")
+
+    def attempt(self, user: str, command: str) -> Result:
+        for old, new in SUBSTITUTIONS.items():
+            command = command.replace(old, new)
+        script = self.preludes[user] + command
+        if re.match(r"(export|cd) |\w+=(?!.*kvctl)", command):
+            self.preludes[user] += f"{command}\n"
+        return self.guest.attempt(f"su - {user} -c {shlex.quote(script)}")
+
+    def check(self, user: str, command: str, shown: str) -> None:
+        """Runs a command as on the page, and compares its exit code and its output."""
+        code = 2 if shown.startswith("kvctl: not executed") else 0
+        deadline = time.monotonic() + (WAIT_SECONDS if "# repeat" in command else 0)
+        while (result := self.attempt(user, command)).code != code or not matches(shown, result.output):
+            assert time.monotonic() < deadline, f"$ {command}\n{shown}\nbut: {result}"
+            time.sleep(2)
+
+    def start_stand_in(self, node: int) -> None:
+        files = " ".join(f"/home/kv{node}/kv{node}.{end}:/etc/distribkv/node.{end}" for end in ["crt", "key"])
+        self.guest.run(
+            f"systemd-run --collect --unit kv{node} -p NetworkNamespacePath=/run/netns/kv{node} "
+            f"-p 'BindReadOnlyPaths={files}' kvserver --config /etc/distribkv/cluster.toml --id {node} "
+            f"--data-dir /var/lib/kv{node} --profile dev --io epoll"
+        )
+
+    def reboot(self) -> None:
+        self.guest.reboot()
+        self.guest.run(CONNECT_HOSTS)
+
+
+@pytest.fixture(scope="module")
+def booted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
+    directory = tmp_path_factory.mktemp("production")
+    (package,) = Path(os.environ["PACKAGES"]).glob("*.deb")
+    files = directory / "files"
+    files.mkdir()
+    shutil.copy(package, files)
+    with closing(Guest(make_system(Path(os.environ["GUEST_CACHE"])), files, directory)) as guest:
+        guest.wait_for_boot()
+        guest.run(PREPARE_HOSTS + CONNECT_HOSTS)
+        yield Hosts(guest)
+    shutil.rmtree(directory)
+
+
+@pytest.fixture
+def hosts(booted: Hosts) -> Iterator[Hosts]:
+    yield booted
+    # pytest shows this output if the test has failed.
+    booted.guest.attempt("journalctl --no-pager -b -n 40 -u 'distribkv*' -u 'kv*' -u 'systemd-cryptsetup*'")
+
+
+def test_every_command_prints_what_the_page_shows(hosts: Hosts) -> None:
+    page = PAGE.read_text()
+    steps = list(STEP.finditer(page))
+    assert sum(1 for step in steps if step["command"]) == page.count("\n$ ") > 0
+    user = ""
+    for step in steps:
+        if step["host"]:
+            user = USERS[step["host"]]
+            continue
+        hosts.check(user, step["command"], step["shown"].strip())
+        if step["command"].endswith(UNIT):
+            hosts.start_stand_in(2)
+            hosts.start_stand_in(3)
+
+
+def test_the_node_and_the_archiver_return_after_a_reboot(hosts: Hosts) -> None:
+    hosts.reboot()
+    # Without node 3, a quorum needs the node on the encrypted disk.
+    hosts.start_stand_in(2)
+    hosts.check("admin", "kvctl get orders/1  # repeat", "paid")
+    hosts.check("admin", "kvctl --keyspace etcd put orders/2 paid  # repeat", "ok ...")
+    hosts.guest.wait_until(
+        "kvctl archive verify /var/lib/distribkv-archive --encryption-key-file /etc/distribkv/encryption-key.txt"
+        " | grep 'up to revision [2-9]'"
+    )
+
+
+def test_the_host_boots_without_the_disk_key_and_the_node_waits_for_it(hosts: Hosts) -> None:
+    guest = hosts.guest
+    guest.run(f"mv {KEY} /root")
+    hosts.reboot()
+    guest.wait_until("systemctl is-failed systemd-cryptsetup@distribkv")
+    guest.wait_until("systemctl is-active multi-user.target")
+    assert guest.run(f"systemctl show --value -p ExecMainPID {UNIT}") == "0"
+    assert guest.run("ls -A /var/lib/distribkv") == ""
+
+    guest.run(f"mv /root/distribkv.key {KEY}; systemctl start --no-block {UNIT}")
+    hosts.start_stand_in(2)
+    hosts.check("admin", "kvctl get orders/1  # repeat", "paid")
