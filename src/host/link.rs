@@ -120,6 +120,7 @@ impl From<io::Error> for LinkEnd {
 }
 
 /// The state that all links of a core share.
+#[derive(Clone)]
 pub struct Links<E: Env> {
     /// Clock and tasks.
     pub env: E,
@@ -182,22 +183,6 @@ struct Handshake {
 impl Drop for Handshake {
     fn drop(&mut self) {
         self.count.set(self.count.get() - 1);
-    }
-}
-
-impl<E: Env> Clone for Links<E> {
-    fn clone(&self) -> Self {
-        Self {
-            env: self.env.clone(),
-            runner: self.runner.clone(),
-            election: self.election,
-            settings: self.settings,
-            on_report: Rc::clone(&self.on_report),
-            invite: self.invite.clone(),
-            on_move: Rc::clone(&self.on_move),
-            sources: self.sources.clone(),
-            handshakes: Rc::clone(&self.handshakes),
-        }
     }
 }
 

@@ -116,6 +116,7 @@ pub fn mesh(cores: u32) -> Vec<MeshEnds> {
 }
 
 /// The connection of one core to the other cores of its node.
+#[derive(Clone)]
 pub struct Mesh<E: Env> {
     env: E,
     core: CoreId,
@@ -127,30 +128,12 @@ pub struct Mesh<E: Env> {
 }
 
 /// The services of core 0 for other nodes.
+#[derive(Clone)]
 pub struct AdmissionService<E: Env> {
     /// Decides whether other nodes are accepted, and whether this node may vote.
     pub admission: Admission<E>,
     /// Tracks the links to them.
     pub peers: Rc<RefCell<Peers>>,
-}
-
-impl<E: Env> Clone for AdmissionService<E> {
-    fn clone(&self) -> Self {
-        Self { admission: self.admission.clone(), peers: Rc::clone(&self.peers) }
-    }
-}
-
-impl<E: Env> Clone for Mesh<E> {
-    fn clone(&self) -> Self {
-        Self {
-            env: self.env.clone(),
-            core: self.core,
-            cores: self.cores,
-            runner: self.runner.clone(),
-            admission_service: self.admission_service.clone(),
-            state: Rc::clone(&self.state),
-        }
-    }
 }
 
 #[derive(Default)]

@@ -49,6 +49,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const KEYSPACES_PER_INTERVAL: u32 = 20;
 
 /// One core of a running node. Cloning is cheap.
+#[derive(Clone)]
 pub struct NodeCore<E: Env> {
     env: E,
     /// The core's number.
@@ -61,19 +62,6 @@ pub struct NodeCore<E: Env> {
     pub mesh: Mesh<E>,
     /// Only on core 0.
     pub admission: Option<AdmissionService<E>>,
-}
-
-impl<E: Env> Clone for NodeCore<E> {
-    fn clone(&self) -> Self {
-        Self {
-            env: self.env.clone(),
-            core: self.core,
-            identity: self.identity.clone(),
-            runner: self.runner.clone(),
-            mesh: self.mesh.clone(),
-            admission: self.admission.clone(),
-        }
-    }
 }
 
 impl<E: Env> NodeCore<E> {

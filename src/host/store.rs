@@ -41,25 +41,13 @@ pub struct NodeFacts {
 }
 
 /// The store of one core.
+#[derive(Clone)]
 pub struct NodeStore<E: Env> {
     env: E,
     runner: Runner<E>,
     facts: Rc<NodeFacts>,
     members: Members,
     scratch_dir: Option<Rc<Path>>,
-}
-
-impl<E: Env> Clone for NodeStore<E> {
-    fn clone(&self) -> Self {
-        let (facts, members) = (Rc::clone(&self.facts), self.members.clone());
-        Self {
-            env: self.env.clone(),
-            runner: self.runner.clone(),
-            facts,
-            members,
-            scratch_dir: self.scratch_dir.clone(),
-        }
-    }
 }
 
 impl<E: Env> NodeStore<E> {
