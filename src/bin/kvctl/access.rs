@@ -55,13 +55,10 @@ pub async fn run(admin: &Admin, command: AccessCommand) -> Result<(), Failure> {
         AccessCommand::User(command) => user(clerk, command).await?,
         AccessCommand::Role(command) => role(clerk, command).await?,
     };
-    let after_change = |failure| match failure {
-        Failure::Write(error) => Failure::ChangedButNotPrinted(error),
-        other => other,
-    };
     match (outcome, format) {
-        (Outcome::Changed, Format::Text) => print("OK\n").map_err(after_change),
-        (Outcome::Changed, Format::Json) => print_json(&json!({"succeeded": true})).map_err(after_change),
+        (Outcome::Changed, _) => {
+            format.print(|| "OK\n".to_owned(), || json!({"succeeded": true})).map_err(Failure::after_change)
+        }
         (Outcome::Read { lines, .. }, Format::Text) => {
             lines.iter().try_for_each(|line| print(&format!("{line}\n")))
         }

@@ -118,10 +118,10 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
 }
 
 fn print_version(format: Format) -> Result<(), Failure> {
-    match format {
-        Format::Text => print(&crate::args::parser().render_long_version()),
-        Format::Json => print_json(&json!({"version": env!("CARGO_PKG_VERSION")})),
-    }
+    format.print(
+        || crate::args::parser().render_long_version(),
+        || json!({"version": env!("CARGO_PKG_VERSION")}),
+    )
 }
 
 /// The client and the options of one run of kvctl.
@@ -460,7 +460,7 @@ impl Run {
     async fn alarms(&self) -> Result<(), Failure> {
         for raised in space::alarms(&self.clerk.keyspace()).await? {
             let (alarm, member) = (raised.alarm().as_str_name(), raised.member_id);
-            self.print_or(
+            self.format.print(
                 || format!("{alarm} member={member}\n"),
                 || json!({"alarm": alarm, "member": member}),
             )?;
@@ -511,14 +511,14 @@ impl Run {
 
     async fn shards(&self) -> Result<(), Failure> {
         let response = self.clerk.shards().await?;
-        self.print_or(|| output::table_of_shards(&response), || output::json_of_shards(&response))
+        self.format.print(|| output::table_of_shards(&response), || output::json_of_shards(&response))
     }
 
     /// Prints the health of each endpoint. If one of them does not serve, the result is negative.
     async fn health(&self, service: &str) -> Result<(), Failure> {
         let nodes = self.clerk.health(service).await;
         let printed = nodes.iter().try_for_each(|node| {
-            self.print_or(|| output::text_of_health(node), || output::json_of_health(node))
+            self.format.print(|| output::text_of_health(node), || output::json_of_health(node))
         });
         if nodes.iter().all(|node| node.health.is_err()) {
             return Err(Failure::Unreachable);
@@ -531,7 +531,7 @@ impl Run {
     /// within the timeout is printed as unreachable.
     async fn watch(&self, service: &str) -> Result<(), Failure> {
         let print = |node: &NodeHealth| {
-            self.print_or(|| output::text_of_health(node), || output::json_of_health(node))
+            self.format.print(|| output::text_of_health(node), || output::json_of_health(node))
         };
         let mut watch = self.clerk.health_watch(service);
         let mut pending: BTreeSet<String> = self.clerk.endpoints().iter().cloned().collect();
@@ -599,7 +599,7 @@ impl Run {
             return Err(Failure::Client(error));
         }
         let printed = nodes.iter().try_for_each(|node| {
-            self.print_or(|| output::text_of_snapshot(node), || output::json_of_snapshot(node))
+            self.format.print(|| output::text_of_snapshot(node), || output::json_of_snapshot(node))
         });
         let is_unreachable = |error: &Error| error.last().is_some_and(|last| last.cause == Cause::Unreached);
         if nodes.iter().all(|node| node.outcome.as_ref().is_err_and(is_unreachable)) {
@@ -630,19 +630,8 @@ impl Run {
         text: impl FnOnce() -> String,
         json: impl FnOnce() -> Value,
     ) -> Result<(), Failure> {
-        let printed = self.print_or(text, json).map_err(|failure| match failure {
-            Failure::Write(error) => Failure::ChangedButNotPrinted(error),
-            other => other,
-        });
+        let printed = self.format.print(text, json).map_err(Failure::after_change);
         result.and(printed)
-    }
-
-    /// Prints in the format of `--output`.
-    fn print_or(&self, text: impl FnOnce() -> String, json: impl FnOnce() -> Value) -> Result<(), Failure> {
-        match self.format {
-            Format::Text => print(&text()),
-            Format::Json => print_json(&json()),
-        }
     }
 }
 

@@ -321,6 +321,14 @@ impl Failure {
         }
     }
 
+    /// Marks a failure to print as one that has followed a change.
+    pub fn after_change(self) -> Self {
+        match self {
+            Self::Write(error) => Self::ChangedButNotPrinted(error),
+            other => other,
+        }
+    }
+
     /// Whether this is the failure of one node, so that another one may complete the backup.
     pub fn is_of_node(&self) -> bool {
         matches!(self, Self::Backup(..) | Self::BackupCall(_) | Self::NoData(..) | Self::NotUpgraded(_))

@@ -214,9 +214,6 @@ impl Run {
                 print_json(&object)
             }
         };
-        printed.map_err(|failure| match failure {
-            Failure::Write(error) => Failure::ChangedButNotPrinted(error),
-            other => other,
-        })
+        printed.map_err(Failure::after_change)
     }
 }

@@ -11,6 +11,7 @@ use distribkv_client::{Cause, Error, NodeHealth, NodeSnapshot, NodeStatus};
 use distribkv_env::journal::{Priority, is_journal};
 use serde_json::{Map, Value, json};
 
+use crate::args::Format;
 use crate::failure::Failure;
 use crate::groups::Groups;
 use crate::problems::Problems;
@@ -22,6 +23,16 @@ pub fn print(text: &str) -> Result<(), Failure> {
 
 pub fn print_json(value: &Value) -> Result<(), Failure> {
     print(&format!("{value}\n"))
+}
+
+impl Format {
+    /// Prints a result in this format.
+    pub fn print(self, text: impl FnOnce() -> String, json: impl FnOnce() -> Value) -> Result<(), Failure> {
+        match self {
+            Self::Text => print(&text()),
+            Self::Json => print_json(&json()),
+        }
+    }
 }
 
 /// Prints a value without escapes, with a newline only on a terminal.

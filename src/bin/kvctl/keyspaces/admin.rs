@@ -14,7 +14,7 @@ use super::args::Configured;
 use super::fault::{KeyspaceFault, failure_of};
 use crate::args::Format;
 use crate::failure::{Failure, last_attempt};
-use crate::output::{note, print, print_json};
+use crate::output::note;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -111,14 +111,7 @@ impl Admin {
 
     /// Prints the result of a change.
     pub fn report(&self, text: &str, json: &Value) -> Result<(), Failure> {
-        let printed = match self.format {
-            Format::Text => print(&format!("{text}\n")),
-            Format::Json => print_json(json),
-        };
-        printed.map_err(|failure| match failure {
-            Failure::Write(error) => Failure::ChangedButNotPrinted(error),
-            other => other,
-        })
+        self.format.print(|| format!("{text}\n"), || json.clone()).map_err(Failure::after_change)
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::args::{Format, KeyspaceName};
 use crate::failure::{Failure, is_compacted};
-use crate::output::{note, print, print_json, reason_of};
+use crate::output::{note, reason_of};
 use crate::usage_args::UsageArgs;
 use levels::Levels;
 use progress::Progress;
@@ -90,10 +90,7 @@ impl Usage<'_> {
     }
 
     fn print(&self, report: &SizeReport) -> Result<u64, Failure> {
-        match self.format {
-            Format::Text => print(&report.text())?,
-            Format::Json => print_json(&report.json())?,
-        }
+        self.format.print(|| report.text(), || report.json())?;
         Ok(report.sizes.total.keys)
     }
 
@@ -120,10 +117,7 @@ impl Usage<'_> {
             }
             let elapsed = std::mem::replace(&mut started_at, Instant::now()).elapsed();
             let report = WriteReport { writes: counter.finish(self.args.rows_max()), elapsed };
-            match self.format {
-                Format::Text => print(&report.text())?,
-                Format::Json => print_json(&report.json())?,
-            }
+            self.format.print(|| report.text(), || report.json())?;
         }
         Ok(())
     }
