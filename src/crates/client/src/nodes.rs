@@ -7,7 +7,7 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tonic::Status;
+use tonic::{Request, Response, Status};
 
 use crate::channels::EndpointFault;
 use crate::clerk::Clerk;
@@ -99,16 +99,9 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn groups(&self, address: &str) -> Result<Vec<v1::GroupStatus>, Error> {
-        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
-        let timeout = self.direct_timeout();
-        let asked = async {
-            let request = rpc::with_deadline(v1::GroupsRequest {}, timeout);
-            match ClusterClient::new(channel).groups(request).await {
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
-                answer => answer.map(|response| response.into_inner().groups),
-            }
-        };
-        in_time(address, timeout, asked).await
+        let send = |channel, request| async move { ClusterClient::new(channel).groups(request).await };
+        let response = self.ask_if_known(address, v1::GroupsRequest {}, send).await?;
+        Ok(response.map_or_else(Vec::new, |response| response.groups))
     }
 
     /// Reads the problems of a node, without retries. `None`: its version does not report them.
@@ -116,16 +109,8 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn problems(&self, address: &str) -> Result<Option<v1::ProblemsResponse>, Error> {
-        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
-        let timeout = self.direct_timeout();
-        let asked = async {
-            let request = rpc::with_deadline(v1::ProblemsRequest {}, timeout);
-            match ClusterClient::new(channel).problems(request).await {
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-                answer => answer.map(|response| Some(response.into_inner())),
-            }
-        };
-        in_time(address, timeout, asked).await
+        let send = |channel, request| async move { ClusterClient::new(channel).problems(request).await };
+        self.ask_if_known(address, v1::ProblemsRequest {}, send).await
     }
 
     /// Reads the ids of a node and its cluster, without retries. `None`: its version has no instance.
@@ -133,16 +118,8 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn identify(&self, address: &str) -> Result<Option<v1::IdentifyResponse>, Error> {
-        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
-        let timeout = self.direct_timeout();
-        let asked = async {
-            let request = rpc::with_deadline(v1::IdentifyRequest {}, timeout);
-            match ClusterClient::new(channel).identify(request).await {
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-                answer => answer.map(|response| Some(response.into_inner())),
-            }
-        };
-        in_time(address, timeout, asked).await
+        let send = |channel, request| async move { ClusterClient::new(channel).identify(request).await };
+        self.ask_if_known(address, v1::IdentifyRequest {}, send).await
     }
 
     /// Reads the health of a service from every endpoint, without retries. `""` is the node as a whole.
@@ -175,6 +152,19 @@ impl Clerk {
         Watch { changes: queue, _tasks: tasks }
     }
 
+    /// Sends one request to one node. `None`: its version lacks the call.
+    async fn ask_if_known<M, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        address: &str,
+        message: M,
+        send: impl FnOnce(UserChannel, Request<M>) -> F,
+    ) -> Result<Option<T>, Error> {
+        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let timeout = self.direct_timeout();
+        let asked = async move { rpc::if_known(send(channel, rpc::with_deadline(message, timeout)).await) };
+        in_time(address, timeout, asked).await.map(Response::into_inner)
+    }
+
     /// The time limit for one request to one node.
     fn direct_timeout(&self) -> Duration {
         self.options.timeout.min(self.options.policy.attempt_timeout)
@@ -202,7 +192,7 @@ impl Clerk {
         let request = rpc::with_deadline(v1::ShardsRequest {}, self.direct_timeout());
         let mut cluster = ClusterClient::new(channel);
         let table = in_time(&first.address, self.direct_timeout(), cluster.shards(request)).await;
-        table.ok().map(tonic::Response::into_inner)
+        table.ok().map(Response::into_inner)
     }
 }
 
@@ -297,7 +287,7 @@ async fn ask_status(
     let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
     let request = rpc::with_deadline(v1::StatusRequest {}, timeout);
     let mut cluster = ClusterClient::new(channel);
-    in_time(address, timeout, cluster.status(request)).await.map(tonic::Response::into_inner)
+    in_time(address, timeout, cluster.status(request)).await.map(Response::into_inner)
 }
 
 /// Reads the health of a service on one node.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Response, Status};
 
 use crate::combiner::BatchReport;
 use crate::identity::Identity;
@@ -126,6 +126,14 @@ pub(super) fn is_connect_error(status: &Status) -> bool {
         source = error.source();
     }
     tls::is_tls_required(status)
+}
+
+/// Converts the refusal of a server that lacks the call to `None`.
+pub(super) fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
+    match answer {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        answer => Ok(answer?.map(Some)),
+    }
 }
 
 /// A request that carries its deadline.

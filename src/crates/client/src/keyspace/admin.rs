@@ -2,13 +2,14 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::caller::{Access, Answered, Caller};
 use crate::clerk::Clerk;
 use crate::error::Error;
 use crate::login::UserChannel;
 use crate::maintenance::BackupStream;
+use crate::rpc::if_known;
 use crate::wire::v1;
 use crate::wire::v1::change_keyspace_request::{Change, Plain};
 use crate::wire::v1::cluster_client::ClusterClient;
@@ -62,10 +63,7 @@ impl Keyspaces {
         request: v1::ExportSettingsRequest,
     ) -> Result<Option<v1::ExportSettingsResponse>, Error> {
         let send = |channel, request| async move {
-            match MaintenanceClient::new(channel).export_settings(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                answer => Ok(answer?.map(Some)),
-            }
+            if_known(MaintenanceClient::new(channel).export_settings(request).await)
         };
         let answered = self.0.call_with_address(Access::Read, request, send).await?;
         if answered.response.is_none() {
@@ -155,12 +153,7 @@ impl Keyspaces {
     ) -> Result<Option<T>, Error> {
         let send = |channel, request| {
             let answer = send(channel, request);
-            async move {
-                match answer.await {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                    answer => Ok(answer?.map(Some)),
-                }
-            }
+            async move { if_known(answer.await) }
         };
         for _ in 0..self.0.node_count() {
             let answered = self.0.call_with_address(Access::Idempotent, request.clone(), &send).await?;

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use tonic::{Code, Response};
+use tonic::Response;
 
 use super::caller::{Access, Caller, kv_client};
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error};
 use crate::login::NOT_FOR_LEARNER;
+use crate::rpc::if_known;
 use crate::tls_connector::is_mismatch;
 use crate::wire::{etcdserverpb as pb, v1};
 use pb::auth_client::AuthClient;
@@ -33,10 +34,7 @@ impl MirrorCalls {
     pub async fn mirror(&self, request: v1::MirrorRequest) -> Result<Option<v1::MirrorResponse>, Error> {
         let send = |channel, request| async move {
             let client = v1::maintenance_client::MaintenanceClient::new(channel);
-            match client.max_decoding_message_size(usize::MAX).mirror(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                answer => Ok(answer?.map(Some)),
-            }
+            if_known(client.max_decoding_message_size(usize::MAX).mirror(request).await)
         };
         // Each call may be repeated, and a node that has stopped must not use up the timeout.
         self.0.call(Access::Read, request, send).await
@@ -44,12 +42,8 @@ impl MirrorCalls {
 
     /// `None`: the server does not report it, as etcd before 3.5.
     pub async fn auth_status(&self) -> Result<Option<pb::AuthStatusResponse>, Error> {
-        let send = |channel, request| async move {
-            match AuthClient::new(channel).auth_status(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                answer => Ok(answer?.map(Some)),
-            }
-        };
+        let send =
+            |channel, request| async move { if_known(AuthClient::new(channel).auth_status(request).await) };
         self.0.call(Access::Read, pb::AuthStatusRequest {}, send).await
     }
 
