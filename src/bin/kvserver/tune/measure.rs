@@ -38,19 +38,13 @@ const WRITERS: u32 = 4;
 /// Benchmarks the disk with a new scratch file, in about the given time.
 pub fn disk(scratch: &Path, time: Duration) -> io::Result<Disk> {
     let scratch = scratch.to_path_buf();
-    let options = ExecutorOptions::new("tune-disk", CorePlacement::Anywhere);
-    let core = start_executor(options, move || async move { measure(RingEnv::new()?, scratch, time).await });
-    let core = core.map_err(|error| io::Error::other(error.to_string()))?;
-    core.join().ok_or_else(|| io::Error::other("the benchmark's thread panicked"))?
+    on_executor("tune-disk", move || async move { measure(RingEnv::new()?, scratch, time).await })
 }
 
 /// Keeps one CPU busy for the given time, and counts the rounds of work in each time slot. The kernel chooses
 /// the CPU.
 pub fn pace(time: Duration) -> io::Result<Pace> {
-    let options = ExecutorOptions::new("tune-pace", CorePlacement::Anywhere);
-    let core = start_executor(options, move || async move { Ok(work(&RingEnv::new()?, time)) });
-    let core = core.map_err(|error| io::Error::other(error.to_string()))?;
-    core.join().ok_or_else(|| io::Error::other("the benchmark's thread panicked"))?
+    on_executor("tune-pace", move || async move { Ok(work(&RingEnv::new()?, time)) })
 }
 
 /// Overwrites the scratch file that [`disk`] has created for the given time, while other threads keep all
@@ -83,11 +77,15 @@ pub fn disk_pace(scratch: &Path, time: Duration) -> io::Result<Pace> {
 
 fn pace_of_writes(scratch: &Path, time: Duration) -> io::Result<Pace> {
     let scratch = scratch.to_path_buf();
-    let options = ExecutorOptions::new("tune-disk", CorePlacement::Anywhere);
-    let core = start_executor(options, move || async move {
-        let env = RingEnv::new()?;
-        count_writes(&env, &scratch, time).await
-    });
+    on_executor("tune-disk", move || async move { count_writes(&RingEnv::new()?, &scratch, time).await })
+}
+
+/// Runs a benchmark on a new executor, and waits for its result.
+fn on_executor<T: Send + 'static, F: Future<Output = io::Result<T>> + 'static>(
+    name: &str,
+    benchmark: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<T> {
+    let core = start_executor(ExecutorOptions::new(name, CorePlacement::Anywhere), benchmark);
     let core = core.map_err(|error| io::Error::other(error.to_string()))?;
     core.join().ok_or_else(|| io::Error::other("the benchmark's thread panicked"))?
 }
