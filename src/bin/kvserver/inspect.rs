@@ -11,6 +11,7 @@ use std::path::Path;
 
 use distribkv::host::exit::Exit;
 use distribkv::host::start::directory::{Directory, LOCK_FILE, refuse_etcd};
+use distribkv::host::start::stored::failure;
 use distribkv::inspect::{self, DirFiles, Selection};
 use distribkv_base::ids::ShardId;
 use distribkv_log::format::batch::SegmentId;
@@ -21,7 +22,7 @@ use crate::args::{DumpArgs, VerifyArgs};
 pub fn verify(args: &VerifyArgs) -> Result<i32, Exit> {
     let _lock = lock(&args.data_dir)?;
     let files = DirFiles::new(&Directory::store_in(&args.data_dir, false));
-    let report = inspect::verify(&files).map_err(|source| io_exit(&args.data_dir, source))?;
+    let report = inspect::verify(&files).map_err(failure(&args.data_dir))?;
     let mut out = BufWriter::new(io::stdout().lock());
     let mut lines = report.findings.iter().map(ToString::to_string).chain(report.legend(&files));
     let printed = lines.try_for_each(|line| writeln!(out, "{line}"));
@@ -43,7 +44,7 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
         written.inspect_err(|_| is_unwritten = true)
     });
     match dumped {
-        Err(source) if !is_unwritten => Err(io_exit(&args.data_dir, source)),
+        Err(source) if !is_unwritten => Err(failure(&args.data_dir)(source)),
         dumped => dumped.and_then(|()| out.flush()).or_else(ignore_closed),
     }
 }
@@ -52,7 +53,7 @@ fn id_of(name: &str, files: &DirFiles, dir: &Path) -> Result<ShardId, Exit> {
     if let Ok(number) = name.parse() {
         return Ok(ShardId(number));
     }
-    inspect::group_named(files, name).map_err(|source| io_exit(dir, source))?.ok_or_else(|| {
+    inspect::group_named(files, name).map_err(failure(dir))?.ok_or_else(|| {
         let dir = dir.display();
         Exit::Usage(format!(
             "--shard {name}: {dir} has no such keyspace, or no readable identity; give the number of a \
@@ -69,17 +70,13 @@ pub fn lock(dir: &Path) -> Result<Option<File>, Exit> {
     let file = match File::open(dir.join(LOCK_FILE)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(io_exit(dir, source)),
+        Err(source) => return Err(failure(dir)(source)),
     };
     match file.try_lock_shared() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Err(Exit::DirectoryInUse(dir.to_path_buf())),
-        Err(TryLockError::Error(source)) => Err(io_exit(dir, source)),
+        Err(TryLockError::Error(source)) => Err(failure(dir)(source)),
     }
-}
-
-fn io_exit(dir: &Path, source: io::Error) -> Exit {
-    Exit::Io { what: format!("data directory {}", dir.display()), source }
 }
 
 /// A reader may close the pipe early, as `head` does. The exit code still reports the findings.
