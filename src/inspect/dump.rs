@@ -22,7 +22,7 @@ mod keyspace;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_base::ids::{Index, LaneId, ShardId, Term};
 use distribkv_env::BLOCK_BYTES;
 use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
@@ -513,8 +513,7 @@ fn key_fact(entry: &EntryRef<'_>, values: bool) -> Fact {
 fn record_fact(record: &Record<'_>, style: Style) -> Fact {
     match *record {
         Record::Entry { shard, index, term, data } => {
-            let fact = Fact::of("entry").number("shard", shard.0).number("index", index.0);
-            let fact = fact.number("term", term.0).number("bytes", data.len() as u64);
+            let fact = position_fact("entry", shard, index, term).number("bytes", data.len() as u64);
             match data {
                 [] => fact.text("command", "none"),
                 _ if style.is_etcd => keyspace::command_fact(fact, data, style.values),
@@ -525,23 +524,19 @@ fn record_fact(record: &Record<'_>, style: Style) -> Fact {
             let fact = Fact::of("hard-state").number("shard", shard.0).number("term", state.term.0);
             fact.number("vote", state.vote.map_or(0, |vote| vote.0)).number("commit", state.commit.0)
         }
-        Record::Released { shard, index, term } => {
-            Fact::of("released").number("shard", shard.0).number("index", index.0).number("term", term.0)
-        }
+        Record::Released { shard, index, term } => position_fact("released", shard, index, term),
         Record::Standing { shard, standing } => {
             standing_fact(Fact::of("standing").number("shard", shard.0), standing)
         }
         Record::Membership { shard, data } => membership_fact(shard, data),
-        Record::Restart { shard, index, term } => {
-            Fact::of("restart").number("shard", shard.0).number("index", index.0).number("term", term.0)
-        }
-        Record::Last { shard, index, term } => {
-            Fact::of("last").number("shard", shard.0).number("index", index.0).number("term", term.0)
-        }
-        Record::End { shard, index, term } => {
-            Fact::of("end").number("shard", shard.0).number("index", index.0).number("term", term.0)
-        }
+        Record::Restart { shard, index, term } => position_fact("restart", shard, index, term),
+        Record::Last { shard, index, term } => position_fact("last", shard, index, term),
+        Record::End { shard, index, term } => position_fact("end", shard, index, term),
     }
+}
+
+fn position_fact(kind: &'static str, shard: ShardId, index: Index, term: Term) -> Fact {
+    Fact::of(kind).number("shard", shard.0).number("index", index.0).number("term", term.0)
 }
 
 fn membership_fact(shard: ShardId, data: &[u8]) -> Fact {
