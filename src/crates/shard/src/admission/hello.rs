@@ -393,9 +393,10 @@ impl Rejection {
     /// report the same values for the same node.
     #[must_use]
     pub fn text(&self, refuser: &str, refused: &str) -> String {
-        let oldest = u32::from(LINK_MINOR_MIN);
         match self {
-            Self::Format { ours, theirs } if *theirs < oldest && oldest <= *ours => {
+            Self::Format { ours, theirs }
+                if *theirs < LINK_MINOR_MIN.into() && *ours >= LINK_MINOR_MIN.into() =>
+            {
                 too_old_text(*theirs, refuser, refused)
             }
             Self::Format { ours, theirs } => format!(

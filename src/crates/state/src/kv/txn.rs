@@ -37,10 +37,11 @@ pub(super) fn run(
         Plan { keys: keys.read(), limits: &config.limits, lengths: BTreeMap::new(), answer_bytes: 0 };
     let planned = branch.iter().try_for_each(|operation| plan.step(operation));
     let answer_bytes = plan.answer_bytes;
-    if config.planted.is(PlantedBug::TxnNotAtomic) && planned.is_err() {
-        if let Some(first) = branch.first() {
-            execute(keys, at, first);
-        }
+    if config.planted.is(PlantedBug::TxnNotAtomic)
+        && planned.is_err()
+        && let Some(first) = branch.first()
+    {
+        execute(keys, at, first);
     }
     planned?;
 
