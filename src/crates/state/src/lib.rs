@@ -11,6 +11,7 @@
 //! This crate is internal to distribKV, and may change in any release.
 
 pub mod auth;
+mod body;
 mod config;
 pub mod engine;
 pub mod etcd_snapshot;

@@ -37,10 +37,6 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// The stages in the order of their tags.
-    pub const ALL: [Self; 6] =
-        [Self::Serving, Self::Loading, Self::Following, Self::Fencing, Self::Sealed, Self::Fenced];
-
     #[must_use]
     pub fn name(self) -> &'static str {
         ["serving", "loading", "following", "fencing", "sealed", "fenced"][self as usize]

@@ -14,6 +14,7 @@ use distribkv_base::ids::ShardId;
 
 use super::ledger::Ledger;
 use super::mirror::Mirror;
+use crate::body::Body;
 use crate::engine::Run;
 use crate::engine::counts::Counts;
 use crate::engine::run::{Below, invalid_trailer, split_trailer};
@@ -29,7 +30,7 @@ pub(super) fn encode_trailer(ledger: &Ledger, counts: &Counts) -> Bytes {
     if let Some(mirror) = &ledger.mirror {
         out.u8(FORMAT_WITH_MIRROR);
         out.flag(ledger.is_closed);
-        mirror.encode(&mut out);
+        mirror.put(&mut out);
     } else {
         out.u8(if ledger.is_closed { FORMAT_IF_CLOSED } else { FORMAT });
     }
@@ -44,7 +45,7 @@ fn decode_ledger(reader: &mut Reader) -> Result<(Option<u64>, Ledger), DecodeErr
     let (is_closed, mirror) = match reader.u8()? {
         FORMAT => (false, None),
         FORMAT_IF_CLOSED => (true, None),
-        FORMAT_WITH_MIRROR => (reader.flag()?, Some(Box::new(Mirror::decode(reader)?))),
+        FORMAT_WITH_MIRROR => (reader.flag()?, Some(Box::new(Mirror::take(reader)?))),
         tag => return Err(DecodeError::Unknown { what: "format of a keyspace table", tag }),
     };
     Ok((reader.option(Reader::u64)?, Ledger { is_closed, mirror, ..Ledger::decode(reader)? }))

@@ -37,11 +37,12 @@ mod session;
 mod tests;
 
 use bytes::{Bytes, BytesMut};
-use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
+use distribkv_base::codec::{DecodeError, Length, Sink};
 
 use super::answer::{Answer, Applied, Refusal};
 use super::command::Command;
 use super::query::{Query, QueryAnswer};
+use crate::body::{Body, decode};
 
 pub(super) use answer::{outcome_len, put_outcome};
 pub use peek::Peek;
@@ -49,14 +50,6 @@ pub(super) use session::{SessionAnswer, SessionImage, put_session, put_sessions_
 
 /// The only format version that is written and read.
 const FORMAT: u8 = 1;
-
-/// The encoding of a type without the format byte, so that it can be part of another body.
-pub(super) trait Body: Sized {
-    /// Encodes the value.
-    fn put<S: Sink>(&self, sink: &mut S);
-    /// Decodes a value.
-    fn take(reader: &mut Reader) -> Result<Self, DecodeError>;
-}
 
 /// Implements the public codec functions of a type with a [`Body`].
 macro_rules! codec {
@@ -79,14 +72,7 @@ macro_rules! codec {
 
             /// Decodes a value, which must fill `bytes`. Keys and values are slices of `bytes`.
             pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-                let mut reader = Reader::new(bytes);
-                let format = reader.u8()?;
-                if format != FORMAT {
-                    return Err(DecodeError::Format(format));
-                }
-                let decoded = Self::take(&mut reader)?;
-                reader.end()?;
-                Ok(decoded)
+                decode(bytes, FORMAT, Self::take)
             }
         }
     };

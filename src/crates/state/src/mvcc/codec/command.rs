@@ -22,20 +22,13 @@ use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 use distribkv_base::ids::Revision;
 
-use super::mirror::{put_leases, put_mirror_command, take_leases, take_mirror_command};
-use super::outcome::{put_version, take_version};
-use super::parts::{FORMAT, decode, deeper, take_lease, take_signed, unknown};
+use super::parts::{FORMAT, deeper};
+use crate::body::{Body, decode, enum_body, put_tagged, struct_body, unknown};
 use crate::mvcc::key_set::{End, KeySet};
 use crate::mvcc::request::{
-    Alarm, Command, Compare, DeleteRange, Import, KeyRange, Limits, Op, Operand, Put, Range, Relation,
-    Returned, RevisionBounds, Sort, SortTarget, Txn,
+    Command, Compare, DeleteRange, Import, KeyRange, Limits, Op, Operand, Put, Range, Relation, Returned,
+    RevisionBounds, Sort, SortTarget, Txn,
 };
-
-// The variants in the order of their tags.
-const RELATIONS: [Relation; 4] = [Relation::Equal, Relation::Greater, Relation::Less, Relation::NotEqual];
-const TARGETS: [SortTarget; 5] =
-    [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
-const RETURNED: [Returned; 3] = [Returned::Values, Returned::Keys, Returned::Count];
 
 impl Command {
     /// Appends the encoded command to `out`: [`Self::encoded_len`] bytes.
@@ -54,7 +47,7 @@ impl Command {
 
     /// Decodes a command, which must fill `bytes`. Keys and values are slices of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        decode(bytes, |reader| match reader.u8()? {
+        decode(bytes, FORMAT, |reader| match reader.u8()? {
             tag @ 9..=11 => {
                 let deletes = (tag >= 11).then(|| reader.u32()).transpose()?;
                 let answer = (tag >= 10).then(|| reader.u32()).transpose()?;
@@ -69,21 +62,17 @@ impl Command {
     /// Takes a command without limits.
     fn take_plain(tag: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
         match tag {
-            1 => take_put(reader).map(Self::Put),
-            2 => take_delete(reader).map(Self::DeleteRange),
+            1 => Put::take(reader).map(Self::Put),
+            2 => DeleteRange::take(reader).map(Self::DeleteRange),
             3 => take_txn(reader, 0).map(Self::Txn),
-            4 => Ok(Self::Grant { lease: take_lease(reader)?, ttl: reader.u64()? }),
-            5 => Ok(Self::Revoke { lease: take_lease(reader)? }),
+            4 => Ok(Self::Grant { lease: Body::take(reader)?, ttl: reader.u64()? }),
+            5 => Ok(Self::Revoke { lease: Body::take(reader)? }),
             6 => Ok(Self::Compact { revision: Revision(reader.u64()?) }),
-            7 => Ok(Self::Alarm { alarm: Alarm { member: reader.u64()? }, is_raised: reader.flag()? }),
+            7 => Ok(Self::Alarm { alarm: Body::take(reader)?, is_raised: reader.flag()? }),
             8 => Ok(Self::Advance { revision: Revision(reader.u64()?) }),
-            12 => Ok(Self::Import(Box::new(Import {
-                revision: Revision(reader.u64()?),
-                leases: take_leases(reader)?,
-                keys: reader.list(take_version)?,
-            }))),
+            12 => Ok(Self::Import(Box::new(Body::take(reader)?))),
             13 => Ok(Self::Close),
-            14 => Ok(Self::Mirror(Box::new(take_mirror_command(reader)?))),
+            14 => Ok(Self::Mirror(Box::new(Body::take(reader)?))),
             tag => unknown("command", tag),
         }
     }
@@ -107,77 +96,32 @@ fn put_body(sink: &mut impl Sink, command: &Command) {
             sink.option(writable.as_ref(), put_key_set);
             put_body(sink, &limited.command);
         }
-        Command::Put(put) => put_put(sink, put),
-        Command::DeleteRange(delete) => put_delete(sink, delete),
+        Command::Put(put) => put_tagged(sink, 1, put),
+        Command::DeleteRange(delete) => put_tagged(sink, 2, delete),
         Command::Txn(txn) => put_txn(sink, txn),
-        Command::Grant { lease, ttl } => {
-            put_tagged(sink, 4, lease.0);
-            sink.u64(*ttl);
-        }
-        Command::Revoke { lease } => put_tagged(sink, 5, lease.0),
-        Command::Compact { revision } => {
-            sink.u8(6);
-            sink.u64(revision.0);
-        }
-        Command::Advance { revision } => put_tagged(sink, 8, revision.0.cast_signed()),
-        Command::Import(import) => {
-            put_tagged(sink, 12, import.revision.0.cast_signed());
-            put_leases(sink, &import.leases);
-            sink.list(&import.keys, put_version);
-        }
+        Command::Grant { lease, ttl } => put_tagged(sink, 4, &(lease.0, *ttl)),
+        Command::Revoke { lease } => put_tagged(sink, 5, lease),
+        Command::Compact { revision } => put_tagged(sink, 6, revision),
+        Command::Alarm { alarm, is_raised } => put_tagged(sink, 7, &(alarm.member, *is_raised)),
+        Command::Advance { revision } => put_tagged(sink, 8, revision),
+        Command::Import(import) => put_tagged(sink, 12, &**import),
         Command::Close => sink.u8(13),
-        Command::Mirror(command) => {
-            sink.u8(14);
-            put_mirror_command(sink, command);
-        }
-        Command::Alarm { alarm, is_raised } => {
-            sink.u8(7);
-            sink.u64(alarm.member);
-            sink.flag(*is_raised);
-        }
+        Command::Mirror(command) => put_tagged(sink, 14, &**command),
     }
 }
 
-fn put_tagged(sink: &mut impl Sink, tag: u8, number: i64) {
-    sink.u8(tag);
-    sink.u64(number.cast_unsigned());
-}
-
-fn put_put(sink: &mut impl Sink, put: &Put) {
-    sink.u8(1);
-    sink.blob(&put.key);
-    sink.option(put.value.as_ref(), |sink, value| sink.blob(value));
-    sink.option(put.lease.as_ref(), |sink, lease| sink.u64(lease.0.cast_unsigned()));
-    sink.flag(put.wants_previous);
-}
-
-fn take_put(reader: &mut Reader) -> Result<Put, DecodeError> {
-    Ok(Put {
-        key: reader.blob()?,
-        value: reader.option(Reader::blob)?,
-        lease: reader.option(take_lease)?,
-        wants_previous: reader.flag()?,
-    })
-}
-
-fn put_delete(sink: &mut impl Sink, delete: &DeleteRange) {
-    sink.u8(2);
-    put_keys(sink, &delete.keys);
-    sink.flag(delete.wants_previous);
-}
-
-fn take_delete(reader: &mut Reader) -> Result<DeleteRange, DecodeError> {
-    Ok(DeleteRange { keys: take_keys(reader)?, wants_previous: reader.flag()? })
-}
+struct_body!(Put { key, value, lease, wants_previous });
+struct_body!(DeleteRange { keys, wants_previous });
+struct_body!(Import { revision, leases, keys });
 
 fn put_txn<S: Sink>(sink: &mut S, txn: &Txn) {
     sink.u8(3);
-    sink.list(&txn.compares, put_compare);
+    txn.compares.put(sink);
     for branch in [&txn.then, &txn.otherwise] {
         sink.list(branch, |sink, op| match op {
-            Op::Range(range) => put_range(sink, range),
-            Op::Put(put) => put_put(sink, put),
-            Op::DeleteRange(delete) => put_delete(sink, delete),
+            Op::Range(range) => put_tagged(sink, 0, range),
+            Op::Put(put) => put_tagged(sink, 1, put),
+            Op::DeleteRange(delete) => put_tagged(sink, 2, delete),
             Op::Txn(txn) => put_txn(sink, txn),
         });
     }
@@ -186,80 +130,50 @@ fn put_txn<S: Sink>(sink: &mut S, txn: &Txn) {
 fn take_txn(reader: &mut Reader, depth: u8) -> Result<Txn, DecodeError> {
     let depth = deeper(depth)?;
     let take_op = |reader: &mut Reader| match reader.u8()? {
-        0 => take_range(reader).map(Op::Range),
-        1 => take_put(reader).map(Op::Put),
-        2 => take_delete(reader).map(Op::DeleteRange),
+        0 => Range::take(reader).map(Op::Range),
+        1 => Put::take(reader).map(Op::Put),
+        2 => DeleteRange::take(reader).map(Op::DeleteRange),
         3 => take_txn(reader, depth).map(Op::Txn),
         tag => unknown("operation", tag),
     };
-    Ok(Txn {
-        compares: reader.list(take_compare)?,
-        then: reader.list(take_op)?,
-        otherwise: reader.list(take_op)?,
-    })
+    Ok(Txn { compares: Body::take(reader)?, then: reader.list(take_op)?, otherwise: reader.list(take_op)? })
 }
 
-fn put_compare(sink: &mut impl Sink, compare: &Compare) {
-    put_keys(sink, &compare.keys);
-    sink.u8(compare.relation as u8);
-    match &compare.operand {
-        Operand::Version(number) => put_tagged(sink, 0, *number),
-        Operand::Create(number) => put_tagged(sink, 1, *number),
-        Operand::Mod(number) => put_tagged(sink, 2, *number),
-        Operand::Value(value) => {
-            sink.u8(3);
-            sink.blob(value);
-        }
-        Operand::Lease(lease) => put_tagged(sink, 4, lease.0),
-    }
-}
+struct_body!(Compare { keys, relation, operand });
 
-fn take_compare(reader: &mut Reader) -> Result<Compare, DecodeError> {
-    let (keys, relation) = (take_keys(reader)?, take_variant(reader, "relation", &RELATIONS)?);
-    let operand = match reader.u8()? {
-        0 => Operand::Version(take_signed(reader)?),
-        1 => Operand::Create(take_signed(reader)?),
-        2 => Operand::Mod(take_signed(reader)?),
-        3 => Operand::Value(reader.blob()?),
-        4 => Operand::Lease(take_lease(reader)?),
-        tag => return unknown("operand", tag),
-    };
-    Ok(Compare { keys, relation, operand })
-}
+enum_body!(Relation, "relation", {
+    0 => Equal,
+    1 => Greater,
+    2 => Less,
+    3 => NotEqual,
+});
 
-fn put_range(sink: &mut impl Sink, range: &Range) {
-    sink.u8(0);
-    put_keys(sink, &range.keys);
-    sink.option(range.revision.as_ref(), |sink, revision| sink.u64(revision.0));
-    sink.u64(range.limit);
-    sink.u8(range.sort.target as u8);
-    sink.flag(range.sort.is_descending);
-    sink.u8(range.returned as u8);
-    for bound in [range.modified.min, range.modified.max, range.created.min, range.created.max] {
-        sink.u64(bound.cast_unsigned());
-    }
-}
+enum_body!(Operand, "operand", {
+    0 => Version(number),
+    1 => Create(number),
+    2 => Mod(number),
+    3 => Value(value),
+    4 => Lease(lease),
+});
 
-fn take_range(reader: &mut Reader) -> Result<Range, DecodeError> {
-    Ok(Range {
-        keys: take_keys(reader)?,
-        revision: reader.option(Reader::u64)?.map(Revision),
-        limit: reader.u64()?,
-        sort: Sort { target: take_variant(reader, "sort target", &TARGETS)?, is_descending: reader.flag()? },
-        returned: take_variant(reader, "kind of result", &RETURNED)?,
-        modified: RevisionBounds { min: take_signed(reader)?, max: take_signed(reader)? },
-        created: RevisionBounds { min: take_signed(reader)?, max: take_signed(reader)? },
-    })
-}
+struct_body!(Range { keys, revision, limit, sort, returned, modified, created });
+struct_body!(KeyRange { key, end });
+struct_body!(Sort { target, is_descending });
+struct_body!(RevisionBounds { min, max });
 
-fn put_keys(sink: &mut impl Sink, keys: &KeyRange) {
-    sink.blob(&keys.key);
-    sink.blob(&keys.end);
-}
+enum_body!(SortTarget, "sort target", {
+    0 => Key,
+    1 => Version,
+    2 => Create,
+    3 => Mod,
+    4 => Value,
+});
 
-fn take_keys(reader: &mut Reader) -> Result<KeyRange, DecodeError> {
-    Ok(KeyRange { key: reader.blob()?, end: reader.blob()? })
-}
+enum_body!(Returned, "kind of result", {
+    0 => Values,
+    1 => Keys,
+    2 => Count,
+});
 
 fn put_key_set(sink: &mut impl Sink, keys: &KeySet) {
     sink.count(keys.spans().len());
@@ -276,9 +190,4 @@ fn take_key_set(reader: &mut Reader) -> Result<KeySet, DecodeError> {
     spans.iter().for_each(|(start, end)| keys.insert_span(start.clone(), end.clone()));
     let is_canonical = keys.spans().eq(spans.iter().map(|(start, end)| (start, end)));
     if is_canonical { Ok(keys) } else { unknown("order of key ranges", 0) }
-}
-
-fn take_variant<T: Copy>(reader: &mut Reader, what: &'static str, all: &[T]) -> Result<T, DecodeError> {
-    let tag = reader.u8()?;
-    all.get(usize::from(tag)).copied().ok_or(DecodeError::Unknown { what, tag })
 }

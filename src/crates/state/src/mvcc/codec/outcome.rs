@@ -13,9 +13,9 @@ use bytes::Bytes;
 use distribkv_base::codec::{DecodeError, Reader, Sink};
 use distribkv_base::ids::Revision;
 
-use super::parts::{FORMAT, decode, deeper, take_lease, unknown};
-use crate::mvcc::answer::{Answer, KeyValue, OpResult, Ranged, Refusal, TxnResult};
-use crate::mvcc::request::Alarm;
+use super::parts::{FORMAT, deeper};
+use crate::body::{Body, decode, put_tagged, struct_body, unknown};
+use crate::mvcc::answer::{Answer, OpResult, Ranged, Refusal, TxnResult};
 
 /// Appends the encoded outcome of a command to `out`.
 ///
@@ -33,10 +33,7 @@ pub fn encode_outcome(outcome: &Result<Answer, Refusal>, out: &mut Vec<u8>) {
             put_result(out, result);
         }
         Ok(Answer::Done) => out.u8(2),
-        Ok(Answer::Alarm(alarm)) => {
-            out.u8(3);
-            out.option(alarm.as_ref(), |out, alarm| out.u64(alarm.member));
-        }
+        Ok(Answer::Alarm(alarm)) => put_tagged(out, 3, alarm),
         Ok(
             Answer::Events(_)
             | Answer::LeaseKeys(_)
@@ -53,34 +50,26 @@ pub fn encode_outcome(outcome: &Result<Answer, Refusal>, out: &mut Vec<u8>) {
 
 /// Decodes the outcome of a command, which must fill `bytes`. Keys and values are slices of `bytes`.
 pub fn decode_outcome(bytes: Bytes) -> Result<Result<Answer, Refusal>, DecodeError> {
-    decode(bytes, |reader| match reader.u8()? {
+    decode(bytes, FORMAT, |reader| match reader.u8()? {
         0 => take_refusal(reader).map(Err),
         1 => Ok(Ok(Answer::Op(take_result(reader, 0)?))),
         2 => Ok(Ok(Answer::Done)),
-        3 => Ok(Ok(Answer::Alarm(reader.option(Reader::u64)?.map(|member| Alarm { member })))),
+        3 => Ok(Ok(Answer::Alarm(Body::take(reader)?))),
         tag => unknown("outcome", tag),
     })
 }
 
 fn put_result(out: &mut Vec<u8>, result: &OpResult) {
     match result {
-        OpResult::Range(ranged) => {
-            out.u8(0);
-            out.u64(ranged.revision.0);
-            out.list(&ranged.kvs, put_version);
-            out.flag(ranged.has_more);
-            out.u64(ranged.count);
-        }
+        OpResult::Range(ranged) => put_tagged(out, 0, ranged),
         OpResult::Put { revision, previous } => {
-            out.u8(1);
-            out.u64(revision.0);
-            out.option(previous.as_ref(), put_version);
+            put_tagged(out, 1, revision);
+            previous.put(out);
         }
         OpResult::DeleteRange { revision, deleted, previous } => {
-            out.u8(2);
-            out.u64(revision.0);
+            put_tagged(out, 2, revision);
             out.u64(*deleted);
-            out.list(previous, put_version);
+            previous.put(out);
         }
         OpResult::Txn(txn) => {
             out.u8(3);
@@ -92,17 +81,12 @@ fn put_result(out: &mut Vec<u8>, result: &OpResult) {
 
 fn take_result(reader: &mut Reader, depth: u8) -> Result<OpResult, DecodeError> {
     Ok(match reader.u8()? {
-        0 => OpResult::Range(Ranged {
-            revision: Revision(reader.u64()?),
-            kvs: reader.list(take_version)?,
-            has_more: reader.flag()?,
-            count: reader.u64()?,
-        }),
-        1 => OpResult::Put { revision: Revision(reader.u64()?), previous: reader.option(take_version)? },
+        0 => OpResult::Range(Ranged::take(reader)?),
+        1 => OpResult::Put { revision: Revision(reader.u64()?), previous: Body::take(reader)? },
         2 => OpResult::DeleteRange {
             revision: Revision(reader.u64()?),
             deleted: reader.u64()?,
-            previous: reader.list(take_version)?,
+            previous: Body::take(reader)?,
         },
         3 => {
             let (depth, succeeded) = (deeper(depth)?, reader.flag()?);
@@ -112,24 +96,7 @@ fn take_result(reader: &mut Reader, depth: u8) -> Result<OpResult, DecodeError> 
     })
 }
 
-pub(super) fn put_version(out: &mut impl Sink, kv: &KeyValue) {
-    out.blob(&kv.key);
-    out.blob(&kv.value);
-    for number in [kv.create_revision.0, kv.mod_revision.0, kv.version, kv.lease.0.cast_unsigned()] {
-        out.u64(number);
-    }
-}
-
-pub(super) fn take_version(reader: &mut Reader) -> Result<KeyValue, DecodeError> {
-    Ok(KeyValue {
-        key: reader.blob()?,
-        value: reader.blob()?,
-        create_revision: Revision(reader.u64()?),
-        mod_revision: Revision(reader.u64()?),
-        version: reader.u64()?,
-        lease: take_lease(reader)?,
-    })
-}
+struct_body!(Ranged { revision, kvs, has_more, count });
 
 fn put_refusal(out: &mut Vec<u8>, refusal: Refusal) {
     let (tag, number) = match refusal {
