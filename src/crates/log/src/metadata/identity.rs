@@ -445,6 +445,7 @@ impl<E: Env> IdentityStore<E> {
     }
 
     /// Durably records that a recorded peer has the additional groups. Idempotent.
+    #[deprecated(note = "use `record_minor`")]
     pub async fn record_upgraded(&mut self, node: NodeId) -> Result<(), LogFailure> {
         assert!(self.identity.peers.contains_key(&node), "node {node} is not recorded");
         if !self.identity.upgraded.insert(node) {

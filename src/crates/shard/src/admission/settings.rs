@@ -66,7 +66,7 @@ impl PeerSettings {
         out.put_u32_le(self.lease_reads.into());
     }
 
-    /// Reads encoded settings. `None`: the sender is of an earlier version.
+    /// Reads encoded settings. `None`: the sender has left them out.
     ///
     /// # Panics
     /// There are fewer than 44 bytes.
@@ -156,7 +156,7 @@ mod tests {
         settings.encode(&mut bytes);
         assert_eq!(bytes.len(), 44);
         assert_eq!(PeerSettings::decode(&bytes[..]), Some(settings));
-        assert_eq!(PeerSettings::decode(&[0; 44][..]), None, "of an earlier version");
+        assert_eq!(PeerSettings::decode(&[0; 44][..]), None, "left out");
     }
 
     #[test]

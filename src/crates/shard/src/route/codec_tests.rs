@@ -316,7 +316,7 @@ fn only_long_appends_keep_the_input_buffer() {
 }
 
 #[test]
-fn reports_round_trip_up_to_their_limit_and_are_withheld_from_old_nodes() {
+fn reports_round_trip_up_to_their_limit() {
     use super::parcel::{Report, SUMMARY_BYTES_MAX};
     for length in [0, 1, SUMMARY_BYTES_MAX, SUMMARY_BYTES_MAX + 1] {
         let summary = (length > 0).then(|| vec![b' '; length].into());

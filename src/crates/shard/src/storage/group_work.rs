@@ -370,8 +370,7 @@ impl<E: Env> GroupWork<'_, E> {
         }
     }
 
-    /// The source of the answer to a peer's request, if a snapshot covers the required index. A peer that
-    /// does not `read_listings` gets only a full run with inline values.
+    /// The source of the answer to a peer's request, if a snapshot covers the required index.
     pub(crate) fn serve(&mut self, ask: &TableAsk, config: &Config, now: Instant) -> Option<Source<E>> {
         if self.is_damaged() {
             return None;
