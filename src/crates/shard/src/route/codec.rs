@@ -119,52 +119,25 @@ impl Parcel {
                 out.extend_from_slice(&shard.0.to_le_bytes());
                 message.encode(out);
             }
-            Self::Call(call) => {
-                out.push(CALL);
-                encode_call(call, out);
-            }
-            Self::Reply(reply) => {
-                out.push(REPLY);
-                encode_reply(reply, out);
-            }
-            Self::TableAsk(ask) => {
-                out.push(TABLE_ASK);
-                encode_ask(ask, out);
-            }
-            Self::TablePart(part) => {
-                out.push(TABLE_PART);
-                encode_part(part, out);
-            }
-            Self::Digests(message) => {
-                out.push(DIGESTS);
-                encode_digests(message, out);
-            }
-            Self::Rebuild(message) => {
-                out.push(REBUILD);
-                encode_rebuild(message, out);
-            }
+            Self::Call(call) => encode_call(call, out),
+            Self::Reply(reply) => encode_reply(reply, out),
+            Self::TableAsk(ask) => encode_ask(ask, out),
+            Self::TablePart(part) => encode_part(part, out),
+            Self::Digests(message) => encode_digests(message, out),
+            Self::Rebuild(message) => encode_rebuild(message, out),
             Self::ApplyLag(ApplyLag { shard, from, lag }) => {
                 out.push(APPLY_LAG);
                 out.extend_from_slice(&shard.0.to_le_bytes());
                 out.extend_from_slice(&from.0.to_le_bytes());
                 out.extend_from_slice(&micros(*lag).to_le_bytes());
             }
-            Self::LeaseTimes(times) => {
-                out.push(LEASE_TIMES);
-                encode_lease_times(times, out);
-            }
+            Self::LeaseTimes(times) => encode_lease_times(times, out),
             Self::Members(catalog) => {
                 out.push(MEMBERS);
                 out.append(&mut catalog.encode());
             }
-            Self::Hint(hint) => {
-                out.push(HINT);
-                encode_hint(hint, out);
-            }
-            Self::Report(report) => {
-                out.push(REPORT);
-                encode_report(report, out);
-            }
+            Self::Hint(hint) => encode_hint(hint, out),
+            Self::Report(report) => encode_report(report, out),
         }
     }
 
@@ -198,6 +171,7 @@ impl Parcel {
 }
 
 fn encode_ask(ask: &TableAsk, out: &mut Vec<u8>) {
+    out.push(TABLE_ASK);
     for field in [ask.shard.0, ask.node.0, ask.core.0] {
         out.extend_from_slice(&field.to_le_bytes());
     }
@@ -223,6 +197,7 @@ fn decode_ask(mut reader: Reader) -> Result<TableAsk, DecodeError> {
 fn encode_digests(message: &DigestReport, out: &mut Vec<u8>) {
     let count = message.digests.len();
     assert!(count <= DIGESTS_MAX, "{count} digests exceed the maximum of {DIGESTS_MAX}");
+    out.push(DIGESTS);
     out.extend_from_slice(&message.shard.0.to_le_bytes());
     out.extend_from_slice(&message.node.0.to_le_bytes());
     out.push(u8::try_from(count).expect("DIGESTS_MAX fits into a u8"));
@@ -248,6 +223,7 @@ fn decode_digests(mut reader: Reader) -> Result<DigestReport, DecodeError> {
 }
 
 fn encode_rebuild(message: &Rebuild, out: &mut Vec<u8>) {
+    out.push(REBUILD);
     out.extend_from_slice(&message.shard.0.to_le_bytes());
     out.extend_from_slice(&message.from.0.to_le_bytes());
     out.extend_from_slice(&message.index.0.to_le_bytes());
@@ -267,6 +243,7 @@ fn decode_rebuild(mut reader: Reader) -> Result<Rebuild, DecodeError> {
 
 fn encode_lease_times(times: &LeaseTimes, out: &mut Vec<u8>) {
     let count = u32::try_from(times.remaining.len()).expect("at most LEASE_TIMES_MAX");
+    out.push(LEASE_TIMES);
     out.extend_from_slice(&times.shard.0.to_le_bytes());
     out.extend_from_slice(&times.from.0.to_le_bytes());
     out.extend_from_slice(&times.term.0.to_le_bytes());
@@ -308,6 +285,7 @@ fn encode_hint(hint: &Hint, out: &mut Vec<u8>) {
         HintKind::AnnounceCommits => (5, &[]),
         HintKind::Alive { incarnation } => (6, &[incarnation]),
     };
+    out.push(HINT);
     out.extend_from_slice(&hint.shard.0.to_le_bytes());
     out.extend_from_slice(&hint.from.0.to_le_bytes());
     out.push(kind);
@@ -335,6 +313,7 @@ fn decode_hint(mut reader: Reader) -> Result<Hint, DecodeError> {
 }
 
 fn encode_report(report: &Report, out: &mut Vec<u8>) {
+    out.push(REPORT);
     out.extend_from_slice(&report.from.0.to_le_bytes());
     out.extend_from_slice(&report.core.0.to_le_bytes());
     out.extend_from_slice(&report.number.to_le_bytes());
@@ -352,6 +331,7 @@ fn decode_report(mut reader: Reader) -> Result<Report, DecodeError> {
 
 fn encode_part(part: &TablePart, out: &mut Vec<u8>) {
     let TableName { generation, index, term, bytes, footer_checksum } = part.named;
+    out.push(TABLE_PART);
     out.extend_from_slice(&part.shard.0.to_le_bytes());
     out.extend_from_slice(&part.core.0.to_le_bytes());
     for field in [part.number, generation, index.0, term.0, bytes, footer_checksum, part.offset] {
@@ -379,6 +359,7 @@ fn decode_part(mut reader: Reader) -> Result<TablePart, DecodeError> {
 }
 
 fn encode_call(call: &Call, out: &mut Vec<u8>) {
+    out.push(CALL);
     encode_id(&call.id, out);
     out.extend_from_slice(&call.shard.0.to_le_bytes());
     out.extend_from_slice(&call.term.map_or(0, |term| term.0).to_le_bytes());
@@ -442,6 +423,7 @@ fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
 }
 
 fn encode_reply(reply: &Reply, out: &mut Vec<u8>) {
+    out.push(REPLY);
     encode_id(&reply.id, out);
     match &reply.outcome {
         Ok(answered) => {
