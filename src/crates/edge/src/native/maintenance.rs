@@ -15,7 +15,7 @@ use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::place::additional_groups;
 
-use super::{Scope, Service, encode};
+use super::{Scope, Service, UnaryCall, encode};
 use crate::access::{Caller, Freshness};
 use crate::call::{Messages, Reply};
 use crate::grpc::table_status::status_of;
@@ -24,26 +24,26 @@ use crate::keyspace::{BackupSource, Store};
 use crate::limits::budget::Budget;
 use crate::scope::wait_for_policy;
 
-pub(crate) async fn snapshot<E: Env, S: Store>(
-    scope: &Scope<E, S>,
-    message: RawMessage,
-    deadline: Instant,
-) -> Result<Bytes, Status> {
-    let (v1::SnapshotRequest { shards }, _reserved) = message.decode()?;
-    let count = scope.store().identity().shards;
-    let requested: BTreeSet<u32> = shards.into_iter().collect();
-    if let Some(unknown) = requested.last().filter(|last| **last >= count) {
-        return Err(Status::invalid(format!("there is no shard {unknown}: the last one is {}", count - 1)));
+impl<E: Env, S: Store> UnaryCall<'_, E, S> {
+    pub(super) async fn snapshot(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::SnapshotRequest { shards }, _reserved) = message.decode()?;
+        let count = self.scope.store().identity().shards;
+        let requested: BTreeSet<u32> = shards.into_iter().collect();
+        if let Some(unknown) = requested.last().filter(|last| **last >= count) {
+            let last = count - 1;
+            return Err(Status::invalid(format!("there is no shard {unknown}: the last one is {last}")));
+        }
+        let requested = if requested.is_empty() {
+            let catalog = self.scope.store().catalog();
+            let created = catalog.keyspaces().all().iter().filter_map(|keyspace| keyspace.served_group());
+            (0..count).map(ShardId).chain(additional_groups(count)).chain(created).collect()
+        } else {
+            requested.into_iter().map(ShardId).collect()
+        };
+        let written = self.scope.store().snapshot(requested, self.deadline).await;
+        written.map_err(|failure| status_of(&failure, count))?;
+        self.encode(&v1::SnapshotResponse {})
     }
-    let requested = if requested.is_empty() {
-        let catalog = scope.store().catalog();
-        let created = catalog.keyspaces().all().iter().filter_map(|keyspace| keyspace.served_group());
-        (0..count).map(ShardId).chain(additional_groups(count)).chain(created).collect()
-    } else {
-        requested.into_iter().map(ShardId).collect()
-    };
-    scope.store().snapshot(requested, deadline).await.map_err(|failure| status_of(&failure, count))?;
-    encode(scope, &v1::SnapshotResponse {})
 }
 
 pub(crate) async fn backup<E: Env, S: Store>(

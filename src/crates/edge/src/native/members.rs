@@ -4,62 +4,51 @@ use bytes::Bytes;
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
+use distribkv_env::Env;
 use distribkv_env::metrics::Metric;
-use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 
-use super::cluster::complete_urls;
-use super::{Scope, encode};
-use crate::access::{Caller, Freshness};
+use super::UnaryCall;
+use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
-use crate::members::{CatalogStore, MemberError, described, urls_of};
+use crate::members::{MemberError, described, urls_of};
 use crate::scope::source::NodeView;
-use crate::scope::wait_for_policy;
 
-pub(super) async fn list<E: Env, S: Store>(
-    scope: &Scope<E, S>,
-    caller: &Caller,
-    message: RawMessage,
-    deadline: Instant,
-) -> Result<Bytes, Status> {
-    let (v1::MembersRequest { linearizable, progress }, _reserved) = message.decode()?;
-    let store = scope.store();
-    let nodes = if progress { scope.gatherer().nodes().await } else { Vec::new() };
-    let catalog = match linearizable {
-        true => CatalogStore::new(scope.env(), store, deadline).current().await.map_err(status_of)?,
-        false => store.catalog(),
-    };
-    complete_urls(scope, deadline).await;
-    let members = members_of(&described(store, catalog), caller, &nodes);
-    encode(scope, &v1::MembersResponse { members, node_id: store.identity().node.0 })
-}
+impl<E: Env, S: Store> UnaryCall<'_, E, S> {
+    pub(super) async fn list_members(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::MembersRequest { linearizable, progress }, _reserved) = message.decode()?;
+        let store = self.scope.store();
+        let nodes = if progress { self.scope.gatherer().nodes().await } else { Vec::new() };
+        let catalog = match linearizable {
+            true => self.catalogs().current().await.map_err(status_of)?,
+            false => store.catalog(),
+        };
+        self.complete_urls().await;
+        let members = members_of(&described(store, catalog), self.caller, &nodes);
+        self.encode(&v1::MembersResponse { members, node_id: store.identity().node.0 })
+    }
 
-pub(super) async fn change<E: Env, S: Store>(
-    scope: &Scope<E, S>,
-    caller: &Caller,
-    message: RawMessage,
-    deadline: Instant,
-) -> Result<Bytes, Status> {
-    let (v1::ChangeMembersRequest { change }, _reserved) = message.decode()?;
-    // The request may arrive long after the check of its headers.
-    wait_for_policy(scope, Freshness::Confirmed, deadline).await?;
-    scope.access().check(caller, |rights| rights.root())?;
-    let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
-        Requested::Add(add) => Change::Add(Add {
-            name: add.name,
-            peer_urls: add.peer_urls,
-            is_learner: add.learner,
-            replaces: (add.replaces != 0).then_some(NodeId(add.replaces)),
-        }),
-        Requested::Promote(id) => Change::Promote(NodeId(id)),
-        Requested::Remove(id) => Change::Remove(NodeId(id)),
-        Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
-    };
-    let catalogs = CatalogStore::new(scope.env(), scope.store(), deadline);
-    let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
-    catalogs.wait_until_adopted(&catalog).await;
-    encode(scope, &v1::ChangeMembersResponse { node_id: id.0, members: members_of(&catalog, caller, &[]) })
+    pub(super) async fn change_members(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::ChangeMembersRequest { change }, _reserved) = message.decode()?;
+        self.require_operator().await?;
+        let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
+            Requested::Add(add) => Change::Add(Add {
+                name: add.name,
+                peer_urls: add.peer_urls,
+                is_learner: add.learner,
+                replaces: (add.replaces != 0).then_some(NodeId(add.replaces)),
+            }),
+            Requested::Promote(id) => Change::Promote(NodeId(id)),
+            Requested::Remove(id) => Change::Remove(NodeId(id)),
+            Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
+        };
+        let catalogs = self.catalogs();
+        let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
+        catalogs.wait_until_adopted(&catalog).await;
+        let members = members_of(&catalog, self.caller, &[]);
+        self.encode(&v1::ChangeMembersResponse { node_id: id.0, members })
+    }
 }
 
 fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1::MemberInfo> {

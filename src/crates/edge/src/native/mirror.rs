@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_client::wire::v1::mirror_request::{Call, Users};
 use distribkv_client::wire::v1::{self, Reason};
-use distribkv_env::{Env, Instant};
+use distribkv_env::Env;
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::auth::{Denied, Policy};
 use distribkv_state::mvcc::{
@@ -13,86 +13,71 @@ use distribkv_state::mvcc::{
     Step, encode_outcome,
 };
 
-use super::Scope;
-use super::keyspaces::require_operator;
+use super::UnaryCall;
 use crate::access::etcd_error::of_access;
-use crate::access::{Caller, PolicyStore};
 use crate::grpc::etcd_error::{mismatch, of_refusal, selection_outdated};
 use crate::grpc::{Code, RawMessage, Status, frame};
 use crate::keyspace::key_messages::message_of;
 use crate::keyspace::{KeyspaceError, Store};
-use crate::members::{client_id, wait_for_client_ids};
+use crate::members::client_id;
 
 /// The size of a page of keys, and that of a page whose first key is larger.
 const PAGE_BYTES: [usize; 2] = [1 << 20, 16 << 20];
 /// A restore of a created keyspace needs room above its revision.
 const TENANT_REVISION_MAX: u64 = 1 << 50;
 
-struct Service<'a, E: Env, S: Store> {
-    scope: &'a Scope<E, S>,
-    caller: &'a Caller,
-    deadline: Instant,
-}
-
-pub(super) async fn answer<E: Env, S: Store>(
-    scope: &Scope<E, S>,
-    caller: &Caller,
-    message: RawMessage,
-    deadline: Instant,
-) -> Result<Bytes, Status> {
-    let (request, _reserved) = message.decode::<v1::MirrorRequest>()?;
-    let (service, store) = (Service { scope, caller, deadline }, scope.store());
-    wait_for_client_ids(scope.env(), store, deadline)
-        .await
-        .map_err(|failure| Status::of_failure(&failure))?;
-    require_operator(scope, caller, deadline).await?;
-    // A tenant's own user may have the role root in its keyspace.
-    scope.access().check(caller, |rights| {
-        let known = scope.access().node().policy();
-        let is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
-        if is_operator { Ok(()) } else { Err(Denied::NotRoot) }
-    })?;
-    if scope.is_selection_outdated() {
-        return Err(selection_outdated());
+impl<E: Env, S: Store> UnaryCall<'_, E, S> {
+    pub(super) async fn mirror(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (request, _reserved) = message.decode::<v1::MirrorRequest>()?;
+        let store = self.scope.store();
+        self.wait_for_client_ids().await?;
+        self.require_operator().await?;
+        // A tenant's own user may have the role root in its keyspace.
+        self.scope.access().check(self.caller, |rights| {
+            let known = self.scope.access().node().policy();
+            let is_operator = known.is_some_and(|known| known.policy.is_operator(rights.name()));
+            if is_operator { Ok(()) } else { Err(Denied::NotRoot) }
+        })?;
+        if self.scope.is_selection_outdated() {
+            return Err(selection_outdated());
+        }
+        let cluster_id = client_id(store, self.scope.keyspace().group()).expect("the wait has ended");
+        let mut response = v1::MirrorResponse { cluster_id, ..Default::default() };
+        // The client learns from the response that its keyspace was replaced.
+        match request.call.filter(|_| [0, cluster_id].contains(&request.cluster_id)) {
+            Some(Call::Status(leases)) => {
+                let ids = (!leases.all).then(|| leases.ids.into_iter().map(LeaseId).collect());
+                response.result = self.mirror_status(ids).await?.encode().into();
+            }
+            Some(Call::KeysFrom(start)) => {
+                response.keys = self.mirror_keys(start).await?.into_iter().map(message_of).collect();
+            }
+            Some(Call::Command(command)) => response.result = encoded(self.change_mirror(command).await?),
+            Some(Call::GetUsers(_)) => {
+                let policy = self.policies().read().await.map_err(of_access)?.policy;
+                response.result = policy.restorable_accounts(self.scope.access().keyspace()).encode().into();
+            }
+            Some(Call::SetUsers(users)) => response.result = encoded(self.set_users(users).await?),
+            None => {}
+        }
+        response.time_ms = store.unix_time_ms();
+        frame::encode(&response, i32::MAX as usize)
     }
-    let cluster_id = client_id(store, scope.keyspace().group()).expect("the wait has ended");
-    let mut response = v1::MirrorResponse { cluster_id, ..Default::default() };
-    // The client learns from the response that its keyspace was replaced.
-    match request.call.filter(|_| [0, cluster_id].contains(&request.cluster_id)) {
-        Some(Call::Status(leases)) => {
-            let ids = (!leases.all).then(|| leases.ids.into_iter().map(LeaseId).collect());
-            response.result = service.status(ids).await?.encode().into();
-        }
-        Some(Call::KeysFrom(start)) => {
-            response.keys = service.keys(start).await?.into_iter().map(message_of).collect();
-        }
-        Some(Call::Command(command)) => response.result = encoded(service.change(command).await?),
-        Some(Call::GetUsers(_)) => {
-            let policy = service.policies().read().await.map_err(of_access)?.policy;
-            response.result = policy.restorable_accounts(scope.access().keyspace()).encode().into();
-        }
-        Some(Call::SetUsers(users)) => response.result = encoded(service.set_users(users).await?),
-        None => {}
-    }
-    response.time_ms = store.unix_time_ms();
-    frame::encode(&response, i32::MAX as usize)
-}
 
-impl<E: Env, S: Store> Service<'_, E, S> {
-    async fn read(&self, query: MirrorQuery) -> Result<Answer, KeyspaceError> {
+    async fn read_mirror(&self, query: MirrorQuery) -> Result<Answer, KeyspaceError> {
         let read = self.scope.keyspace().read(Query::Mirror(query), Consistency::Linearizable, self.deadline);
         Ok(read.await?.value)
     }
 
-    async fn status(&self, leases: Option<Vec<LeaseId>>) -> Result<MirrorStatus, Status> {
-        match self.read(MirrorQuery::Status(leases)).await.map_err(status_of)? {
+    async fn mirror_status(&self, leases: Option<Vec<LeaseId>>) -> Result<MirrorStatus, Status> {
+        match self.read_mirror(MirrorQuery::Status(leases)).await.map_err(status_of)? {
             Answer::Mirror(status) => Ok(*status),
             _ => Err(mismatch()),
         }
     }
 
-    async fn keys(&self, start: Bytes) -> Result<Vec<KeyValue>, Status> {
-        let read = |bytes_max| self.read(MirrorQuery::Keys { start: start.clone(), bytes_max });
+    async fn mirror_keys(&self, start: Bytes) -> Result<Vec<KeyValue>, Status> {
+        let read = |bytes_max| self.read_mirror(MirrorQuery::Keys { start: start.clone(), bytes_max });
         let page = match read(PAGE_BYTES[0]).await {
             Err(KeyspaceError::Refused(Refusal::AnswerTooLarge { .. })) => read(PAGE_BYTES[1]).await,
             page => page,
@@ -103,7 +88,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         }
     }
 
-    async fn change(&self, command: Bytes) -> Result<Result<(), Refusal>, Status> {
+    async fn change_mirror(&self, command: Bytes) -> Result<Result<(), Refusal>, Status> {
         let Ok(Command::Mirror(command)) = Command::decode(command) else {
             return Err(Status::invalid("the request has no command of a mirror"));
         };
@@ -113,10 +98,10 @@ impl<E: Env, S: Store> Service<'_, E, S> {
             }
             self.check_first_users().await?;
         }
-        self.propose(*command).await
+        self.propose_mirror(*command).await
     }
 
-    async fn propose(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, Status> {
+    async fn propose_mirror(&self, command: MirrorCommand) -> Result<Result<(), Refusal>, Status> {
         let command = Command::Mirror(Box::new(command));
         if let Err(refusal) = command.check() {
             return Ok(Err(refusal));
@@ -128,16 +113,12 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         }
     }
 
-    fn policies(&self) -> PolicyStore<'_, E, S> {
-        PolicyStore::new(self.scope.env(), self.scope.store(), self.scope.access().node(), self.deadline)
-    }
-
     /// The first copy of the source's users would delete those of the keyspace.
     async fn check_first_users(&self) -> Result<(), Status> {
         let policy = self.policies().read().await.map_err(of_access)?.policy;
         let own = policy.accounts_of(self.scope.access().keyspace()).users;
         match own.keys().find(|name| !policy.is_operator(name)) {
-            Some(name) if self.status(Some(Vec::new())).await?.is_unused() => Err(refused(&format!(
+            Some(name) if self.mirror_status(Some(Vec::new())).await?.is_unused() => Err(refused(&format!(
                 "the keyspace has the user {name:?}, and a mirror has only the users of its source: delete \
                  the users that are no operators, or create another keyspace"
             ))),
@@ -150,7 +131,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     async fn set_users(&self, users: Users) -> Result<Result<(), Refusal>, Status> {
         let accounts =
             Policy::decode(&users.accounts).map_err(|_| Status::invalid("invalid users and roles"))?;
-        let mirror = self.status(Some(Vec::new())).await?.mirror;
+        let mirror = self.mirror_status(Some(Vec::new())).await?.mirror;
         let (policies, tenant) = (self.policies(), self.scope.access().keyspace());
         let policy = policies.read().await.map_err(of_access)?.policy;
         let mut operators = Vec::new();
@@ -162,7 +143,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
         copied.dedup();
         let record = |revision, operators| {
             let step = Step::Users { revision, operators };
-            self.propose(MirrorCommand { source: mirror.source, epoch: users.epoch, token: 0, step })
+            self.propose_mirror(MirrorCommand { source: mirror.source, epoch: users.epoch, token: 0, step })
         };
         if let Err(refusal) = record(0, copied.clone()).await? {
             return Ok(Err(refusal));

@@ -16,11 +16,12 @@ use distribkv_state::kv::{self, Query};
 use futures_lite::future::or;
 use prost::Message;
 
-use crate::access::Caller;
+use crate::access::{AccessError, Caller, Freshness, PolicyStore};
 use crate::grpc::method::Services;
 use crate::grpc::{RawMessage, ShardCall, Status, Unary, frame};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
+use crate::members::{CatalogStore, wait_for_client_ids};
 use crate::scope::{Scope, read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
@@ -29,7 +30,7 @@ use reflection::Reflection;
 mod archivers;
 pub(crate) mod batch;
 pub(crate) mod convert;
-pub(super) mod cluster;
+mod cluster;
 pub(super) mod health;
 pub(super) mod maintenance;
 mod keyspaces;
@@ -67,6 +68,43 @@ impl Service {
     }
 }
 
+/// A unary call that concerns the cluster, and no shard. Each module adds its methods.
+struct UnaryCall<'a, E: Env, S: Store> {
+    scope: &'a Scope<E, S>,
+    service: &'a Service,
+    caller: &'a Caller,
+    deadline: Instant,
+}
+
+impl<E: Env, S: Store> UnaryCall<'_, E, S> {
+    fn require_root(&self) -> Result<(), AccessError> {
+        self.scope.access().check(self.caller, |rights| rights.root())
+    }
+
+    /// The request may arrive long after the check of its headers.
+    async fn require_operator(&self) -> Result<(), Status> {
+        wait_for_policy(self.scope, Freshness::Confirmed, self.deadline).await?;
+        Ok(self.require_root()?)
+    }
+
+    async fn wait_for_client_ids(&self) -> Result<(), Status> {
+        let known = wait_for_client_ids(self.scope.env(), self.scope.store(), self.deadline).await;
+        known.map_err(|failure| Status::of_failure(&failure))
+    }
+
+    fn catalogs(&self) -> CatalogStore<'_, E, S> {
+        CatalogStore::new(self.scope.env(), self.scope.store(), self.deadline)
+    }
+
+    fn policies(&self) -> PolicyStore<'_, E, S> {
+        PolicyStore::new(self.scope.env(), self.scope.store(), self.scope.access().node(), self.deadline)
+    }
+
+    fn encode(&self, message: &impl Message) -> Result<Bytes, Status> {
+        encode(self.scope, message)
+    }
+}
+
 /// Serves a unary call.
 pub(super) async fn answer_unary<E: Env, S: Store>(
     scope: &Scope<E, S>,
@@ -77,6 +115,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
+    let unary = UnaryCall { scope, service, caller, deadline };
     match method {
         Unary::Shard(call) => {
             let (pending, _reserved) = send_to_shard(scope, budget, caller, call, message, deadline)?;
@@ -96,29 +135,29 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
             }
         }
         Unary::Batch => Box::pin(batch::answer(scope, budget, caller, message, deadline)).await,
-        Unary::ClusterStatus => Box::pin(cluster::status(scope, message)).await,
-        Unary::ClusterGroups => cluster::groups(scope, message).await,
-        Unary::ClusterIdentify => cluster::identify(scope, message),
-        Unary::ClusterShards => cluster::shards(scope, message, deadline).await,
-        Unary::ClusterProblems => Box::pin(cluster::problems(scope, message)).await,
-        Unary::ClusterMembers => Box::pin(members::list(scope, caller, message, deadline)).await,
-        Unary::ClusterArchivers => Box::pin(archivers::list(scope, caller, message)).await,
-        Unary::ReportArchiver => Box::pin(archivers::report(scope, service, caller, message, deadline)).await,
-        Unary::ForgetArchiver => Box::pin(archivers::forget(scope, service, caller, message, deadline)).await,
-        Unary::ChangeMembers => Box::pin(members::change(scope, caller, message, deadline)).await,
-        Unary::ListKeyspaces => Box::pin(keyspaces::list(scope, caller, message, deadline)).await,
-        Unary::ChangeKeyspace => Box::pin(keyspaces::change(scope, caller, message, deadline)).await,
-        Unary::ImportKeys => Box::pin(keyspaces::import(scope, caller, message, deadline)).await,
-        Unary::SetCertificate => Box::pin(keyspaces::set_certificate(scope, caller, message, deadline)).await,
-        Unary::SetRateLimits => Box::pin(keyspaces::set_rate_limits(scope, caller, message, deadline)).await,
-        Unary::ListRateLimits => keyspaces::list_rate_limits(scope, caller, message),
-        Unary::Mirror => Box::pin(mirror::answer(scope, caller, message, deadline)).await,
-        Unary::ExportAccounts => Box::pin(settings::export_accounts(scope, caller, message, deadline)).await,
-        Unary::ExportSettings => Box::pin(settings::export(scope, caller, message, deadline)).await,
+        Unary::ClusterStatus => Box::pin(unary.status(message)).await,
+        Unary::ClusterGroups => unary.groups(message).await,
+        Unary::ClusterIdentify => unary.identify(message),
+        Unary::ClusterShards => unary.shards(message).await,
+        Unary::ClusterProblems => Box::pin(unary.problems(message)).await,
+        Unary::ClusterMembers => Box::pin(unary.list_members(message)).await,
+        Unary::ClusterArchivers => Box::pin(unary.list_archivers(message)).await,
+        Unary::ReportArchiver => Box::pin(unary.report_archiver(message)).await,
+        Unary::ForgetArchiver => Box::pin(unary.forget_archiver(message)).await,
+        Unary::ChangeMembers => Box::pin(unary.change_members(message)).await,
+        Unary::ListKeyspaces => Box::pin(unary.list_keyspaces(message)).await,
+        Unary::ChangeKeyspace => Box::pin(unary.change_keyspace(message)).await,
+        Unary::ImportKeys => Box::pin(unary.import_keys(message)).await,
+        Unary::SetCertificate => Box::pin(unary.set_certificate(message)).await,
+        Unary::SetRateLimits => Box::pin(unary.set_rate_limits(message)).await,
+        Unary::ListRateLimits => unary.list_rate_limits(message),
+        Unary::Mirror => Box::pin(unary.mirror(message)).await,
+        Unary::ExportAccounts => Box::pin(unary.export_accounts(message)).await,
+        Unary::ExportSettings => Box::pin(unary.export_settings(message)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
-            scope.access().check(caller, |rights| rights.root())?;
-            Box::pin(maintenance::snapshot(scope, message, deadline)).await
+            unary.require_root()?;
+            Box::pin(unary.snapshot(message)).await
         }
         Unary::HealthCheck => health::check(scope, message),
         Unary::HealthList => health::list(scope, message),
