@@ -24,7 +24,7 @@ use super::Dispatcher;
 use crate::access::audit::Topic;
 use crate::access::{self, AccessError, Caller};
 use crate::call::{Messages, Reply, long_calls};
-use crate::etcd::call::Call;
+use crate::etcd::call::{Call, Requires};
 use crate::etcd::{self, refused_watch};
 use crate::grpc::frame::{Deframer, Encoding};
 use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
@@ -73,15 +73,13 @@ pub(crate) struct Unchecked {
     encoding: Encoding,
     reply: Reply,
     deadline: Option<Instant>,
-    requires_leader: bool,
-    requires_root_login: bool,
+    requires: Requires,
     caller: Caller,
 }
 
 impl Unchecked {
     fn admitted<E: Env, S: Store>(self, scope: &Scope<E, S>, budget: &Budget) -> Accepted {
-        let Self { method, body, encoding, reply, deadline, requires_leader, requires_root_login, caller } =
-            self;
+        let Self { method, body, encoding, reply, deadline, requires, caller } = self;
         let mut deframer = Deframer::new(budget.clone(), scope.limits().message_bytes_max, encoding);
         if let Method::Etcd(_) = method {
             budget.widen();
@@ -90,20 +88,9 @@ impl Unchecked {
             budget.widen();
             deframer.set_limit(scope.options().etcd.import_bytes_max(), etcd_error::message_too_large);
         }
-        Accepted {
-            method,
-            messages: Messages::new(
-                body,
-                deframer,
-                reply.audit(),
-                scope.tenant().map(|it| Rc::clone(&it.meter)),
-            ),
-            reply,
-            deadline,
-            requires_leader,
-            requires_root_login,
-            caller,
-        }
+        let meter = scope.tenant().map(|it| Rc::clone(&it.meter));
+        let messages = Messages::new(body, deframer, reply.audit(), meter);
+        Accepted { method, messages, reply, deadline, requires, caller }
     }
 }
 
@@ -114,9 +101,7 @@ pub(crate) struct Accepted {
     pub(crate) reply: Reply,
     /// The client's deadline, if set.
     pub(crate) deadline: Option<Instant>,
-    /// Whether the client sent `hasleader`.
-    requires_leader: bool,
-    requires_root_login: bool,
+    requires: Requires,
     pub(crate) caller: Caller,
 }
 
@@ -209,17 +194,9 @@ pub(crate) fn accept<E: Env, S: Store>(
     let reply = Reply::new(sender, timer);
     match check(scope, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
-            let RequestFields { requires_leader, requires_root_login, .. } = *headers;
-            let stream = Unchecked {
-                method,
-                body,
-                encoding,
-                reply,
-                deadline,
-                requires_leader,
-                requires_root_login,
-                caller,
-            };
+            let requires =
+                Requires { leader: headers.requires_leader, root_login: headers.requires_root_login };
+            let stream = Unchecked { method, body, encoding, reply, deadline, requires, caller };
             // Most calls pass with the policy and the catalog that the node has. Any other call waits in a
             // task, and its request stays unread, so a client without a login takes no memory for it.
             let is_settled = scope::first_freshness(scope, method).is_none();
@@ -323,16 +300,7 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         Opened::Admitted(accepted) => Some(accepted),
         Opened::Waiting(stream) => Box::pin(admit_late(scope, budget, *stream)).await,
     };
-    let Some(Accepted {
-        method,
-        mut messages,
-        mut reply,
-        deadline,
-        requires_leader,
-        requires_root_login,
-        caller,
-    }) = accepted
-    else {
+    let Some(Accepted { method, mut messages, mut reply, deadline, requires, caller }) = accepted else {
         return;
     };
     reply.restart_gateway_timer();
@@ -353,17 +321,8 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
             serve_unary(dispatcher, budget, &caller, unary, messages, reply, deadline).await
         }
         Method::Etcd(method) => {
-            let call = Call {
-                scope,
-                service,
-                budget,
-                method,
-                deadline,
-                requires_leader,
-                requires_root_login,
-                caller,
-            };
-            Box::pin(etcd::serve(call, method, messages, reply)).await;
+            let call = Call { scope, service, budget, method, deadline, requires, caller };
+            Box::pin(etcd::serve(call, messages, reply)).await;
         }
         Method::Scan => {
             Box::pin(native::scan::serve(scope, budget, &caller, messages, reply, deadline)).await

@@ -178,7 +178,7 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     async fn enable(&self, _: pb::AuthEnableRequest) -> Result<Response, Status> {
         // Tools for etcd enable access control first, and give root a certificate afterwards.
         let has_root_certificate =
-            !self.call.requires_root_login || self.call.caller.client().common_name.as_deref() == Some(ROOT);
+            !self.call.requires.root_login || self.call.caller.client().common_name.as_deref() == Some(ROOT);
         let prepare = Change::PrepareEnable { has_root_certificate };
         let prepared =
             self.store().change(&prepare, |policy| self.require_root(policy)).await.map_err(of_access)?;
@@ -298,12 +298,8 @@ impl<E: Env, S: Store> Service<'_, E, S> {
     }
 
     fn store(&self) -> PolicyStore<'_, E, S> {
-        PolicyStore::new(
-            self.call.scope.env(),
-            self.call.scope.store(),
-            self.call.scope.access().node(),
-            self.call.due(),
-        )
+        let scope = self.call.scope;
+        PolicyStore::new(scope.env(), scope.store(), scope.access().node(), self.call.due())
     }
 
     /// The revision is 0 if the local replica of the keyspace does not answer. A login must not depend on it.

@@ -31,6 +31,14 @@ use crate::scope::{Scope, wait_for_policy};
 /// Election timeouts without a leader after which a stream with `hasleader` ends. It survives an election.
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
+/// What the headers of a call ask for.
+#[derive(Clone, Copy)]
+pub(crate) struct Requires {
+    /// Whether the client sent `hasleader`.
+    pub(crate) leader: bool,
+    pub(crate) root_login: bool,
+}
+
 /// One call of the etcd API.
 pub(crate) struct Call<'a, E: Env, S: Store> {
     pub(crate) scope: &'a Scope<E, S>,
@@ -40,9 +48,7 @@ pub(crate) struct Call<'a, E: Env, S: Store> {
     pub(crate) method: EtcdMethod,
     /// The client's deadline, if set.
     pub(crate) deadline: Option<Instant>,
-    /// Whether the client sent `hasleader`.
-    pub(crate) requires_leader: bool,
-    pub(crate) requires_root_login: bool,
+    pub(crate) requires: Requires,
     pub(crate) caller: Caller,
 }
 
@@ -295,7 +301,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
             self.scope.closing().begun().await;
             error::stopped()
         };
-        if !self.requires_leader {
+        if !self.requires.leader {
             return stopped.await;
         }
         let leaderless = async {

@@ -96,12 +96,7 @@ impl<E: Env, S: Store> Service<E, S> {
 }
 
 /// Serves a call. All methods but those that name keys are boxed, so that this future stays small.
-pub(super) async fn serve<E: Env, S: Store>(
-    call: Call<'_, E, S>,
-    method: EtcdMethod,
-    mut messages: Messages,
-    mut reply: Reply,
-) {
+pub(super) async fn serve<E: Env, S: Store>(call: Call<'_, E, S>, mut messages: Messages, mut reply: Reply) {
     let call = &call;
     if call.scope.store().awaits_instance()
         && let Err(status) = Box::pin(call.wait_for_id()).await
@@ -118,7 +113,7 @@ pub(super) async fn serve<E: Env, S: Store>(
             Err(error) => return reply.abort(call.scope, error),
         }
     }
-    match method {
+    match call.method {
         EtcdMethod::Kv(kv) => {
             call.unary(messages, reply, |message| kv::answer(call, kv, message)).await;
             if let Some(tenant) = call.scope.tenant() {
