@@ -99,17 +99,7 @@ pub fn answer_of(
         Some(Method::Unary(Unary::Shard(call))) => {
             answer_message(call, cluster, answered, bounds.message_bytes_max)
         }
-        Some(
-            Method::Unary(_)
-            | Method::Scan
-            | Method::Pipeline
-            | Method::Backup
-            | Method::BackupShards
-            | Method::HealthWatch
-            | Method::Reflection
-            | Method::Etcd(_),
-        )
-        | None => Err(Status::unimplemented("not a unary call to a shard")),
+        _ => Err(Status::unimplemented("not a unary call to a shard")),
     }
 }
 
