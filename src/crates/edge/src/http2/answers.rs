@@ -42,12 +42,14 @@ pub(super) struct FieldWriter {
     status_ok: Entered,
 }
 
-impl FieldWriter {
-    pub(super) fn new() -> Self {
+impl Default for FieldWriter {
+    fn default() -> Self {
         let encoder = Encoder::new([CONTENT_TYPE, ACCEPT_ENCODING, STATUS_OK]);
         Self { encoder, content_type: None, accept_encoding: None, status_ok: None }
     }
+}
 
+impl FieldWriter {
     /// Applies the client's limit for its table, in bytes.
     pub(super) fn limit_table(&mut self, bytes_max: usize) {
         self.encoder.limit_table(bytes_max);
@@ -115,7 +117,7 @@ mod tests {
 
     #[test]
     fn repeated_fields_take_one_byte() {
-        let mut writer = FieldWriter::new();
+        let mut writer = FieldWriter::default();
         let first = encoded(|out| writer.head(out));
         assert_eq!(first, b"\x88\x5f\x10application/grpc\x40\x14grpc-accept-encoding\x0didentity,gzip");
         assert_eq!(encoded(|out| writer.head(out)), [0x88, 0xbf, 0xbe]);
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_smaller_table_is_not_used() {
-        let mut writer = FieldWriter::new();
+        let mut writer = FieldWriter::default();
         writer.ok(&mut Vec::new());
         writer.limit_table(4095);
         assert_eq!(encoded(|out| writer.ok(out)), b"\x20\x00\x0bgrpc-status\x010");

@@ -81,7 +81,7 @@ fn increase(window: &mut i64, more: u32) -> Result<(), Code> {
 }
 
 /// The sending side of a connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Output {
     buffer: Vec<u8>,
     /// The size of the buffer above which streams wait.
@@ -99,17 +99,7 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn new(buffer_bytes_max: usize, window: u32) -> Self {
-        Self {
-            buffer: Vec::new(),
-            buffer_bytes_max,
-            fields: FieldWriter::new(),
-            window: i64::from(window),
-            waiting: BTreeMap::new(),
-            next_ticket: 0,
-            assigned: 0,
-            header_bytes: 0,
-            progress_bytes: 0,
-        }
+        Self { buffer_bytes_max, window: i64::from(window), ..Self::default() }
     }
 
     /// The output for the socket.

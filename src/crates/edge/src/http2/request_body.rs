@@ -6,7 +6,7 @@ use distribkv_base::http2::reader::Data;
 /// A body with at least this many unread bytes probably has many more frames.
 const LARGE_BODY_BYTES: usize = 8 << 10;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RequestBody {
     /// Received bytes that are not read yet.
     unread: Vec<u8>,
@@ -26,15 +26,7 @@ pub(super) struct RequestBody {
 impl RequestBody {
     /// Creates the body of a new request. It `is_complete` if the headers ended the request.
     pub(super) fn new(window: u32, content_length: Option<u64>, is_complete: bool) -> Self {
-        Self {
-            unread: Vec::new(),
-            left: content_length,
-            is_complete,
-            window,
-            consumed: 0,
-            received: 0,
-            granted: 0,
-        }
+        Self { left: content_length, is_complete, window, ..Self::default() }
     }
 
     /// Whether the client has ended the request.

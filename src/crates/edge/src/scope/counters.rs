@@ -214,25 +214,15 @@ impl CallCounters {
 
     pub(crate) fn start(self: &Rc<Self>, row: Row) -> CallTimer {
         self.rows.borrow_mut()[row.0].started += 1;
-        CallTimer {
-            counters: Some(Rc::clone(self)),
-            begun: Begun { row, at: self.received_at.get() },
-            audit: None,
-            meter: None,
-            stop: None,
-        }
+        let begun = Begun { row, at: self.received_at.get() };
+        CallTimer { counters: Some(Rc::clone(self)), begun, audit: None, meter: None, stop: None }
     }
 
     /// Counts a stream that belongs to no method. Its timer records nothing.
     pub(crate) fn reject(&self) -> CallTimer {
         self.rejected.set(self.rejected.get() + 1);
-        CallTimer {
-            counters: None,
-            begun: Begun { row: Row(0), at: Instant(0) },
-            audit: None,
-            meter: None,
-            stop: None,
-        }
+        let begun = Begun { row: Row(0), at: Instant(0) };
+        CallTimer { counters: None, begun, audit: None, meter: None, stop: None }
     }
 
     /// Counts bytes that were read from a gRPC connection.
