@@ -15,7 +15,7 @@
 //! keyspace              the interfaces to the groups: Store and Keyspace
 //! grpc                  methods, framing, metadata and statuses
 //! http2                 the protocol of a connection, without IO
-//! limits                budgets, pools, rates and turns; the table of all gates
+//! limits                budgets, pools, rates and turns (`tuning/gates.md` lists all gates)
 //! ```
 //!
 //! Three handles carry the state. Each contains the next one, so no layer can reach the state of a higher
