@@ -2,7 +2,7 @@
 
 use distribkv_base::http2::frame::{self, Code};
 use distribkv_env::Env;
-use futures_lite::future::{or, poll_once};
+use futures_lite::future::poll_once;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::Edge;
@@ -10,6 +10,7 @@ use super::graceful_close::close_gracefully;
 use super::slots::Slot;
 use super::web_streams::WebStreams;
 use crate::access::ClientInfo;
+use crate::dispatch::exchange::within;
 use crate::keyspace::Store;
 use crate::scope::port::Role;
 
@@ -67,11 +68,8 @@ async fn refuse<E: Env, S: Store>(
         return;
     }
     go_aways.set(go_aways.get() + 1);
-    let timeout = async {
-        scope.env().sleep(scope.limits().close_timeout).await;
-        Err(std::io::ErrorKind::TimedOut.into())
-    };
-    if or(io.write_all(&out), timeout).await.is_ok() {
+    let written = within(scope.env(), scope.limits().close_timeout, io.write_all(&out)).await;
+    if matches!(written, Some(Ok(()))) {
         close_gracefully(scope, io, vec![0; READ_BYTES].into()).await;
     }
     go_aways.set(go_aways.get() - 1);
