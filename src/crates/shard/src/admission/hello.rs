@@ -394,14 +394,7 @@ impl Rejection {
     #[must_use]
     pub fn text(&self, refuser: &str, refused: &str) -> String {
         match self {
-            Self::Format { ours, theirs }
-                if *theirs < LINK_MINOR_MIN.into() && *ours >= LINK_MINOR_MIN.into() =>
-            {
-                too_old_text(*theirs, refuser, refused)
-            }
-            Self::Format { ours, theirs } => format!(
-                "{refuser} speaks link format {ours}, {refused} speaks {theirs}: run one version on all nodes"
-            ),
+            Self::Format { ours, theirs } => format_text((*ours, refuser), (*theirs, refused)),
             Self::Cluster { ours, theirs } => format!(
                 "{refuser} belongs to cluster {:016x}, {refused} to {:016x}: --cluster-name, --peers and \
                  --shards must be the same on all nodes when they are first started, and if one is restored \
@@ -466,9 +459,16 @@ impl Rejection {
     }
 }
 
-fn too_old_text(minor: u32, refuser: &str, refused: &str) -> String {
+/// Each side has its version and its name.
+fn format_text((ours, refuser): (u32, &str), (theirs, refused): (u32, &str)) -> String {
+    let oldest = u32::from(LINK_MINOR_MIN);
+    if theirs >= oldest || ours < oldest {
+        return format!(
+            "{refuser} speaks link format {ours}, {refused} speaks {theirs}: run one version on all nodes"
+        );
+    }
     format!(
-        "{refused} speaks link format {LINK_FORMAT}.{minor}, but {refuser} serves only beside distribKV \
+        "{refused} speaks link format {LINK_FORMAT}.{theirs}, but {refuser} serves only beside distribKV \
          {OLDEST_RELEASE} ({LINK_FORMAT}.{LINK_MINOR_MIN}) or later. Upgrade all nodes to {OLDEST_RELEASE} \
          first; it also opens the data directory of {refuser}. Or stop all older nodes, and then start them \
          with the new version"
