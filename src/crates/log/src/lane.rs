@@ -96,14 +96,9 @@ pub struct LogStatus {
 }
 
 /// A handle to a lane.
+#[derive(Clone)]
 pub struct Lane<E: Env> {
     shared: Rc<Shared<E>>,
-}
-
-impl<E: Env> Clone for Lane<E> {
-    fn clone(&self) -> Self {
-        Self { shared: Rc::clone(&self.shared) }
-    }
 }
 
 impl<E: Env> Lane<E> {

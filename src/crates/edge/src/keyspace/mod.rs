@@ -77,13 +77,8 @@ pub enum KeyspaceError {
 type Outcome<T> = Result<Served<T>, KeyspaceError>;
 
 /// A handle to the etcd keyspace. Callers validate commands and queries with their `check` methods.
+#[derive(Clone)]
 pub struct Keyspace<E: Env, S: Store>(Rc<Inner<E, S>>);
-
-impl<E: Env, S: Store> Clone for Keyspace<E, S> {
-    fn clone(&self) -> Self {
-        Self(Rc::clone(&self.0))
-    }
-}
 
 struct Inner<E, S> {
     env: E,

@@ -58,17 +58,12 @@ use source::Gatherer;
 
 /// The parts that all services need: those of the core, and the keyspace of one connection. It leads to no
 /// service and to no connection. Cloning is cheap: it is a handle.
+#[derive(Clone)]
 pub(crate) struct Scope<E: Env, S: Store> {
     core: Rc<Core<E, S>>,
     served: Rc<ServedKeyspace<E, S>>,
     /// `None`: the connection has selected nothing, or the handle belongs to no connection.
     binding: Option<Rc<Binding>>,
-}
-
-impl<E: Env, S: Store> Clone for Scope<E, S> {
-    fn clone(&self) -> Self {
-        Self { core: Rc::clone(&self.core), served: Rc::clone(&self.served), binding: self.binding.clone() }
-    }
 }
 
 struct Core<E, S> {

@@ -126,6 +126,7 @@ pub struct Decision {
 }
 
 /// Records the directories of other nodes, and counts the nodes that have recorded this one's.
+#[derive(Clone)]
 pub struct Admission<E: Env> {
     env: E,
     config: AdmissionConfig,
@@ -134,19 +135,6 @@ pub struct Admission<E: Env> {
     entitled: Signal,
     /// Taken by [`Self::run`].
     store: Rc<RefCell<Option<IdentityStore<E>>>>,
-}
-
-impl<E: Env> Clone for Admission<E> {
-    fn clone(&self) -> Self {
-        Self {
-            env: self.env.clone(),
-            config: self.config,
-            inner: Rc::clone(&self.inner),
-            wake: self.wake.clone(),
-            entitled: self.entitled.clone(),
-            store: Rc::clone(&self.store),
-        }
-    }
 }
 
 struct Inner {

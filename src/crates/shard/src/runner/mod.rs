@@ -62,6 +62,7 @@ use shards::Shards;
 const HELD_BACK_PAUSE: Duration = Duration::from_millis(1);
 
 /// A handle to everything that one core owns.
+#[derive(Clone)]
 pub struct Runner<E: Env> {
     env: E,
     core: Rc<RefCell<Core<E>>>,
@@ -71,19 +72,6 @@ pub struct Runner<E: Env> {
     /// Raised when there are parcels to send.
     outgoing: Signal,
     stages: Stages,
-}
-
-impl<E: Env> Clone for Runner<E> {
-    fn clone(&self) -> Self {
-        Self {
-            env: self.env.clone(),
-            core: Rc::clone(&self.core),
-            storage: Rc::clone(&self.storage),
-            wake: self.wake.clone(),
-            outgoing: self.outgoing.clone(),
-            stages: self.stages.clone(),
-        }
-    }
 }
 
 impl<E: Env> Runner<E> {

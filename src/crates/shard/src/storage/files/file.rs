@@ -75,15 +75,10 @@ pub struct OpenTable<E: Env> {
 }
 
 /// A table that a replica shares with the tasks that read it.
+#[derive(Clone)]
 pub struct SharedTable<E: Env> {
     pub(crate) file: Rc<TableFile<E>>,
     pub(crate) index: Rc<TableIndex>,
-}
-
-impl<E: Env> Clone for SharedTable<E> {
-    fn clone(&self) -> Self {
-        Self { file: Rc::clone(&self.file), index: Rc::clone(&self.index) }
-    }
 }
 
 /// Why a table could not be read.

@@ -19,15 +19,10 @@ use crate::storage::files::file::{OpenTable, SharedTable, TableFile, TableReadEr
 use crate::storage::files::load::concurrently;
 
 /// An open value file.
+#[derive(Clone)]
 pub struct ValueFile<E: Env> {
     pub file: Rc<TableFile<E>>,
     pub table: Rc<ValueTable>,
-}
-
-impl<E: Env> Clone for ValueFile<E> {
-    fn clone(&self) -> Self {
-        Self { file: Rc::clone(&self.file), table: Rc::clone(&self.table) }
-    }
 }
 
 impl<E: Env> ValueFile<E> {
@@ -44,6 +39,7 @@ impl<E: Env> ValueFile<E> {
 }
 
 /// The files of a group. A clone pins them.
+#[derive(Clone)]
 pub struct GroupFiles<E: Env> {
     /// In no order: the state has the order of its runs.
     runs: Rc<Vec<Rc<TableFile<E>>>>,
@@ -54,12 +50,6 @@ pub struct GroupFiles<E: Env> {
 impl<E: Env> Default for GroupFiles<E> {
     fn default() -> Self {
         Self { runs: Rc::default(), values: Rc::default() }
-    }
-}
-
-impl<E: Env> Clone for GroupFiles<E> {
-    fn clone(&self) -> Self {
-        Self { runs: Rc::clone(&self.runs), values: Rc::clone(&self.values) }
     }
 }
 
