@@ -128,7 +128,6 @@ pub struct Decision {
 /// Records the directories of other nodes, and counts the nodes that have recorded this one's.
 #[derive(Clone)]
 pub struct Admission<E: Env> {
-    env: E,
     config: AdmissionConfig,
     inner: Rc<RefCell<Inner>>,
     wake: Signal,
@@ -187,7 +186,6 @@ impl<E: Env> Admission<E> {
         starts.directories.set(store.identity(), false);
         starts.instance().open(own.directory, store.instance().get());
         let admission = Self {
-            env: store.env().clone(),
             config,
             inner: Rc::new(RefCell::new(Inner {
                 own,
