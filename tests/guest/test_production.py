@@ -99,7 +99,7 @@ class Hosts:
         self.guest.run(
             f"systemd-run --collect --unit kv{node} -p NetworkNamespacePath=/run/netns/kv{node} "
             f"-p 'BindReadOnlyPaths={files}' kvserver --config /etc/distribkv/cluster.toml --id {node} "
-            f"--data-dir /var/lib/kv{node} --profile dev --io epoll"
+            f"--data-dir /var/lib/kv{node} --profile dev"
         )
 
     def reboot(self) -> None:
