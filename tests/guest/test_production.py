@@ -82,7 +82,7 @@ class Hosts:
         for old, new in SUBSTITUTIONS.items():
             command = command.replace(old, new)
         script = self.preludes[user] + command
-        if re.match(r"(export|cd) |\w+=(?!.*kvctl)", command):
+        if re.match(r"(export|cd) |\w+=", command):
             self.preludes[user] += f"{command}\n"
         return self.guest.attempt(f"su - {user} -c {shlex.quote(script)}")
 
