@@ -80,8 +80,8 @@ fn each_key_of_the_file_decrypts_and_no_other() {
             (key_of(&public), "only public"),
         ] {
             let store = store.with_key(key);
-            assert_error(store.get("a", 1).await, "Settings", cause);
-            assert_error(download(&store, "a").await, "Settings", cause);
+            assert_error(store.get("a", 1).await, "MissingKey", cause);
+            assert_error(download(&store, "a").await, "MissingKey", cause);
         }
         Ok(())
     });
