@@ -16,10 +16,10 @@ const SEEDS: u64 = 1400;
 /// reaches the mark. If a change alters the run of a seed, replace the seed.
 const REGRESSIONS: [(Mark, &str, u64); 5] = [
     (FounderWithoutWitnesses, "--members --mistakes=false", 1_798_315_488_989),
-    (EnablingBesideRemovedNode, "--members --access", 2),
+    (EnablingBesideRemovedNode, "--members --access", 0),
     (DamageBeforeNewGroup, "--tenants", 9_311_427),
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
-    (LoadingMirrorKeptLostPuts, "--mirrors", 86),
+    (LoadingMirrorKeptLostPuts, "--mirrors", 78),
 ];
 
 /// What each half of the fixed range must reach.
