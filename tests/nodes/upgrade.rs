@@ -189,8 +189,15 @@ async fn users_members_and_keyspaces_outlast_an_upgrade_after_a_stop() {
         as_root(&cluster, commands).await;
     }
     [3, 2, 1].into_iter().for_each(|id| cluster.kill(id));
-    cluster.start_ready(&[1, 2]).await;
-    cluster.start_ready(&[3]).await;
+    for ids in [&[1, 2][..], &[3]] {
+        for id in ids {
+            cluster.start(*id);
+        }
+        // The harness does not know the added member, which this line counts.
+        for id in ids {
+            cluster.node(*id).process().wait_for_line("kvserver ready:").await;
+        }
+    }
     // Each call now needs the late node.
     cluster.kill(1);
     for (.., command, output) in steps {
