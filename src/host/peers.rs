@@ -93,7 +93,10 @@ impl Peers {
             }
         };
         self.links.insert(of, status.clone());
-        let text = text.filter(|_| self.logged.get(&of) != Some(&status))?;
+        let text = text?;
+        if self.logged.get(&of) == Some(&status) {
+            return None;
+        }
         self.logged.insert(of, status);
         Some(text)
     }

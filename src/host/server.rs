@@ -446,8 +446,8 @@ impl ServingCore {
             access: Arc::clone(&self.shared.access),
             has_peer_authentication: self.shared.options.tls.authenticates_peers(),
         };
-        if let Some(password) =
-            self.shared.node.first_root_password.clone().filter(|_| self.node.core == CoreId(0))
+        if self.node.core == CoreId(0)
+            && let Some(password) = self.shared.node.first_root_password.clone()
         {
             self.env.spawn(create_root(
                 self.env.clone(),

@@ -85,7 +85,7 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
         endpoints: against.endpoints.clone(),
         html: None,
         watchers: if args.baseline { 0 } else { args.watchers },
-        compact: args.compact.filter(|_| !args.baseline),
+        compact: if args.baseline { None } else { args.compact },
         ..one.clone()
     };
     drop_options_of(other.target, &mut one);

@@ -325,8 +325,11 @@ impl KeyCheck<'_, '_> {
         for info in revisions {
             let Some(at) = info.witness() else { continue };
             let before = known.replace((info.version, info));
-            let Some((version, before)) = before.filter(|_| !info.is_deleted) else {
-                if !info.is_deleted && info.version == 0 {
+            if info.is_deleted {
+                continue;
+            }
+            let Some((version, before)) = before else {
+                if info.version == 0 {
                     known = None;
                 }
                 continue;

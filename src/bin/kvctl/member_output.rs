@@ -33,7 +33,10 @@ impl Rates {
 
     /// The bytes per second of a member that fetches data, and the seconds left.
     fn of(&self, member: &MemberInfo) -> Option<(u64, u64)> {
-        let samples = self.0.get(&member.node_id).filter(|_| is_fetching(member))?;
+        if !is_fetching(member) {
+            return None;
+        }
+        let samples = self.0.get(&member.node_id)?;
         let (first, last) = (samples.front()?, samples.back()?);
         let millis = u64::try_from((last.0 - first.0).as_millis()).ok()?;
         let rate = last.1.saturating_sub(first.1).saturating_mul(1000).checked_div(millis)?;
@@ -147,7 +150,6 @@ fn listener_flags(urls: &str, all: &[MemberInfo]) -> Option<String> {
 /// The scheme, the host and the port of a URL or an address.
 fn parts_of(url: &str) -> Option<(&str, &str, u16)> {
     let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
-    let (host, port) =
-        address.trim_end_matches('/').rsplit_once(':').filter(|_| scheme.starts_with("http"))?;
-    Some((scheme, host, port.parse().ok()?))
+    let (host, port) = address.trim_end_matches('/').rsplit_once(':')?;
+    if scheme.starts_with("http") { Some((scheme, host, port.parse().ok()?)) } else { None }
 }

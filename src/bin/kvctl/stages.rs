@@ -105,7 +105,7 @@ impl StageUsage {
             seen >= rank.max(1)
         })?;
         let is_last = bucket + 1 == self.buckets.len();
-        1_u64.checked_shl(u32::try_from(bucket).ok()?).filter(|_| !is_last)
+        if is_last { None } else { 1_u64.checked_shl(u32::try_from(bucket).ok()?) }
     }
 }
 

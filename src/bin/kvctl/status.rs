@@ -41,7 +41,10 @@ pub async fn nodes(admin: &Admin) -> Result<Vec<NodeStatus>, Failure> {
 /// founder has published its client URLs.
 async fn has_dialed_peer_port(admin: &Admin, nodes: &[NodeStatus]) -> bool {
     let (answered, failed): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.is_ok());
-    let Some(first) = answered.first().filter(|_| !failed.is_empty()) else { return false };
+    if failed.is_empty() {
+        return false;
+    }
+    let Some(first) = answered.first() else { return false };
     let client = admin.clerk.with_timeout(admin.timeout / 10).keyspaces();
     let Ok(list) = client.members_at(&first.address).await else { return false };
     let has_failed =

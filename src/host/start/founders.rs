@@ -65,7 +65,8 @@ impl Founders {
             let peer_urls =
                 founder.map_or_else(|| vec![peer_url(address, settings)], |(_, urls)| texts(urls));
             let listed_name = founder.map_or_else(|| format!("node-{}", at + 1), |(name, _)| name.clone());
-            let client_urls = setup.own.client_urls.clone().filter(|_| at == own).unwrap_or_default();
+            let client_urls =
+                if at == own { setup.own.client_urls.clone().unwrap_or_default() } else { Vec::new() };
             Some(Member { name: if at == own { name.clone() } else { listed_name }, peer_urls, client_urls })
         };
         setup.members = peers.iter().enumerate().map(member).collect();
@@ -122,10 +123,10 @@ impl Setup {
                 [Some(only)] => only.peer_urls.clone(),
                 _ => vec![own.address.clone()],
             };
-            let member = |node| {
+            let member = |node: u32| {
                 let name = own.name.clone().unwrap_or_else(|| format!("node-{id}"));
-                let client_urls = own.client_urls.clone().filter(|_| node == id.0)?;
-                Some(Member { name, peer_urls: peer_urls.clone(), client_urls })
+                let client_urls = own.client_urls.clone()?;
+                (node == id.0).then(|| Member { name, peer_urls: peer_urls.clone(), client_urls })
             };
             *members = (1..).take(cluster.peers.len()).map(member).collect();
         }

@@ -143,7 +143,7 @@ fn restore(given: &Setup, directory: &Directory, setup: &mut Setup) -> Decision 
     // A restore without a list of members has the default address, which the settings may replace.
     if given.is_forced || peers == [PEER_ADDRESS_DEFAULT] {
         let asked = &setup.own.address;
-        let address = peers.get(own).filter(|_| asked == PEER_ADDRESS_DEFAULT).unwrap_or(asked);
+        let address = if asked == PEER_ADDRESS_DEFAULT { peers.get(own).unwrap_or(asked) } else { asked };
         (peers, own) = (vec![address.clone()], 0);
     }
     (settings.cluster.peers, settings.node.id) = (peers, own as u32 + 1);

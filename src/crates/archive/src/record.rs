@@ -62,7 +62,10 @@ impl Record {
         if timeline == self.timeline {
             return Some(self.clone());
         }
-        let keyspace = self.keyspaces.named(name).filter(|_| self.served.get(name) == Some(&timeline))?;
+        if self.served.get(name) != Some(&timeline) {
+            return None;
+        }
+        let keyspace = self.keyspaces.named(name)?;
         let policy = self.policy.restorable_accounts(Some(keyspace.id));
         let (shards, keyspaces, served) = Default::default();
         Some(Self { timeline, version: self.version, shards, keyspaces, policy, served })

@@ -36,7 +36,7 @@ impl Planted {
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let bug = PlantedBug::GROUPS.into_iter().flatten().find(|bug| format!("{bug:?}") == name);
-        bug.filter(|_| cfg!(debug_assertions)).copied().map(Self::bug)
+        if cfg!(debug_assertions) { bug.copied().map(Self::bug) } else { None }
     }
 
     /// Whether this bug is planted.

@@ -140,9 +140,10 @@ impl Service<Request<Body>> for UserChannel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let channel = self.transport.clone();
         // Health and reflection need no user.
-        match self.login.clone().filter(|_| !request.uri().path().starts_with("/grpc.")) {
-            Some(login) => Box::pin(async move { login.call(channel, request).await }),
-            None => send(channel, request, None),
+        let needs_user = !request.uri().path().starts_with("/grpc.");
+        match self.login.clone() {
+            Some(login) if needs_user => Box::pin(async move { login.call(channel, request).await }),
+            _ => send(channel, request, None),
         }
     }
 }

@@ -207,7 +207,8 @@ fn is_zero_interval(given: &Given) -> bool {
 
 /// The source whose strength a setting has.
 fn rank(given: &Given) -> Source {
-    match given.toml.as_ref().filter(|_| given.row.protects != Protects::No) {
+    match given.toml.as_ref() {
+        _ if given.row.protects == Protects::No => given.source,
         Some(toml::Value::Boolean(false)) => Source::Profile,
         Some(toml::Value::Array(names)) if names.is_empty() => Source::Profile,
         Some(_) => Source::Config,

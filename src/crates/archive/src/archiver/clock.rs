@@ -159,7 +159,10 @@ impl Clock {
 
     /// The host's clock, unless the store contradicts it and the node does not support it.
     fn majority(&self) -> i64 {
-        let Some(store) = self.store.filter(|_| !self.is_confirmed(self.host)) else { return self.host };
+        if self.is_confirmed(self.host) {
+            return self.host;
+        }
+        let Some(store) = self.store else { return self.host };
         self.node.filter(|node| store.agrees(node.high)).unwrap_or(store).high
     }
 }

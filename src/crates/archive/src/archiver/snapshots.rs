@@ -81,8 +81,8 @@ async fn check_base(session: &Session<'_>) -> Result<(), ArchiveError> {
         Listing::tail(&archiver.store, &session.source.name, session.timeline, base.revision).await?;
     let timeline = listing.timeline;
     let is_complete = timeline.spans().last().is_some_and(|span| span.end.revision >= stored);
-    match timeline.snapshots.last_key_value().filter(|_| is_complete) {
-        Some((newest, bytes)) => {
+    match timeline.snapshots.last_key_value() {
+        Some((newest, bytes)) if is_complete => {
             if !timeline.snapshots.contains_key(&base) {
                 session.base.set(Some((*newest, *bytes)));
             }
@@ -91,7 +91,7 @@ async fn check_base(session: &Session<'_>) -> Result<(), ArchiveError> {
             session.is_base_checked.set(true);
             session.notify();
         }
-        None => {
+        _ => {
             session.base.set(None);
             session.records.borrow_mut().renew();
             archiver.counters.gaps.update(|it| it + 1);

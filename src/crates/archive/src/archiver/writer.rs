@@ -104,7 +104,7 @@ async fn start<'a>(
         }
     };
     let is_compacted = gap.is_some_and(|(id, revision)| id == timeline && last <= revision);
-    let (session, overlap) = if let Some(overlap) = tail.overlap.filter(|_| !is_compacted) {
+    let (session, overlap) = if !is_compacted && let Some(overlap) = tail.overlap {
         if tail.base.is_none() || overlap == Overlap::Wanted {
             refuse_conflict(&session).await?;
         }

@@ -46,7 +46,10 @@ impl Caller {
 
     /// Checks the token of a new call, if there is one and the policy is enabled, and counts this use.
     pub(crate) fn accept_token(&self, policy: &Policy, tokens: &Tokens) -> Result<(), AccessError> {
-        let Some(token) = self.0.token.as_ref().filter(|_| policy.is_enabled()) else { return Ok(()) };
+        if !policy.is_enabled() {
+            return Ok(());
+        }
+        let Some(token) = self.0.token.as_ref() else { return Ok(()) };
         let rights = self.claims(token, policy).and_then(|claims| rights_of(claims, policy));
         if rights.is_some() && self.renew(tokens) { Ok(()) } else { Err(AccessError::InvalidToken) }
     }

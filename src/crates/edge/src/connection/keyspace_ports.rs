@@ -47,7 +47,10 @@ impl Ports {
         let mut open = self.open.borrow_mut();
         for keyspace in catalog.keyspaces().all() {
             let is_here = keyspace.served_group().is_some_and(|group| edge.scope().store().is_core_of(group));
-            let Some(port) = keyspace.settings.port.filter(|_| is_here) else { continue };
+            if !is_here {
+                continue;
+            }
+            let Some(port) = keyspace.settings.port else { continue };
             let same = before.get(&keyspace.id).filter(|old| old.port == port);
             if same.is_some_and(|old| old.bound.is_ok()) {
                 open.extend(before.remove_entry(&keyspace.id));

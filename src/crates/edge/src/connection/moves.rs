@@ -160,7 +160,7 @@ pub(super) async fn serve_movable<E: Env, S: Store>(
     let may_be_probe = io.offers_http1();
     let Some((mut io, web, _slot)) = admit_http2(edge, io, info, role, may_be_probe).await else { return };
     let (group, web) = (scope.keyspace().group(), Rc::new(web));
-    let home = scope.store().core_of(group).filter(|_| !scope.store().is_core_of(group));
+    let home = if scope.store().is_core_of(group) { None } else { scope.store().core_of(group) };
     let mut placement = home.map_or(Placement::Fixed, |_| Placement::away(scope.env().now()));
     let mut resumed = None;
     loop {
@@ -209,7 +209,9 @@ async fn receive_guest<E: Env, S: Store>(edge: Edge<E, S>, guest: Guest) {
     let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
     let Moves { guests, load, .. } = edge.moves();
     let has_room = guests.get() < GUESTS_MAX && !load.is_busy(edge.scope().env());
-    let leaving = if let Some(chosen) = edge.chosen(keyspace).filter(|_| has_room) {
+    let leaving = if let Some(chosen) = edge.chosen(keyspace)
+        && has_room
+    {
         let info = ClientInfo { address, common_name: common_name.map(Rc::from), is_tls };
         guests.update(|guests| guests + 1);
         let leaving = serve_guest(&chosen, connection, Rc::new(WebStreams::new(info, role))).await;

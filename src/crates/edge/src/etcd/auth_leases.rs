@@ -65,7 +65,10 @@ pub(super) async fn check<E: Env, S: Store>(
     action: Action,
     leases: &[LeaseId],
 ) -> Result<(), Status> {
-    let Some(permitted) = permitted(call, action)?.filter(|_| !leases.is_empty()) else { return Ok(()) };
+    let Some(permitted) = permitted(call, action)? else { return Ok(()) };
+    if leases.is_empty() {
+        return Ok(());
+    }
     let query = Query::CheckLeases { leases: leases.to_vec(), permitted };
     let outcome = call.scope.keyspace().read(query, Consistency::Stale, call.due()).await;
     outcome.map(drop).map_err(|error| call.lease_status_of(&error))

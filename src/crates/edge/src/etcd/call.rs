@@ -237,7 +237,9 @@ impl<E: Env, S: Store> Call<'_, E, S> {
         }
         let writable = auth_leases::authorize(self, &command)?;
         let _memory = auth_leases::reserve(self, writable.as_ref())?;
-        if let Some(quota) = self.scope.quota_bytes().filter(|_| kept_values::count(&command) > 0) {
+        if let Some(quota) = self.scope.quota_bytes()
+            && kept_values::count(&command) > 0
+        {
             let change = kept_values::change(self.scope, self.service, quota, command, writable, self.due());
             return Ok(Box::pin(change).await);
         }
@@ -247,8 +249,11 @@ impl<E: Env, S: Store> Call<'_, E, S> {
 
     /// Counts a command that adds data towards the quota, or refuses it.
     pub(super) async fn check_quota(&self, command: &Command) -> Result<(), Status> {
+        let Some(quota) = self.scope.quota_bytes() else { return Ok(()) };
         // Deletes and compactions always pass, so that a full keyspace can be emptied.
-        let Some(quota) = self.scope.quota_bytes().filter(|_| command.grows()) else { return Ok(()) };
+        if !command.grows() {
+            return Ok(());
+        }
         let admitted = self.service.usage.admit(self.scope, quota, command, self.due());
         Box::pin(admitted).await.map_err(|error| self.status_of(&error))
     }

@@ -163,9 +163,8 @@ impl List {
             // The first page has chosen the revision, so it cannot be read again.
             let memory = match large_reads::try_reserve(call, bytes) {
                 None if self.kept.is_empty() => Some(call.budget.force_reserve(bytes)),
-                memory => {
-                    memory.filter(|_| self.kept.is_empty() || self.bytes <= call.options().answer_bytes_max)
-                }
+                memory if self.kept.is_empty() || self.bytes <= call.options().answer_bytes_max => memory,
+                _ => None,
             };
             match memory {
                 Some(memory) => self.kept.push_back((encode(self.field, &kvs, bytes), memory)),

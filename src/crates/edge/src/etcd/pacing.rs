@@ -98,7 +98,7 @@ impl<E: Env, S: Store> Call<'_, E, S> {
                 if taken.is_none() {
                     return Ok(Admission::Refused);
                 }
-                prepaid = taken.filter(|_| prepays);
+                prepaid = if prepays { taken } else { None };
             }
             messages.put_back(message);
         }

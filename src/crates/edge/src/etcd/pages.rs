@@ -75,7 +75,9 @@ impl Pages {
         let keys = page.kvs.len() as u64;
         self.is_complete = !page.has_more || keys == self.rest.limit;
         self.count += page.count;
-        if let Some(last) = page.kvs.last().filter(|_| !self.is_complete) {
+        if !self.is_complete
+            && let Some(last) = page.kvs.last()
+        {
             self.rest.keys.key = [&last.key[..], &[0]].concat().into();
             self.rest.limit = self.rest.limit.saturating_sub(keys);
             self.rest.revision.get_or_insert(revision);

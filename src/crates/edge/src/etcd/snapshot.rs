@@ -74,7 +74,10 @@ pub(super) async fn send<E: Env, S: Store>(
     let (pb::SnapshotRequest {}, _) = message.decode()?;
     answers.unless_gone(call.wait_for_policy(Freshness::Preferred)).await?;
     call.authorize(|rights| rights.root())?;
-    let tenant = call.scope.tenant().filter(|_| !call.is_operator()).map(|tenant| tenant.id);
+    let tenant = match call.scope.tenant() {
+        Some(tenant) if !call.is_operator() => Some(tenant.id),
+        _ => None,
+    };
     let waiting = async { Ok(call.scope.memory().snapshots.wait(tenant).await) };
     let turn = Rc::new(answers.unless_gone(lock_queue::interruptible(call, waiting)).await?);
     // The stream keeps the turn until it ends.
@@ -328,7 +331,9 @@ impl<E: Env, S: Store> Export<'_, E, S> {
     async fn send(&mut self, output: Option<Vec<u8>>) -> Result<(), CallError> {
         self.call.authorize(|rights| rights.root())?;
         let mut output = Bytes::from(output.unwrap_or_default());
-        while let Some(remaining) = self.remaining.as_mut().filter(|_| !output.is_empty()) {
+        while !output.is_empty()
+            && let Some(remaining) = self.remaining.as_mut()
+        {
             self.answers.unless_gone(pace(self.call, &self.turn)).await?;
             let blob = output.split_to(output.len().min(BLOB_BYTES));
             *remaining = remaining.saturating_sub(blob.len() as u64);

@@ -68,7 +68,8 @@ impl Members {
     #[must_use]
     pub fn get(&self, node: NodeId, own: NodeId) -> Option<Member> {
         let at = |all: &[Option<Member>]| all.get(node.0 as usize - 1).cloned().flatten();
-        at(&self.published()).filter(|_| node != own).or_else(|| at(&self.0.configured))
+        let published = if node == own { None } else { at(&self.published()) };
+        published.or_else(|| at(&self.0.configured))
     }
 
     /// Whether the node `own` still has to publish its entry, and can expect to succeed.

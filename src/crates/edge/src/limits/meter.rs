@@ -36,7 +36,7 @@ impl Meter {
         if let Some(limiter) = &limiter {
             limiter.set(limits);
         }
-        self.limiter.replace(limiter.filter(|_| is_limited));
+        self.limiter.replace(if is_limited { limiter } else { None });
     }
 
     pub(crate) fn is_limited(&self) -> bool {

@@ -43,8 +43,9 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         }
         let cluster_id = client_id(store, self.scope.keyspace().group()).expect("the wait has ended");
         let mut response = v1::MirrorResponse { cluster_id, ..Default::default() };
-        // The client learns from the response that its keyspace was replaced.
-        match request.call.filter(|_| [0, cluster_id].contains(&request.cluster_id)) {
+        match request.call {
+            // The client learns from the response that its keyspace was replaced.
+            _ if ![0, cluster_id].contains(&request.cluster_id) => {}
             Some(Call::Status(leases)) => {
                 let ids = (!leases.all).then(|| leases.ids.into_iter().map(LeaseId).collect());
                 response.result = self.mirror_status(ids).await?.encode().into();

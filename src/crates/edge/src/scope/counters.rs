@@ -301,8 +301,10 @@ impl CallCounters {
                 readings.add(Metric::CallsHandled, &[code, name, service, kind], count);
             }
             // A rate misses the first value of a new series.
-            for code in ALERTED_CODES.into_iter().filter(|_| is_etcd_service(service)) {
-                readings.add(Metric::CallsHandled, &[CODES[code as usize], name, service, kind], 0);
+            if is_etcd_service(service) {
+                for code in ALERTED_CODES {
+                    readings.add(Metric::CallsHandled, &[CODES[code as usize], name, service, kind], 0);
+                }
             }
             if counts.started > 0 || service == "etcdserverpb.KV" {
                 counts.add_latency(Metric::CallSeconds, &[name, service, kind], readings);

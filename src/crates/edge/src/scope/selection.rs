@@ -42,9 +42,10 @@ pub(crate) struct Selection {
 }
 
 fn selected_by_host<'a>(catalog: &Catalog, host: &'a str) -> Option<&'a str> {
+    let name = catalog.keyspaces().selected_by(host)?;
     // A member that has joined since the domain was set may have its own name below it.
-    let is_of_member = || catalog.listed().flat_map(Member::client_hosts).any(|own| own == host);
-    catalog.keyspaces().selected_by(host).filter(|_| !is_of_member())
+    let is_of_member = catalog.listed().flat_map(Member::client_hosts).any(|own| own == host);
+    if is_of_member { None } else { Some(name) }
 }
 
 impl Selection {
@@ -116,9 +117,10 @@ pub(crate) fn selecting_urls<E: Env, S: Store>(
     urls: Vec<String>,
 ) -> Vec<String> {
     let selected_by = scope.binding.as_ref().map_or(SelectedBy::Name, |binding| binding.selected.by);
-    let Some(tenant) = scope.tenant().filter(|_| selected_by != SelectedBy::Name) else {
+    if selected_by == SelectedBy::Name {
         return urls;
-    };
+    }
+    let Some(tenant) = scope.tenant() else { return urls };
     let (all, name) = (catalog.keyspaces(), &tenant.name);
     let label = if is_name(&member.name) { member.name.clone() } else { format!("node-{}", member.id) };
     let selecting = |url: &String| {
