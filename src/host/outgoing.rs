@@ -56,8 +56,9 @@ impl OutgoingLinks {
                 );
             }
             self.monitor.follow(&catalog);
-            open.extract_if(.., |node, _| catalog.node(*node).is_none())
-                .for_each(|(_, closed)| closed.raise());
+            for (_, closed) in open.extract_if(.., |node, _| catalog.node(*node).is_none()) {
+                closed.raise();
+            }
             for to in catalog.members.iter().map(|member| member.id).filter(|id| *id != runner.node()) {
                 open.entry(to).or_insert_with(|| self.start(to));
             }

@@ -283,8 +283,10 @@ async fn serve_core(
             let (store, identity) =
                 open_identity(&shared.node, &env).await.inspect_err(|exit| shared.fail(exit))?;
             log_recovery(shared.node.recovery, &identity);
-            // Fails if the core has ended. It has reported the reason.
-            identity_senders.iter().for_each(|sender| drop(sender.send(identity.clone())));
+            for sender in &identity_senders {
+                // Fails if the core has ended. It has reported the reason.
+                drop(sender.send(identity.clone()));
+            }
             (Some(store), Some(stop_signal), identity)
         }
         StartRole::Other(receiver) => {
@@ -354,7 +356,9 @@ impl ServingCore {
         let pools = stop_signal.is_some().then(|| self.shared.memory.clone());
         self.env.spawn(self.monitor.clone().run(move |readings| {
             measured.measure(readings);
-            pools.iter().for_each(|pools| pools.measure(readings));
+            if let Some(pools) = &pools {
+                pools.measure(readings);
+            }
         }));
         let addresses =
             listeners.iter().filter_map(|(port, it)| Some((it.local_addr().ok()?, *port))).collect();

@@ -84,8 +84,9 @@ impl AsyncWrite for Metered {
             let now = (this.clock)();
             if now >= this.next_sample {
                 this.next_sample = now + SAMPLE_INTERVAL;
-                round_trip_time(this.io.as_raw_fd())
-                    .inspect(|time| traffic.round_trips.borrow_mut().record(*time, 1));
+                if let Some(time) = round_trip_time(this.io.as_raw_fd()) {
+                    traffic.round_trips.borrow_mut().record(time, 1);
+                }
             }
         }
         Poll::Ready(Ok(written))

@@ -157,8 +157,9 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     });
     if identity.is_some_and(|own| members.map_or(own.nodes == 1, |all| !all.has_other_voter(own.node))) {
         // No other node has the data.
-        let of_peers = report.findings.iter_mut().filter(|finding| finding.severity == Severity::Peers);
-        of_peers.for_each(|finding| finding.severity = Severity::Fatal);
+        for finding in report.findings.iter_mut().filter(|finding| finding.severity == Severity::Peers) {
+            finding.severity = Severity::Fatal;
+        }
     }
     report.or_permission_denied()
 }

@@ -24,8 +24,9 @@ pub fn check(
     check.check_reads(events);
     check.check_versions_and_lengths(events);
     check.check_cas(events);
-    let final_reads = index.history.final_reads.iter().filter(|read| read.key == key);
-    final_reads.for_each(|read| check.check_final(read, events));
+    for read in index.history.final_reads.iter().filter(|read| read.key == key) {
+        check.check_final(read, events);
+    }
 }
 
 /// What the answers reveal about one revision of the key.

@@ -30,8 +30,11 @@ pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
         Content::Etcd(..) => convert(store, &settings, name, HashCheck::OfEntries),
         _ => force(store, &settings, name),
     };
-    // The error of the restore is the one to report.
-    restored.inspect_err(|_| drop(replacement::abandon(store)))?;
+    if restored.is_err() {
+        // The error of the restore is the one to report.
+        drop(replacement::abandon(store));
+    }
+    restored?;
     founding::write(&dir, &settings.cluster).map_err(failed)?;
     if setup.is_forced {
         replacement::set_forced(&dir, true).map_err(failed)?;

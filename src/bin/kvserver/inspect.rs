@@ -41,7 +41,8 @@ pub fn dump(args: &DumpArgs) -> Result<(), Exit> {
     // Fails only if the directory cannot be listed or the output cannot be written.
     let dumped = inspect::dump(&files, selection, &mut |fact| {
         let written = if args.json { writeln!(out, "{}", fact.json()) } else { writeln!(out, "{fact}") };
-        written.inspect_err(|_| is_unwritten = true)
+        is_unwritten |= written.is_err();
+        written
     });
     match dumped {
         Err(source) if !is_unwritten => Err(failure(&args.data_dir)(source)),

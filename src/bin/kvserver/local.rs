@@ -85,7 +85,7 @@ fn tls_of(args: &LocalArgs) -> Option<LocalTls> {
 /// nodes.
 fn watch_signals(events: &mpsc::Sender<Event>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let watched = runtime.and_then(|runtime| {
+    let watched: io::Result<()> = runtime.and_then(|runtime| {
         runtime.block_on(async {
             let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
             let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
@@ -107,8 +107,9 @@ fn watch_signals(events: &mpsc::Sender<Event>) {
             }
         })
     });
-    let _: io::Result<()> =
-        watched.inspect_err(|error| print_error(&format!("cannot handle signals: {error}")));
+    if let Err(error) = watched {
+        print_error(&format!("cannot handle signals: {error}"));
+    }
 }
 
 /// Waits until the terminal is closed. The shell and the kernel may both send the signal: the second one is

@@ -338,9 +338,10 @@ fn restore_on_executor<T: Send + 'static>(
     let cores = cores_of(&settings)?;
     executor::run("kv-restore", async move |env| {
         let dir = settings.data_dir();
-        restore(env, &settings, cores)
-            .await
-            .inspect(|_| cluster_file::write_or_warn(&dir, &settings.cluster))
-            .map_err(|source| Exit::Restore { from, dir, source })
+        let restored = restore(env, &settings, cores).await;
+        if restored.is_ok() {
+            cluster_file::write_or_warn(&dir, &settings.cluster);
+        }
+        restored.map_err(|source| Exit::Restore { from, dir, source })
     })
 }

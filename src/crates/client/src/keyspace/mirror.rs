@@ -86,7 +86,11 @@ impl MirrorCalls {
         let found = &mut has_other_settings;
         let send = |channel| async move {
             let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
-            client.status(pb::StatusRequest {}).await.inspect_err(|status| *found = is_mismatch(status))
+            let answer = client.status(pb::StatusRequest {}).await;
+            if let Err(status) = &answer {
+                *found = is_mismatch(status);
+            }
+            answer
         };
         let is_refusal = |error: &Error| {
             error

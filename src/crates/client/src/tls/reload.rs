@@ -33,10 +33,9 @@ pub fn start_reloading(tls: &NodeTls) -> io::Result<()> {
         loop {
             watched.iter_mut().for_each(|(side, reports)| check(side, reports));
             let warnings = tls.warnings();
-            warnings
-                .iter()
-                .filter(|new| !logged.contains(*new))
-                .for_each(|new| tracing::warn!(target: LOG_TARGET, "{new}"));
+            for new in warnings.iter().filter(|new| !logged.contains(*new)) {
+                tracing::warn!(target: LOG_TARGET, "{new}");
+            }
             logged = warnings;
             thread::sleep(CHECK_INTERVAL);
         }

@@ -57,8 +57,9 @@ impl Caller {
     /// Counts a use of the token, if there is a verified one. Returns false if it has expired.
     pub(crate) fn renew(&self, tokens: &Tokens) -> bool {
         let Some(claims) = self.0.claims.get() else { return true };
-        let renewed = tokens.renew(claims, self.0.expires_ms.get());
-        renewed.inspect(|expires_ms| self.0.expires_ms.set(*expires_ms)).is_some()
+        let Some(expires_ms) = tokens.renew(claims, self.0.expires_ms.get()) else { return false };
+        self.0.expires_ms.set(expires_ms);
+        true
     }
 
     /// Whether the token has a valid signature, and has expired as far as this caller knows.

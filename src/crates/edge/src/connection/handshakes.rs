@@ -85,7 +85,9 @@ impl Handshakes {
             if silence < GRACE {
                 return Fit::No { retry_after: GRACE - silence };
             }
-            self.in_stage(stage).borrow_mut().remove(&key).iter().for_each(Signal::raise);
+            if let Some(evicted) = self.in_stage(stage).borrow_mut().remove(&key) {
+                evicted.raise();
+            }
         }
     }
 

@@ -85,7 +85,9 @@ async fn respond<E: Env, S: Store>(
         }
         reserved => (stages.sample(Stage::Encode, || env.now(), encoding)?, reserved),
     };
-    reserved.iter_mut().for_each(|reserved| reserved.shrink_to(frame.len()));
+    if let Some(reserved) = &mut reserved {
+        reserved.shrink_to(frame.len());
+    }
     Ok(KvResponse::Whole(Response { frame, reserved }))
 }
 

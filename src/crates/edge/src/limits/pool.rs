@@ -79,7 +79,9 @@ impl PoolState {
         }
         (self.free, self.used) = (self.free - bytes, self.used + bytes);
         if bytes > 0 {
-            holders.iter().for_each(|holder| *self.held.entry(holder.clone()).or_default() += bytes);
+            for holder in holders {
+                *self.held.entry(holder.clone()).or_default() += bytes;
+            }
         }
         true
     }
