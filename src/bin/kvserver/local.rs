@@ -102,7 +102,7 @@ fn watch_signals(events: &mpsc::Sender<Event>) {
                     () = hung_up(&mut hangup) => {}
                 }
                 if seen > 1 || events.send(Event::Signal).is_err() {
-                    output::exit(130);
+                    output::exit(crate::INTERRUPTED);
                 }
             }
         })

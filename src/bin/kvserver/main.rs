@@ -44,6 +44,9 @@ use mimalloc::MiMalloc;
 use args::{Cli, Command, NodeArgs};
 use event::Event;
 
+/// The exit code after a signal.
+const INTERRUPTED: i32 = 130;
+
 #[global_allocator]
 static ALLOCATOR: RingMemory<MiMalloc> = RingMemory(MiMalloc);
 

@@ -26,9 +26,6 @@ use distribkv_shard::config::Settings;
 use crate::args::{NodeArgs, TuneArgs, setup_of};
 use crate::placement::cores_of;
 
-/// The exit code after a signal.
-const INTERRUPTED: i32 = 130;
-
 /// Runs the command. A requirement that the host does not meet is an error.
 pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
     let settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
@@ -129,7 +126,7 @@ fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     signal::watch(move |_| {
         // Fails if the file does not exist yet, or was removed already.
         let _ = std::fs::remove_file(&removed);
-        std::process::exit(INTERRUPTED);
+        std::process::exit(crate::INTERRUPTED);
     })
     .map_err(|source| Exit::Io { what: "handling signals".into(), source })?;
     let (seconds, dir) = (args.seconds, &host.dir.path);

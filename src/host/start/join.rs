@@ -6,11 +6,7 @@ use distribkv_shard::members::Member;
 
 use super::answers::{Answers, Decision, Step};
 use super::setup::{Origin, Setup};
-use crate::host::exit::Exit;
-
-/// The exit codes for other settings, and for a lost directory.
-const OTHER_SETTINGS: i32 = 19;
-const OTHER_DIRECTORY: i32 = 20;
+use crate::host::exit::{Exit, code};
 
 pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
     let answer = answers.newest(&setup.contacts, None)?;
@@ -48,7 +44,7 @@ pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
              good, add --recover, or run `kvctl member replace` first",
             setup.settings.data_dir().display()
         );
-        return Err(Exit::Message { code: OTHER_DIRECTORY, text }.into());
+        return Err(Exit::Message { code: code::LOST_STATE, text }.into());
     }
     setup.adopt(catalog.founding.clone(), id);
     setup.recovery = setup.recovery.map(|lost| LostDirectory { cluster: Some(catalog.cluster()), ..lost });
@@ -67,5 +63,5 @@ fn check_timeouts(setup: &Setup, invitation: &Invitation) -> Result<(), Exit> {
         "the cluster has other settings: use the profile of its nodes, or --election-timeout-ms \
          {election_timeout_ms} --heartbeat-ms {heartbeat_ms} and lease_reads = {lease_reads}"
     );
-    Err(Exit::Message { code: OTHER_SETTINGS, text })
+    Err(Exit::Message { code: code::WRONG_CLUSTER, text })
 }
