@@ -156,7 +156,7 @@ pub enum Failure {
     PartlyImported(usize, ImportFault),
     #[error("{}{}", .0, if matches!(.0, ArchiveError::Spool(_)) { "; set TMPDIR" } else { "" })]
     Archive(#[from] ArchiveError),
-    #[error("cannot read from the cluster: {}{}", last_attempt(.0), advice_for_root(.0))]
+    #[error("cannot read from the cluster: {}{}", last_attempt(.0), advice_for_root(.0, "--user"))]
     Cluster(Error),
     #[error(transparent)]
     Copy(Fault),
@@ -205,10 +205,10 @@ pub fn is_compacted(error: &Error) -> bool {
     error.last().is_some_and(|last| last.detail.ends_with("required revision has been compacted"))
 }
 
-pub fn advice_for_root(error: &Error) -> &'static str {
+pub fn advice_for_root(error: &Error, user_flag: &str) -> String {
     let is_denied =
         ["permission denied", "user name is empty"].iter().any(|it| last_attempt(error).contains(it));
-    if is_denied { "; pass --user with a user that has the role root" } else { "" }
+    if is_denied { format!("; pass {user_flag} with a user that has the role root") } else { String::new() }
 }
 
 fn advice_for_count(error: &Error) -> &'static str {

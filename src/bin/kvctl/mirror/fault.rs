@@ -24,7 +24,7 @@ const SERVE_INCOMPLETE: &str = "stop it, and serve them with `kvctl mirror promo
 pub enum MirrorFault {
     #[error("the source failed: {}", failure_of_source(.0))]
     Source(Error),
-    #[error("the target failed: {}{}", last_attempt(.0), advice_for_root(.0))]
+    #[error("the target failed: {}{}", last_attempt(.0), advice_for_root(.0, "--user"))]
     Target(Error),
     #[error("the {0} has a node without mirrors: upgrade all its nodes first")]
     OldVersion(&'static str),
@@ -150,7 +150,7 @@ impl From<Conflict> for MirrorFault {
 fn failure_of_source(error: &Error) -> String {
     let text = last_attempt(error).replace("(--cert and --key)", "(--source-cert and --source-key)");
     let tls = if text.ends_with("transport error") { "; if it has TLS, pass --source-cacert" } else { "" };
-    format!("{text}{tls}{}", advice_for_root(error).replace("--user", "--source-user"))
+    format!("{text}{tls}{}", advice_for_root(error, "--source-user"))
 }
 
 fn advice_for_stage(stage: &Stage) -> &'static str {
