@@ -128,7 +128,9 @@ impl Raft {
         // After a crash within a long append, the commit index on disk may lie beyond the end of the log.
         self.out.is_hard_state_due = true;
         self.enter_term_of_copy(term.max(end_term));
-        entries.into_iter().for_each(|entry| self.take_entry(entry));
+        for entry in entries {
+            self.take_entry(entry);
+        }
         self.commit = self.commit.max(commit.min(last));
         self.verified = self.verified.max(self.commit);
         self.send_entries_asks();

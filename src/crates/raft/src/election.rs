@@ -185,7 +185,9 @@ impl Raft {
 
     /// Sends a message to every other member immediately. A learner may reply with a newer configuration.
     pub(super) fn send_to_all(&mut self, body: impl Fn(NodeId) -> Body) {
-        self.other_nodes().into_iter().for_each(|to| self.send(to, body(to)));
+        for to in self.other_nodes() {
+            self.send(to, body(to));
+        }
     }
 
     pub(super) fn set_term(&mut self, term: Term) {

@@ -300,8 +300,10 @@ impl Log {
     /// The entries from `next` on, for a follower. At least one entry, if there is any, and otherwise at most
     /// `bytes_max`.
     pub(super) fn entries_from(&self, next: Index, bytes_max: usize) -> Lookup {
-        let Some(prev_term) = self.term_at(Index(next.0 - 1)).filter(|_| next > self.start) else {
-            return Lookup::Compacted;
+        let prev_term = match self.term_at(Index(next.0 - 1)) {
+            // Index 0 has a term even after a compaction, so a known term does not prove that `next` exists.
+            Some(term) if next > self.start => term,
+            _ => return Lookup::Compacted,
         };
         if next > self.last {
             return Lookup::Entries(prev_term, Vec::new());

@@ -240,7 +240,9 @@ impl Raft {
         self.members.durable = membership;
         if self.role() == Role::Leader && self.configuration().stamp.version > 0 {
             self.follow_members();
-            self.other_nodes().into_iter().for_each(|node| self.send_configuration(node));
+            for node in self.other_nodes() {
+                self.send_configuration(node);
+            }
             self.confirm_reads();
         }
     }

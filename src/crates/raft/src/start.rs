@@ -31,7 +31,8 @@ impl Raft {
         let mut raft = Self {
             config: Arc::new(config),
             term,
-            vote: hard_state.vote.filter(|_| term == hard_state.term),
+            // A vote is valid only in the term in which it was cast.
+            vote: if term == hard_state.term { hard_state.vote } else { None },
             commit,
             log,
             writes: Writes::new(hard_state.term, hard_state.vote, recovery.standing_at_start()),

@@ -30,7 +30,7 @@ const DATABASE_BYTES_MIN: u64 = 1024;
 #[must_use]
 pub fn data_dir_of(store: &Path) -> &Path {
     let parent = store.parent().filter(|parent| !parent.as_os_str().is_empty());
-    parent.filter(|_| store.ends_with(MEMBER_DIR)).unwrap_or(store)
+    if store.ends_with(MEMBER_DIR) { parent.unwrap_or(store) } else { store }
 }
 
 /// The path of a store of etcd in a directory. `mv` nests its folder if the target exists.

@@ -339,8 +339,12 @@ impl Manifest {
         for (shard, table) in &self.tables {
             encode_table(&mut out, *shard, u32::from(self.doubted.contains(shard)), table);
             let TableSet { runs, values } = self.snapshot(*shard);
-            runs[1..].iter().for_each(|run| encode_table(&mut out, *shard, OLDER_FLAG, run));
-            values.iter().for_each(|file| encode_table(&mut out, *shard, VALUES_FLAG, file));
+            for run in &runs[1..] {
+                encode_table(&mut out, *shard, OLDER_FLAG, run);
+            }
+            for file in &values {
+                encode_table(&mut out, *shard, VALUES_FLAG, file);
+            }
         }
         out
     }

@@ -71,7 +71,9 @@ impl TableChanges {
             Entered { sender, replaced }
         });
         let entered = entered.collect();
-        self.doubts.drain(..).for_each(|shard| manifest.doubt_table(shard));
+        for shard in self.doubts.drain(..) {
+            manifest.doubt_table(shard);
+        }
         entered
     }
 }

@@ -26,7 +26,7 @@ pub struct BadSectorError(i32);
 impl BadSectorError {
     /// `None` if the error does not concern the stored data.
     fn of(error: &io::Error) -> Option<Self> {
-        error.raw_os_error().filter(|_| is_bad_medium(error)).map(Self)
+        if is_bad_medium(error) { error.raw_os_error().map(Self) } else { None }
     }
 }
 

@@ -338,7 +338,7 @@ async fn create_segment<E: Env>(
         made => return made,
     }
     // Damage stays on disk. There is none after the last batch, unless the log ends in a hole.
-    let last = scan.uncovered.as_ref().filter(|_| !scan.ends_in_hole).map(|last| last.at.segment);
+    let last = if scan.ends_in_hole { None } else { scan.uncovered.as_ref().map(|last| last.at.segment) };
     for id in scan.open_segments.iter().filter(|id| !scan.damaged.contains(id) || last == Some(**id)) {
         let data_end = scan.data_ends.get(id).copied().unwrap_or(SEGMENT_DATA_AT);
         free_from(env, &dir.join(segment_name(*id)), data_end).await;

@@ -509,9 +509,11 @@ impl<'a> RecoveryScan<'a> {
         let Some(damage) = damage else {
             let is_blank = scan.is_blank(offset).await?;
             let suspect = if !is_blank && !self.is_in_hole { evidence.bad } else { None };
-            let suspect = suspect.map(|bad| (meta.id, Damage::of_block(file.clone(), bad)));
-            let suspect =
-                suspect.or_else(|| self.header_suspect(meta.id).filter(|_| offset == SEGMENT_DATA_AT));
+            let mut suspect = suspect.map(|bad| (meta.id, Damage::of_block(file.clone(), bad)));
+            // A damaged header is a suspect only if the segment's first batch is missing.
+            if suspect.is_none() && offset == SEGMENT_DATA_AT {
+                suspect = self.header_suspect(meta.id);
+            }
             self.end_candidate =
                 Some(EndCandidate { segment: meta.id, file, offset, found, is_blank, suspect });
             return Ok(None);

@@ -215,7 +215,10 @@ impl<E: Env> Maintenance<E> {
             _ => Task::Wait,
         };
         let idle = if self.replaced.is_empty() || keeps_files { idle } else { Task::RemoveTables };
-        let Some((id, end)) = unneeded.filter(|_| !is_closing) else { return idle };
+        if is_closing {
+            return idle;
+        }
+        let Some((id, end)) = unneeded else { return idle };
         let lost = self.shared.index.borrow().states_in(id);
         let lost = if self.shared.config.planted.is(PlantedBug::HardStateLostWithSegment) {
             Vec::new()

@@ -121,7 +121,7 @@ impl Segments {
     pub(crate) fn overdue(&self, segments_max: usize) -> Option<SegmentId> {
         let has_ended = |id: &SegmentId| self.known.get(id).is_some_and(|segment| segment.end.is_some());
         let damaged = self.damaged.counted().rfind(has_ended);
-        damaged.max(self.oldest().filter(|_| self.known.len() > segments_max))
+        if self.known.len() > segments_max { damaged.max(self.oldest()) } else { damaged }
     }
 
     /// Records damage that was found while the lane runs.

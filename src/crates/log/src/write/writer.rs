@@ -88,7 +88,10 @@ impl<E: Env> Writer<E> {
         }
         let step = commit.next_step(now, &self.shared.config, is_closing);
         let due = self.summaries.due_at(&self.shared.index.borrow());
-        match (step, due.filter(|_| !self.shared.config.planted.is(PlantedBug::NeverSealed))) {
+        if self.shared.config.planted.is(PlantedBug::NeverSealed) {
+            return step;
+        }
+        match (step, due) {
             // The summary was too large for the last seal.
             (Step::Wait, Some(due)) if now < due => Step::WaitFor(due.since(now)),
             (Step::Wait | Step::End, Some(_)) => {

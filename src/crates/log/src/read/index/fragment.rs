@@ -118,7 +118,9 @@ impl Fragment {
         let newer = std::mem::replace(self, older.clone());
         self.truncate_after(index);
         self.spans.extend(newer.spans);
-        newer.terms.into_iter().for_each(|(first, term)| self.push_run(first, term));
+        for (first, term) in newer.terms {
+            self.push_run(first, term);
+        }
     }
 
     /// The fragment as Raft knows it; `None` without entries.
