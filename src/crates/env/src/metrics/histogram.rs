@@ -40,7 +40,9 @@ impl Histogram {
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own += other);
+        for (own, other) in self.buckets.iter_mut().zip(other.buckets) {
+            *own += other;
+        }
         self.sum_us = self.sum_us.saturating_add(other.sum_us);
     }
 

@@ -53,11 +53,15 @@ impl Readings {
             self.keyspaces.entry(name).or_default().merge(keyspace);
         }
         for (metric, series) in other.numbers {
-            series.into_iter().for_each(|(labels, value)| self.add_owned(metric, labels, value));
+            for (labels, value) in series {
+                self.add_owned(metric, labels, value);
+            }
         }
         for (metric, series) in other.histograms {
             let own = self.histograms.entry(metric).or_default();
-            series.into_iter().for_each(|(labels, other)| own.entry(labels).or_default().merge(&other));
+            for (labels, other) in series {
+                own.entry(labels).or_default().merge(&other);
+            }
         }
     }
 

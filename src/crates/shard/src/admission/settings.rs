@@ -38,7 +38,9 @@ impl PeerSettings {
     pub fn of(cluster: &Cluster) -> Self {
         let narrow = |millis: u64| u16::try_from(millis).unwrap_or(u16::MAX);
         let mut peers = [0; PEERS_MAX];
-        peers.iter_mut().zip(&cluster.peers).for_each(|(place, peer)| *place = hash(peer));
+        for (place, peer) in peers.iter_mut().zip(&cluster.peers) {
+            *place = hash(peer);
+        }
         Self {
             shards: cluster.shards,
             name: hash(&cluster.name),

@@ -175,7 +175,9 @@ impl<C> OutgoingStreams<C> {
     /// Allows refused calls to be resent, on all shards or on one.
     pub(crate) fn resume(&mut self, only: Option<ShardId>) {
         let lines = self.lines.iter_mut().filter(|(_, line)| only.is_none_or(|only| only == line.shard));
-        lines.for_each(|(_, line)| line.is_paused = false);
+        for (_, line) in lines {
+            line.is_paused = false;
+        }
     }
 
     /// One queued call of each stream that has any.

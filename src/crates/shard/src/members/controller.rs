@@ -37,17 +37,19 @@ impl Catalog {
         };
         let is_settled = reports.iter().all(has_settled) || planted.is(PlantedBug::RemovedBeforeSettled);
         let next = self.edited(|next| {
-            for member in next.members.iter_mut().filter(|_| is_settled) {
-                match member.state {
-                    MemberState::Promoting => {
-                        (member.state, member.is_learner, member.replaces) =
-                            (MemberState::Voter, false, None);
+            if is_settled {
+                for member in &mut next.members {
+                    match member.state {
+                        MemberState::Promoting => {
+                            (member.state, member.is_learner, member.replaces) =
+                                (MemberState::Voter, false, None);
+                        }
+                        MemberState::Leaving => member.state = MemberState::Removed,
+                        MemberState::Learner
+                        | MemberState::Joining
+                        | MemberState::Voter
+                        | MemberState::Removed => {}
                     }
-                    MemberState::Leaving => member.state = MemberState::Removed,
-                    MemberState::Learner
-                    | MemberState::Joining
-                    | MemberState::Voter
-                    | MemberState::Removed => {}
                 }
             }
             let is_due = |it: &&Member| it.state == MemberState::Joining && self.is_in_sync(it, reports);

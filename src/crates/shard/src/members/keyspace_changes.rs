@@ -253,7 +253,10 @@ impl Catalog {
         let free = (0..KEYSPACES_MAX).find(|number| !used.contains(number));
         let number = sibling.and_then(number_of).or(free).ok_or(KeyspaceRefusal::TooMany)?;
         let id = (all.next_group..u32::MAX).find(|id| number_of(ShardId(*id)) == Some(number));
-        let id = id.filter(|_| self.encode().len() < FILLED_BYTES_MAX).ok_or(KeyspaceRefusal::Full)?;
+        let id = id.ok_or(KeyspaceRefusal::Full)?;
+        if self.encode().len() >= FILLED_BYTES_MAX {
+            return Err(KeyspaceRefusal::Full);
+        }
         let start = match above {
             Some(revision) if revision > START_MAX - REVISIONS_AHEAD => {
                 return Err(KeyspaceRefusal::RevisionTooHigh(revision));

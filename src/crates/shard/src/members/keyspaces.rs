@@ -163,7 +163,7 @@ impl Keyspace {
     /// The group that its clients use.
     #[must_use]
     pub fn served_group(&self) -> Option<ShardId> {
-        self.group.as_ref().filter(|_| self.closing != Some(Closing::Delete)).map(KeyspaceGroup::id)
+        if self.closing == Some(Closing::Delete) { None } else { self.group.as_ref().map(KeyspaceGroup::id) }
     }
 
     /// The state for operators.

@@ -45,14 +45,13 @@ impl<E: Env> LogWriter<E> {
         let before = self.pending.back().map_or(0, |write| write.completion.number);
         assert!(completion.number > before, "write {} follows write {before}", completion.number);
         self.pending.push_back(PendingWrite { completion, then_send: persist.then_send });
+        let omits_membership = raft.config().planted.is(PlantedBug::MembershipNotWritten);
         self.queued.push_back(log::Append {
             shard: self.shard,
             number: persist.number,
             hard_state: persist.hard_state,
             standing: persist.standing,
-            membership: persist
-                .membership
-                .filter(|_| !raft.config().planted.is(PlantedBug::MembershipNotWritten)),
+            membership: if omits_membership { None } else { persist.membership },
             restart: persist.restart,
             previous_term: persist.entries.first().and_then(|first| raft.term_at(Index(first.index.0 - 1))),
             entries: persist.entries,

@@ -30,7 +30,10 @@ impl ReplicationTimer {
         stages: Option<&Stages>,
     ) {
         let measured = self.measured.take_if(|(index, _, _)| *index <= commit);
-        let Some(stages) = stages.filter(|_| raft.role() == Role::Leader) else { return };
+        let Some(stages) = stages else { return };
+        if raft.role() != Role::Leader {
+            return;
+        }
         match measured.filter(|(_, term, _)| raft.term() == *term) {
             Some((_, _, since)) => stages.add(Stage::Replicate, now.since(since), entries),
             None if entries > 0 => stages.count(Stage::Replicate, entries),

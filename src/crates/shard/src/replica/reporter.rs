@@ -63,7 +63,8 @@ impl Reporter {
         let is_behind = applied.is_none_or(|applied| self.lag.check(applied, turn.now))
             || matches!(raft.standing(), Standing::Forgetful { .. })
             || self.lag.is_filling(raft);
-        let is_catching_up = self.lag.is_catching_up(applied.filter(|_| raft.leader().is_some()), turn.now);
+        let applied_with_leader = if raft.leader().is_some() { applied } else { None };
+        let is_catching_up = self.lag.is_catching_up(applied_with_leader, turn.now);
         if !is_catching_up && let Some(lag) = applied.and_then(|applied| self.lag.delay(applied)) {
             self.send_lag(shard, lag, raft, turn);
         }

@@ -515,7 +515,9 @@ impl<E: Env> Runner<E> {
         self.storage.set_shared(core.shards.fair_queue.has_light(now));
         let (end, is_idle) = (core.end.take().or(out.end), core.is_idle());
         drop(core);
-        out.reads.into_iter().for_each(|read| self.read_log(read));
+        for read in out.reads {
+            self.read_log(read);
+        }
         self.storage.turn(out.storage, is_idle, now, random);
         let is_idle = is_idle && !self.storage.is_busy(now);
         self.core.borrow_mut().plan_tick(self.storage.space().level, is_idle, now);

@@ -304,7 +304,9 @@ impl Merges {
 
     /// Cancels all jobs. Returns whether none is left.
     pub(crate) fn cancel(&self) -> bool {
-        self.jobs.iter().for_each(|job| job.progress.is_cancelled.set(true));
+        for job in &self.jobs {
+            job.progress.is_cancelled.set(true);
+        }
         self.jobs.is_empty()
     }
 }

@@ -239,7 +239,7 @@ impl Gauge {
         let is_low = is_known && free < watermark;
         let is_high = !is_known || free >= resume_bytes(watermark);
         let is_good = is_high && check.lanes == Level::Enough;
-        let since = self.enough_since.filter(|_| is_good).unwrap_or(now);
+        let since = if is_good { self.enough_since.unwrap_or(now) } else { now };
         self.enough_since = is_good.then_some(since);
         let is_over = is_good && now.since(since) >= ENOUGH_FOR;
         let level = match check.lanes {

@@ -55,7 +55,9 @@ impl LeaseTransfer {
     pub(super) fn take_over(&mut self, leases: &mut LeaseClock, raft: &Raft, now: Instant) {
         self.received.retain(|times| match raft.term().0.checked_sub(times.term.0) {
             Some(1) if leases.is_running() => {
-                times.remaining.iter().for_each(|(id, remaining)| leases.inherit(*id, *remaining, now));
+                for (id, remaining) in &times.remaining {
+                    leases.inherit(*id, *remaining, now);
+                }
                 false
             }
             Some(0 | 1) => true,

@@ -71,7 +71,9 @@ impl<K: Ord + Copy> ClockMap<K> {
         is_kept: impl Fn(&K) -> bool,
     ) -> Option<K> {
         let visited: Vec<K> = self.blocks.range(keys).take(count).map(|(key, _)| *key).collect();
-        visited.iter().filter(|key| !is_kept(key)).for_each(|key| self.remove(key));
+        for key in visited.iter().filter(|key| !is_kept(key)) {
+            self.remove(key);
+        }
         if visited.len() == count { visited.last().copied() } else { None }
     }
 

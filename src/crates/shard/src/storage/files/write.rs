@@ -130,10 +130,9 @@ async fn write<E: Env>(
                 slice.worked(handle.length as usize).await;
             }
             MergeStep::Output => {
-                merge
-                    .take_separated()
-                    .into_iter()
-                    .for_each(|value| job.cache.borrow_mut().insert(job.shard, value));
+                for value in merge.take_separated() {
+                    job.cache.borrow_mut().insert(job.shard, value);
+                }
                 while let Some(output) = merge.take_chunk() {
                     job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
                     job.cache_fill.iter().for_each(|cache_fill| cache_fill.take(&output.chunk));
