@@ -21,7 +21,10 @@ pub(super) fn role_of(grants: Vec<Grant>) -> Role {
     let mut granted = BTreeMap::new();
     for Grant { kind, key, end } in grants {
         let has_keys = !key.is_empty() && (end.is_empty() || end == ZERO || key < end);
-        let Some(permission) = permission_of(kind).filter(|_| has_keys) else { continue };
+        if !has_keys {
+            continue;
+        }
+        let Some(permission) = permission_of(kind) else { continue };
         let combined = granted.entry(KeyRange { key, end }).or_insert(permission);
         if *combined != permission {
             *combined = Permission::ReadWrite;

@@ -100,7 +100,12 @@ impl SnapshotWriter {
             output.clear();
             return None;
         };
-        (output.len() >= bytes_min).then(|| std::mem::take(output)).inspect(|output| hash.update(output))
+        if output.len() < bytes_min {
+            return None;
+        }
+        let output = std::mem::take(output);
+        hash.update(&output);
+        Some(output)
     }
 
     fn write_policy(&mut self, policy: &Policy) {

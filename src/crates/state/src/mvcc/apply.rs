@@ -313,7 +313,9 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
         Command::Limited(limited) => prefetch(reader, &limited.command),
         Command::Put(put) => prefetch_key(reader, &put.key, Some(put)),
         Command::DeleteRange(delete) => {
-            single(&delete.keys).into_iter().for_each(|key| prefetch_key(reader, key, None))
+            if let Some(key) = single(&delete.keys) {
+                prefetch_key(reader, key, None);
+            }
         }
         Command::Txn(txn) => {
             let of_compares = txn.compares.iter().filter_map(|compare| Some((single(&compare.keys)?, None)));
@@ -323,10 +325,9 @@ pub(super) fn prefetch(reader: &mut Reader<'_>, command: &Command) {
                 Op::DeleteRange(delete) => Some((single(&delete.keys)?, None)),
                 Op::Txn(_) => None,
             });
-            of_compares
-                .chain(of_ops)
-                .take(2 * TXN_OPS_MAX)
-                .for_each(|(key, put)| prefetch_key(reader, key, put));
+            for (key, put) in of_compares.chain(of_ops).take(2 * TXN_OPS_MAX) {
+                prefetch_key(reader, key, put);
+            }
         }
         Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => {}
         Command::Advance { .. } | Command::Import(_) | Command::Close | Command::Mirror(_) => {}

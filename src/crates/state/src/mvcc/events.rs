@@ -90,11 +90,12 @@ impl EventsRun {
                 self.misses = 0;
                 let previous = if has_previous(recent) { recent.previous.clone() } else { None };
                 let previous = previous.map(|previous| previous.into_answer(reader)).transpose();
-                let later = events.clone().take(WINDOW_LOOK_AHEAD).filter(|later| is_wanted(later));
-                let previous = previous.inspect_err(|_| {
-                    later.filter_map(Recent::reference).for_each(|value| drop(reader.value(value)))
-                })?;
-                let event = Event { previous, ..recent.event.clone() };
+                if previous.is_err() {
+                    // Requests the values of the next events together with the missing one.
+                    let later = events.clone().take(WINDOW_LOOK_AHEAD).filter(|later| is_wanted(later));
+                    later.filter_map(Recent::reference).for_each(|value| drop(reader.value(value)));
+                }
+                let event = Event { previous: previous?, ..recent.event.clone() };
                 self.bytes += event.weight();
                 self.page.events.push(event);
             }
@@ -151,7 +152,10 @@ impl EventsRun {
             };
             let Some(change) = Change::decode(&found.row()) else { continue };
             let event = self.event(reader, query, &change);
-            let event = event.inspect_err(|_| self.look_ahead(reader, query, &mut cursor))?;
+            if event.is_err() {
+                self.look_ahead(reader, query, &mut cursor);
+            }
+            let event = event?;
             let bytes = event.as_ref().map_or(0, Event::weight);
             self.misses = if event.is_some() { 0 } else { self.misses + 1 };
             self.page.events.extend(event);

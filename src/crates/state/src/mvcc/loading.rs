@@ -85,8 +85,11 @@ impl Items {
         while let Some((at, pending)) = self.pending.front()
             && reader.has_caller
         {
-            let value = reader.value(pending).inspect_err(|_| self.request_more(reader))?;
-            self.kvs[*at].value = client_value(value);
+            let value = reader.value(pending);
+            if value.is_err() {
+                self.request_more(reader);
+            }
+            self.kvs[*at].value = client_value(value?);
             self.pending.pop_front();
             reader.advanced(0)?;
         }

@@ -137,7 +137,9 @@ impl Salvage {
     }
 
     fn finish(self, writer: &mut TableWriter) -> Ledger {
-        self.attachments.iter().for_each(|key| writer.push_row(&Row::marker(key, Revision(1)).with_digest()));
+        for key in &self.attachments {
+            writer.push_row(&Row::marker(key, Revision(1)).with_digest());
+        }
         Ledger { live: writer.sums(), ..self.ledger }
     }
 }

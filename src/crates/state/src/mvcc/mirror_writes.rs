@@ -144,11 +144,12 @@ impl MirrorWrites {
         store: &Store,
     ) -> Result<(), Stop> {
         while let Some(kv) = command.keys().get(self.looked_up) {
-            self.plan(command, kv, reader, store).inspect_err(|_| {
+            if let Err(stop) = self.plan(command, kv, reader, store) {
                 for later in command.keys()[self.looked_up..].iter().take(LOOK_AHEAD) {
                     drop(reader.get(&current_key(&later.key)));
                 }
-            })?;
+                return Err(stop);
+            }
             self.looked_up += 1;
             reader.advanced(kv.key.len() + kv.value.len())?;
         }

@@ -29,7 +29,10 @@ impl PageCounts {
     pub(super) fn note(&self, range: &Range, revision: Revision, page: &Ranged, count: u64) {
         let has_all_keys = [range.created, range.modified] == [RevisionBounds::default(); 2];
         let is_page = page.has_more && has_all_keys && range.sort == Sort::default();
-        let Some(last) = page.kvs.last().filter(|_| is_page) else { return };
+        if !is_page {
+            return;
+        }
+        let Some(last) = page.kvs.last() else { return };
         // The end is copied, because it may be a slice of a larger buffer.
         let keys =
             KeyRange { key: [&last.key[..], &[0]].concat().into(), end: range.keys.end.to_vec().into() };

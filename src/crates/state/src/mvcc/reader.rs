@@ -381,12 +381,12 @@ impl<'a> Cursor<'a, '_> {
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
         };
-        let found = match in_memory.filter(|_| order.is_le()) {
-            Some((key, record)) => {
+        let found = match in_memory {
+            Some((key, record)) if order.is_le() => {
                 self.memories.retain_mut(|records| records.first.0 != key || records.advance());
                 Some(Found::Memory(key, record))
             }
-            None => self.runs.head().map(|(block, at)| Found::Table(block.clone(), at)),
+            _ => self.runs.head().map(|(block, at)| Found::Table(block.clone(), at)),
         };
         if order.is_ge() {
             self.runs.advance();

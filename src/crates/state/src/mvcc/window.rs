@@ -135,6 +135,8 @@ impl Window {
 
     /// Marks the values that the events refer to.
     pub(super) fn mark(&self, marks: &mut Marks) {
-        self.events.iter().filter_map(Recent::reference).for_each(|reference| marks.mark(reference));
+        for reference in self.events.iter().filter_map(Recent::reference) {
+            marks.mark(reference);
+        }
     }
 }

@@ -87,7 +87,9 @@ impl ValueTable {
     pub fn ids_of_block(&self, number: usize) -> Range<u64> {
         let start = |number: usize| {
             let (key, mut id) = (self.index.first_key(number), [0; 8]);
-            id.iter_mut().zip(key).for_each(|(byte, of_key)| *byte = *of_key);
+            for (byte, of_key) in id.iter_mut().zip(key) {
+                *byte = *of_key;
+            }
             u64::from_be_bytes(id).max(self.ids.start)
         };
         start(number)..if number + 1 < self.index.blocks() { start(number + 1) } else { self.ids.end }
