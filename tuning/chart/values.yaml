@@ -19,7 +19,7 @@ initialClusterState: ""
 profile: balanced
 # auto uses epoll if the seccomp profile denies io_uring. With io_uring, the node exits instead.
 io: auto
-# More flags of kvserver, such as --auto-compaction-retention=1h.
+# More flags of kvserver, such as --auto-compaction-retention=1h. The chart refuses some: see upgrade.md.
 extraArgs: []
 extraEnv: []
 

@@ -79,12 +79,12 @@ labelSelector:
 {{- include "distribkv.checkRestore" . -}}
 {{- range .Values.extraArgs -}}
 {{- if regexMatch "^--?(name|data-dir|initial-cluster.*|force-new-cluster|recover)(=|$)" . -}}
-{{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's README.md" .) -}}
+{{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's upgrade.md" .) -}}
 {{- end -}}
 {{- end -}}
 {{- range .Values.extraEnv -}}
 {{- if regexMatch "^ETCD_(INITIAL_CLUSTER.*|FORCE_NEW_CLUSTER)$" .name -}}
-{{- fail (printf "extraEnv: %s would change the identity of every member. See the chart's README.md" .name) -}}
+{{- fail (printf "extraEnv: %s would change the identity of every member. See the chart's upgrade.md" .name) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
