@@ -350,4 +350,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive of {{ $labels.job }} has no retention, so nothing expires."
-          description: Version 0.2 stored none. Start the archiver once with --retention.
+          description: Start the archiver once with --retention.

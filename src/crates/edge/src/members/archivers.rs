@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - Reports are ordinary puts of keys that nothing else reads. Earlier versions apply them, and neither the
-//!   policy nor the catalog changes.
+//! - Reports are ordinary puts of keys that nothing else reads. They change neither the policy nor the
+//!   catalog.
 //! - A restored cluster has another id, and so has a keyspace that is created again. Neither gets old points.
 //! - An archiver reports ages, so only the clocks of the nodes matter.
 
