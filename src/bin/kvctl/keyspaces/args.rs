@@ -157,7 +157,7 @@ pub enum ClusterCommand {
     /// Changes a setting
     Set {
         /// keyspace-domain=DOMAIN: the TLS server names NAME.DOMAIN and NAME.MEMBER.DOMAIN select the
-        /// keyspace NAME. The last eight domains still select, also after an empty DOMAIN
+        /// keyspace NAME. Names under the eight previous domains keep working, even if DOMAIN is empty
         #[arg(value_name = "SETTING=VALUE", value_parser = keyspace_domain)]
         domain: String,
         /// Names below the former domains reach the keyspace etcd again. This undoes a mistaken domain

@@ -39,7 +39,7 @@ pub struct Keyspaces {
     pub(super) next_group: u32,
     /// The first label of a TLS server name below this domain selects a keyspace. Empty: none does.
     pub domain: String,
-    /// Earlier domains, the newest first. They still select, or their clients would reach `etcd`.
+    /// Earlier domains, the newest first. Names under them keep working, or their clients would reach `etcd`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) former_domains: Vec<String>,
     /// The highest revision of the deleted keyspaces, by a hash of their names. Earlier versions drop it.
