@@ -83,6 +83,23 @@ async fn an_unresponsive_node_is_reported_beside_the_responsive_ones() {
     watch.wait_for_line(&format!("{silent}  UNREACHABLE  no answer: no answer in time")).await;
 }
 
+#[tokio::test]
+async fn a_longer_timeout_waits_for_a_slow_node() {
+    let cluster = Cluster::quick(1).await;
+    let node = cluster.node(1);
+    node.process().signal("STOP");
+    let commands = ["status", "health"].map(|command| kvctl(&node.address, &["--timeout", "5m", command]));
+    // Longer than the 2 s that a node gets by default.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    node.process().signal("CONT");
+    for mut command in commands {
+        let exit = command.wait_for_exit().await;
+        let output = exit.output.to_lowercase();
+        assert!(!output.contains("unreachable"), "{output}");
+        assert!(output.contains(&node.address), "{output}");
+    }
+}
+
 /// A node with a full disk reports that at once, and the backup is then taken from another node.
 #[tokio::test]
 async fn snapshot_and_backup_fail_with_the_reason_on_a_full_disk() {

@@ -74,9 +74,8 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
         _ => {}
     }
     let started_at = Instant::now();
-    let defaults = Options::default();
-    let timeout = args.timeout.unwrap_or(defaults.timeout);
-    let options = Options { timeout, connect_timeout: defaults.connect_timeout.min(timeout), ..defaults };
+    let options = client_options(&args.command, args.timeout);
+    let timeout = options.timeout;
     let endpoints = endpoints(args.endpoints, std::env::var_os(ENDPOINTS_VARIABLE))?;
     let tls = args.tls.or_variables("KVCTL");
     if let Some(warning) = tls.plain_text_warning(endpoints.scheme) {
@@ -115,6 +114,19 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
     let remaining = timeout.saturating_sub(started_at.elapsed()).clamp(CLOSE_TIMEOUT_MIN, CLOSE_TIMEOUT);
     let _ = tokio::time::timeout(remaining, clerk.close()).await;
     result
+}
+
+fn client_options(command: &Command, timeout: Option<Duration>) -> Options {
+    let mut options = Options::default();
+    let timeout = timeout.unwrap_or(options.timeout);
+    // These ask each node once, so a longer timeout must lengthen that attempt. The other commands keep
+    // short attempts, to turn to another node early.
+    if matches!(command, Command::Status { .. } | Command::Stages { .. } | Command::Health { .. }) {
+        let factor = timeout.div_duration_f64(options.timeout).max(1.0);
+        options.policy.attempt_timeout = options.policy.attempt_timeout.mul_f64(factor);
+        options.connect_timeout = options.connect_timeout.mul_f64(factor);
+    }
+    Options { timeout, connect_timeout: options.connect_timeout.min(timeout), ..options }
 }
 
 fn print_version(format: Format) -> Result<(), Failure> {
