@@ -45,7 +45,7 @@ pub(crate) struct FlushSchedule {
     bytes: usize,
     since: Instant,
     /// The fraction of the thresholds at which this table is due.
-    share: Share,
+    stagger: Stagger,
     stage: Stage,
     rests_until: Instant,
     /// A table was requested, regardless of the changes.
@@ -87,14 +87,14 @@ enum Stage {
 impl FlushSchedule {
     /// Creates the value for a starting replica.
     pub(crate) fn at_start(config: &Config, shard: ShardId, now: Instant) -> Self {
-        Self { share: Share::of(config, shard), ..Self::new(now) }
+        Self { stagger: Stagger::of(config, shard), ..Self::new(now) }
     }
 
     fn new(now: Instant) -> Self {
         Self {
             bytes: 0,
             since: now,
-            share: Share::WHOLE,
+            stagger: Stagger::WHOLE,
             stage: Stage::Idle,
             rests_until: now,
             is_requested: false,
@@ -197,7 +197,7 @@ impl FlushSchedule {
             (self.age(now), self.is_requested || self.wanted_full > Some(stored.table_end()));
         let is_due = stored.state.applied() > stored.table_end()
             && state.runs().len() < RUNS_MAX
-            && (settings.is_due(bytes, age, table, self.share)
+            && (settings.is_due(bytes, age, table, self.stagger)
                 || is_requested
                 || lacks_memory
                 || !state.spills().is_empty()
@@ -282,9 +282,9 @@ impl FlushSchedule {
 /// evenly distributed for any number of shards (Knuth, The Art of Computer Programming, volume 3, 6.4,
 /// theorem S).
 #[derive(Clone, Copy, Debug)]
-struct Share(u32);
+struct Stagger(u32);
 
-impl Share {
+impl Stagger {
     const WHOLE: Self = Self(1 << 16);
 
     /// The fraction for a shard on this node.
@@ -299,8 +299,7 @@ impl Share {
     }
 
     fn of_bytes(self, bytes: usize) -> usize {
-        usize::try_from((bytes as u128 * u128::from(self.0)) >> 16)
-            .expect("a share is no more than the whole")
+        usize::try_from((bytes as u128 * u128::from(self.0)) >> 16).expect("a fraction is at most the whole")
     }
 
     fn of_time(self, time: Duration) -> Duration {
@@ -310,12 +309,12 @@ impl Share {
 
 impl Snapshots {
     /// Whether changes of this size and age are due to be merged with a table of `table_bytes`.
-    fn is_due(&self, changes: usize, age: Duration, table_bytes: usize, share: Share) -> bool {
+    fn is_due(&self, changes: usize, age: Duration, table_bytes: usize, stagger: Stagger) -> bool {
         let enough = (table_bytes / 2).clamp(self.changes_bytes_min, self.changes_bytes_max);
-        let is_recent = age < share.of_time(Self::BUSY_TIME);
+        let is_recent = age < stagger.of_time(Self::BUSY_TIME);
         let enough = if is_recent { enough.max(self.busy_bytes.min(self.changes_bytes_max)) } else { enough };
-        let is_large = changes >= share.of_bytes(enough);
-        let is_old = age >= share.of_time(self.every) && changes >= table_bytes / 8;
+        let is_large = changes >= stagger.of_bytes(enough);
+        let is_old = age >= stagger.of_time(self.every) && changes >= table_bytes / 8;
         is_large || is_old || age >= self.every * 16
     }
 }
@@ -339,10 +338,10 @@ mod tests {
             (mib, old, 40 * mib, false),
             (1, old * 16, 40 * mib, true),
         ] {
-            let found = settings.is_due(changes, age, table, Share::WHOLE);
+            let found = settings.is_due(changes, age, table, Stagger::WHOLE);
             assert_eq!(found, is_due, "{changes} bytes after {age:?} over {table}");
         }
-        let half = Share(1 << 15);
+        let half = Stagger(1 << 15);
         assert!(settings.is_due(2 * mib, new, 0, half) && !settings.is_due(2 * mib - 1, new, 0, half));
         assert!(settings.is_due(mib, old / 2, 4 * mib, half));
     }
@@ -351,7 +350,7 @@ mod tests {
     fn a_busy_shard_gathers_changes_for_a_limited_time_and_size() {
         let (mib, late) = (1 << 20, Snapshots::BUSY_TIME);
         let is_due = |busy_bytes, changes, age| {
-            Snapshots { busy_bytes, ..Snapshots::default() }.is_due(changes, age, 40 * mib, Share::WHOLE)
+            Snapshots { busy_bytes, ..Snapshots::default() }.is_due(changes, age, 40 * mib, Stagger::WHOLE)
         };
         assert!(!is_due(24 * mib, 23 * mib, late / 2) && is_due(24 * mib, 24 * mib, late / 2));
         assert!(is_due(24 * mib, 20 * mib, late) && !is_due(24 * mib, 19 * mib, late));
@@ -361,14 +360,14 @@ mod tests {
     #[test]
     fn the_first_tables_of_shards_and_nodes_are_due_one_after_another() {
         for count in [3, 8, 24, 64 * 3, 512 * 5] {
-            let mut shares: Vec<u32> = (0..count).map(|place| Share::of_place(place).0).collect();
-            shares.sort_unstable();
+            let mut fractions: Vec<u32> = (0..count).map(|place| Stagger::of_place(place).0).collect();
+            fractions.sort_unstable();
             assert!(
-                shares[0] > Share::WHOLE.0 / 2 && shares[shares.len() - 1] == Share::WHOLE.0,
-                "{shares:?}"
+                fractions[0] > Stagger::WHOLE.0 / 2 && fractions[fractions.len() - 1] == Stagger::WHOLE.0,
+                "{fractions:?}"
             );
-            let even = Share::WHOLE.0 / 2 / count;
-            let gaps = shares.windows(2).map(|pair| pair[1] - pair[0]);
+            let even = Stagger::WHOLE.0 / 2 / count;
+            let gaps = fractions.windows(2).map(|pair| pair[1] - pair[0]);
             let (least, most) = gaps.fold((u32::MAX, 0), |(l, m), gap| (l.min(gap), m.max(gap)));
             assert!(least >= even / 3 && most <= even * 3, "{count}: {least} to {most}, {even} were even");
         }
