@@ -38,7 +38,7 @@ pub fn load(
     let on_point = |point: &ClusterPoint| {
         let text = format!("kvserver restore: restoring {}", point.etcd);
         output::stdout().last_line(Event::info("point_chosen", &text).with("revision", point.etcd.revision));
-        for warning in &point.warnings {
+        for warning in point.warnings.iter().chain(&point.advice) {
             note(format!("warning: {warning}"));
         }
         if point.is_native_unstable && settings.cluster.peers.len() > 1 {

@@ -250,8 +250,7 @@ impl Verifier {
         };
         match find().await {
             Ok(warnings) => {
-                // The advice on flags concerns only restores.
-                for warning in warnings.iter().filter(|it| !it.contains("--to-time")) {
+                for warning in warnings {
                     note(format_args!("warning: {warning}"));
                 }
                 Ok(())

@@ -57,6 +57,8 @@ pub struct ClusterPoint {
     /// The flags that select this point on another host.
     pub flags: String,
     pub warnings: Vec<String>,
+    /// Further warnings, which the flags of a restore can avoid. They are no faults of the archive.
+    pub advice: Vec<String>,
 }
 
 struct Search<'a> {
@@ -84,11 +86,12 @@ impl ClusterPoint {
             time: time.unwrap_or(history.dated.newest().time),
             flags: flags_of(target, omissions, &etcd, histories.len() > 1),
             warnings: etcd.warning.iter().cloned().collect(),
+            advice: Vec::new(),
             etcd,
         };
         if keyspace == DEFAULT_NAME {
             if let (Some(revision), Some(time)) = (target.to_revision, time) {
-                point.warnings.extend(unknown_time(history, revision, time));
+                point.advice.extend(unknown_time(history, revision, time));
             }
             point.complete(&Search { store, markers, time }, history, omissions).await?;
         } else {
@@ -136,7 +139,7 @@ impl ClusterPoint {
         let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
         if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
             let text = "if the archived cluster still runs, only --to-time selects one point on all hosts";
-            self.warnings.push(text.into());
+            self.advice.push(text.into());
         }
         self.record = Some(record);
         Ok(())
