@@ -107,7 +107,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let changes = Changes { without_ports: args.without_ports, redistribute: args.redistribute };
     if args.dry_run || chosen.is_some() {
         let details = restore_text::details(&image, args.without_ports);
-        for line in details.map_err(|fault| restore_source::exit_of(fault.of(source.name())))? {
+        for line in details.map_err(|fault| fault.of(source.name()))? {
             output::stdout().last_line(Event::info("content", &format!("kvserver restore: {line}")));
         }
     }

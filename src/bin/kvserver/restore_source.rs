@@ -1,15 +1,13 @@
-//! Reads the source of `kvserver restore --from`, with progress lines and exit codes.
+//! Reads the source of `kvserver restore --from`, with progress lines.
 
 use std::fs::File;
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::RestoreError;
 use distribkv_archive::cluster::ClusterPoint;
 use distribkv_archive::point::some_of;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Chosen, Image, NewShards, Options, Source, SourceError};
-use distribkv_archive::{ArchiveError, Damage};
 use distribkv_shard::config::Settings;
 use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
 
@@ -19,10 +17,10 @@ use crate::output;
 use crate::restore_progress::Progress;
 
 pub fn open(from: &Path, settings: &Settings, args: &RestoreArgs) -> Result<Source, Exit> {
-    let key = args.key.load().map_err(|error| exit_of(error.into()))?;
+    let key = args.key.load().map_err(SourceError::from)?;
     let spool_dir = (!args.dry_run).then(|| settings.data_dir());
     Source::open(from, Options { key, skip_hash_check: args.skip_hash_check, spool_dir, note })
-        .map_err(exit_of)
+        .map_err(Exit::from)
 }
 
 /// Downloads and verifies everything.
@@ -54,7 +52,7 @@ pub fn load(
         runtime.block_on(source.cluster(&args.point, &args.omissions, shards, on_point, on_progress));
     // A pending name lookup would delay the exit.
     runtime.shutdown_background();
-    loaded.map_err(exit_of)
+    loaded.map_err(Exit::from)
 }
 
 /// Verifies a database of etcd.
@@ -63,7 +61,7 @@ pub fn read_etcd(path: &Path, check: HashCheck) -> Result<Snapshot, Exit> {
     File::open(path)
         .map_err(SnapshotError::Read)
         .and_then(|file| Snapshot::verify(file, check, &mut |line| progress.report(line)))
-        .map_err(|error| exit_of(SourceError::Snapshot(path.display().to_string(), error)))
+        .map_err(|error| SourceError::Snapshot(path.display().to_string(), error).into())
 }
 
 /// Prints what the operator has to check after a restore from an archive.
@@ -96,20 +94,4 @@ pub fn print_notes(chosen: &Chosen, settings: &Settings, args: &RestoreArgs) {
 
 fn note(text: String) {
     output::stderr().last_line(Event::warn("archive_note", &format!("kvserver restore: {text}")));
-}
-
-pub fn exit_of(error: SourceError) -> Exit {
-    let text = format!("{}. Nothing was restored", error.to_string().trim_end_matches('.'));
-    let code = match error {
-        SourceError::Read(..) | SourceError::Snapshot(_, SnapshotError::Read(_)) => 1,
-        SourceError::Snapshot(..) => 17,
-        SourceError::Backup(_, fault) => RestoreError::from(fault).code(),
-        SourceError::Archive(error) => match error {
-            ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_) => 1,
-            ArchiveError::Settings(_) | ArchiveError::MissingKey(_) | ArchiveError::NoPoint(_) => 2,
-            ArchiveError::Object { damage: Damage::Format(_), .. } => 16,
-            ArchiveError::Object { .. } => 17,
-        },
-    };
-    Exit::Message { code, text }
 }

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use distribkv_archive::source::BackupFault;
+use distribkv_archive::source::{BackupFault, SourceError};
+use distribkv_archive::{ArchiveError, Damage};
 use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Index, ShardId};
 use distribkv_log::{LogFailure, OpenError};
@@ -12,8 +13,9 @@ use distribkv_shard::tables::TableReadError;
 use distribkv_state::engine::MergeError;
 use distribkv_state::engine::backup::{BackupError, BackupErrorKind};
 use distribkv_state::engine::table::TableError;
+use distribkv_state::etcd_snapshot::SnapshotError;
 
-use crate::host::exit::code;
+use crate::host::exit::{Exit, code};
 
 /// Why a restore failed.
 // `r#source` is no `Error::source`: the message already contains the cause.
@@ -130,6 +132,26 @@ impl RestoreError {
             | Self::TableFile(_)
             | Self::Command { .. } => false,
         }
+    }
+}
+
+#[doc(hidden)]
+impl From<SourceError> for Exit {
+    fn from(error: SourceError) -> Self {
+        let text = format!("{}. Nothing was restored", error.to_string().trim_end_matches('.'));
+        let code = match error {
+            SourceError::Read(..) | SourceError::Snapshot(_, SnapshotError::Read(_)) => code::FAILURE,
+            SourceError::Snapshot(..) => code::DAMAGED,
+            SourceError::Backup(_, fault) => RestoreError::from(fault).code(),
+            SourceError::Archive(error) => match error {
+                ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_) => code::FAILURE,
+                ArchiveError::Settings(_) | ArchiveError::MissingKey(_) => code::USAGE,
+                ArchiveError::NoPoint(_) => code::USAGE,
+                ArchiveError::Object { damage: Damage::Format(_), .. } => code::UNKNOWN_FORMAT,
+                ArchiveError::Object { .. } => code::DAMAGED,
+            },
+        };
+        Self::Message { code, text }
     }
 }
 
