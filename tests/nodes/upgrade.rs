@@ -1,7 +1,7 @@
 //! Upgrades from earlier versions. The simulator has further cases.
 //!
 //! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
-//! with `between_versions` in their names need the previous release, and those with `older` one before it.
+//! with `between_versions` in their names need 0.3.0 or later, and those with `older` one before it.
 //! `.ci/long upgrade` builds every release and runs the tests that fit it.
 
 use std::path::{Path, PathBuf};
@@ -210,10 +210,10 @@ async fn users_members_and_keyspaces_outlast_an_upgrade_after_a_stop() {
 }
 
 #[tokio::test]
-#[ignore = "needs an older release in EARLIER_KVSERVER, and the previous one in PREVIOUS_KVSERVER"]
+#[ignore = "needs an older release in EARLIER_KVSERVER, and 0.3.0 in BRIDGE_KVSERVER"]
 async fn older_nodes_are_refused_and_the_upgrade_passes_through_the_previous_release() {
     let journey = async {
-        let previous = PathBuf::from(std::env::var_os("PREVIOUS_KVSERVER").expect("it is set"));
+        let previous = PathBuf::from(std::env::var_os("BRIDGE_KVSERVER").expect("it is set"));
         let mut cluster = earlier_cluster().await;
         let load = Load::start(cluster.addresses(), 2);
         load.wait_for_writes(100).await;
