@@ -217,7 +217,8 @@ impl Control {
             let answer = query(&mut session, SHARDS).await?;
             let endpoints = &self.addresses[..self.endpoints];
             if self.route != RouteTo::Any && endpoints.contains(&address) {
-                self.login.members.learn(endpoints, &mut session).await.map_err(ControlError::Unreachable)?;
+                let learning = self.login.members.learn(endpoints, &self.security, &address, &mut session);
+                learning.await.map_err(ControlError::Unreachable)?;
             }
             let response = ShardsResponse::decode(&answer[..]);
             Ok((session, response.map_err(|_| refused(ErrorKind::Malformed))?))

@@ -2,9 +2,18 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use distribkv_client::Security;
 use distribkv_client::identify::{Ask, identify};
-use distribkv_client::identity::{Home, Origin, Rejection};
+use distribkv_client::identity::{Home, Identity, Instance, Origin, Rejection};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a new connection waits until its node and the endpoint both know their instance. The nodes of a
+/// new cluster learn it one after the other, while they already serve.
+const INSTANCE_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// The pause between two questions during that wait.
+const INSTANCE_PAUSE: Duration = Duration::from_millis(20);
 
 /// The cluster of the endpoint that sent the first routing table of a run. Its clones share it.
 #[derive(Clone, Default)]
@@ -15,6 +24,9 @@ struct Known {
     home: Home,
     /// Empty before the first routing table, when a run uses no other addresses.
     endpoints: Vec<String>,
+    /// The address of the endpoint that last confirmed the cluster.
+    source: String,
+    security: Security,
 }
 
 impl Members {
@@ -27,9 +39,15 @@ impl Members {
         self.known().home = Home::default();
     }
 
-    /// Takes the cluster from a connection to an endpoint. Fails if the run has another cluster.
-    pub async fn learn(&self, endpoints: &[String], endpoint: &mut impl Ask) -> io::Result<()> {
-        let identity = identify(endpoint).await.map_err(io::Error::other)?;
+    /// Takes the cluster from the endpoint at `address`. Fails if the run has another cluster.
+    pub async fn learn(
+        &self,
+        endpoints: &[String],
+        security: &Security,
+        address: &str,
+        connection: &mut impl Ask,
+    ) -> io::Result<()> {
+        let identity = identify(connection).await.map_err(io::Error::other)?;
         let mut known = self.known();
         known.endpoints = endpoints.to_vec();
         if let Some(identity) = identity
@@ -37,6 +55,8 @@ impl Members {
         {
             return Err(io::Error::other(Rejection::Stranger));
         }
+        known.source = address.to_owned();
+        known.security = security.clone();
         Ok(())
     }
 
@@ -45,8 +65,30 @@ impl Members {
         if self.is_endpoint(address) {
             return Ok(());
         }
-        let identity = identify(connection).await.map_err(io::Error::other)?;
-        self.known().home.check(Origin::Discovered, identity).map_err(io::Error::other)
+        let deadline = Instant::now() + INSTANCE_WAIT_MAX;
+        loop {
+            let identity = identify(connection).await.map_err(io::Error::other)?;
+            let checked = self.known().home.check(Origin::Discovered, identity);
+            let may_change = checked == Err(Rejection::Unconfirmed) && Instant::now() < deadline;
+            let (true, Some(node)) = (may_change, identity) else {
+                return checked.map_err(io::Error::other);
+            };
+            sleep(INSTANCE_PAUSE).await;
+            // If the node has an instance, the endpoint had none. Only an endpoint may define the cluster.
+            if node.instance != Instance::Pending
+                && let Ok(Some(endpoint)) = timeout_at(deadline, self.identify_source()).await
+            {
+                self.known().home.confirm(endpoint);
+            }
+        }
+    }
+
+    async fn identify_source(&self) -> Option<Identity> {
+        let mut channel = {
+            let known = self.known();
+            known.security.connection(&known.source, INSTANCE_WAIT_MAX).ok()?
+        };
+        identify(&mut channel).await.ok()?
     }
 
     fn is_endpoint(&self, address: &str) -> bool {

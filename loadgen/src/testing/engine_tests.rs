@@ -73,6 +73,29 @@ async fn any_route_uses_the_given_endpoints_alone() {
     assert!(total.operations() > 0 && total.errors.is_empty(), "{:?}", total.errors);
 }
 
+/// The first question goes to the endpoint, and later ones also to the advertised address.
+#[tokio::test]
+async fn a_run_starts_while_the_nodes_learn_their_instance() {
+    for target in ["clerk", "kv", "pipeline", "batch"] {
+        for (first, last) in [(1, 1), (1, 2), (1, 3), (2, 2), (2, 5), (1, u64::MAX)] {
+            let server = TestServer::faulty(Fault::NoInstance { first, last }).await;
+            let endpoint = server.address.replace("127.0.0.1", "localhost");
+            let line = format!("--target {target} --load --keys 20");
+            let case = format!("{target}, no instance in answers {first} to {last}");
+            let total = outcome(&endpoint, &line).await.expect(&case).total;
+            assert_eq!((server.keys(), total.failures(), total.unconnected), (20, 0, 0), "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_advertised_node_that_never_learns_the_instance_gets_no_load() {
+    let server = TestServer::faulty(Fault::NoInstance { first: 2, last: u64::MAX }).await;
+    let result = outcome(&server.address.replace("127.0.0.1", "localhost"), "--load --keys 20").await;
+    assert!(matches!(result, Err(RunError::NoConnection)), "{:?}", result.err());
+    assert_eq!(server.calls(), 0);
+}
+
 #[tokio::test]
 async fn calls_wait_if_a_connection_has_no_free_stream() {
     let server = TestServer::start().await;

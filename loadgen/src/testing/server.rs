@@ -54,6 +54,7 @@ pub struct Inner {
     /// The answers to the writes with a `RequestId`, by session and sequence.
     answers: BTreeMap<(u64, u64), Reply>,
     calls: u64,
+    identify_calls: u64,
     fault: Option<Fault>,
     /// An older state of the keys and its revision, for [`Fault::StaleEvery`].
     snapshot: (BTreeMap<Bytes, StoredValue>, u64),
@@ -83,6 +84,8 @@ pub enum Fault {
     LoseEvery(u64),
     /// Does not implement Batch, like a node of version 0.3.
     NoBatch,
+    /// Reports no instance in these calls of Identify (counted from 1), like a node of a new cluster.
+    NoInstance { first: u64, last: u64 },
     /// Executes an append twice at every n-th call.
     DoubleEvery(u64),
     /// Executes every n-th call, but reports its outcome as unknown.
@@ -340,7 +343,7 @@ fn reply(path: &str, message: Bytes, state: &ServerState) -> (Reply, Option<Inst
         return (Ok(shards(&state.address).encode_to_vec()), None);
     }
     if path == "/distribkv.v1.Cluster/Identify" {
-        return (Ok(v1::IdentifyResponse { instance: 1, ..Default::default() }.encode_to_vec()), None);
+        return (Ok(identify(state).encode_to_vec()), None);
     }
     if path == "/distribkv.v1.Cluster/Status" {
         let status = v1::StatusResponse { version: "9.8".into(), ..Default::default() };
@@ -368,6 +371,17 @@ fn reply(path: &str, message: Bytes, state: &ServerState) -> (Reply, Option<Inst
         Some(_) | None => {}
     }
     (store_once(path, message, &mut inner), inner.stalled_until)
+}
+
+fn identify(state: &ServerState) -> v1::IdentifyResponse {
+    let mut inner = state.inner.lock().expect("no test panics while it holds the lock");
+    inner.identify_calls += 1;
+    match inner.fault {
+        Some(Fault::NoInstance { first, last }) if (first..=last).contains(&inner.identify_calls) => {
+            v1::IdentifyResponse::default()
+        }
+        _ => v1::IdentifyResponse { instance: 1, is_public: true, ..Default::default() },
+    }
 }
 
 /// Answers a call of the service `Session`. Sessions never expire.
@@ -495,6 +509,7 @@ impl Inner {
                 | Fault::StaleEvery(_)
                 | Fault::UnknownEvery(_)
                 | Fault::NoBatch
+                | Fault::NoInstance { .. }
                 | Fault::Stall { .. },
             )
             | None => false,
