@@ -1,5 +1,7 @@
 //! Complete runs with `--target clerk`. The tests of all targets are in `engine_tests`.
 
+use distribkv_client::Clerk;
+
 use crate::protocol::status::{ClerkError, ErrorKind};
 use crate::report::record::Total;
 use crate::testing::engine_tests::{run, tempfile};
@@ -59,4 +61,16 @@ async fn each_thread_has_its_own_sessions_and_closes_them() {
     // Two threads write to two shards.
     let closed = server.inspect(|inner| inner.sessions_closed);
     assert!(closed >= 4, "{closed} sessions were closed");
+}
+
+#[tokio::test]
+async fn a_status_waits_briefly_until_a_node_has_learned_its_instance() {
+    // The endpoint gets the first question. The next ones are one check of the advertised address.
+    for (last, is_confirmed) in [(4, true), (u64::MAX, false)] {
+        let server = TestServer::faulty(Fault::NoInstance { first: 2, last }).await;
+        let clerk = Clerk::connect([server.address.replace("127.0.0.1", "localhost")]).expect("an address");
+        let nodes = clerk.status().await;
+        let answered: Vec<bool> = nodes.iter().map(|node| node.status.is_ok()).collect();
+        assert_eq!(answered, [true, is_confirmed], "{nodes:?}");
+    }
 }

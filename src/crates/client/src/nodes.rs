@@ -1,17 +1,20 @@
 //! Status and health of single nodes. These requests bypass the policy and are not retried.
 
 use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::channels::EndpointFault;
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reason};
+use crate::identity::Rejection;
 use crate::login::UserChannel;
 use crate::message::Refusal;
 use crate::rpc;
@@ -26,6 +29,10 @@ use crate::wire::v1::cluster_client::ClusterClient;
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 /// The most health changes that are queued for the reader of a watch.
 const WATCH_CHANGES_MAX: usize = 64;
+/// How long a status waits for the nodes of a new cluster, which learn their instance one after the other.
+const INSTANCE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The pause between two questions during that wait.
+const INSTANCE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The status of one node, or why it is unknown.
 #[derive(Clone, Debug)]
@@ -285,9 +292,24 @@ async fn ask_status(
     timeout: Duration,
 ) -> Result<v1::StatusResponse, Error> {
     let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
-    let request = rpc::with_deadline(v1::StatusRequest {}, timeout);
     let mut cluster = ClusterClient::new(channel);
-    in_time(address, timeout, cluster.status(request)).await.map(Response::into_inner)
+    let until = Instant::now() + INSTANCE_WAIT_MAX.min(timeout / 2);
+    let asked = async {
+        loop {
+            match cluster.status(rpc::with_deadline(v1::StatusRequest {}, timeout)).await {
+                Err(status) if is_unconfirmed(&status) && Instant::now() < until => {}
+                answer => return answer,
+            }
+            tokio::time::sleep(INSTANCE_PAUSE).await;
+        }
+    };
+    in_time(address, timeout, asked).await.map(Response::into_inner)
+}
+
+/// Whether a request was not sent, because its node may or may not belong to the cluster.
+fn is_unconfirmed(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
+    causes.any(|cause| cause.downcast_ref() == Some(&Rejection::Unconfirmed))
 }
 
 /// Reads the health of a service on one node.
