@@ -1,4 +1,4 @@
-//! A gRPC server that answers only health checks, with the same executor and edge as `kvserver`.
+//! A gRPC server that answers only health checks, with the same executor and connections as `kvserver`.
 
 // The print macros panic if their stream cannot be written.
 #![deny(clippy::print_stderr, clippy::print_stdout)]
@@ -140,6 +140,8 @@ impl Store for HealthStore {
     type Answering = Ready<Result<Answered, Failure>>;
     type Pipeline = NoPipeline;
     type Backup = NoBackup;
+
+    const HAS_DATA: bool = false;
 
     fn call(&self, _: ShardId, _: Request, _: Instant) -> Self::Answering {
         ready(Err(Failure::of(FailureKind::NoLeader)))

@@ -25,6 +25,7 @@ use super::tenants::Tenants;
 use super::transport::TcpIo;
 use crate::access::{ClientInfo, NodeAccess};
 use crate::dispatch::{Dispatcher, gateway};
+use crate::grpc::method::Services;
 use crate::keyspace::{Keyspace, Store};
 use crate::scope::Scope;
 use crate::scope::binding::Choice;
@@ -89,6 +90,7 @@ impl<E: Env, S: Store> Edge<E, S> {
     ) -> Self {
         assert!(options.limits.is_consistent(), "contradictory limits: {:?}", options.limits);
         assert!(options.kv_limits.is_consistent(), "contradictory limits: {:?}", options.kv_limits);
+        assert!(S::HAS_DATA || options.services == Services::HealthAlone, "the services need data");
         let dispatcher = Dispatcher::new(Scope::new(env, store, options, access, memory));
         let tenants = Tenants::new(Rc::clone(&dispatcher));
         let (slots, input_buffers, moves, probes, is_gateway_off) = Default::default();

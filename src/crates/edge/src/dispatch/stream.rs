@@ -277,7 +277,7 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
                 *body = Some(Bytes::from_static(refused_watch::ANY_CREATE));
             }
             let Accepted { messages, reply, caller, .. } = stream.admitted(scope, budget);
-            Box::pin(refused_watch::serve(scope, budget, &caller, messages, reply)).await;
+            scope.data_service(|| refused_watch::serve(scope, budget, &caller, messages, reply)).await;
         }
         Guarded::Done(Err(error)) => {
             let error = HeaderError::Grpc(match scope.is_selection_outdated() {
@@ -322,13 +322,17 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         }
         Method::Etcd(method) => {
             let call = Call { scope, service, budget, method, deadline, requires, caller };
-            Box::pin(etcd::serve(call, messages, reply)).await;
+            scope.data_service(|| etcd::serve(call, messages, reply)).await;
         }
         Method::Scan => {
-            Box::pin(native::scan::serve(scope, budget, &caller, messages, reply, deadline)).await
+            scope
+                .data_service(|| native::scan::serve(scope, budget, &caller, messages, reply, deadline))
+                .await
         }
         Method::Pipeline => {
-            Box::pin(native::pipeline::serve(scope, budget, &caller, messages, reply, deadline)).await
+            scope
+                .data_service(|| native::pipeline::serve(scope, budget, &caller, messages, reply, deadline))
+                .await
         }
         Method::HealthWatch => Box::pin(native::health::watch(scope, messages, reply, deadline)).await,
         Method::Reflection => {
@@ -336,7 +340,10 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         }
         Method::Backup | Method::BackupShards => {
             let ends = (messages, reply);
-            Box::pin(native::maintenance::backup(scope, native, budget, &caller, method, ends, deadline))
+            scope
+                .data_service(|| {
+                    native::maintenance::backup(scope, native, budget, &caller, method, ends, deadline)
+                })
                 .await
         }
     }

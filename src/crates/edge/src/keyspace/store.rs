@@ -39,6 +39,10 @@ pub trait Store: Clone + 'static {
     /// A running backup.
     type Backup: BackupSource;
 
+    /// If false, an edge offers only health and reflection, and its other services are not compiled.
+    #[doc(hidden)]
+    const HAS_DATA: bool = true;
+
     /// Sends a request to a shard, wherever its leader is.
     fn call(&self, shard: ShardId, request: Request, deadline: Instant) -> Self::Answering;
     /// Creates the state of a new Pipeline stream.

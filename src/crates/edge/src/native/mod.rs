@@ -134,30 +134,30 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
                 }
             }
         }
-        Unary::Batch => Box::pin(batch::answer(scope, budget, caller, message, deadline)).await,
-        Unary::ClusterStatus => Box::pin(unary.status(message)).await,
+        Unary::Batch => scope.data_service(|| batch::answer(scope, budget, caller, message, deadline)).await,
+        Unary::ClusterStatus => scope.data_service(|| unary.status(message)).await,
         Unary::ClusterGroups => unary.groups(message).await,
         Unary::ClusterIdentify => unary.identify(message),
         Unary::ClusterShards => unary.shards(message).await,
-        Unary::ClusterProblems => Box::pin(unary.problems(message)).await,
-        Unary::ClusterMembers => Box::pin(unary.list_members(message)).await,
-        Unary::ClusterArchivers => Box::pin(unary.list_archivers(message)).await,
-        Unary::ReportArchiver => Box::pin(unary.report_archiver(message)).await,
-        Unary::ForgetArchiver => Box::pin(unary.forget_archiver(message)).await,
-        Unary::ChangeMembers => Box::pin(unary.change_members(message)).await,
-        Unary::ListKeyspaces => Box::pin(unary.list_keyspaces(message)).await,
-        Unary::ChangeKeyspace => Box::pin(unary.change_keyspace(message)).await,
-        Unary::ImportKeys => Box::pin(unary.import_keys(message)).await,
-        Unary::SetCertificate => Box::pin(unary.set_certificate(message)).await,
-        Unary::SetRateLimits => Box::pin(unary.set_rate_limits(message)).await,
+        Unary::ClusterProblems => scope.data_service(|| unary.problems(message)).await,
+        Unary::ClusterMembers => scope.data_service(|| unary.list_members(message)).await,
+        Unary::ClusterArchivers => scope.data_service(|| unary.list_archivers(message)).await,
+        Unary::ReportArchiver => scope.data_service(|| unary.report_archiver(message)).await,
+        Unary::ForgetArchiver => scope.data_service(|| unary.forget_archiver(message)).await,
+        Unary::ChangeMembers => scope.data_service(|| unary.change_members(message)).await,
+        Unary::ListKeyspaces => scope.data_service(|| unary.list_keyspaces(message)).await,
+        Unary::ChangeKeyspace => scope.data_service(|| unary.change_keyspace(message)).await,
+        Unary::ImportKeys => scope.data_service(|| unary.import_keys(message)).await,
+        Unary::SetCertificate => scope.data_service(|| unary.set_certificate(message)).await,
+        Unary::SetRateLimits => scope.data_service(|| unary.set_rate_limits(message)).await,
         Unary::ListRateLimits => unary.list_rate_limits(message),
-        Unary::Mirror => Box::pin(unary.mirror(message)).await,
-        Unary::ExportAccounts => Box::pin(unary.export_accounts(message)).await,
-        Unary::ExportSettings => Box::pin(unary.export_settings(message)).await,
+        Unary::Mirror => scope.data_service(|| unary.mirror(message)).await,
+        Unary::ExportAccounts => scope.data_service(|| unary.export_accounts(message)).await,
+        Unary::ExportSettings => scope.data_service(|| unary.export_settings(message)).await,
         Unary::Snapshot => {
             // The request may arrive long after the check of its headers.
             unary.require_root()?;
-            Box::pin(unary.snapshot(message)).await
+            scope.data_service(|| unary.snapshot(message)).await
         }
         Unary::HealthCheck => health::check(scope, message),
         Unary::HealthList => health::list(scope, message),

@@ -26,6 +26,7 @@ pub mod source;
 
 use std::borrow::Cow;
 use std::cell::RefCell;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,6 +129,17 @@ impl<E: Env, S: Store> Scope<E, S> {
             binding.closing.begin(deadline);
         }
         Self { binding: Some(binding), ..self.clone() }
+    }
+
+    /// Boxes the future of a service that needs [`Store::HAS_DATA`]. For any other store, the compiler
+    /// generates no code for it. A condition in an async function cannot do that, because the code behind
+    /// each `await` stays reachable.
+    pub(crate) fn data_service<'a, F: Future + 'a>(
+        &self,
+        start: impl FnOnce() -> F,
+    ) -> Pin<Box<dyn Future<Output = F::Output> + 'a>> {
+        assert!(S::HAS_DATA, "a store without data offers {:?}", self.options().services);
+        Box::pin(start())
     }
 
     pub(crate) fn env(&self) -> &E {
