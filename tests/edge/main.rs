@@ -3,6 +3,9 @@
 mod h2_client;
 mod hpack;
 mod raw;
+#[allow(dead_code, reason = "the tests of nodes use the rest")]
+#[path = "../nodes/processes/skip.rs"]
+mod skip;
 mod support;
 #[allow(dead_code, reason = "the tests of nodes use the rest")]
 #[path = "../nodes/processes/wait.rs"]

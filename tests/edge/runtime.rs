@@ -21,6 +21,7 @@ use futures_lite::future::{poll_once, yield_now};
 use glommio::io::PollableFd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::skip::skip;
 use crate::wait::{WAIT, observe};
 
 /// The requests that a test drops at once: several times as many as a ring holds.
@@ -31,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 fn run(test: impl AsyncFnOnce(RingEnv) + Send + 'static) {
     if let Err(error) = distribkv::env::os::uring::probe() {
-        return eprintln!("SKIPPED, no io_uring: {error}");
+        return skip(&format!("no io_uring: {error}"));
     }
     process::raise_open_files().expect("the limit can be read");
     let options = ExecutorOptions::new("runtime-test", CorePlacement::Anywhere);

@@ -1,5 +1,5 @@
-//! The only way for a test to omit a check that this machine cannot run: it lacks root, a loop device, a
-//! cgroup or a program.
+//! The only way for a test in `tests` to omit a check that this machine cannot run: it lacks root, io_uring,
+//! a loop device, a cgroup or a program.
 //!
 //! A skip prints its reason, and the test passes. With `FAIL_ON_SKIP=1`, as in `.ci/run`, the test fails.
 

@@ -75,5 +75,19 @@ pub(crate) fn fall_back(reason: String) {
 /// The backends that this host allows.
 #[cfg(test)]
 pub(crate) fn available() -> Vec<Backend> {
-    crate::os::uring::probe().map(|()| Backend::IoUring).into_iter().chain([Backend::Epoll]).collect()
+    if let Err(error) = crate::os::uring::probe() {
+        skip(&format!("no io_uring: {error}"));
+        return vec![Backend::Epoll];
+    }
+    vec![Backend::IoUring, Backend::Epoll]
+}
+
+/// Reports a check that this host cannot run. With `FAIL_ON_SKIP=1`, the test fails.
+#[cfg(test)]
+pub(crate) fn skip(reason: &str) {
+    let is_failure = std::env::var_os("FAIL_ON_SKIP").is_some_and(|value| !value.is_empty() && value != "0");
+    assert!(!is_failure, "FAIL_ON_SKIP is set, and this machine cannot run the test: {reason}");
+    // The test harness would capture `eprintln!`.
+    let line = format!("SKIPPED, {reason}\n");
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("standard error is open");
 }

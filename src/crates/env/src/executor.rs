@@ -407,8 +407,7 @@ mod tests {
     fn an_executor_starts_although_its_thread_stalls() {
         use std::process::Command;
         if !Command::new("strace").args(["-o/dev/null", "true"]).status().is_ok_and(|it| it.success()) {
-            assert!(std::env::var("FAIL_ON_SKIP").ok().is_none_or(|it| it == "0"), "strace does not work");
-            return eprintln!("SKIPPED, strace is missing or denied");
+            return backend::skip("strace is missing or denied");
         }
         for call in 1..=6 {
             let output = Command::new("timeout")
