@@ -8,8 +8,11 @@ use distribkv::wire::v3electionpb::election_client::ElectionClient;
 use distribkv::wire::v3electionpb::{CampaignRequest, ProclaimRequest};
 use futures_lite::{StreamExt as _, stream};
 use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -109,9 +112,27 @@ async fn connections_with_stuck_requests_are_closed() {
 
 #[tokio::test]
 async fn defragmentations_do_not_fill_the_queue_that_backups_need() {
-    let (_cluster, greedy, _) = two_tenants().await;
-    let clients = std::iter::repeat_n(MaintenanceClient::new(greedy.channel()), 100);
-    all(clients.map(|mut client| async move { client.defragment(pb::DefragmentRequest {}).await })).await;
+    let (cluster, greedy, _) = two_tenants().await;
+    let (channel, mut clients) = (greedy.channel(), JoinSet::new());
+    let (answers, mut progress) = watch::channel(Vec::new());
+    for _ in 0..200 {
+        let (channel, answers) = (channel.clone(), answers.clone());
+        clients.spawn(async move {
+            loop {
+                // After a write, a defragmentation has to wait for a new table.
+                let written = KvClient::new(channel.clone()).put(put("k", "v")).await;
+                let merged =
+                    MaintenanceClient::new(channel.clone()).defragment(pb::DefragmentRequest {}).await;
+                answers.send_modify(|answers| answers.push(written.and(merged)));
+            }
+        });
+    }
+    in_time("a defragmentation", progress.changed()).await.expect("the clients run");
+    for _ in 0..3 {
+        cluster.back_up(1).await;
+    }
+    let answers = progress.borrow();
+    assert!(answers.iter().all(Result::is_ok), "{:?}", answers.iter().find(|answer| answer.is_err()));
 }
 
 #[tokio::test]
