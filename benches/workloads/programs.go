@@ -29,7 +29,11 @@ func environment() []string {
 
 // tool returns a command of kvctl or loadgen. The flags are separated by spaces.
 func (t *trial) tool(name string, urls []string, flags string) *exec.Cmd {
-	dir := cmp.Or(t.tools, t.opts.tools)
+	dir := t.opts.tools
+	// The Clerk is a part of the measured version, so the baseline uses the loadgen beside its kvserver.
+	if t.server.name == baselineName && strings.Contains(flags, "--target clerk") {
+		dir = filepath.Dir(t.server.path)
+	}
 	path, _ := filepath.Abs(filepath.Join(dir, name)) // Without it, the start fails.
 	args := []string{"--endpoints", strings.Join(urls, ","), "--output", "json"}
 	if name == "kvctl" && t.user != "" {

@@ -101,11 +101,7 @@ func againstPipeline(target string) func(*trial, string) (sample, error) {
 	}
 }
 
-// lonePuts compares two versions of the Clerk, so the baseline uses the loadgen beside its kvserver.
 func lonePuts(t *trial) (sample, error) {
-	if t.server.name == baselineName {
-		t.tools = filepath.Dir(t.server.path)
-	}
 	return t.runNative("--in-flight 1 --target clerk", "put", batchSpans)
 }
 

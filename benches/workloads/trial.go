@@ -34,7 +34,6 @@ type trial struct {
 	mutex     sync.Mutex // guards programs
 	programs  []*process
 	user      string // of new clients; empty without access control
-	tools     string // replaces --tools, unless it is empty
 	pool      []*clientv3.Client
 	turn      atomic.Uint64
 
