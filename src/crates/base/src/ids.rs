@@ -31,6 +31,7 @@ macro_rules! id {
         impl $name {
             /// The next id. Panics on overflow, which no cluster reaches.
             #[must_use]
+            #[inline]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("ids are counted up from zero"))
             }

@@ -25,6 +25,7 @@ struct SignalInner {
 
 impl Signal {
     /// Raises the flag and wakes the waiter.
+    #[inline]
     pub fn raise(&self) {
         if !self.inner.raised.replace(true)
             && let Some(waker) = self.inner.waker.borrow_mut().take()

@@ -125,6 +125,7 @@ pub struct Tally {
 
 impl Tally {
     /// Adds a measurement.
+    #[inline]
     pub fn add(&mut self, took: Duration, items: u64) {
         self.add_weighted(took, items, 1);
     }
@@ -170,6 +171,7 @@ struct Inner {
 
 impl Stages {
     /// Adds a measurement of a stage.
+    #[inline]
     pub fn add(&self, stage: Stage, took: Duration, items: u64) {
         self.inner.borrow_mut().tallies[stage as usize].add(took, items);
     }

@@ -148,6 +148,7 @@ impl Head {
     ///
     /// # Panics
     /// The payload is too large for any frame, or the type is unknown.
+    #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         assert!(self.len < 1 << 24, "a payload of {} bytes", self.len);
         assert!(self.kind != Kind::Unknown, "a frame of unknown type cannot be sent");

@@ -157,6 +157,7 @@ impl NodeAccess {
         self.planted
     }
 
+    #[inline]
     pub fn is_off(&self) -> bool {
         self.is_off.load(Ordering::SeqCst)
     }

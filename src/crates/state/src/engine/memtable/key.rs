@@ -32,6 +32,7 @@ impl Key {
         if key.len() <= INLINE_BYTES_MAX { 0 } else { key.len() + 2 * size_of::<usize>() }
     }
 
+    #[inline]
     pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
             Self::Inline { length, bytes } => &bytes[..usize::from(*length)],

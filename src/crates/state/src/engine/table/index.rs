@@ -68,6 +68,7 @@ impl TableIndex {
 
     /// Whether a page of the index or the filter was lost. See the module documentation.
     #[must_use]
+    #[inline]
     pub fn is_lost(&self) -> bool {
         // The fence orders the caller's earlier reads of the mapping before this load of the flag.
         fence(Ordering::Acquire);
@@ -165,6 +166,7 @@ impl TableIndex {
     }
 
     /// The lower bound of a block's keys. It is above all keys of the previous block.
+    #[inline]
     pub fn first_key(&self, block: usize) -> &[u8] {
         key_at(&self.index, self.starts[block])
     }
