@@ -1,6 +1,6 @@
 //! The JSON report of a comparison.
 //!
-//! It has exactly these fields; names and units are those of a single run (see [`json`]):
+//! It has exactly these fields; names and units are those of a single run (see `report::json`):
 //! ```text
 //! compare.a            the side of --target: label, server, settings, errors_percent (of its calls), runs
 //! compare.b            the side of --compare, in the same format

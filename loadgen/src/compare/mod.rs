@@ -12,7 +12,7 @@
 //! - The first failed run ends the comparison. The remaining rounds would hide the failure.
 //! - Nothing is printed during a run except one progress line on a terminal.
 //!
-//! The comparison runs on the supervisor's thread, like a single run (see [`run`]).
+//! The comparison runs on the supervisor's thread, like a single run (see [`mod@run`]).
 
 pub mod json;
 pub mod page;

@@ -19,7 +19,7 @@
 //!   failed.
 //! - The resulting rate has held in a trial of twice the duration.
 //!
-//! The search runs on the supervisor's thread, like a single run (see [`run`]).
+//! The search runs on the supervisor's thread, like a single run (see [`mod@run`]).
 
 pub mod page;
 pub mod report;

@@ -1,7 +1,7 @@
 //! A simulated cluster: machines, the processes of its nodes, and the network between them.
 //!
 //! A node runs the product's code from the start of its cores to their end:
-//! [`NodeCore`](distribkv::host::node::NodeCore). Two parts are simulated: the links, which carry parcels as
+//! [`NodeCore`]. Two parts are simulated: the links, which carry parcels as
 //! packets that are lost, delayed, duplicated and reordered; and the edge, replaced by calls that run as
 //! tasks of the node's process, so that a crash ends them too.
 //!

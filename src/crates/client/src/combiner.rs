@@ -1,8 +1,8 @@
 //! Combines concurrent attempts to one shard into Batch calls. Pure, and public for the simulator.
 //!
 //! A call of gRPC costs a client as much CPU time as dozens of operations in a Batch. So while
-//! [`IN_FLIGHT_MAX`] calls of a queue are unanswered, further attempts gather in it. They leave when one of
-//! these calls ends, when they fill a Batch, or after [`HOLD_MAX`].
+//! `IN_FLIGHT_MAX` calls of a queue are unanswered, further attempts gather in it. They leave when one of
+//! these calls ends, when they fill a Batch, or after `HOLD_MAX`.
 //!
 //! The [policy](crate::policy) sees only single attempts, each with its own stamp, timeout and outcome.
 //!

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A wrong guess only keeps unused files for longer, or fails a copy.
-//! - Files are kept for at most [`COPY_TIME_MAX`], and only while the disk has [`FREE_MIN`].
+//! - Files are kept for at most `COPY_TIME_MAX`, and only while the disk has `FREE_MIN`.
 
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};

@@ -49,7 +49,7 @@
 //! | `runner_config`, `counters` | the configuration of a runner; counters for the metrics |
 //! | [`route`] | the table of groups, placement, and the messages between cores and nodes (pure) |
 //! | [`admission`], [`members`] | which nodes may join and vote; the catalog and its changes |
-//! | [`config`], [`feature`] | the settings of a node; the versions of the links |
+//! | [`config`] | the settings of a node |
 //!
 //! All types stay on the core that created them. Cores share only permits and the budget of memory.
 

@@ -62,7 +62,7 @@ macro_rules! shared_methods {
             fn apply_noop(self: &mut Self, index: Index);
             /// Freezes the changes for a full run.
             fn freeze(self: &mut Self, applied_term: Term, membership: Bytes) -> Frozen;
-            /// Replaces the runs of [`Self::freeze_runs`] by the table that was merged from them.
+            /// Replaces the runs of `Self::freeze_runs` by the table that was merged from them.
             fn install_merged(self: &mut Self, frozen: &Frozen, table: TableIndex);
             /// The values that were replaced since the last call, and are unlikely to be read again.
             fn take_released(self: &mut Self) -> std::vec::Drain<'_, BlockHandle>;

@@ -1,5 +1,5 @@
 //! Moves connections to the core that has their data. The kernel gives a new connection to any core, and each
-//! call or Raft message would then wake two. [`placement`](super::placement) decides when a client moves.
+//! call or Raft message would then wake two. `placement` decides when a client moves.
 //!
 //! ```text
 //!  link     accepting core ── after the hello ──► the core with the number of the sender's core

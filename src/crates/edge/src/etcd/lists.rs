@@ -1,6 +1,6 @@
 //! Answers with any number of keys in key order: that of a Range, and the previous keys of a large delete.
 //!
-//! A message begins with its length. So a first pass reads all [pages](super::pages), and keeps them encoded
+//! A message begins with its length. So a first pass reads all [pages], and keeps them encoded
 //! while memory is free. Of the others it only adds up the lengths. They are read again as they are sent.
 
 use std::collections::VecDeque;

@@ -10,7 +10,7 @@
 //! Answers to writes may exceed the limit, because the write has already happened. New requests are then
 //! refused until the count is below it again. Only far beyond the limit are long ones dropped.
 //!
-//! Large etcd requests wait for an [`UploadPermit`] instead, which keeps them well below the limits.
+//! Large etcd requests wait for an `UploadPermit` instead, which keeps them well below the limits.
 //!
 //! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
 //! A created keyspace gets three quarters of what the others leave. Its answers and guarantees can exceed

@@ -11,7 +11,7 @@ use super::keyspaces::KeyspaceReadings;
 type Series<T> = BTreeMap<Metric, BTreeMap<Vec<String>, T>>;
 
 /// The values of a core or of a node. A value that is added to an existing series is combined with it, as the
-/// [`Kind`](super::Kind) of the metric requires.
+/// [`Kind`] of the metric requires.
 #[derive(Clone, Debug, Default)]
 pub struct Readings {
     numbers: Series<u64>,

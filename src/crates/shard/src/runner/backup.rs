@@ -23,7 +23,7 @@
 //! A mirror whose table is in the middle of a load gets an [omitted part](BackupPart::omitted).
 //!
 //! The part of a shard with several files has all of them, then their
-//! [listing](crate::storage::transfer::listing).
+//! [listing].
 //!
 //! Invariants:
 //! - Each shard is captured at one revision, that of its table. Different shards are at different revisions.

@@ -8,7 +8,7 @@
 //! and [`query`](super::KvState::query) assert that both still match. The driver resolves when all
 //! blocks are cached and uses the base before anything else changes the state. Blocks that were loaded for an
 //! older state stay in the driver's cache. If their table was replaced, their
-//! [`BlockHandle`](crate::engine::table::BlockHandle) does not match the new one.
+//! [`BlockHandle`] does not match the new one.
 //!
 //! Invariant: a base pins at most about twice the bytes that it uses, because its values become part of
 //! answers that may wait for slow clients.
