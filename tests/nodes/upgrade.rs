@@ -213,7 +213,7 @@ async fn users_members_and_keyspaces_outlast_an_upgrade_after_a_stop() {
 #[ignore = "needs an older release in EARLIER_KVSERVER, and 0.3.0 in BRIDGE_KVSERVER"]
 async fn older_nodes_are_refused_and_the_upgrade_passes_through_the_previous_release() {
     let journey = async {
-        let previous = PathBuf::from(std::env::var_os("BRIDGE_KVSERVER").expect("it is set"));
+        let bridge = PathBuf::from(std::env::var_os("BRIDGE_KVSERVER").expect("it is set"));
         let mut cluster = earlier_cluster().await;
         let load = Load::start(cluster.addresses(), 2);
         load.wait_for_writes(100).await;
@@ -222,7 +222,7 @@ async fn older_nodes_are_refused_and_the_upgrade_passes_through_the_previous_rel
         println!("{}", cluster.node(1).process().wait_for_line("Upgrade all nodes to 0.3.0 first").await);
         // No node ends, and the older ones keep their quorum.
         load.wait_for_writes(100).await;
-        for program in [&previous, Path::new(KVSERVER)] {
+        for program in [&bridge, Path::new(KVSERVER)] {
             for id in 1..=3 {
                 restart(&mut cluster, id, program, &load).await;
             }
