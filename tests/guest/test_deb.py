@@ -47,7 +47,7 @@ def guest(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guest]:
     server = Path(os.environ["EARLIER_KVSERVER"])
     make_earlier_package(package, server, directory / "earlier", files / "earlier.deb")
     (files / "cluster.toml").write_text(CLUSTER)
-    shutil.copy(TOP / "tests/nodes/run_page.sh", files)
+    shutil.copy(TOP / "tests/smoke/run_page.sh", files)
     with closing(Guest(make_system(Path(os.environ["GUEST_CACHE"])), files, directory)) as guest:
         guest.wait_for_boot()
         guest.run("mount -o ro /dev/vdb /mnt; systemctl is-system-running --wait")

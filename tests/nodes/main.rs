@@ -1,5 +1,5 @@
 //! Real processes on the loopback interface: clusters as users run them, and the failures that they must
-//! survive.
+//! survive. They run only with `cargo test --test nodes`.
 //!
 //! The CPUs of the host limit the nodes that run at the same time, see [`processes`].
 
@@ -73,7 +73,6 @@ mod suspend;
 mod tenants;
 mod tls;
 mod tune_cli;
-mod tutorial;
 mod two_runs;
 mod upgrade;
 mod wiped;

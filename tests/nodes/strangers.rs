@@ -9,9 +9,9 @@ use distribkv::client::{Clerk, Error};
 use distribkv::tls::{Authority, Subject};
 use tokio::time::timeout;
 
-use crate::audit::LOADGEN;
 use crate::keyspace_clerk::{all_keys, connect};
 use crate::processes::kvctl::Kvctl;
+use crate::processes::loadgen::LOADGEN;
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distribkv::client::Clerk;
 
-use crate::audit::LOADGEN;
+use crate::processes::loadgen::LOADGEN;
 use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Exit, KVSERVER, Process, QUICK_FLAGS, free_port, web};
 

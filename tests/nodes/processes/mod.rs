@@ -44,6 +44,7 @@ pub mod disk;
 pub mod etcd;
 pub mod kvctl;
 pub mod load;
+pub mod loadgen;
 pub mod permit;
 pub mod sample;
 pub mod skip;

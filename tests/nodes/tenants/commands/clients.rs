@@ -6,9 +6,9 @@ use distribkv::client::Error;
 use tokio::time::timeout;
 
 use super::{by_name, free_ports, listed, start};
-use crate::audit::LOADGEN;
 use crate::keyspace_clerk::connect;
 use crate::processes::kvctl::Kvctl;
+use crate::processes::loadgen::LOADGEN;
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, WAIT_MAX, free_port};
 

@@ -10,7 +10,7 @@ use crate::processes::new_dir;
 use crate::processes::permit::ClusterPermit;
 use crate::processes::skip::works_or_skip;
 
-const RUNNER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nodes/run_page.sh");
+const RUNNER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/smoke/run_page.sh");
 const TUTORIAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tuning/tutorial.md");
 /// The namespace of process ids ends all servers together with the runner.
 const UNSHARE: &str = "--user --map-root-user --net --pid --fork --kill-child --mount-proc";
