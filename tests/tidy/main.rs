@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use source::{Found, Source, has_word, indent_of, text_of, words};
 
+mod build;
 mod cycles;
 mod layers;
 mod paths;
