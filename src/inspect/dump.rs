@@ -363,6 +363,20 @@ impl<F: Files> Dump<'_, F> {
         self.emit(Fact::of("no-batch").text("file", file).number("from", from).number("to", to))
     }
 
+    /// Adds a line for each write of an entry that has several.
+    fn writes_of(&mut self, record: &Record<'_>) -> io::Result<()> {
+        let style = self.style(record.shard());
+        if let Record::Entry { shard, index, term, data } = *record
+            && !style.is_etcd
+            && let Ok(Command::Batch { writes, .. }) = Command::decode(Bytes::copy_from_slice(data))
+        {
+            for write in writes.0.iter().cloned() {
+                self.emit(write_fact(position_fact("write", shard, index, term), write, style.values))?;
+            }
+        }
+        Ok(())
+    }
+
     fn batch(&mut self, file: &str, offset: u64, batch: &Batch<'_>) -> io::Result<()> {
         let fact = Fact::of("batch")
             .text("file", file)
@@ -377,7 +391,10 @@ impl<F: Files> Dump<'_, F> {
         let mut failed = None;
         let read = batch.each_record(|record| {
             if failed.is_none() && self.wants(record.shard()) {
-                failed = self.emit(record_fact(&record, self.style(record.shard()))).err();
+                failed = self
+                    .emit(record_fact(&record, self.style(record.shard())))
+                    .and_then(|()| self.writes_of(&record))
+                    .err();
             }
             Ok::<(), RecordError>(())
         });
@@ -572,6 +589,11 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         Ok(Command::Write { id: Some(id), write }) => {
             (fact.hex("session", id.session.0).number("sequence", id.sequence.0), write)
         }
+        Ok(Command::Batch { id, writes }) => {
+            let fact = fact.text("command", "batch").number("writes", writes.0.len() as u64);
+            let Some(id) = id else { return fact };
+            return fact.hex("session", id.session.0).number("sequence", id.sequence.0);
+        }
         Ok(Command::OpenSession { ttl_ms }) => {
             return fact.text("command", "open-session").number("ttl_ms", ttl_ms);
         }
@@ -587,6 +609,10 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
             return fact.number("last_active_index", last_active_index.0);
         }
     };
+    write_fact(fact, write, values)
+}
+
+fn write_fact(fact: Fact, write: Write, values: bool) -> Fact {
     match write {
         Write::Put { key, value, .. } => {
             value_fact(fact.text("command", "put").bytes("key", &key), &value, values)

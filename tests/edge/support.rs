@@ -412,6 +412,7 @@ impl PipelineOrder for MapOrder {
 impl Shard {
     fn read(&self, query: Query) -> QueryAnswer {
         match query {
+            Query::Batch(_) => unreachable!("this store is not finalized"),
             Query::Get { key } => QueryAnswer::Get(self.kvs.get(&key).cloned()),
             Query::Scan { start, end, limit, bytes_max, keys } => {
                 self.scan(&start, &end, limit, bytes_max, keys)
@@ -450,6 +451,7 @@ impl Shard {
 
     fn apply(&mut self, shard: ShardId, command: Command) -> Result<Answer, Refusal> {
         match command {
+            Command::Batch { .. } => unreachable!("this store is not finalized"),
             Command::Write { id: None, write } => Ok(self.write(write)),
             Command::Write { id: Some(id), write } => {
                 if !self.sessions.contains_key(&id.session) {

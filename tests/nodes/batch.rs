@@ -12,12 +12,12 @@ use v1::operation_result::Result as Of;
 
 use crate::processes::{Cluster, Node, SHARDS, WAIT_MAX, assert_refused, get, key_of, put, within};
 
-fn batch(operations: impl IntoIterator<Item = Op>) -> v1::BatchRequest {
+pub fn batch(operations: impl IntoIterator<Item = Op>) -> v1::BatchRequest {
     let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
     v1::BatchRequest { operations, unordered: false }
 }
 
-async fn run(node: &Node, timeout: Duration, request: v1::BatchRequest) -> Vec<Result<Of, v1::Error>> {
+pub async fn run(node: &Node, timeout: Duration, request: v1::BatchRequest) -> Vec<Result<Of, v1::Error>> {
     let count = request.operations.len();
     let answer = node.kv().batch(within(timeout, request)).await.expect("the call succeeds").into_inner();
     assert_eq!(answer.outcomes.len(), count);
@@ -33,7 +33,7 @@ fn append(key: &str, value: &str, id: Option<v1::RequestId>) -> Op {
     Op::Append(v1::AppendRequest { id, key, value, if_mod_revision: None })
 }
 
-fn value_of(outcome: &Result<Of, v1::Error>) -> &[u8] {
+pub fn value_of(outcome: &Result<Of, v1::Error>) -> &[u8] {
     match outcome {
         Ok(Of::Get(found)) => found.kv.as_ref().map_or(&[], |kv| &kv.value),
         other => panic!("{other:?} is no result of a Get"),

@@ -11,6 +11,7 @@ mod audit;
 mod audit_log;
 mod backup;
 mod batch;
+mod batch_faults;
 mod chaos;
 mod client_memory;
 mod cluster;

@@ -215,8 +215,10 @@ impl<'a, E: Env> Replay<'a, E> {
         let (Salvage { newest, damaged, lost_ids, .. }, keys) = (salvage, self.state.keys());
         let mut frozen = self.state.freeze_salvage();
         if self.state.applied() < newest.index {
-            // The log continues after the lost run. Each of its entries may have taken a revision.
-            let revision = Revision(self.state.revision().0 + (newest.index.0 - self.state.applied().0));
+            // The log continues after the lost run. Each of its entries may have taken revisions.
+            let of_entry = if self.kind == Kind::Kv { kv::BATCH_OPERATIONS_MAX as u64 } else { 1 };
+            let revision =
+                Revision(self.state.revision().0 + (newest.index.0 - self.state.applied().0) * of_entry);
             let (applied, term) = (newest.index, newest.term);
             frozen = frozen.restored_at(RestoredAt { applied, term, revision, membership: Bytes::new() });
             self.sessions_lost = applied;
@@ -289,7 +291,7 @@ impl<'a, E: Env> Replay<'a, E> {
             return mvcc::Command::decode(data).map(Decoded::Mvcc);
         }
         let mut command = Command::decode(data)?;
-        if let Command::Write { id, .. } = &mut command
+        if let Command::Write { id, .. } | Command::Batch { id, .. } = &mut command
             && self.sessions_lost > Index(0)
         {
             // The sessions of a lost table are unknown, so their writes would be refused.

@@ -355,7 +355,7 @@ fn key_of_query(query: &Query) -> Bytes {
     match query {
         Query::Get { key } => key.clone(),
         Query::Scan { start, .. } => start.clone(),
-        Query::Txn(_) => unreachable!("the simulator sends no read-only Txn"),
+        Query::Txn(_) | Query::Batch(_) => unreachable!("the simulator sends no read-only Txn"),
     }
 }
 

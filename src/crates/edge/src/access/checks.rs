@@ -137,6 +137,7 @@ impl Access {
             Request::Query { query, .. } => rights.native_query(query),
             Request::Command(command) => {
                 if let Command::Write { id: Some(RequestId { session, .. }), .. }
+                | Command::Batch { id: Some(RequestId { session, .. }), .. }
                 | Command::KeepAlive { session, .. }
                 | Command::CloseSession { session } = command
                 {

@@ -136,6 +136,9 @@ pub(crate) struct Calls {
     config: Rc<Config>,
     last_number: u64,
     count: usize,
+    /// The operations of batches beyond their first, by shard and in all. They limit further batches.
+    batched: BTreeMap<ShardId, usize>,
+    batched_total: usize,
     /// The part of `count` that waits for the next revision.
     polls: usize,
     /// The part of `count` that each group of a created keyspace has. Calls to any other such group fail.
@@ -161,6 +164,8 @@ impl Calls {
             last_number: 0,
             created: BTreeMap::new(),
             count: 0,
+            batched: BTreeMap::new(),
+            batched_total: 0,
             polls: 0,
             sent: HashMap::default(),
             attention_at: Instant::MAX,
@@ -222,8 +227,12 @@ impl Calls {
         if stream.is_some() && !has_parking && waits() {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
-        if let Err(kind) = self.take_place(shard) {
+        if let Err(kind) = self.take_place(shard, request.operations()) {
             return sender.send(Err(Failure::of(kind)));
+        }
+        if let more @ 1.. = request.operations() - 1 {
+            *self.batched.entry(shard).or_default() += more;
+            self.batched_total += more;
         }
         self.polls += usize::from(is_poll(&request));
         let member = stream.map(|stream| self.streams.join(stream, shard));
@@ -257,9 +266,12 @@ impl Calls {
     }
 
     /// Counts a new call towards `calls_max`, and towards the share of its created keyspace, or refuses it.
-    fn take_place(&mut self, shard: ShardId) -> Result<(), FailureKind> {
+    fn take_place(&mut self, shard: ShardId, operations: usize) -> Result<(), FailureKind> {
         let free = self.config.limits.calls_max - self.count;
-        if free == 0 {
+        // A shard's batches take as much as they leave, so that one without a leader blocks no other.
+        let is_over_share =
+            operations > 1 && self.batched_total + self.batched.get(&shard).unwrap_or(&0) >= free;
+        if free == 0 || is_over_share {
             return Err(FailureKind::Overloaded);
         }
         if shard.0 >= self.config.layout.groups() {
@@ -657,6 +669,10 @@ impl Calls {
     fn finish(&mut self, pending: Held, outcome: Outcome) {
         assert!(self.count > 0, "finished a call that was not counted");
         self.count -= 1;
+        if let more @ 1.. = pending.request.operations() - 1 {
+            *self.batched.entry(pending.shard).or_default() -= more;
+            self.batched_total -= more;
+        }
         self.polls -= usize::from(is_poll(&pending.request));
         if let Some(own) = self.created.get_mut(&pending.shard) {
             *own -= 1;
@@ -686,7 +702,7 @@ impl Pending {
             Request::Query { .. } | Request::Members => true,
             // A read of the local replica cannot be lost, and may take long.
             Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
-            Request::Command(Command::Write { id, .. }) => {
+            Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {
                 id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
             }
             Request::Command(

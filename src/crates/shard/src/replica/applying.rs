@@ -28,6 +28,8 @@ const PREFETCH_ENTRIES_MAX: u64 = 64;
 
 /// The most blocks that are loaded together, unless a single entry needs more.
 const LOOK_AHEAD_BLOCKS_MAX: usize = 64;
+/// The size of those entries and their blocks from which no further one is examined.
+const LOOK_AHEAD_BYTES_MAX: usize = 2 << 20;
 
 /// The committed entries that are not applied yet.
 pub(crate) struct Applying {
@@ -60,6 +62,7 @@ pub(crate) enum AppliedEntry {
     Command {
         term: Term,
         bytes: usize,
+        operations: usize,
         result: Option<CallResult>,
     },
     Noop {
@@ -116,8 +119,8 @@ impl Applying {
         cx: &mut Context<'_, '_>,
     ) -> Option<AppliedEntry> {
         let next = service.state().applied().next();
-        let done = |entry: &Entry, result| {
-            Some(AppliedEntry::Command { term: entry.term, bytes: entry.cost_bytes(), result })
+        let done = |entry: &Entry, operations, result| {
+            Some(AppliedEntry::Command { term: entry.term, bytes: entry.cost_bytes(), operations, result })
         };
         let (entry, mut pinned) = if let Some(Blocked { entry, pinned, .. }) = self.blocked.take() {
             (entry, pinned)
@@ -127,7 +130,7 @@ impl Applying {
             if let Some(entry) = self.entry_in_memory(cx.raft, next)
                 && let Some(result) = service.apply_in_place(entry)
             {
-                let applied = done(entry, Some(result));
+                let applied = done(entry, 1, Some(result));
                 if self.fetched.front().is_some_and(|entry| entry.index <= next) {
                     self.fetched.pop_front();
                 }
@@ -145,7 +148,7 @@ impl Applying {
             return Some(AppliedEntry::Noop { term: entry.term });
         }
         match service.apply(&entry, has_caller, &pinned, cx) {
-            Ok(ApplyStep::Done(result)) => return done(&entry, result),
+            Ok(ApplyStep::Done(result)) => return done(&entry, service.operations_in(&entry), result),
             Ok(ApplyStep::Missing { handles, needs_earlier }) => {
                 let handles =
                     self.look_ahead(next, handles, cx.raft, |it| service.missing_blocks(it, &pinned, cx));
@@ -222,15 +225,18 @@ impl Applying {
         missing_blocks: impl Fn(&Entry) -> Option<Vec<BlockHandle>>,
     ) -> Vec<BlockHandle> {
         let first = index.max(self.looked_ahead).0 + 1;
+        let mut bytes = 0;
         for later in first..=self.committed.0.min(index.0 + LOOK_AHEAD_ENTRIES_MAX) {
             let entry = self.entry_in_memory(raft, Index(later));
             let Some(entry) = entry.filter(|entry| !entry.data.is_empty()) else { break };
-            if handles.len() >= LOOK_AHEAD_BLOCKS_MAX {
+            if handles.len() >= LOOK_AHEAD_BLOCKS_MAX || bytes >= LOOK_AHEAD_BYTES_MAX {
                 break;
             }
             let Some(more) = missing_blocks(entry) else { break };
-            self.looked_ahead = Index(later);
+
+            bytes += entry.data.len() + more.iter().map(|handle| handle.length as usize).sum::<usize>();
             handles.extend(more);
+            self.looked_ahead = Index(later);
         }
         handles.sort_unstable();
         handles.dedup();

@@ -141,7 +141,8 @@ impl Throttle {
 
 /// The cost of a call; 0 if it is never delayed.
 fn cost_of(call: &Call) -> u64 {
-    throttled_bytes(&call.request).map_or(0, |bytes| CHANGE_COST + bytes as u64)
+    throttled_bytes(&call.request)
+        .map_or(0, |bytes| CHANGE_COST * call.request.operations() as u64 + bytes as u64)
 }
 
 #[cfg(test)]

@@ -138,6 +138,17 @@ impl Failure {
 }
 
 impl Request {
+    /// The number of its operations, for limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn operations(&self) -> usize {
+        match self {
+            Self::Command(Command::Batch { writes, .. }) => writes.0.len().max(1),
+            Self::Query { query: Query::Batch(reads), .. } => reads.0.len().max(1),
+            _ => 1,
+        }
+    }
+
     /// Whether the request may change the state. If its answer is lost, the outcome is unknown.
     #[must_use]
     pub fn is_change(&self) -> bool {

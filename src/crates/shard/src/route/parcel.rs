@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
 use distribkv_raft::{Body, Entry, Message};
+use distribkv_state::kv::Query;
 use distribkv_state::mvcc::LeaseId;
 
 use crate::members::Catalog;
@@ -300,6 +301,7 @@ impl Parcel {
                     | Body::Outdated => 0,
                 },
                 Self::Call(call) => match &call.request {
+                    Request::Query { query: query @ Query::Batch(_), .. } => query.encoded_len(),
                     Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
                     Request::Command(command) => command.encoded_len(),
                     Request::Ordered(request) => request.weight(),

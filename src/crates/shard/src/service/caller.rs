@@ -30,7 +30,10 @@ impl Caller {
         Self {
             id: call.id,
             stream: call.order.map(|order| (StreamKey::of(&call.id, &order), order)),
-            may_resend: matches!(&call.request, Request::Command(Command::Write { id: Some(_), .. })),
+            may_resend: matches!(
+                &call.request,
+                Request::Command(Command::Write { id: Some(_), .. } | Command::Batch { id: Some(_), .. })
+            ),
             deadline: now + call.remaining,
         }
     }

@@ -120,6 +120,11 @@ impl Service {
         }
     }
 
+    /// The number of operations that an entry counts as.
+    pub(crate) fn operations_in(&self, entry: &Entry) -> usize {
+        if let Self::Native(_) = self { kv::operations_in(&entry.data) } else { 1 }
+    }
+
     /// Applies an entry if that needs neither a table nor a copy of it.
     pub(crate) fn apply_in_place(&mut self, entry: &Entry) -> Option<CallResult> {
         if let Self::Native(native) = self { native.overwrite(entry) } else { None }

@@ -11,6 +11,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
 use distribkv_raft::{Installed, Raft};
+use distribkv_state::engine::table::TableMeta;
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{Frozen, Merge, Retired};
@@ -309,6 +310,8 @@ impl<E: Env> GroupWork<'_, E> {
         let JobOutput { kind, salt, inputs, frozen, mut files, mut marks } = output;
         let (file, index) = files.runs.pop().map(|run| (run.file, run.index)).unzip();
         let before = self.storage.files.clone();
+        let keep_entries =
+            index.as_ref().map_or(keep_entries, |index| self.kept_entries(keep_entries, index.meta()));
         self.storage.files.edit(&inputs, file, files.values);
         let mut retired = Retired::default();
         match (index, frozen) {
@@ -332,6 +335,18 @@ impl<E: Env> GroupWork<'_, E> {
             }
         }
         retired
+    }
+
+    /// The entries to keep below a new table. Batches count by their writes, unless a follower needs them.
+    fn kept_entries(&self, keep_entries: u64, new: &TableMeta) -> u64 {
+        if self.kind != GroupKind::Hashed {
+            return keep_entries;
+        }
+        let old_revision = self.state.table().map_or(1, |old| old.meta().revision.0);
+        let entries = new.applied.0.saturating_sub(self.stored().table_end().0);
+        let writes_per_entry = new.revision.0.saturating_sub(old_revision) / entries.max(1);
+        let lags = self.raft.peers().into_iter().map(|peer| new.applied.0.saturating_sub(peer.matched.0));
+        lags.filter(|lag| *lag <= keep_entries).fold(keep_entries / writes_per_entry.max(1), u64::max)
     }
 
     /// Handles a job that produced no files.

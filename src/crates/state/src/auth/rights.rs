@@ -149,6 +149,7 @@ impl<'a> Rights<'a> {
     pub fn native_query(self, query: &kv::Query) -> Result<(), Denied> {
         match query {
             kv::Query::Get { key } => self.key(Action::Read, key),
+            kv::Query::Batch(reads) => reads.0.iter().try_for_each(|query| self.native_query(query)),
             kv::Query::Scan { start, end, .. } => self.scan(start, end),
             kv::Query::Txn(kv::ReadTxn { conditions, then, otherwise }) => {
                 let compared = conditions.iter().map(|condition| &condition.key);
@@ -161,6 +162,9 @@ impl<'a> Rights<'a> {
     pub fn native_command(self, command: &kv::Command) -> Result<(), Denied> {
         match command {
             kv::Command::Write { write, .. } => self.native_write(write),
+            kv::Command::Batch { writes, .. } => {
+                writes.0.iter().try_for_each(|write| self.native_write(write))
+            }
             kv::Command::OpenSession { .. }
             | kv::Command::KeepAlive { .. }
             | kv::Command::CloseSession { .. } => self.any_key(Action::Write),

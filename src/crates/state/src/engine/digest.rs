@@ -29,6 +29,7 @@ pub(crate) enum Kind {
     /// The content of a request, to compare it with its resends.
     Request = 5,
     Revision = 6,
+    Batch = 7,
 }
 
 /// An incremental hash.

@@ -10,6 +10,8 @@ use std::fmt;
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, SessionId};
 
+use super::batch::WriteOutcomes;
+
 /// A key with its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyValue {
@@ -87,6 +89,9 @@ pub enum Answer {
     Expired,
     /// The answer to an Expire: the session was used in the meantime and stays open.
     NotExpired,
+    /// The answer to a batch of writes.
+    #[doc(hidden)]
+    Batch(WriteOutcomes),
 }
 
 impl Answer {

@@ -70,6 +70,21 @@ impl Base {
         self.keys.push((key, found));
     }
 
+    /// Like [`Self::push`], for all keys at once.
+    pub(super) fn with_keys(self, keys: Vec<(Bytes, Option<TableEntry>)>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Replaces entries by those of another base, which has loaded their values.
+    pub(super) fn with_entries_of(mut self, other: Self) -> Self {
+        for loaded in other.keys.into_iter().filter_map(|(_, found)| found) {
+            if let Some(entry) = self.entry_mut(&loaded.key) {
+                *entry = loaded;
+            }
+        }
+        self
+    }
+
     /// Sets the entries for a scan.
     pub(super) fn set_run(&mut self, run: Span) {
         self.run = run;
@@ -181,6 +196,14 @@ impl TableEntry {
             version: row.version,
             digest: row.digest,
         }
+    }
+
+    pub(super) fn mod_revision(&self) -> Revision {
+        self.mod_revision
+    }
+
+    pub(super) fn value_bytes(&self) -> usize {
+        self.value_bytes
     }
 
     pub(super) fn key(&self) -> &[u8] {

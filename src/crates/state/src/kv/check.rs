@@ -21,9 +21,9 @@ impl Command {
     /// Refuses a command that violates a limit or is malformed.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         match self {
-            Self::Write { id, write } => {
+            Self::Write { id, .. } | Self::Batch { id, .. } => {
                 id.map_or(Ok(()), |id| id.check())?;
-                check_write(limits, write)?;
+                self.writes().iter().try_for_each(|write| check_write(limits, write))?;
                 at_most(LimitKind::CommandBytes, self.encoded_len(), limits.command_bytes_max)
             }
             Self::OpenSession { ttl_ms } => check_ttl(limits, *ttl_ms),
@@ -37,6 +37,7 @@ impl Query {
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         match self {
             Self::Get { key } => check_key(limits, key),
+            Self::Batch(reads) => reads.0.iter().try_for_each(|query| query.check(limits)),
             Self::Scan { start, end, .. } => {
                 // A scan can start or end just above the longest key, at a key with one more byte.
                 let bound = limits.key_bytes_max + 1;

@@ -10,6 +10,8 @@
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId, ShardId};
 
+use super::batch::Writes;
+
 /// The low bits of a [`SessionId`], which contain the log index of its Open entry. The high bits are the
 /// shard.
 pub const SESSION_INDEX_BITS: u32 = 48;
@@ -86,24 +88,29 @@ pub enum Command {
         /// The last entry that used the session when the leader proposed this.
         last_active_index: Index,
     },
+    /// Independent changes with one identity and one stored answer. Each takes its own revision.
+    #[doc(hidden)]
+    Batch { id: Option<RequestId>, writes: Writes },
 }
 
 impl Command {
     /// Whether it makes the data grow.
     #[must_use]
     pub fn grows(&self) -> bool {
-        let is_growth =
-            |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });
+        self.writes().iter().any(Write::grows)
+    }
+
+    /// Its changes of keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn writes(&self) -> &[Write] {
         match self {
-            Self::Write { write: Write::Put { .. } | Write::Append { .. }, .. } => true,
-            Self::Write { write: Write::Txn(txn), .. } => {
-                txn.then.iter().chain(&txn.otherwise).any(is_growth)
-            }
-            Self::Write { write: Write::Delete { .. }, .. }
-            | Self::OpenSession { .. }
+            Self::Write { write, .. } => std::slice::from_ref(write),
+            Self::Batch { writes, .. } => &writes.0,
+            Self::OpenSession { .. }
             | Self::KeepAlive { .. }
             | Self::CloseSession { .. }
-            | Self::Expire { .. } => false,
+            | Self::Expire { .. } => &[],
         }
     }
 
@@ -111,7 +118,7 @@ impl Command {
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
         match self {
-            Self::Write { id, .. } => id.map(|id| id.session),
+            Self::Write { id, .. } | Self::Batch { id, .. } => id.map(|id| id.session),
             Self::OpenSession { .. } => None,
             Self::KeepAlive { session, .. }
             | Self::CloseSession { session }
@@ -151,6 +158,18 @@ pub enum Write {
     },
     /// Several operations that depend on conditions.
     Txn(Txn),
+}
+
+impl Write {
+    fn grows(&self) -> bool {
+        let is_growth =
+            |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });
+        match self {
+            Self::Put { .. } | Self::Append { .. } => true,
+            Self::Txn(txn) => txn.then.iter().chain(&txn.otherwise).any(is_growth),
+            Self::Delete { .. } => false,
+        }
+    }
 }
 
 /// Whether an answer contains the previous entry of a changed key.
@@ -202,6 +221,16 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Whether it needs the stored value of its key.
+    pub(super) fn uses_value(&self) -> bool {
+        match self {
+            Self::Get { .. } | Self::Append { .. } => true,
+            Self::Put { return_previous, .. } | Self::Delete { return_previous, .. } => {
+                *return_previous == Previous::Return
+            }
+        }
+    }
+
     /// The key that is read or written.
     #[must_use]
     pub fn key(&self) -> &Bytes {

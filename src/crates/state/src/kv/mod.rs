@@ -16,6 +16,7 @@
 //! | `check` | request validation that does not depend on the state |
 //! | `state` | [`KvState`], the state machine itself |
 //! | `write`, `txn` | execution of writes |
+//! | `batch` | many operations in one entry or query |
 //! | `sessions` | exactly-once retries |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
 //! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
@@ -34,6 +35,7 @@
 
 mod answer;
 mod base;
+mod batch;
 mod check;
 mod codec;
 mod command;
@@ -61,7 +63,8 @@ pub use crate::config::Config;
 pub use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal};
 pub use base::Base;
-pub use codec::Peek;
+pub use batch::{BATCH_OPERATIONS_MAX, ReadOutcomes, Reads, WriteOutcomes, Writes};
+pub use codec::{Peek, operations_in};
 pub use command::{
     Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS, SESSION_SHARDS_MAX,
     Target, Txn, Write, session_id, session_shard,

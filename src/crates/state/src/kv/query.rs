@@ -12,6 +12,7 @@
 use bytes::Bytes;
 
 use super::answer::KeyValue;
+use super::batch::{ReadOutcomes, Reads};
 use super::command::{Condition, Operation, Txn};
 
 /// A read request.
@@ -35,6 +36,9 @@ pub enum Query {
     },
     /// Several keys that depend on conditions, read atomically.
     Txn(ReadTxn),
+    /// Independent reads at one revision.
+    #[doc(hidden)]
+    Batch(Reads),
 }
 
 impl Query {
@@ -43,7 +47,7 @@ impl Query {
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Self::Get { key } => Some(key),
-            Self::Scan { .. } | Self::Txn(_) => None,
+            Self::Scan { .. } | Self::Txn(_) | Self::Batch(_) => None,
         }
     }
 }
@@ -106,6 +110,9 @@ pub enum QueryAnswer {
         /// The entry of each key in the executed branch.
         results: Vec<Option<KeyValue>>,
     },
+    /// The answer to a batch of reads.
+    #[doc(hidden)]
+    Batch(ReadOutcomes),
 }
 
 impl QueryAnswer {

@@ -22,11 +22,13 @@
 use bytes::Bytes;
 use distribkv_base::ids::Index;
 
+use super::answer::Refusal;
 use super::base::{Base, Needed, Span, TableEntry};
-use super::command::{Command, Condition, Operation, Previous, Target, Write};
+use super::batch::{self, Member, ValueUse};
+use super::command::{Command, Condition, Previous, Write};
 use super::query::{Query, ReadTxn, ScanKeys};
-use super::store::Store;
-use super::txn::all_hold;
+use super::store::{Keys, Store};
+use super::txn;
 use crate::engine::BlockSource;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
@@ -63,6 +65,9 @@ pub struct ScanRun {
     held: Held,
 }
 
+/// Checks the limits of a branch.
+type Plan<T> = fn(Keys<'_>, &Limits, &[T]) -> Result<usize, Refusal>;
+
 /// Looks up what an operation needs of the table below a state.
 pub(super) struct Resolver<'a, S> {
     store: &'a Store,
@@ -78,7 +83,14 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
 
     /// Resolves what a command needs.
     pub(super) fn command(&mut self, command: &Command) -> Resolved {
-        let Command::Write { write, .. } = command else { return Resolved::Done(self.base()) };
+        match command.writes() {
+            [] => Resolved::Done(self.base()),
+            [write] => self.write(write),
+            writes => self.batch(writes, Self::write),
+        }
+    }
+
+    fn write(&mut self, write: &Write) -> Resolved {
         match write {
             // A failed condition returns the value as well.
             Write::Put { key, if_mod_revision, return_previous, .. }
@@ -87,9 +99,11 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                     || if_mod_revision.is_some_and(|wanted| wanted != row.mod_revision)
             }),
             Write::Append { key, .. } => self.key(key, |_| true),
-            Write::Txn(txn) => self.txn(&txn.conditions, [&txn.then, &txn.otherwise], |operation| {
-                (operation.key(), uses_value(operation))
-            }),
+            Write::Txn(txn) => {
+                self.txn(&txn.conditions, [&txn.then, &txn.otherwise], txn::plan, |operation| {
+                    (operation.key(), operation.uses_value())
+                })
+            }
         }
     }
 
@@ -108,8 +122,9 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             }
             Query::Get { key } => self.key(key, |_| true),
             Query::Txn(ReadTxn { conditions, then, otherwise }) => {
-                self.txn(conditions, [then, otherwise], |key| (key, true))
+                self.txn(conditions, [then, otherwise], txn::plan_reads, |key| (key, true))
             }
+            Query::Batch(reads) => self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run)),
         }
     }
 
@@ -146,48 +161,107 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         &mut self,
         conditions: &[Condition],
         branches: [&[T]; 2],
+        plan: Plan<T>,
         key_of: fn(&T) -> (&Bytes, bool),
     ) -> Resolved {
         if self.store.runs().is_empty() {
             return Resolved::Done(self.base());
         }
-        let of_conditions =
-            conditions.iter().map(|condition| (&condition.key, matches!(condition.target, Target::Value(_))));
-        let all = of_conditions.clone().chain(branches.into_iter().flatten().map(key_of));
-        let resolved = self.keys(all.map(|(key, _)| key)).and_then(|mut base| {
-            self.load(&mut base, of_conditions)?;
-            let branch = branches[usize::from(!all_hold(self.store.reading(&base), conditions))];
-            self.load(&mut base, branch.iter().map(key_of)).map(|()| base)
+        let of_conditions = conditions.iter().map(|condition| (&condition.key, true));
+        let all = of_conditions.chain(branches.into_iter().flatten().map(key_of));
+        let resolved = self.keys(all.collect()).and_then(|mut base| {
+            let compared = conditions.iter().map(|condition| (&condition.key, condition));
+            self.load(&mut base, compared, |condition, entry| {
+                txn::compares_bytes(condition, entry.value_bytes())
+            })?;
+            let keys = self.store.reading(&base);
+            let branch = branches[usize::from(!txn::all_hold(keys, conditions))];
+            // The values of a refused branch may be many times the limit of an answer.
+            if plan(keys, self.store.limits(), branch).is_ok() {
+                self.load(&mut base, branch.iter().map(key_of), |uses_value, _| uses_value)?;
+            }
+            Ok(base)
         });
         resolved.map_or_else(Resolved::Missing, Resolved::Done)
     }
 
-    fn keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Result<Base, Vec<BlockHandle>> {
-        let mut keys: Vec<&Bytes> = keys.filter(|key| !self.store.hides(key)).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let (mut base, mut missing) = (self.base(), Vec::new());
-        for key in keys {
-            let entry = |(block, at): (Block, usize)| {
-                TableEntry::new(key.clone(), &block, &block.row(at), Needed::Whole)
-            };
-            match self.find(key) {
-                Ok(found) => base.push(key.clone(), found.map(entry)),
-                Err(handle) => missing.push(handle),
+    /// Resolves the keys of a batch, then the values of the operations that can run. If that is only the
+    /// first one, `alone` resolves it, because both branches of a Txn together have no limit.
+    fn batch<M: Member>(&mut self, members: &[M], alone: impl FnOnce(&mut Self, &M) -> Resolved) -> Resolved {
+        let uses = uses_of(members);
+        self.store.warm(uses.iter().map(|(key, _)| &key[..]));
+        let mut base = match self.keys(uses.iter().map(|(key, it)| (*key, *it != ValueUse::Never)).collect())
+        {
+            Ok(base) => base,
+            Err(missing) => return Resolved::Missing(missing),
+        };
+        if base.entries().all(|entry| entry.handle().is_none()) {
+            return Resolved::Done(base);
+        }
+        match batch::fitting(members, self.store.reading(&base), self.store.limits()) {
+            [only] => match alone(self, only) {
+                Resolved::Done(own) => Resolved::Done(base.with_entries_of(own)),
+                missing @ Resolved::Missing(_) => missing,
+            },
+            fitting => {
+                let is_used = |it: ValueUse, entry: &TableEntry| it.applies_to(entry.mod_revision());
+                let loaded = self.load(&mut base, uses_of(fitting).into_iter(), is_used);
+                loaded.map_or_else(Resolved::Missing, |()| Resolved::Done(base))
             }
         }
-        none_of(missing).map(|()| base)
     }
 
-    /// Loads the separate values of the keys whose flag is set.
-    fn load<'k>(
+    /// Finds the rows of keys. Inline values are copied for the keys whose flag is set.
+    fn keys(&mut self, mut keys: Vec<(&Bytes, bool)>) -> Result<Base, Vec<BlockHandle>> {
+        keys.retain(|(key, _)| !self.store.runs().is_empty() && !self.store.hides(key));
+        keys.sort_unstable_by_key(|(key, uses_value)| (*key, !uses_value));
+        keys.dedup_by_key(|(key, _)| *key);
+        let mut found: Vec<Option<TableEntry>> = vec![None; keys.len()];
+        let mut missing = Vec::new();
+        // The numbers of the keys that no newer run has. Each step runs for all, so that cache misses overlap.
+        let mut open: Vec<usize> = (0..keys.len()).collect();
+        for run in self.store.runs() {
+            run.index.warm(open.iter().map(|number| &keys[*number].0[..]));
+            let mut blocks = Vec::with_capacity(open.len());
+            open.retain(|number| {
+                let Place::Block(handle) = run.index.locate(keys[*number].0) else { return true };
+                match self.source.block(&handle) {
+                    Some(block) => blocks.push((*number, block)),
+                    None => missing.push(handle),
+                }
+                false
+            });
+            Block::warm(blocks.iter().map(|(number, block)| (block, &keys[*number].0[..])));
+            for (number, block) in blocks {
+                let (key, uses_value) = keys[number];
+                let needed = if uses_value { Needed::Whole } else { Needed::Length };
+                match block.position(key).map(|at| block.row(at)) {
+                    Some(row) if row.is_tombstone() || !missing.is_empty() => {}
+                    Some(row) => found[number] = Some(TableEntry::new(key.clone(), &block, &row, needed)),
+                    None => open.push(number),
+                }
+            }
+        }
+        none_of(missing)?;
+        Ok(self.base().with_keys(keys.into_iter().map(|(key, _)| key.clone()).zip(found).collect()))
+    }
+
+    /// Loads the separate values that are used.
+    fn load<'k, T>(
         &mut self,
         base: &mut Base,
-        keys: impl Iterator<Item = (&'k Bytes, bool)>,
+        keys: impl Iterator<Item = (&'k Bytes, T)>,
+        is_used: impl Fn(T, &TableEntry) -> bool,
     ) -> Result<(), Vec<BlockHandle>> {
-        let load =
-            |(key, _): (&Bytes, bool)| base.entry_mut(key)?.load(|handle| self.source.block(&handle)).err();
-        none_of(keys.filter(|(_, uses_value)| *uses_value).filter_map(load).collect())
+        let mut missing = Vec::new();
+        for (key, purpose) in keys {
+            if let Some(entry) = base.entry_mut(key)
+                && is_used(purpose, entry)
+            {
+                missing.extend(entry.load(|handle| self.source.block(&handle)).err());
+            }
+        }
+        none_of(missing)
     }
 
     /// Finds a key in the newest run that has it. The error is a block that is not cached.
@@ -210,13 +284,12 @@ fn none_of(mut missing: Vec<BlockHandle>) -> Result<(), Vec<BlockHandle>> {
     if missing.is_empty() { Ok(()) } else { Err(missing) }
 }
 
-fn uses_value(operation: &Operation) -> bool {
-    match operation {
-        Operation::Get { .. } | Operation::Append { .. } => true,
-        Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => {
-            *return_previous == Previous::Return
-        }
+fn uses_of(members: &[impl Member]) -> Vec<(&Bytes, ValueUse)> {
+    let mut uses = Vec::with_capacity(members.len());
+    for member in members {
+        member.visit(&mut |key, value_use| uses.push((key, value_use)));
     }
+    uses
 }
 
 /// The range and the limits of one page of a scan.

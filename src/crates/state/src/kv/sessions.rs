@@ -36,6 +36,7 @@ use distribkv_base::ids::{Index, Sequence, SessionId};
 use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Applied, Refusal};
+use super::batch::Writes;
 use super::check;
 use super::codec::{SessionAnswer, SessionImage, outcome_len, put_outcome, take_sessions};
 use super::command::{RequestId, Write, session_id};
@@ -342,6 +343,15 @@ impl Write {
     /// The hash of a request without its id. It distinguishes a resend from a reused sequence.
     pub(super) fn request_hash(&self) -> u64 {
         let mut hasher = Hasher::new(Kind::Request);
+        self.put(&mut hasher);
+        hasher.digest()
+    }
+}
+
+impl Writes {
+    /// Like [`Write::request_hash`].
+    pub(super) fn request_hash(&self) -> u64 {
+        let mut hasher = Hasher::new(Kind::Batch);
         self.put(&mut hasher);
         hasher.digest()
     }

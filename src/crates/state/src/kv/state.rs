@@ -7,7 +7,7 @@
 //! - Entries are applied in index order without gaps. A Raft no-op counts as an entry.
 //! - The state at an index depends only on the entries up to that index, so replicas at the same index have
 //!   the same digest.
-//! - The revision increases by one for each command that writes or removes a key, and for nothing else.
+//! - The revision increases by one for each write that sets or removes a key, and for nothing else.
 //! - All sizes and counts are limited. A command that would exceed a limit is refused and changes no key.
 //!
 //! The state has no access to clocks, randomness or files. The driver ensures that a read is fresh enough.
@@ -22,6 +22,8 @@ use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Applied, Refusal};
 use super::base::Base;
+use super::batch::{self, BATCH_OPERATIONS_MAX, Meter, ReadOutcomes, Reads, WriteOutcomes, Writes};
+use super::codec::put_outcome;
 use super::command::{Command, RequestId, Write};
 use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ScanKeys};
@@ -81,7 +83,10 @@ impl KvState {
     /// the table can have had.
     #[must_use]
     pub fn after_loss(config: Config, applied: Index) -> Self {
-        Self { applied, revision: Revision(applied.next().0), ..Self::new(config) }
+        // No log gets 2^40 entries. A higher index comes from restores, which have raised the revision as
+        // much.
+        let of_batches = applied.0 % (1 << 40) * (BATCH_OPERATIONS_MAX as u64 - 1);
+        Self { applied, revision: Revision(applied.next().0 + of_batches), ..Self::new(config) }
     }
 
     /// Opens the state stored in a full run. `sessions` contains the pages that the footer's section names.
@@ -124,9 +129,23 @@ impl KvState {
     pub fn apply(&mut self, index: Index, command: &Command, base: &Base) -> Result<Applied, Refusal> {
         base.assert_made_for(self.store.table().map(|table| &**table), self.applied);
         self.advance(index);
+        let outcome = self.execute(index, command, base);
+        for entry in base.entries() {
+            if let Some(handle) = entry.handle()
+                && self.store.hides(entry.key())
+            {
+                self.released.push(handle);
+            }
+        }
+        outcome
+    }
+
+    fn execute(&mut self, index: Index, command: &Command, base: &Base) -> Result<Applied, Refusal> {
         let answer = match command {
             Command::Write { id: None, write } => return self.write(write, base),
             Command::Write { id: Some(id), write } => return self.write_once(index, *id, write, base),
+            Command::Batch { id: None, writes } => return Ok(self.write_all(writes, base)),
+            Command::Batch { id: Some(id), writes } => return self.write_all_once(index, *id, writes, base),
             Command::OpenSession { ttl_ms } => self.sessions.open(index, *ttl_ms)?,
             Command::KeepAlive { session, acknowledged } => {
                 self.sessions.keep_alive(index, *session, *acknowledged)?
@@ -177,6 +196,7 @@ impl KvState {
                 answer
             }
             Query::Txn(txn) => txn::read(stored, &self.config.limits, txn)?,
+            Query::Batch(reads) => QueryAnswer::Batch(self.read_all(reads, base)),
         };
         Ok((self.revision, answer))
     }
@@ -399,14 +419,50 @@ impl KvState {
         if effect == Effect::Changed || self.config.planted.is(PlantedBug::RevisionAlwaysSteps) {
             self.revision = at;
         }
-        for entry in base.entries() {
-            if let Some(handle) = entry.handle()
-                && self.store.hides(entry.key())
-            {
-                self.released.push(handle);
-            }
-        }
         Ok(Applied { revision: self.revision, answer })
+    }
+
+    /// Applies the writes of a batch, as far as their values fit.
+    fn write_all(&mut self, writes: &Writes, base: &Base) -> Applied {
+        // Only these have their values. The meter counts again, because earlier writes change the lengths.
+        let fitting = batch::fitting(&writes.0, self.store.reading(base), &self.config.limits);
+        let mut meter = Meter::new(&self.config.limits);
+        let mut outcomes = Vec::new();
+        for write in fitting {
+            if !meter.admits(self.store.reading(base), write) {
+                break;
+            }
+            put_outcome(&self.write(write, base), &mut outcomes);
+        }
+        Applied {
+            revision: self.revision,
+            answer: Answer::Batch(WriteOutcomes(outcomes.into_boxed_slice().into())),
+        }
+    }
+
+    fn write_all_once(
+        &mut self,
+        index: Index,
+        id: RequestId,
+        writes: &Writes,
+        base: &Base,
+    ) -> Result<Applied, Refusal> {
+        let request_hash = writes.request_hash();
+        match self.sessions.admit(index, id, request_hash) {
+            Admission::Fresh => {
+                let outcome = Ok(self.write_all(writes, base));
+                self.sessions.store(id, request_hash, &outcome);
+                outcome
+            }
+            Admission::Stored(outcome) => outcome,
+            Admission::Refused(refusal) => Err(refusal),
+        }
+    }
+
+    /// Executes the reads of a batch, as far as their values fit.
+    fn read_all(&self, reads: &Reads, base: &Base) -> ReadOutcomes {
+        let fitting = batch::fitting(&reads.0, self.store.reading(base), &self.config.limits);
+        ReadOutcomes(fitting.iter().map(|query| Ok(self.query(query, base)?.1)).collect())
     }
 
     /// Applies a write unless its session has an answer for it already, and stores the outcome.

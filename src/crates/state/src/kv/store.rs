@@ -30,6 +30,7 @@ use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
 use crate::engine::sums::{Summand, Sums};
 use crate::engine::table::TableIndex;
 use crate::engine::{Retired, Run};
+use crate::limits::Limits;
 
 impl MemoryLayer for Memtable {
     fn retire(self, retired: &mut Retired) {
@@ -83,6 +84,10 @@ impl Store {
 
     pub(super) fn writing<'a>(&'a mut self, base: &'a Base) -> KeysMut<'a> {
         KeysMut { store: self, base }
+    }
+
+    pub(super) fn limits(&self) -> &Limits {
+        &self.config.limits
     }
 
     /// The totals over the live keys.

@@ -12,6 +12,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::PlantedBug;
 
@@ -33,17 +34,14 @@ pub(super) fn run(
 ) -> Result<(Answer, Effect), Refusal> {
     let succeeded = all_hold(keys.read(), &txn.conditions);
     let branch = if succeeded { &txn.then } else { &txn.otherwise };
-    let mut plan =
-        Plan { keys: keys.read(), limits: &config.limits, lengths: BTreeMap::new(), answer_bytes: 0 };
-    let planned = branch.iter().try_for_each(|operation| plan.step(operation));
-    let answer_bytes = plan.answer_bytes;
+    let planned = plan(keys.read(), &config.limits, branch);
     if config.planted.is(PlantedBug::TxnNotAtomic)
         && planned.is_err()
         && let Some(first) = branch.first()
     {
         execute(keys, at, first);
     }
-    planned?;
+    let answer_bytes = planned?;
 
     let mut effect = Effect::Nothing;
     let mut results = Vec::with_capacity(branch.len());
@@ -59,18 +57,26 @@ pub(super) fn run(
     Ok((Answer::Txn { succeeded, results }, effect))
 }
 
+/// Checks the limits of a branch without its values. Returns the size of its answer.
+pub(super) fn plan(keys: Keys<'_>, limits: &Limits, branch: &[Operation]) -> Result<usize, Refusal> {
+    let mut plan = Plan { keys, limits, lengths: BTreeMap::new(), answer_bytes: 0 };
+    branch.iter().try_for_each(|operation| plan.step(operation))?;
+    Ok(plan.answer_bytes)
+}
+
+/// The same for a branch that only reads.
+pub(super) fn plan_reads(keys: Keys<'_>, limits: &Limits, branch: &[Bytes]) -> Result<usize, Refusal> {
+    let mut plan = Plan { keys, limits, lengths: BTreeMap::new(), answer_bytes: 0 };
+    branch.iter().try_for_each(|key| plan.add_entry(key, keys.length(key)))?;
+    Ok(plan.answer_bytes)
+}
+
 /// Executes a read-only transaction.
 pub(super) fn read(keys: Keys<'_>, limits: &Limits, txn: &ReadTxn) -> Result<QueryAnswer, Refusal> {
     let succeeded = all_hold(keys, &txn.conditions);
     let branch = if succeeded { &txn.then } else { &txn.otherwise };
-    let mut answer_bytes = 0;
-    let mut results = Vec::with_capacity(branch.len());
-    for key in branch {
-        let found = keys.get(key);
-        answer_bytes += found.as_ref().map_or(0, entry_size);
-        check::at_most(LimitKind::AnswerBytes, answer_bytes, limits.answer_bytes_max)?;
-        results.push(found);
-    }
+    plan_reads(keys, limits, branch)?;
+    let results = branch.iter().map(|key| keys.get(key)).collect();
     Ok(QueryAnswer::Txn { succeeded, results })
 }
 
@@ -165,6 +171,12 @@ pub(super) fn all_hold(keys: Keys<'_>, conditions: &[Condition]) -> bool {
     conditions.iter().all(|condition| holds(keys, condition))
 }
 
+/// Whether a condition needs a stored value of this length. Values of different lengths are not equal.
+pub(super) fn compares_bytes(condition: &Condition, length: usize) -> bool {
+    let Target::Value(value) = &condition.target else { return false };
+    value.len() == length || matches!(condition.comparison, Comparison::Less | Comparison::Greater)
+}
+
 fn holds(keys: Keys<'_>, condition: &Condition) -> bool {
     let found = keys.find(&condition.key);
     let number = |of: fn(&EntryView<'_>) -> u64| found.as_ref().map_or(0, of);
@@ -173,6 +185,7 @@ fn holds(keys: Keys<'_>, condition: &Condition) -> bool {
         Target::CreateRevision(revision) => number(|view| view.create_revision.0).cmp(&revision.0),
         Target::ModRevision(revision) => number(|view| view.mod_revision.0).cmp(&revision.0),
         Target::Value(value) => match &found {
+            Some(view) if !compares_bytes(condition, view.value_bytes) => view.value_bytes.cmp(&value.len()),
             Some(view) => view.value().cmp(value),
             None => return false,
         },

@@ -102,7 +102,7 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         Body::Command(Answer::Put { .. }) => Of::Put(put(cluster, answered)?),
         Body::Command(Answer::Append { .. }) => Of::Append(append(cluster, answered)?),
         Body::Command(Answer::Delete { .. }) => Of::Delete(delete(cluster, answered)?),
-        Body::Query(QueryAnswer::Scan { .. })
+        Body::Query(QueryAnswer::Scan { .. } | QueryAnswer::Batch(_))
         | Body::Command(_)
         | Body::Transferred { .. }
         | Body::Members(_)

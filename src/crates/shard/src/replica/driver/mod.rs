@@ -413,10 +413,10 @@ impl<E: Env> Replica<E> {
             && !self.service.state().is_applying()
             && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
 
-        for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
-            if self.cost >= cost_max || !self.can_apply(turn.config) || !self.apply_next(turn) {
-                break;
-            }
+        let mut left = if self.is_paced { 0 } else { turn.config.limits.apply_entries_max };
+        while left > 0 && self.cost < cost_max && self.can_apply(turn.config) {
+            let Some(operations) = self.apply_next(turn) else { break };
+            left = left.saturating_sub(operations);
         }
         let applied = self.applied();
         if let Some((watch, began)) = watch.zip(began)
@@ -430,33 +430,36 @@ impl<E: Env> Replica<E> {
         self.raft.applied(applied);
     }
 
-    /// Applies the next entry. Returns false if it has to wait.
-    fn apply_next(&mut self, turn: &mut Turn<'_>) -> bool {
+    /// Applies the next entry. Returns the number of its operations, or `None` if it has to wait.
+    fn apply_next(&mut self, turn: &mut Turn<'_>) -> Option<usize> {
         let index = self.applied().next();
         let ReplicaCalls { mut cx, service, proposals, applying, .. } = self.calls(turn);
-        match applying.apply_next(service, proposals.has_caller(index), &mut cx) {
-            Some(AppliedEntry::Command { term, bytes, result }) => {
+        let operations = match applying.apply_next(service, proposals.has_caller(index), &mut cx) {
+            Some(AppliedEntry::Command { term, bytes, operations, result }) => {
                 proposals.applied(index, term, result, &mut cx);
                 self.storage.flushes.add(bytes);
                 self.cost += Cost::of_entry(bytes);
+                self.cost += Cost::of_reads(operations.saturating_sub(1));
+                operations
             }
             // It begins a term.
             Some(AppliedEntry::Noop { term }) => {
                 proposals.applied(index, term, None, &mut cx);
                 proposals.refuse_older(term, &mut cx);
+                1
             }
             None => {
                 if self.service.state().is_applying() {
                     self.cost += Cost::STEP;
                 }
-                return false;
+                return None;
             }
-        }
+        };
         self.digests.record(self.service.state());
         if self.applied() == self.recovered_last {
             self.service.restarted();
         }
-        true
+        Some(operations)
     }
 
     /// Whether the next entry can be applied. Even a committed entry has to wait while:
@@ -606,6 +609,7 @@ impl<E: Env> Replica<E> {
         // The edge charges the calls of etcd's API.
         if self.service.kind() == GroupKind::Hashed {
             self.cost += Cost::of_call(0);
+            self.cost += Cost::of_reads(call.request.operations() - 1);
         }
         self.calls(turn).accept(call);
     }

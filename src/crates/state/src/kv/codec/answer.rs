@@ -11,6 +11,7 @@
 //!           5 │ session: u64 │ ttl_ms: u64                                       session opened
 //!           6 │ ttl_ms: u64                                                      kept alive
 //!           7   session closed          8   expired          9   not expired
+//!          10 │ write outcomes                                                   batch
 //!
 //! result    1 │ kv: option                                                       get
 //!           2 │ version: u64 │ previous: option kv                               put
@@ -71,6 +72,7 @@ enum_body!(Answer, "answer", {
     7 => SessionClosed,
     8 => Expired,
     9 => NotExpired,
+    10 => Batch(outcomes),
 });
 
 enum_body!(OperationResult, "result of an operation", {

@@ -7,6 +7,7 @@
 //!            4 │ session: u64 │ acknowledged: u64                               keep alive
 //!            5 │ session: u64                                                   close session
 //!            6 │ session: u64 │ last_active_index: u64                          expire
+//!            7 │ writes │ identity as in 2: option                              batch
 //!
 //! write      1 │ return_previous: flag │ if_mod_revision: option u64 │ key: blob │ value: blob     put
 //!            2 │ if_mod_revision: option u64 │ key: blob │ value: blob                             append
@@ -31,6 +32,7 @@
 use distribkv_base::codec::{DecodeError, Reader, Sink};
 use distribkv_base::ids::{Index, Sequence, SessionId};
 
+use super::batch::BATCH;
 use crate::body::{Body, enum_body, put_tagged, struct_body};
 use crate::kv::command::{
     Command, Comparison, Condition, Operation, Previous, RequestId, Target, Txn, Write,
@@ -43,6 +45,10 @@ impl Body for Command {
             Self::Write { id: Some(id), write } => {
                 put_tagged(sink, 2, id);
                 write.put(sink);
+            }
+            Self::Batch { id, writes } => {
+                put_tagged(sink, BATCH, writes);
+                id.put(sink);
             }
             Self::OpenSession { ttl_ms } => put_tagged(sink, 3, ttl_ms),
             Self::KeepAlive { session, acknowledged } => put_tagged(sink, 4, &(session.0, acknowledged.0)),
@@ -70,6 +76,7 @@ impl Body for Command {
                 let session = SessionId(reader.u64()?);
                 Self::Expire { session, last_active_index: Index(reader.u64()?) }
             }
+            BATCH => Self::Batch { writes: Body::take(reader)?, id: Body::take(reader)? },
             tag => return Err(DecodeError::Unknown { what: "command", tag }),
         })
     }

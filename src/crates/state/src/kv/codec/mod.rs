@@ -28,6 +28,7 @@
 //! body is never decoded.
 
 mod answer;
+mod batch;
 mod command;
 mod peek;
 mod query;
@@ -45,6 +46,7 @@ use super::query::{Query, QueryAnswer};
 use crate::body::{Body, decode};
 
 pub(super) use answer::{outcome_len, put_outcome};
+pub use batch::operations_in;
 pub use peek::Peek;
 pub(super) use session::{SessionAnswer, SessionImage, put_session, put_sessions_header, take_sessions};
 

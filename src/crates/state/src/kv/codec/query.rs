@@ -5,10 +5,12 @@
 //!         2 │ keys: u8 (1 keys only, 2 whole) │ limit: u32 │ bytes_max: u32
 //!           │ start: blob │ end: blob                                                      scan
 //!         3 │ conditions: list │ then: list of blobs │ otherwise: list of blobs            txn
+//!         4 │ reads                                                                        batch
 //!
 //! answer  1 │ kv: option                                                                   get
 //!         2 │ kvs: list │ more: option blob                                                scan
 //!         3 │ succeeded: flag │ results: list of option kv                                 txn
+//!         4 │ read outcomes                                                                batch
 //! ```
 //!
 //! Conditions are documented in the codec of commands, a kv in the codec of answers. The invariants of the
@@ -23,6 +25,7 @@ enum_body!(Query, "query", {
     1 => Get { key },
     2 => Scan { keys, limit, bytes_max, start, end },
     3 => Txn(txn),
+    4 => Batch(reads),
 });
 
 struct_body!(ReadTxn { conditions, then, otherwise });
@@ -36,4 +39,5 @@ enum_body!(QueryAnswer, "answer to a query", {
     1 => Get(kv),
     2 => Scan { kvs, more },
     3 => Txn { succeeded, results },
+    4 => Batch(outcomes),
 });

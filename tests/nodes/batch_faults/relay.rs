@@ -1,0 +1,125 @@
+//! A TCP proxy at the advertised address of a node. It slows, freezes or closes connections.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_lite::future::or;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::hide_node;
+use crate::processes::Cluster;
+
+const CHUNK_BYTES: usize = 64 << 10;
+/// A throttled relay catches up by this time after a late timer.
+const BURST: Duration = Duration::from_millis(50);
+
+/// The speed towards the node. The other direction always has full speed.
+#[derive(Clone, Copy)]
+pub enum Speed {
+    Full,
+    /// Each chunk waits for this time.
+    Delayed(Duration),
+    /// All connections share this rate.
+    BytesPerSecond(u32),
+}
+
+/// It runs until the runtime of the test ends.
+pub struct Relay {
+    backend: String,
+    speed: Speed,
+    busy_until: Mutex<Instant>,
+    uploaded_bytes: AtomicUsize,
+    freeze: Notify,
+    close: Notify,
+}
+
+impl Relay {
+    /// Starts a relay in front of a stopped node.
+    pub async fn start(cluster: &mut Cluster, id: u32, speed: Speed) -> Arc<Self> {
+        let listener = TcpListener::bind(cluster.address(id)).await.expect("the port is free");
+        // The default buffer would hold seconds of a throttled upload.
+        socket2::SockRef::from(&listener).set_recv_buffer_size(2 * CHUNK_BYTES).expect("it is a socket");
+        let relay = Arc::new(Self {
+            backend: hide_node(cluster, id),
+            speed,
+            busy_until: Mutex::new(Instant::now()),
+            uploaded_bytes: AtomicUsize::new(0),
+            freeze: Notify::new(),
+            close: Notify::new(),
+        });
+        tokio::spawn(Arc::clone(&relay).accept(listener));
+        relay
+    }
+
+    /// A running cluster of one node behind a relay.
+    pub async fn with_node(speed: Speed) -> (Cluster, Arc<Self>) {
+        let mut cluster = Cluster::new_quick(1);
+        let relay = Self::start(&mut cluster, 1, speed).await;
+        cluster.start_all().await;
+        (cluster, relay)
+    }
+
+    /// The current connections stay open, but carry no more bytes. New connections work.
+    pub fn freeze_connections(&self) {
+        self.freeze.notify_waiters();
+    }
+
+    /// Closes the current connections. New connections work.
+    pub fn close_connections(&self) {
+        self.close.notify_waiters();
+    }
+
+    pub fn uploaded_bytes(&self) -> usize {
+        self.uploaded_bytes.load(Ordering::Relaxed)
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(Arc::clone(&self).serve(client));
+        }
+    }
+
+    async fn serve(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
+        let mut node = TcpStream::connect(&self.backend).await?;
+        client.set_nodelay(true)?;
+        node.set_nodelay(true)?;
+        let (requests, mut to_client) = client.split();
+        let (mut answers, to_node) = node.split();
+        let download = async { tokio::io::copy(&mut answers, &mut to_client).await.map(drop) };
+        tokio::select! {
+            biased;
+            () = self.close.notified() => Ok(()),
+            () = self.freeze.notified() => std::future::pending().await,
+            ended = or(download, self.upload(requests, to_node)) => ended,
+        }
+    }
+
+    async fn upload(&self, mut requests: ReadHalf<'_>, mut to_node: WriteHalf<'_>) -> io::Result<()> {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let bytes @ 1.. = requests.read(&mut chunk).await? {
+            self.throttle(bytes).await;
+            self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
+            to_node.write_all(&chunk[..bytes]).await?;
+        }
+        Ok(())
+    }
+
+    async fn throttle(&self, bytes: usize) {
+        match self.speed {
+            Speed::Full => {}
+            Speed::Delayed(delay) => sleep(delay).await,
+            Speed::BytesPerSecond(rate) => {
+                let mut busy_until = self.busy_until.lock().await;
+                let start = (Instant::now() - BURST).max(*busy_until);
+                *busy_until = start + Duration::from_secs(bytes as u64) / rate;
+                sleep_until(*busy_until).await;
+            }
+        }
+    }
+}
