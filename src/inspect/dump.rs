@@ -27,6 +27,7 @@ use distribkv_env::BLOCK_BYTES;
 use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::{SEGMENT_DATA_AT, segment_name};
+use distribkv_log::metadata::features::Features;
 use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
@@ -254,7 +255,9 @@ impl<F: Files> Dump<'_, F> {
             .hex("origin", identity.origin.0)
             // Only the payload shows whether the directory has had a mirror.
             .number("format", payload.first().map_or(0, |format| u32::from(*format)));
-        self.emit(fact)?;
+        let features = Features::of(payload);
+        let names = features.names().collect::<Vec<_>>().join(",");
+        self.emit(if features.is_finalized { fact.text("features", names) } else { fact })?;
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;

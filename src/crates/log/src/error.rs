@@ -232,7 +232,7 @@ pub enum OpenError {
     #[error("{0}; nothing was changed")]
     Damaged(#[from] Damage),
     /// The file was written by a newer version: use that one.
-    #[error("{file} has format {found}, this build reads up to {known}")]
+    #[error("{file} has format {found}{}", format_advice(*.found, *.known))]
     Format { file: PathBuf, found: u16, known: u16 },
     /// The directory does not match the settings: correct the settings or the path.
     #[error("{dir} is not the directory that was meant: {what}")]
@@ -277,4 +277,13 @@ pub enum ReadError {
     /// The read failed for a reason that does not concern the stored data.
     #[error("{0}")]
     Failed(LogFailure),
+}
+
+/// A known format is refused only for a feature that it lists.
+fn format_advice(found: u16, known: u16) -> String {
+    if found == known {
+        " with a feature of a later version".to_owned()
+    } else {
+        format!(", this build reads up to {known}")
+    }
 }

@@ -6,10 +6,7 @@
 //! `members`, its logs have memberships, and node ids may exceed `nodes`, the number of founders. It gets
 //! version 6 before its first replica of a created keyspace, which earlier versions would overlook.
 //!
-//! Versions 7 to 9 are versions 4 to 6 of a directory whose groups are *spread* over its lanes. Earlier
-//! programs would look for a group's log in another lane, so they must refuse it. Versions 10 to 15 are 4 to
-//! 9 after the first mirror, whose tables they would take for damaged. Only the store knows that difference.
-//! Each such flag doubles the versions, so the next format must list its required features instead.
+//! [`features`](super::features) describes the later versions. In version 16 the format has 4 more bytes.
 //!
 //! ```text
 //! payload:  0        4      8       12       16      20         24
@@ -45,34 +42,28 @@
 //!
 //! The store lives on core 0. Admission decides when the node may vote.
 
+mod codec;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
 use distribkv_env::Env;
 
+use super::features::{Features, SPREAD_OFFSET};
 use super::instance::InstanceStore;
-use super::starts::{Ancestors, PeerStart, START_ID_LIMIT, StartsStore};
+use super::starts::{Ancestors, PeerStart, StartsStore};
 use super::two_copy_file::{Copies, CopiesReport, TwoCopyFile, TwoCopyKind};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, LogOperation, OpenError};
 
-/// The version of a new data directory as a whole.
-pub const DIRECTORY_FORMAT: u32 = 4;
+use codec::{encode, encode_with};
+
+pub use super::features::{DIRECTORY_FORMAT, FORMAT_WITH_KEYSPACES, FORMAT_WITH_MEMBERS};
+pub use codec::decode;
 
 /// The first versions of a directory with the additional groups, and with the minor versions of peers.
 const FORMAT_WITH_GROUPS: u32 = 2;
 const FORMAT_WITH_MINORS: u32 = 3;
-
-/// The version of a directory whose cluster has changed its members.
-pub const FORMAT_WITH_MEMBERS: u32 = 5;
-/// The version of a directory whose cluster has created keyspaces.
-pub const FORMAT_WITH_KEYSPACES: u32 = 6;
-/// A spread directory stores its version plus this number. Add no third offset: see the docs of the module.
-const SPREAD_OFFSET: u32 = 3;
-/// A directory that has had a mirror adds this number too.
-const MIRROR_OFFSET: u32 = 6;
-const SPREAD_FORMAT_MAX: u32 = FORMAT_WITH_KEYSPACES + SPREAD_OFFSET;
 
 /// The name of the file beside the identity with the settings that the cluster id is made of, in readable
 /// form. A directory of an earlier version has none.
@@ -80,9 +71,6 @@ pub const CLUSTER_FILE: &str = "cluster.toml";
 
 /// The prefix of the directories of lanes: `lane-0`, `lane-1`, …
 pub const LANE_DIR_PREFIX: &str = "lane-";
-
-const FIXED_BYTES: usize = 80;
-const PEER_BYTES: usize = 24;
 
 /// The most nodes that the format allows. The settings have a lower limit.
 pub const FORMAT_NODES_MAX: u32 = 1024;
@@ -215,6 +203,7 @@ pub struct IdentityStore<E: Env> {
     members: Option<(TwoCopyFile<E>, Vec<u8>)>,
     report: CopiesReport,
     has_mirrors: bool,
+    is_finalized: bool,
 }
 
 impl<E: Env> IdentityStore<E> {
@@ -234,7 +223,7 @@ impl<E: Env> IdentityStore<E> {
             TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
         let path = dir.join(TwoCopyKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
-        let has_mirrors = payload.as_deref().and_then(<[u8]>::first) > Some(&(SPREAD_FORMAT_MAX as u8));
+        let Features { has_mirrors, is_finalized, .. } = Features::of(payload.as_deref().unwrap_or_default());
         let mut identity = match payload {
             Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
@@ -258,7 +247,8 @@ impl<E: Env> IdentityStore<E> {
         }
         let instance =
             InstanceStore::open(env, dir, identity.directory, identity.cluster, identity.entitled).await?;
-        let mut store = Self { file, path, identity, starts, instance, members, report, has_mirrors };
+        let mut store =
+            Self { file, path, identity, starts, instance, members, report, has_mirrors, is_finalized };
         if may_start {
             store.identity.cluster_hash = config.cluster_hash;
             // A crash may have left one copy without a group that this start will vote in.
@@ -294,7 +284,20 @@ impl<E: Env> IdentityStore<E> {
         cluster: ClusterId,
         members: Option<&[u8]>,
     ) -> Result<Identity, OpenError> {
-        let FreshIdentity { config, is_spread } = fresh.into();
+        Self::create_copy(env, dir, fresh.into(), cluster, members, false).await
+    }
+
+    /// Like [`Self::create_restored_with`], for a source that may be finalized.
+    #[doc(hidden)]
+    pub async fn create_copy(
+        env: E,
+        dir: &Path,
+        fresh: FreshIdentity,
+        cluster: ClusterId,
+        members: Option<&[u8]>,
+        is_finalized: bool,
+    ) -> Result<Identity, OpenError> {
+        let FreshIdentity { config, is_spread } = fresh;
         let (mut file, payload, _) =
             TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
         let path = dir.join(TwoCopyKind::Identity.names()[0]);
@@ -305,7 +308,7 @@ impl<E: Env> IdentityStore<E> {
             new_members_file(env, dir).await?.write(members, Copies::Both).await?;
             identity.format = FORMAT_WITH_KEYSPACES;
         }
-        file.write(&encode(&identity), Copies::Both).await?;
+        file.write(&encode_with(&identity, false, is_finalized), Copies::Both).await?;
         Ok(identity)
     }
 
@@ -505,6 +508,20 @@ impl<E: Env> IdentityStore<E> {
         self.write().await.inspect_err(|_| self.has_mirrors = before)
     }
 
+    /// Whether the directory lists its features, and may have batches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_finalized(&self) -> bool {
+        self.is_finalized
+    }
+
+    /// Durably raises a directory of version 4 or later, so that programs without batches refuse it.
+    #[doc(hidden)]
+    pub async fn finalize(&mut self) -> Result<(), LogFailure> {
+        let before = std::mem::replace(&mut self.is_finalized, true);
+        self.write().await.inspect_err(|_| self.is_finalized = before)
+    }
+
     /// Durably records that this directory may vote.
     pub async fn entitle(&mut self) -> Result<(), LogFailure> {
         if self.identity.entitled {
@@ -525,9 +542,7 @@ impl<E: Env> IdentityStore<E> {
     }
 
     fn payload(&self) -> Vec<u8> {
-        let mut payload = encode(&self.identity);
-        payload[0] += u8::from(self.has_mirrors) * MIRROR_OFFSET as u8;
-        payload
+        encode_with(&self.identity, self.has_mirrors, self.is_finalized)
     }
 }
 
@@ -650,99 +665,6 @@ fn disagreement(kept: &Identity, asked: &IdentityConfig) -> Option<Disagreement>
     }
 }
 
-fn encode(identity: &Identity) -> Vec<u8> {
-    let count = u32::try_from(identity.peers.len()).expect("at most FORMAT_NODES_MAX peers");
-    let mut out = Vec::with_capacity(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
-    let small = [identity.stored_format(), identity.node.0, identity.nodes, identity.shards, identity.lanes];
-    small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
-    out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
-    let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
-    let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];
-    let peers = identity.peers.iter().flat_map(|(node, peer)| {
-        let upgraded = identity
-            .minors
-            .get(node)
-            .map_or(identity.upgraded.contains(node).into(), |minor| u64::from(minor - 1));
-        [u64::from(node.0) | upgraded << 32, peer.directory.0, peer.recovered_at.0]
-    });
-    for field in large.into_iter().chain(last).chain(peers) {
-        out.extend_from_slice(&field.to_le_bytes());
-    }
-    out
-}
-
-/// Decodes the payload of the copy at `path`; `None` if it is invalid.
-///
-/// # Errors
-/// The format version is unknown.
-pub fn decode(payload: &[u8], path: &Path) -> Result<Option<Identity>, OpenError> {
-    let mut fields = SliceReader::new(payload);
-    let (format, newest) = (fields.u32().unwrap_or(0), SPREAD_FORMAT_MAX + MIRROR_OFFSET);
-    if format > newest {
-        let [found, known] = [format, newest].map(|it| u16::try_from(it).unwrap_or(u16::MAX));
-        return Err(OpenError::Format { file: path.to_path_buf(), found, known });
-    }
-    Ok(decode_fields(if format > SPREAD_FORMAT_MAX { format - MIRROR_OFFSET } else { format }, &mut fields))
-}
-
-fn decode_fields(stored_format: u32, fields: &mut SliceReader<'_>) -> Option<Identity> {
-    let is_spread = stored_format > FORMAT_WITH_KEYSPACES;
-    let format = if is_spread { stored_format - SPREAD_OFFSET } else { stored_format };
-    let node = NodeId(fields.u32().ok()?);
-    let nodes = fields.u32().ok()?;
-    let shards = fields.u32().ok()?;
-    let lanes = fields.u32().ok()?;
-    let entitled = fields.u32().ok()?;
-    let directory = DirectoryId(fields.u64().ok()?);
-    let cluster = ClusterId(fields.u64().ok()?);
-    let cluster_hash = fields.u64().ok()?;
-    let start_id = fields.u64().ok()?;
-    let recovered_at = RecoveredAt(fields.u64().ok()?);
-    let count = usize::try_from(fields.u64().ok()?).ok()?;
-    let origin = ClusterId(fields.u64().ok()?);
-    let (id_max, count_max) =
-        if format < FORMAT_WITH_MEMBERS { (nodes, nodes) } else { (u32::MAX, FORMAT_NODES_MAX) };
-    let lanes_max = if is_spread { SPREAD_LANES_MAX } else { shards };
-    let is_placed =
-        nodes > 0 && shards > 0 && (1..=id_max).contains(&node.0) && (1..=lanes_max).contains(&lanes);
-    let is_bounded = nodes <= FORMAT_NODES_MAX && shards <= FORMAT_SHARDS_MAX && start_id < START_ID_LIMIT;
-    if format == 0 || entitled > 1 || !is_placed || !is_bounded || count > count_max as usize {
-        return None;
-    }
-    let (mut peers, mut upgraded, mut minors) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-    let level_max = if format < FORMAT_WITH_MINORS { 1 } else { u32::from(u16::MAX - 1) };
-    for _ in 0..count {
-        let node = NodeId(fields.u32().ok()?);
-        let level = fields.u32().ok().filter(|level| *level <= level_max)?;
-        upgraded.extend((level >= 1).then_some(node));
-        minors.extend((level >= 2).then_some((node, level as u16 + 1)));
-        let directory = DirectoryId(fields.u64().ok()?);
-        peers.insert(node, PeerDirectory { directory, recovered_at: RecoveredAt(fields.u64().ok()?) });
-    }
-    let is_complete = peers.len() == count && fields.end().is_ok();
-    let entitled = entitled == 1;
-    let identity = Identity {
-        node,
-        directory,
-        cluster,
-        origin,
-        nodes,
-        shards,
-        lanes,
-        is_spread,
-        cluster_hash,
-        recovered_at,
-        peers,
-        upgraded,
-        minors,
-        entitled,
-        format,
-        start_id,
-        ancestors: Ancestors::default(),
-    };
-    is_complete.then_some(identity)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -770,8 +692,8 @@ mod tests {
             assert!(matches!(decode(&bytes, path), Ok(None)), "version {format} with 64 lanes");
             bytes[0] = stored + 6;
             assert!(matches!(decode(&bytes, path), Ok(Some(back)) if back == identity));
-            bytes[0] = 16;
-            assert!(matches!(decode(&bytes, path), Err(OpenError::Format { found: 16, known: 15, .. })));
+            bytes[0] = 17;
+            assert!(matches!(decode(&bytes, path), Err(OpenError::Format { found: 17, known: 16, .. })));
         }
     }
 

@@ -2,6 +2,7 @@
 //! identity, instance and starts. `etcd_guard` holds no data, and has one copy.
 
 pub mod etcd_guard;
+pub mod features;
 pub mod identity;
 pub mod instance;
 pub mod manifest;

@@ -23,6 +23,7 @@ use crate::config::{LaneConfig, OnDamage};
 use crate::error::{Damage, DamageKind, OpenError};
 use crate::format::batch::SegmentId;
 use crate::format::segment::segment_name;
+use crate::metadata::features::Features;
 use crate::metadata::identity::{self, Identity};
 use crate::metadata::manifest::{Manifest, ManifestFile};
 use crate::metadata::reach::ReachFiles;
@@ -30,6 +31,12 @@ use crate::metadata::starts::StartsStore;
 use crate::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use crate::recovery::pass::scan_segments;
 use crate::recovery::scan::NoBatch;
+
+/// Reads the features that a data directory requires.
+pub async fn read_features<E: Env>(env: &E, dir: &Path) -> Result<Features, OpenError> {
+    let (_, payload, _) = TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
+    Ok(Features::of(&payload.unwrap_or_default()))
+}
 
 /// Reads the identity of a data directory; `None` if it has none.
 pub async fn read_identity<E: Env>(env: &E, dir: &Path) -> Result<Option<Identity>, OpenError> {
