@@ -14,7 +14,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::metadata::instance::InstanceState;
 use distribkv_shard::Runner;
-use distribkv_shard::admission::Admission;
+use distribkv_shard::admission::{Admission, Finalization, MemberVersion};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Body, Consistency, Failure, Request};
 use distribkv_state::kv;
@@ -31,6 +31,8 @@ pub(super) struct InstanceTask<E: Env> {
     pub(super) admission: Admission<E>,
     pub(super) system_group: ShardId,
     pub(super) call_timeout: Duration,
+    /// Whether a new cluster gets the record that finalizes it.
+    pub(super) may_finalize: bool,
 }
 
 impl<E: Env> InstanceTask<E> {
@@ -110,10 +112,36 @@ impl<E: Env> InstanceTask<E> {
             self.runner.node_instance().learn(instance);
         }
         let value = InstanceState::Known(instance).encode().into();
-        let write =
-            kv::Write::Put { key: self.key(), value, if_mod_revision, return_previous: kv::Previous::Omit };
+        let (key, return_previous) = (self.key(), kv::Previous::Omit);
+        let write = if self.is_new_cluster() {
+            let record = Finalization::key(self.runner.members().cluster()).into();
+            let is_absent = kv::Condition {
+                key: key.clone(),
+                comparison: kv::Comparison::Equal,
+                target: kv::Target::Version(0),
+            };
+            let puts = [(key, value), (record, Bytes::new())].map(|(key, value)| kv::Operation::Put {
+                key,
+                value,
+                return_previous,
+            });
+            kv::Write::Txn(kv::Txn { conditions: vec![is_absent], then: puts.into(), otherwise: Vec::new() })
+        } else {
+            kv::Write::Put { key, value, if_mod_revision, return_previous }
+        };
         let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
-        Ok(matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. })).then_some(instance))
+        Ok(match answer {
+            Body::Command(kv::Answer::Put { succeeded, .. } | kv::Answer::Txn { succeeded, .. }) => {
+                succeeded.then_some(instance)
+            }
+            _ => None,
+        })
+    }
+
+    /// Whether the cluster is being founded, and no founder is known to run an earlier version.
+    fn is_new_cluster(&self) -> bool {
+        let members = self.runner.finalization().members(&self.runner.members(), self.runner.node());
+        self.may_finalize && self.is_unused() && members.iter().all(|(_, it)| *it != MemberVersion::Earlier)
     }
 
     fn is_unused(&self) -> bool {

@@ -28,13 +28,16 @@ use bytes::BytesMut;
 use distribkv_base::ids::NodeId;
 use distribkv_client::tls::TlsError;
 use distribkv_env::Env;
+use distribkv_env::Instant;
 use distribkv_env::signal::Signal;
 use distribkv_log::metadata::starts::Ancestors;
 use distribkv_shard::Runner;
+use distribkv_shard::admission::PeerLink;
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
     Greeting, Hello, Introduction, Invitation, PeerSettings, Refusal, Rejection, Standing, Verdict,
 };
+use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{Parcel, Report};
 use futures_lite::future::or;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -357,11 +360,21 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     };
     let send = async {
         let mut out = Vec::new();
+        let mut has_announced = false;
         loop {
             if let Err(error) = check_instance(links, introduction) {
                 return error;
             }
-            let mut parcels = links.runner.take_link(peer.node).into_iter().peekable();
+            let mut parcels = links.runner.take_link(peer.node);
+            // A parcel in a new format was queued after the finalization, so this check has to follow.
+            if !has_announced && links.runner.is_finalized() {
+                if !peer.can_finalize() {
+                    return outdated();
+                }
+                parcels.push_front(links.runner.finalized_hint());
+                has_announced = true;
+            }
+            let mut parcels = parcels.into_iter().peekable();
             let is_idle = parcels.peek().is_none();
             loop {
                 // One write for each frame, so that a long backlog on a slow link does not count as stalled.
@@ -452,6 +465,7 @@ async fn receive_parcels<E: Env>(
 ) -> Result<(), LinkEnd> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
     let mut is_idle = false;
+    let link = links.runner.finalization().add_link(*from);
     loop {
         let limit = links.election * 3 * if is_idle { IDLE_FACTOR } else { 1 };
         let read = in_time(links, limit, "a frame", stream.read_buf(&mut buffer)).await?;
@@ -459,7 +473,10 @@ async fn receive_parcels<E: Env>(
             return Ok(());
         }
         check_instance(links, introduction)?;
-        is_idle = deliver_frames(links, from.node, &mut buffer)?;
+        if !from.can_finalize() && links.runner.is_finalized() {
+            return Err(outdated().into());
+        }
+        is_idle = deliver_frames(links, from.node, &link, &mut buffer).await?;
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
         }
@@ -478,7 +495,12 @@ fn check_instance<E: Env>(links: &Links<E>, introduction: Option<Introduction>) 
 }
 
 /// Returns whether the buffer has ended with an empty frame.
-fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut) -> io::Result<bool> {
+async fn deliver_frames<E: Env>(
+    links: &Links<E>,
+    from: NodeId,
+    link: &PeerLink,
+    buffer: &mut BytesMut,
+) -> io::Result<bool> {
     let (mut parcels, mut was_empty) = (VecDeque::new(), false);
     while let Some(frame) = frame::decode(buffer).map_err(|error| invalid(&error.to_string()))? {
         was_empty = frame.is_empty();
@@ -490,6 +512,11 @@ fn deliver_frames<E: Env>(links: &Links<E>, from: NodeId, buffer: &mut BytesMut)
     for parcel in parcels {
         match parcel {
             Parcel::Report(report) => (links.on_report)(report),
+            Parcel::Hint(Hint { kind: HintKind::Finalized, .. }) => {
+                let finalization = links.runner.finalization();
+                finalization.follow(link);
+                finalization.settled(&links.env, Instant::MAX).await;
+            }
             parcel => links.runner.deliver(parcel),
         }
     }
@@ -533,6 +560,10 @@ async fn in_time<E: Env, T, Error: From<io::Error>>(
         Err(io::Error::new(io::ErrorKind::TimedOut, format!("{what} took longer than {limit:?}")).into())
     })
     .await
+}
+
+fn outdated() -> io::Error {
+    invalid("this node is finalized, and the peer runs an earlier version")
 }
 
 fn busy() -> io::Error {

@@ -33,6 +33,7 @@ pub mod cluster_file;
 mod connector;
 pub mod exit;
 pub mod frame;
+mod finalize;
 mod handshake;
 mod instance;
 #[doc(hidden)]

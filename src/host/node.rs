@@ -28,6 +28,7 @@ use distribkv_shard::{ReplicaStatus, Runner};
 use futures_lite::future::or;
 
 use crate::host::exit::{Exit, REMOVED_IN_ETCD};
+use crate::host::finalize::FinalizeTask;
 use crate::host::instance::InstanceTask;
 use crate::host::mesh::{AdmissionService, Mesh, MeshEnds};
 use crate::host::open::{NodeConfig, open_core};
@@ -95,7 +96,24 @@ impl<E: Env> NodeCore<E> {
             let system_group = system_group(started.identity.shards);
             let runner = started.runner.clone();
             let call_timeout = 2 * Duration::from_millis(config.settings.cluster.election_timeout_ms);
-            env.spawn(InstanceTask { env: env.clone(), runner, admission, system_group, call_timeout }.run());
+            if config.can_finalize && !runner.is_finalized() {
+                let (runner, admission) = (runner.clone(), admission.clone());
+                env.spawn(FinalizeTask { env: env.clone(), runner, admission, system_group }.run());
+            }
+            // A restored cluster keeps the features of its source.
+            let may_finalize =
+                config.finalizes_new_cluster && started.identity.cluster == started.identity.origin;
+            env.spawn(
+                InstanceTask {
+                    env: env.clone(),
+                    runner,
+                    admission,
+                    system_group,
+                    call_timeout,
+                    may_finalize,
+                }
+                .run(),
+            );
         }
         Ok((started, report))
     }

@@ -72,6 +72,12 @@ pub struct NodeConfig {
     /// Whether the node reads or creates the instance. Tests get old directories without it.
     #[doc(hidden)]
     pub asks_for_instance: bool,
+    /// Whether the node can be finalized, and whether a cluster that it founds finalizes itself. Tests get
+    /// the formats of the last release without them.
+    #[doc(hidden)]
+    pub can_finalize: bool,
+    #[doc(hidden)]
+    pub finalizes_new_cluster: bool,
     /// Whether a new directory is spread. Tests get the layout of old directories without it.
     #[doc(hidden)]
     pub spreads_groups: bool,
@@ -103,6 +109,8 @@ impl NodeConfig {
             first_root_password: None,
             keyspaces_max: None,
             asks_for_instance: true,
+            can_finalize: true,
+            finalizes_new_cluster: true,
             spreads_groups: true,
             permits,
             next_turns: NextTurns::new(cores),

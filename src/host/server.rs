@@ -514,6 +514,9 @@ impl ServingCore {
                 if shared.access.awaits_root() {
                     reasons.push("ETCD_ROOT_PASSWORD needs all members: start them, or unset it".into());
                 }
+                if reasons.is_empty() && node.runner.finalization().is_pending() {
+                    reasons.push("the formats of the cluster are not decided yet".into());
+                }
                 reasons.extend(is_publishing().then(|| "its client URLs are not published yet".to_owned()));
                 reasons
             };

@@ -17,6 +17,7 @@ use distribkv_edge::{SERVICES, is_etcd_service};
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
+use distribkv_shard::admission::Finalization;
 use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
@@ -174,6 +175,14 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn instance(&self) -> Option<Instance> {
         self.runner.instance()
+    }
+
+    fn finalization(&self) -> Finalization {
+        self.runner.finalization()
+    }
+
+    fn is_finalized(&self) -> bool {
+        self.runner.is_finalized()
     }
 
     fn awaits_instance(&self) -> bool {

@@ -641,6 +641,7 @@ impl Cluster {
         let mut config = self.plan_start(node, &env).await?;
         config.planted = self.inner.config.planted;
         config.asks_for_instance = !self.lacks_instance(node);
+        (config.can_finalize, config.finalizes_new_cluster) = (false, false);
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
         let (store, identity) = open_identity(&env, &config).await?;

@@ -20,6 +20,7 @@ use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
+use distribkv_shard::admission::Finalization;
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog};
@@ -79,6 +80,17 @@ pub trait Store: Clone + 'static {
     #[doc(hidden)]
     fn instance(&self) -> Option<Instance> {
         None
+    }
+
+    #[doc(hidden)]
+    fn finalization(&self) -> Finalization {
+        Finalization::default()
+    }
+
+    /// Whether the store may get batches.
+    #[doc(hidden)]
+    fn is_finalized(&self) -> bool {
+        false
     }
 
     /// Whether the ids in etcd's headers may depend on an instance that the node does not know yet.

@@ -17,7 +17,7 @@
 //!
 //! A node serves beside the minor versions from `LINK_MINOR_MIN` on, which is that of the previous release.
 //! So a rolling upgrade passes through each release. A later minor version may use a new parcel or command
-//! only when its receivers know it.
+//! only when it is [finalized](super::Finalization).
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -32,7 +32,7 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol.
-pub const LINK_MINOR: u16 = 13;
+pub const LINK_MINOR: u16 = 14;
 
 /// The oldest minor version that this one serves beside, and its release.
 const LINK_MINOR_MIN: u16 = 13;
@@ -193,6 +193,13 @@ impl Hello {
     #[must_use]
     pub fn is_supported(&self) -> bool {
         self.format == LINK_FORMAT && self.minor >= LINK_MINOR_MIN
+    }
+
+    /// Whether the sender knows all that a finalized node may send.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_finalize(&self) -> bool {
+        self.minor >= LINK_MINOR
     }
 
     /// The hello of the node with this identity, from core 0.
@@ -462,6 +469,12 @@ impl Rejection {
 /// Each side has its version and its name.
 fn format_text((ours, refuser): (u32, &str), (theirs, refused): (u32, &str)) -> String {
     let oldest = u32::from(LINK_MINOR_MIN);
+    if (oldest..ours).contains(&theirs) {
+        return format!(
+            "{refused} speaks link format {LINK_FORMAT}.{theirs}, but the upgrade of {refuser} to \
+             {LINK_FORMAT}.{ours} is finalized: start {refused} with the new version"
+        );
+    }
     if theirs >= oldest || ours < oldest {
         return format!(
             "{refuser} speaks link format {ours}, {refused} speaks {theirs}: run one version on all nodes"
@@ -470,8 +483,8 @@ fn format_text((ours, refuser): (u32, &str), (theirs, refused): (u32, &str)) -> 
     format!(
         "{refused} speaks link format {LINK_FORMAT}.{theirs}, but {refuser} serves only beside distribKV \
          {OLDEST_RELEASE} ({LINK_FORMAT}.{LINK_MINOR_MIN}) or later. Upgrade all nodes to {OLDEST_RELEASE} \
-         first; it also opens the data directory of {refuser}. Or stop all older nodes, and then start them \
-         with the new version"
+         first; it also opens the data directory of {refuser}, unless that is finalized. Or stop all older \
+         nodes, and then start them with the new version"
     )
 }
 

@@ -13,6 +13,7 @@ use distribkv_log::metadata::starts::{PeerStart, Starts};
 use serde::{Deserialize, Serialize};
 
 use super::descent;
+use super::finalization::Finalization;
 use super::hello::{Hello, Rejection};
 use super::instance::{Introduction, NodeInstance};
 use super::strays::KnownDirectories;
@@ -40,9 +41,15 @@ pub struct RecordedStarts {
     starts: Arc<Mutex<BTreeMap<u32, (Binding, u64)>>>,
     pub(crate) directories: KnownDirectories,
     instance: NodeInstance,
+    finalization: Finalization,
 }
 
 impl RecordedStarts {
+    #[must_use]
+    pub fn finalization(&self) -> &Finalization {
+        &self.finalization
+    }
+
     #[must_use]
     pub fn instance(&self) -> &NodeInstance {
         &self.instance

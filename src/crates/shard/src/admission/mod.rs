@@ -50,6 +50,7 @@
 //! over the mesh.
 
 pub mod descent;
+mod finalization;
 mod greeting;
 mod hello;
 mod held;
@@ -76,6 +77,7 @@ use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
 
+pub use finalization::{Finalization, MemberVersion, PeerLink};
 pub use greeting::Greeting;
 pub use held::LinkPlace;
 pub use hello::{
@@ -185,6 +187,9 @@ impl<E: Env> Admission<E> {
         starts.set(&own, store.starts().get());
         starts.directories.set(store.identity(), false);
         starts.instance().open(own.directory, store.instance().get());
+        if store.is_finalized() {
+            starts.finalization().set_stored();
+        }
         let admission = Self {
             config,
             inner: Rc::new(RefCell::new(Inner {
@@ -309,7 +314,10 @@ impl<E: Env> Admission<E> {
             && !is_recovering(&inner.own());
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
-        inner.own.compare(hello, inner.members.as_deref()).map(|it| inner.rejected(it))
+        let is_outdated = inner.starts.finalization().is_finalized() && !hello.can_finalize();
+        let outdated =
+            is_outdated.then_some(Rejection::Format { ours: LINK_MINOR.into(), theirs: hello.minor.into() });
+        inner.own.compare(hello, inner.members.as_deref()).or(outdated).map(|it| inner.rejected(it))
     }
 
     /// Queues work. If the queue is full the work is dropped, and its sender with it: there is no answer.
@@ -377,7 +385,7 @@ impl<E: Env> Admission<E> {
         self.inner.borrow_mut().refusals.remove(node);
     }
 
-    /// Stores and publishes the changes of the [`NodeInstance`].
+    /// Stores and publishes the changes of the [`NodeInstance`] and the [`Finalization`].
     #[doc(hidden)]
     pub fn instance_changed(&self) {
         self.wake.raise();
@@ -427,6 +435,9 @@ impl<E: Env> Admission<E> {
                 Some(Work::Adopt(catalog, sender)) => self.store_members(store, catalog, sender).await,
                 None if self.inner.borrow().has_mirrors && !store.has_mirrors() => {
                     store.allow_mirrors().await
+                }
+                None if self.inner.borrow().starts.finalization().is_requested() && !store.is_finalized() => {
+                    self.finalize(store).await
                 }
                 None if self.is_due() => self.entitle(store).await,
                 None => self.idle(store, &mut scrub_at).await,
@@ -593,6 +604,18 @@ impl<E: Env> Admission<E> {
         let inner = self.inner.borrow();
         let (witnesses, needed) = inner.witnesses();
         !inner.is_entitled && inner.has_lanes && witnesses >= needed
+    }
+
+    async fn finalize(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
+        match store.finalize().await {
+            Ok(()) => self.inner.borrow().starts.finalization().set_stored(),
+            Err(failure) if failure.is_retried() && !failure.is_full() => {
+                tracing::warn!(target: LOG_TARGET, %failure, "cannot finalize the data directory, retrying");
+                store.env().sleep(SPACE_RETRY_AFTER).await;
+            }
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
     }
 
     async fn entitle(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {

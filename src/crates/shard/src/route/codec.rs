@@ -283,6 +283,7 @@ fn encode_hint(hint: &Hint, out: &mut Vec<u8>) {
         HintKind::Wake { silence } => (3, &[micros(silence)]),
         HintKind::DeferCommits => (4, &[]),
         HintKind::AnnounceCommits => (5, &[]),
+        HintKind::Finalized => (7, &[]),
         HintKind::Alive { incarnation } => (6, &[incarnation]),
     };
     out.push(HINT);
@@ -306,6 +307,7 @@ fn decode_hint(mut reader: Reader) -> Result<Hint, DecodeError> {
         4 => HintKind::DeferCommits,
         5 => HintKind::AnnounceCommits,
         6 => HintKind::Alive { incarnation: reader.u64()? },
+        7 => HintKind::Finalized,
         kind => return Err(unknown("kind of hint", kind)),
     };
     reader.end()?;

@@ -174,6 +174,7 @@ fn hints() -> Vec<Parcel> {
         hint(HintKind::Asleep(Round { term: Term(3), number: 4 })),
         hint(HintKind::Wake { silence: Duration::from_millis(350) }),
         hint(HintKind::DeferCommits),
+        hint(HintKind::Finalized),
         hint(HintKind::AnnounceCommits),
         hint(HintKind::Alive { incarnation: 6 }),
     ]

@@ -4,6 +4,7 @@
 //! hint   shard u32 | from u32 | kind u8
 //!          1 sleep: term u64 | round u64 | commit u64   2 asleep: term u64 | round u64
 //!          3 wake: silence_us u64   4 defer commits   5 announce commits   6 alive: incarnation u64
+//!          7 finalized
 //! ```
 
 use std::time::Duration;
@@ -40,4 +41,6 @@ pub enum HintKind {
     AnnounceCommits,
     /// The node runs. It sends this to the core of the system group, on behalf of all sleeping groups.
     Alive { incarnation: u64 },
+    /// The node is [finalized](crate::admission::Finalization). Links send and handle it themselves.
+    Finalized,
 }

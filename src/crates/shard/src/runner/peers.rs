@@ -10,9 +10,12 @@ use distribkv_env::signal::Signal;
 
 use super::Runner;
 use super::core::LOG_TARGET;
-use crate::admission::{Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection};
+use crate::admission::{
+    Finalization, Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection,
+};
 use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
+use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Parcel, Reply};
 use crate::runner_config::Config;
 
@@ -100,6 +103,28 @@ impl<E: Env> Runner<E> {
     #[must_use]
     pub fn node_instance(&self) -> NodeInstance {
         self.core.borrow().offers.recorded.instance().clone()
+    }
+
+    #[must_use]
+    pub fn finalization(&self) -> Finalization {
+        self.core.borrow().offers.recorded.finalization().clone()
+    }
+
+    /// Like [`Finalization::is_finalized`], without a write to memory that all cores share.
+    #[must_use]
+    pub fn is_finalized(&self) -> bool {
+        self.core.borrow().offers.recorded.finalization().is_finalized()
+    }
+
+    /// The parcel that tells a peer that this node is finalized.
+    #[must_use]
+    pub fn finalized_hint(&self) -> Parcel {
+        Parcel::Hint(Hint { shard: ShardId(0), from: self.node(), kind: HintKind::Finalized })
+    }
+
+    /// Sends that parcel to all members, because idle links would send it only with their next frame.
+    pub fn announce_finalized(&self) {
+        self.send_to_members(&self.members(), &self.finalized_hint());
     }
 
     /// Whether the node with this introduction is known to be of this cluster.
@@ -226,10 +251,14 @@ impl<E: Env> Runner<E> {
 
     /// Sends a committed catalog to all other nodes in it.
     pub fn send_members(&self, catalog: &Arc<Catalog>) {
+        self.send_to_members(catalog, &Parcel::Members(Arc::clone(catalog)));
+    }
+
+    fn send_to_members(&self, catalog: &Catalog, parcel: &Parcel) {
         let mut core = self.core.borrow_mut();
         let own = core.config.node();
         for member in catalog.members.iter().filter(|member| member.id != own) {
-            core.routes.try_link(member.id, Parcel::Members(Arc::clone(catalog)));
+            core.routes.try_link(member.id, parcel.clone());
         }
         self.outgoing.raise();
     }
