@@ -23,6 +23,7 @@ use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_env::Env;
 use distribkv_log::Identity;
+use distribkv_log::read::read_only::read_features;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspace;
 use distribkv_shard::route::place::additional_groups;
@@ -77,6 +78,8 @@ pub async fn restore_survivor<E: Env>(
     if without_ports {
         survivor.keyspaces.remove_ports();
     }
+    let features =
+        read_features(env, &from.path).await.map_err(|error| RestoreError::Source(error.into()))?;
     let restores = earlier_restores(&survivor)?;
     let layout = fresh_layout(settings, cores);
     let created = survivor.keyspaces.restored_groups();
@@ -119,7 +122,7 @@ pub async fn restore_survivor<E: Env>(
     let cluster = cluster_id(settings, &survivor, &shards, attempt);
     let Survivor { identity, keyspaces, mut damages, .. } = survivor;
     damages.append(&mut warnings);
-    create_identity(env, settings, cores, cluster, &keyspaces, &starts).await?;
+    create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.is_finalized).await?;
     let groups = shards.split_off(layout.shards as usize);
     Ok(DirectoryReport {
         cluster,

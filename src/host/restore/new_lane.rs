@@ -129,12 +129,13 @@ pub(super) async fn create_identity<E: Env>(
     cluster: ClusterId,
     keyspaces: &Keyspaces,
     starts: &BTreeMap<ShardId, Revision>,
+    is_finalized: bool,
 ) -> Result<(), RestoreError> {
     let (dir, fresh) = (settings.data_dir(), fresh_identity(settings, cores));
     let members = keyspaces
         .are_enabled()
         .then(|| Catalog::restored(cluster, &settings.cluster, keyspaces, starts).encode());
-    IdentityStore::create_restored_with(env.clone(), &dir, fresh, cluster, members.as_deref()).await?;
+    IdentityStore::create_copy(env.clone(), &dir, fresh, cluster, members.as_deref(), is_finalized).await?;
     Ok(())
 }
 

@@ -36,6 +36,7 @@ pub struct Plan<'a> {
     cluster: ClusterId,
     attempt: u64,
     keyspaces: Keyspaces,
+    is_finalized: bool,
     /// Any other group starts as in a new cluster.
     groups: BTreeMap<ShardId, (OldPosition, Data<'a>)>,
 }
@@ -91,7 +92,7 @@ impl<'a> Plan<'a> {
 
     fn new(settings: &'a Settings, source: &str, attempt: u64, keyspaces: Keyspaces) -> Self {
         let cluster = ClusterId(stable_hash(&format!("{} {source}", settings.cluster.origin())));
-        Self { settings, cluster, attempt, keyspaces, groups: BTreeMap::new() }
+        Self { settings, cluster, attempt, keyspaces, is_finalized: false, groups: BTreeMap::new() }
     }
 
     pub(super) fn of_backup(
@@ -112,6 +113,7 @@ impl<'a> Plan<'a> {
         let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
         let source = format!("restored_from={}{again}", summary.hash);
         let mut plan = Self::new(settings, &source, attempt, backup.keyspaces.clone());
+        plan.is_finalized = backup.is_finalized;
         plan.keyspaces.omit(|group| backup.omits(group));
         let mut add_part = |group, part: &BackupPart| {
             plan.groups.insert(group, (highest([part]), Data::Tables(backup, file, part.shard)));
@@ -141,6 +143,8 @@ impl<'a> Plan<'a> {
     ) -> Result<Self, RestoreError> {
         let source = format!("etcd_snapshot={} attempt={attempt}", hex(&contents.hash));
         let mut plan = Self::new(settings, &source, attempt, Keyspaces::default());
+        // There is no earlier version to return to.
+        plan.is_finalized = true;
         let old = imported_at(contents.revision, contents.key_count());
         plan.groups.insert(ShardId(settings.cluster.shards), (old, Data::Keys(contents, file)));
         plan.with_policy(&contents.policy, old).checked()
@@ -154,6 +158,7 @@ impl<'a> Plan<'a> {
         let source = format!("archive={} attempt={attempt}", hex(&from.hash));
         let mut plan = Self::new(settings, &source, attempt, from.keyspaces.clone());
         let shards = settings.cluster.shards;
+        plan.is_finalized = from.native.as_ref().is_some_and(|it| it.backup.is_finalized);
         let etcd = &from.groups[&ShardId(shards)];
         // An earlier restore has moved all groups ahead, but the archive may show that only for `etcd`. So
         // every group moves at least as far.
@@ -236,7 +241,8 @@ impl<'a> Plan<'a> {
             };
             create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
         }
-        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts).await
+        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts, self.is_finalized)
+            .await
     }
 
     async fn write_group<E: Env>(

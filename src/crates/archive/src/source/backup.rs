@@ -25,6 +25,7 @@ pub struct Backup {
     pub keyspaces: Keyspaces,
     /// The [warnings](mirror_warning) about its mirrors, once it is verified.
     pub warnings: Vec<String>,
+    pub is_finalized: bool,
 }
 
 /// What a restore does with a keyspace in this stage, unless it is an ordinary one.
@@ -80,9 +81,10 @@ impl Backup {
             on_progress(&|| format!("verified {} MiB", offset >> 20));
             let piece = from.read_at(offset, PIECE_BYTES).map_err(BackupFault::Read)?;
             if piece.is_empty() {
+                let is_finalized = reader.is_finalized();
                 let (summary, keyspaces) =
                     reader.finish_with_list(Keyspaces::decode).map_err(BackupFault::Format)?;
-                return Ok(Self { summary, keyspaces, warnings: Vec::new() });
+                return Ok(Self { summary, keyspaces, warnings: Vec::new(), is_finalized });
             }
             reader.feed(&piece).map_err(BackupFault::Format)?;
             offset += piece.len() as u64;

@@ -163,6 +163,8 @@ pub struct Backup<E: Env> {
     env: E,
     runner: Runner<E>,
     header: BackupHeader,
+    /// Whether the node was finalized when the header was written.
+    is_finalized: bool,
     stage: Stage<E>,
     /// The names of the created keyspaces, by group.
     names: BTreeMap<ShardId, String>,
@@ -218,7 +220,16 @@ impl<E: Env> Backup<E> {
             made_ms: facts.made_ms,
         };
         let (names, requested, opened) = Default::default();
-        Self { env: runner.env.clone(), runner, header, stage: Stage::Begin, names, requested, opened }
+        Self {
+            env: runner.env.clone(),
+            runner,
+            header,
+            is_finalized: false,
+            stage: Stage::Begin,
+            names,
+            requested,
+            opened,
+        }
     }
 
     /// Limits the backup to the hashed shards, before its first piece.
@@ -242,7 +253,7 @@ impl<E: Env> Backup<E> {
     async fn step(&mut self) -> Result<Option<Bytes>, TableFailure> {
         match std::mem::replace(&mut self.stage, Stage::End) {
             Stage::Begin => self.begin().await.map(Some),
-            Stage::BeginShards => Ok(Some(self.write_header(&Keyspaces::default()))),
+            Stage::BeginShards => Ok(Some(self.write_header(&Keyspaces::default()).await)),
             Stage::Requesting(writer, progress_at) => {
                 self.request_tables(writer, progress_at).await.map(Some)
             }
@@ -268,6 +279,14 @@ impl<E: Env> Backup<E> {
             Stage::Waiting(writer, wait) => self.wait(writer, wait).await.map(Some),
             Stage::Table(mut writer, mut reading) => {
                 let shard = reading.shard;
+                // The table may have batches, which the header denies.
+                if !self.is_finalized && self.runner.is_finalized() {
+                    let reason = "the cluster was finalized during the backup; try again".into();
+                    return Err(TableFailure::Unwritten {
+                        shard,
+                        fault: WriteFault { is_disk_full: false, reason },
+                    });
+                }
                 self.env.sleep(PIECE_REST).await;
                 let piece = match reading.piece(&self.env).await {
                     Ok(piece) => piece,
@@ -289,13 +308,18 @@ impl<E: Env> Backup<E> {
         let (is_system_group_used, keyspaces) = self.read_system_group().await?;
         self.header.has_groups =
             is_system_group_used || keyspaces.are_enabled() || self.is_keyspace_used().await?;
-        Ok(self.write_header(&keyspaces))
+        Ok(self.write_header(&keyspaces).await)
     }
 
-    fn write_header(&mut self, keyspaces: &Keyspaces) -> Bytes {
+    async fn write_header(&mut self, keyspaces: &Keyspaces) -> Bytes {
         self.names = keyspaces.restored_groups().into_iter().map(|(id, it)| (id, it.name.clone())).collect();
-        let (writer, bytes) =
-            BackupWriter::with_keyspaces(&self.header, self.names.len() as u32, keyspaces.encode());
+        self.is_finalized = self.runner.finalization().settled(&self.env, self.env.now() + TABLE_WAIT).await;
+        let (writer, bytes) = BackupWriter::with_features(
+            &self.header,
+            self.names.len() as u32,
+            keyspaces.encode(),
+            self.is_finalized,
+        );
         self.stage = Stage::Shard(Box::new(writer), ShardId(0));
         bytes.into()
     }

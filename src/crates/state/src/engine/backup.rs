@@ -6,7 +6,8 @@
 //! Format 1 holds the hashed shards. In format 2 the etcd keyspace and the system group follow them as
 //! two further parts; `shards` counts the hashed shards in the header, and all parts in the trailer. Format 3
 //! adds a part for each created keyspace, with ascending but sparse ids, and then the *list* of keyspaces
-//! from the catalog.
+//! from the catalog. A finalized cluster writes format 4, which may have any of these layouts, and lists its
+//! features: 1 the two further parts, 2 stored answers of batches.
 //!
 //! A mirror that was loading has only some of its keys. Its part has the revision 0, and one byte in place of
 //! a table.
@@ -27,9 +28,9 @@
 //! header, 64 bytes
 //!    0  checksum: u64           20  shards: u32       36  node: u32, which created it
 //!    8  magic: u64              24  cluster: u64      40  made: u64, milliseconds since 1970
-//!   16  format: u32, 1 to 3     32  nodes: u32        48  keyspaces: u32, their parts; 0 before format 3
+//!   16  format: u32, 1 to 4     32  nodes: u32        48  keyspaces: u32, their parts; 0 before format 3
 //!                                                     52  list: u32, its length; 0 before format 3
-//!                                                     56  zeros
+//!                                                     56  features: u32; 0 before format 4
 //!
 //! part, 72 bytes
 //!    0  checksum: u64           20  zeros             40  term: u64, of that entry
@@ -69,7 +70,10 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 use super::table::{u32_at, u64_at};
 
 /// The newest format version.
-pub const BACKUP_FORMAT: u32 = 3;
+pub const BACKUP_FORMAT: u32 = 4;
+/// The features of format 4.
+const WITH_GROUPS: u32 = 1;
+const WITH_BATCHES: u32 = 2;
 /// The maximum number of shards in a backup, which is the number of slots.
 pub const BACKUP_SHARDS_MAX: u32 = 16_384;
 
@@ -103,11 +107,12 @@ pub struct BackupHeader {
     pub made_ms: u64,
 }
 
-/// The fields that format 3 adds to the header. They are 0 in earlier formats.
+/// The fields that formats 3 and 4 add to the header. They are 0 in earlier formats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct KeyspaceCounts {
+struct Additions {
     parts: u32,
     list_bytes: u32,
+    is_finalized: bool,
 }
 
 /// The record of one shard, which precedes its table.
@@ -187,7 +192,7 @@ struct PartOrder {
 }
 
 impl PartOrder {
-    fn new(header: &BackupHeader, counts: KeyspaceCounts) -> Self {
+    fn new(header: &BackupHeader, counts: Additions) -> Self {
         Self { consecutive: header.parts(), total: header.parts() + counts.parts, seen: 0, next: 0 }
     }
 
@@ -224,7 +229,19 @@ impl BackupWriter {
     #[doc(hidden)]
     #[must_use]
     pub fn with_keyspaces(header: &BackupHeader, parts: u32, list: Vec<u8>) -> (Self, Vec<u8>) {
-        let counts = KeyspaceCounts { parts, list_bytes: list.len().try_into().unwrap_or(u32::MAX) };
+        Self::with_features(header, parts, list, false)
+    }
+
+    /// Like [`Self::with_keyspaces`], for a cluster that may be finalized.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_features(
+        header: &BackupHeader,
+        parts: u32,
+        list: Vec<u8>,
+        is_finalized: bool,
+    ) -> (Self, Vec<u8>) {
+        let counts = Additions { parts, list_bytes: list.len().try_into().unwrap_or(u32::MAX), is_finalized };
         assert!(header.is_valid(counts), "{} shards in a backup, and {counts:?}", header.shards);
         let order = PartOrder::new(header, counts);
         let mut writer = Self { hash: Xxh3::new(), position: 0, order, table: None, list };
@@ -293,6 +310,7 @@ pub struct BackupReader {
     list_bytes: usize,
     list: Vec<u8>,
     hash_found: BackupHash,
+    is_finalized: bool,
 }
 
 /// The next part of the file.
@@ -319,11 +337,19 @@ impl Default for BackupReader {
             list_bytes: 0,
             list: Vec::new(),
             hash_found: BackupHash::default(),
+            is_finalized: false,
         }
     }
 }
 
 impl BackupReader {
+    /// Whether the header is that of a finalized cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_finalized(&self) -> bool {
+        self.is_finalized
+    }
+
     /// Processes the next bytes of the file.
     ///
     /// # Errors
@@ -421,6 +447,7 @@ impl BackupReader {
             Stage::Header => {
                 let (header, counts) = BackupHeader::decode(record).map_err(wrong)?;
                 self.header = Some(header);
+                self.is_finalized = counts.is_finalized;
                 self.order = PartOrder::new(&header, counts);
                 self.list_bytes = counts.list_bytes as usize;
                 self.hash.update(record);
@@ -472,9 +499,10 @@ impl BackupHeader {
         self.shards + if self.has_groups { 2 } else { 0 }
     }
 
-    fn encode(&self, counts: KeyspaceCounts) -> Vec<u8> {
+    fn encode(&self, counts: Additions) -> Vec<u8> {
         let mut out = begin_record(HEADER_MAGIC);
-        out.u32(if counts.list_bytes > 0 { 3 } else { 1 + u32::from(self.has_groups) });
+        let layout = if counts.list_bytes > 0 { 3 } else { 1 + u32::from(self.has_groups) };
+        out.u32(if counts.is_finalized { 4 } else { layout });
         out.u32(self.shards);
         out.u64(self.cluster.0);
         out.u32(self.nodes);
@@ -482,23 +510,27 @@ impl BackupHeader {
         out.u64(self.made_ms);
         out.u32(counts.parts);
         out.u32(counts.list_bytes);
+        if counts.is_finalized {
+            out.u32(WITH_BATCHES | if self.has_groups { WITH_GROUPS } else { 0 });
+        }
         finish_record(out, HEADER_BYTES, 0)
     }
 
-    fn is_valid(&self, counts: KeyspaceCounts) -> bool {
+    fn is_valid(&self, counts: Additions) -> bool {
         let has_list = self.has_groups && (1..=LIST_BYTES_MAX).contains(&counts.list_bytes);
         (1..=BACKUP_SHARDS_MAX).contains(&self.shards)
             && counts.parts <= BACKUP_SHARDS_MAX
-            && (has_list || counts == KeyspaceCounts::default())
+            && (has_list || (counts.parts == 0 && counts.list_bytes == 0))
     }
 
-    fn decode(record: &[u8]) -> Result<(Self, KeyspaceCounts), BackupErrorKind> {
+    fn decode(record: &[u8]) -> Result<(Self, Additions), BackupErrorKind> {
         if u64_at(record, 8) != HEADER_MAGIC {
             return Err(BackupErrorKind::NotABackup);
         }
         let format = u32_at(record, 16);
+        let features = u32_at(record, 56);
         let header = Self {
-            has_groups: format >= 2,
+            has_groups: if format == 4 { features & WITH_GROUPS != 0 } else { format >= 2 },
             cluster: ClusterId(u64_at(record, 24)),
             shards: u32_at(record, 20),
             nodes: u32_at(record, 32),
@@ -508,10 +540,14 @@ impl BackupHeader {
         if u64_at(record, 0) != checksum(record, 0) {
             return Err(BackupErrorKind::Checksum);
         }
-        if !(1..=BACKUP_FORMAT).contains(&format) {
+        if !(1..=BACKUP_FORMAT).contains(&format) || (format == 4 && features > WITH_GROUPS | WITH_BATCHES) {
             return Err(BackupErrorKind::Format { found: format });
         }
-        let counts = KeyspaceCounts { parts: u32_at(record, 48), list_bytes: u32_at(record, 52) };
+        let counts = Additions {
+            parts: u32_at(record, 48),
+            list_bytes: u32_at(record, 52),
+            is_finalized: format == 4,
+        };
         let is_whole = record == header.encode(counts);
         (header.is_valid(counts) && is_whole).then_some((header, counts)).ok_or(BackupErrorKind::Field)
     }
@@ -631,6 +667,9 @@ impl fmt::Display for BackupError {
         let offset = self.offset;
         match self.kind {
             BackupErrorKind::NotABackup => f.write_str("not a backup file, nor a snapshot of etcd"),
+            BackupErrorKind::Format { found: BACKUP_FORMAT } => {
+                write!(f, "the backup has a feature of a later version")
+            }
             BackupErrorKind::Format { found } => {
                 write!(f, "backup format {found} is not supported, this build reads up to {BACKUP_FORMAT}")
             }
