@@ -439,7 +439,7 @@ pub enum Command {
     /// Creates, lists, backs up, restores and deletes etcd keyspaces
     #[command(subcommand)]
     Keyspace(KeyspaceCommand),
-    /// Changes the settings of the whole cluster
+    /// Changes the settings of the whole cluster, and finalizes its upgrade
     #[command(subcommand)]
     Cluster(ClusterCommand),
     #[command(flatten)]

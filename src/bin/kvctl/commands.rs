@@ -197,7 +197,7 @@ impl Run {
             Command::Access(command) => access::run(&self.admin(), command).await,
             Command::Member(command) => members::run(&self.clerk, self.format, self.timeout, command).await,
             Command::Keyspace(command) => keyspaces::run(&self.admin(), self.data_timeout, command).await,
-            Command::Cluster(command) => keyspaces::set(&self.admin(), command).await,
+            Command::Cluster(command) => keyspaces::change_cluster(&self.admin(), command).await,
             Command::Archive(ArchiveCommand::Forget { url }) => archivers::forget(&self.admin(), url).await,
             Command::Archive(_) | Command::Endpoint(_) | Command::Version => {
                 unreachable!("the caller runs it")

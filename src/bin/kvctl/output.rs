@@ -291,7 +291,7 @@ pub fn json_of_status(node: &NodeStatus, groups: &Groups, problems: &Problems) -
     json!({
         "node": id, "address": node.address, "reachable": true, "version": status.version,
         "profile": status.profile, "cluster_id": format!("{:016x}", status.cluster_id),
-        "instance": problems.instance_of(status.node_id),
+        "instance": problems.instance_of(status.node_id), "finalized": problems.is_finalized(status.node_id),
         "uptime_ms": status.uptime_ms, "problems": problems.of(status, groups),
         "io": problems.io_of(status.node_id), "keys": groups.built_in_keys(status),
         "keyspace_keys": groups.created_keys(status.node_id),

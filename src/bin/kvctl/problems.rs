@@ -15,6 +15,7 @@ pub struct Problems {
     texts: BTreeMap<u32, Vec<String>>,
     io: BTreeMap<u32, String>,
     instances: BTreeMap<u32, u64>,
+    features: BTreeMap<u32, v1::FeaturesResponse>,
     has_outage: bool,
 }
 
@@ -28,6 +29,9 @@ impl Problems {
                 && ids.instance != 0
             {
                 all.instances.entry(status.node_id).or_insert(ids.instance);
+            }
+            if let Ok(Some(features)) = clerk.features(&node.address).await {
+                all.features.entry(status.node_id).or_insert(features);
             }
             let texts = match clerk.problems(&node.address).await {
                 Ok(Some(v1::ProblemsResponse { problems, io, .. })) => {
@@ -70,6 +74,25 @@ impl Problems {
             nodes.entry(*instance).or_default().push(node.to_string());
         }
         nodes.iter().map(|(id, nodes)| format!("nodes of instance {id:016x}: {}", nodes.join(", "))).collect()
+    }
+
+    /// Whether a node is finalized, if its version reports that.
+    pub fn is_finalized(&self, node: u32) -> Option<bool> {
+        self.features.get(&node).map(|features| features.pending.is_empty())
+    }
+
+    /// The reminder of an upgrade that no node has finalized. A cluster without an instance is still new.
+    pub fn finalize_note(&self) -> Option<String> {
+        if self.instances.is_empty() || self.features.values().any(|it| it.pending.is_empty()) {
+            return None;
+        }
+        let features = self.features.values().min_by_key(|it| it.obstacles.len())?;
+        let advice = if features.obstacles.is_empty() {
+            "run `kvctl cluster finalize` once you need no way back to the previous version".to_owned()
+        } else {
+            format!("`kvctl cluster finalize` has to wait, because {}", features.obstacles.join(", "))
+        };
+        Some(format!("the upgrade is not finalized, so {} are off: {advice}", features.pending.join(", ")))
     }
 
     /// Names the nodes without io_uring, if there are any.

@@ -79,7 +79,8 @@ pub async fn status(admin: &Admin, detail: Detail) -> Result<(), Failure> {
     }
     // Scripts count the rows of the table.
     if admin.format == Format::Text {
-        for text in problems.epoll_note().into_iter().chain(archivers.notes(detail == Detail::Everything)) {
+        let of_nodes = problems.epoll_note().into_iter().chain(problems.finalize_note());
+        for text in of_nodes.chain(archivers.notes(detail == Detail::Everything)) {
             note(text);
         }
     }

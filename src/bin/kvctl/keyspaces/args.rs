@@ -164,6 +164,12 @@ pub enum ClusterCommand {
         #[arg(long)]
         forget_former: bool,
     },
+    /// Ends an upgrade: turns on the features of the new version, for good
+    ///
+    /// Until then the nodes write only the formats of the previous version, and can return to it. Afterwards
+    /// that version opens neither their data directories nor new backups, so upgrade archivers first. All
+    /// members must be up. The cluster keeps serving, and the command may be repeated.
+    Finalize,
 }
 
 impl Configured {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use distribkv_client::wire::v1::KeyspaceSettings;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Delete, Plain};
+use distribkv_client::{Cause, Error, FailedAttempt, Reason};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -51,13 +52,27 @@ pub async fn run(admin: &Admin, data_timeout: Duration, command: KeyspaceCommand
     }
 }
 
-pub async fn set(admin: &Admin, command: ClusterCommand) -> Result<(), Failure> {
-    let ClusterCommand::Set { domain, forget_former } = command;
+pub async fn change_cluster(admin: &Admin, command: ClusterCommand) -> Result<(), Failure> {
+    let ClusterCommand::Set { domain, forget_former } = command else { return finalize(admin).await };
     admin.change(&domain, None, Change::SetDomain(Plain {})).await?;
     if forget_former {
         admin.change("", None, Change::ForgetDomains(Plain {})).await?;
     }
     admin.report(&format!("ok keyspace-domain={domain}"), &json!({"keyspace_domain": domain}))
+}
+
+async fn finalize(admin: &Admin) -> Result<(), Failure> {
+    let features = admin.clerk.finalize().await.map_err(|error| match error.last() {
+        Some(last) if admin::is_unknown_call(&error) => {
+            let detail = "cannot finalize: this node runs an earlier version".to_owned();
+            Error::ChangeRequest {
+                last: FailedAttempt { detail, cause: Cause::Refused(Reason::Invalid), ..last.clone() },
+            }
+        }
+        _ => error,
+    })?;
+    let text = format!("ok finalized features={}", features.enabled.join(","));
+    admin.report(&text, &json!({"finalized": true, "features": features.enabled}))
 }
 
 async fn configure(

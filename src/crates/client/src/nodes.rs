@@ -120,6 +120,15 @@ impl Clerk {
         self.ask_if_known(address, v1::ProblemsRequest {}, send).await
     }
 
+    /// Reads whether a node is finalized, without retries. `None`: it runs a version before 0.5.0.
+    ///
+    /// # Errors
+    /// The node could not be reached, or refused.
+    pub async fn features(&self, address: &str) -> Result<Option<v1::FeaturesResponse>, Error> {
+        let send = |channel, request| async move { ClusterClient::new(channel).features(request).await };
+        self.ask_if_known(address, v1::FeaturesRequest {}, send).await
+    }
+
     /// Reads the ids of a node and its cluster, without retries. `None`: its version has no instance.
     ///
     /// # Errors

@@ -20,6 +20,16 @@ use crate::wire::v1::maintenance_client::MaintenanceClient;
 pub struct Keyspaces(Caller);
 
 impl Clerk {
+    /// Ends an upgrade. The nodes then use the features of their version, and cannot return to the one
+    /// before.
+    ///
+    /// # Errors
+    /// A member is down or runs an earlier version, or the user lacks the role root.
+    pub async fn finalize(&self) -> Result<v1::FeaturesResponse, Error> {
+        let send = |channel, request| async move { MaintenanceClient::new(channel).finalize(request).await };
+        self.keyspaces().0.call(Access::Idempotent, v1::FinalizeRequest {}, send).await
+    }
+
     /// A client that manages keyspaces, with this Clerk's connections and timeout.
     #[must_use]
     pub fn keyspaces(&self) -> Keyspaces {

@@ -36,7 +36,7 @@ impl Requirement {
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
-            | Method::Unary(Unary::ClusterArchivers) => Self::Status,
+            | Method::Unary(Unary::ClusterArchivers | Unary::ClusterFeatures) => Self::Status,
             Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch)
             | Method::Scan
             | Method::Pipeline => Self::User,
@@ -45,7 +45,7 @@ impl Requirement {
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
-            | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver)
+            | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
@@ -143,7 +143,7 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers)
+            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers | Unary::ClusterFeatures)
             | Method::HealthWatch
             | Method::Reflection
             | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,

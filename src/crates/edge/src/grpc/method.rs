@@ -102,6 +102,8 @@ methods! {
     ClusterProblems = "/distribkv.v1.Cluster/Problems",
     ClusterIdentify = "/distribkv.v1.Cluster/Identify",
     ClusterArchivers = "/distribkv.v1.Cluster/Archivers",
+    ClusterFeatures = "/distribkv.v1.Cluster/Features",
+    Finalize = "/distribkv.v1.Maintenance/Finalize",
     ReportArchiver = "/distribkv.v1.Maintenance/ReportArchiver",
     ForgetArchiver = "/distribkv.v1.Maintenance/ForgetArchiver",
     ChangeMembers = "/distribkv.v1.Maintenance/ChangeMembers",

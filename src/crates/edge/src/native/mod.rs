@@ -31,6 +31,7 @@ mod archivers;
 pub(crate) mod batch;
 pub(crate) mod convert;
 mod cluster;
+mod features;
 pub(super) mod health;
 pub(super) mod maintenance;
 mod keyspaces;
@@ -142,6 +143,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterProblems => scope.data_service(|| unary.problems(message)).await,
         Unary::ClusterMembers => scope.data_service(|| unary.list_members(message)).await,
         Unary::ClusterArchivers => scope.data_service(|| unary.list_archivers(message)).await,
+        Unary::ClusterFeatures => scope.data_service(|| unary.features(message)).await,
+        Unary::Finalize => scope.data_service(|| unary.finalize(message)).await,
         Unary::ReportArchiver => scope.data_service(|| unary.report_archiver(message)).await,
         Unary::ForgetArchiver => scope.data_service(|| unary.forget_archiver(message)).await,
         Unary::ChangeMembers => scope.data_service(|| unary.change_members(message)).await,

@@ -40,13 +40,13 @@ impl Topic {
         use ShardCall::*;
         use Unary::*;
         match method {
-            ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
+            ChangeMembers | Finalize | Shard(TransferLeadership) => Some(Self::Members),
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
-            ClusterArchivers | ReportArchiver => None,
+            ClusterArchivers | ClusterFeatures | ReportArchiver => None,
             Batch | ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }
