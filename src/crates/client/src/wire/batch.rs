@@ -1,9 +1,13 @@
-//! The limits of `KV.Batch`, which nodes and clients share.
+//! The limits of `KV.Batch` and `KV.ShardBatch`, which nodes and clients share.
 
 use std::time::Duration;
 
 /// The most operations of a Batch.
 pub const OPERATIONS_MAX: usize = 1024;
+/// The most operations of a ShardBatch.
+pub const SHARD_OPERATIONS_MAX: usize = 512;
+/// The most bytes of a ShardBatch with more than one operation.
+pub const SHARD_BYTES_MAX: usize = 64 << 10;
 
 const MARGIN_MAX: Duration = Duration::from_millis(200);
 

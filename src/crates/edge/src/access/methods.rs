@@ -37,7 +37,9 @@ impl Requirement {
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
             | Method::Unary(Unary::ClusterArchivers | Unary::ClusterFeatures) => Self::Status,
-            Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch)
+            Method::Unary(
+                Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch | Unary::ShardBatch,
+            )
             | Method::Scan
             | Method::Pipeline => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
@@ -164,7 +166,7 @@ impl Freshness {
 pub(crate) fn may_be_linearizable(method: Method) -> bool {
     matches!(
         method,
-        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch)
+        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch | Unary::ShardBatch)
             | Method::Scan
             | Method::Pipeline
             | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)

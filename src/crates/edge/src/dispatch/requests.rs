@@ -16,6 +16,7 @@ use crate::grpc::method::Services;
 use crate::grpc::{EtcdMethod, Method, RawMessage, Status, Unary};
 use crate::limits::budget::CoreBudget;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::native::shard_batch;
 use crate::native::{answer_message, batch};
 use crate::scope::options::EtcdOptions;
 
@@ -111,6 +112,7 @@ fn decode_request(method: &str, message: RawMessage, bounds: &RequestBounds) -> 
         "Append" => request::append(read(message)?, shard_bounds),
         "Delete" => request::delete(read(message)?, shard_bounds),
         "Txn" => request::txn(read(message)?, shard_bounds),
+        "ShardBatch" => shard_batch::decode(message, shard_bounds).map(|(request, _reserved)| request),
         "Open" => request::open(read(message)?, shard_bounds),
         "KeepAlive" => request::keep_alive(read(message)?, shard_bounds),
         "Close" => request::close(read(message)?, shard_bounds),

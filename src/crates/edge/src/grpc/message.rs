@@ -71,6 +71,7 @@ impl Shape {
         match TypeId::of::<M>() {
             id if id == TypeId::of::<v1::PipelineRequest>() => Self::Pipeline,
             id if id == TypeId::of::<v1::BatchRequest>() => Self::Batch,
+            id if id == TypeId::of::<v1::ShardBatchRequest>() => Self::Batch,
             id if id == TypeId::of::<v1::TxnRequest>() => Self::Txn,
             id if id == TypeId::of::<etcdserverpb::TxnRequest>() => Self::EtcdTxn,
             id if id == TypeId::of::<v1::ChangeMembersRequest>() => Self::MemberChange,

@@ -95,6 +95,7 @@ methods! {
     /// A method with one request message and one answer.
     Unary { Shard(ShardCall), }
     Batch = "/distribkv.v1.KV/Batch",
+    ShardBatch = "/distribkv.v1.KV/ShardBatch",
     ClusterStatus = "/distribkv.v1.Cluster/Status",
     ClusterShards = "/distribkv.v1.Cluster/Shards",
     ClusterGroups = "/distribkv.v1.Cluster/Groups",

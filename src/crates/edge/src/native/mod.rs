@@ -41,6 +41,7 @@ pub(super) mod pipeline;
 pub(super) mod reflection;
 pub(super) mod scan;
 mod settings;
+pub(crate) mod shard_batch;
 
 /// Answers to reads up to this size are sent even if the limits of bytes in flight are reached.
 const ANSWER_BYTES_SHORT: usize = 16 << 10;
@@ -136,6 +137,9 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
             }
         }
         Unary::Batch => scope.data_service(|| batch::answer(scope, budget, caller, message, deadline)).await,
+        Unary::ShardBatch => {
+            scope.data_service(|| shard_batch::answer(scope, budget, caller, message, deadline)).await
+        }
         Unary::ClusterStatus => scope.data_service(|| unary.status(message)).await,
         Unary::ClusterGroups => unary.groups(message).await,
         Unary::ClusterIdentify => unary.identify(message),
@@ -305,15 +309,27 @@ pub(super) fn answer<E: Env, S: Store>(
     outcome: Result<Answered, Status>,
 ) -> Result<Answer, Status> {
     let answered = outcome?;
+    if !has_room(scope, budget, &answered)? {
+        return Ok(Answer::NoRoom(answered.weight()));
+    }
+    encode_answer(scope, call, answered).map(Answer::Frame)
+}
+
+/// Whether an answer may be sent. Otherwise a read has to be repeated, and a write fails.
+fn has_room<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    budget: &Budget,
+    answered: &Answered,
+) -> Result<bool, Status> {
     let is_long_read = matches!(answered.body, Body::Query(_)) && answered.weight() > ANSWER_BYTES_SHORT;
     if is_long_read && budget.try_reserve(answered.weight()).is_none() {
-        return Ok(Answer::NoRoom(answered.weight()));
+        return Ok(false);
     }
     if budget.is_overdrawn() && answered.weight() > ANSWER_BYTES_SHORT {
         scope.log_dropped_answer();
         return Err(Status::of_failure(&Failure::of(FailureKind::OutcomeUnknown)));
     }
-    encode_answer(scope, call, answered).map(Answer::Frame)
+    Ok(true)
 }
 
 fn encode_answer<E: Env, S: Store>(
@@ -342,23 +358,44 @@ impl Retry {
         scope: &Scope<E, S>,
         budget: &Budget,
     ) -> Result<(Bytes, Reservation), Status> {
-        let Self { call, read, mut bytes, deadline } = self;
-        let Read { shard, query, consistency } = read.expect("only answers to reads are dropped");
-        loop {
-            let late = async {
-                scope.env().sleep(deadline.since(scope.env().now())).await;
-                Err(Status::no_room_for_answer())
-            };
-            let mut reserved = or(async { Ok(budget.reserve_when_free(bytes).await) }, late).await?;
-            let request = Request::Query { query: query.clone(), consistency };
-            let answered = scope.store().call(shard, request, deadline).await;
-            let answered = answered.map_err(|failure| Status::of_failure(&failure))?;
-            let grown = answered.weight().saturating_sub(bytes);
-            if grown == 0 || reserved.try_grow(grown) {
-                return Ok((encode_answer(scope, call, answered)?, reserved));
-            }
-            bytes = answered.weight();
+        let Read { shard, query, consistency } = self.read.expect("only answers to reads are dropped");
+        let read = ShardRequest { shard, request: Request::Query { query, consistency } };
+        let (answered, reserved) = read_when_free(scope, budget, read, self.bytes, self.deadline).await?;
+        Ok((encode_answer(scope, self.call, answered)?, reserved))
+    }
+}
+
+/// Waits for room for an answer, until a deadline.
+async fn reserve_answer(
+    env: &impl Env,
+    budget: &Budget,
+    bytes: usize,
+    deadline: Instant,
+) -> Result<Reservation, Status> {
+    let late = async {
+        env.sleep(deadline.since(env.now())).await;
+        Err(Status::no_room_for_answer())
+    };
+    or(async { Ok(budget.reserve_when_free(bytes).await) }, late).await
+}
+
+/// Repeats a read whose answer had this size, as soon as there is room for it.
+async fn read_when_free<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    budget: &Budget,
+    ShardRequest { shard, request }: ShardRequest,
+    mut bytes: usize,
+    deadline: Instant,
+) -> Result<(Answered, Reservation), Status> {
+    loop {
+        let mut reserved = reserve_answer(scope.env(), budget, bytes, deadline).await?;
+        let answered = scope.store().call(shard, request.clone(), deadline).await;
+        let answered = answered.map_err(|failure| Status::of_failure(&failure))?;
+        let grown = answered.weight().saturating_sub(bytes);
+        if grown == 0 || reserved.try_grow(grown) {
+            return Ok((answered, reserved));
         }
+        bytes = answered.weight();
     }
 }
 

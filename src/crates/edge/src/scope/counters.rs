@@ -16,6 +16,7 @@ use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::operation::Operation;
 use distribkv_env::metrics::{Histogram, Metric, Readings};
 use distribkv_env::{Env, Instant};
+use distribkv_state::kv::{Query, Write};
 use prost::Message as _;
 
 use crate::access::audit;
@@ -99,6 +100,19 @@ pub(crate) struct Row(usize);
 impl Row {
     pub(crate) fn of_path(path: &str) -> Option<Self> {
         METHODS.get(path).map(|method| method.row)
+    }
+
+    pub(crate) fn of_query(query: &Query) -> Self {
+        Self(if let Query::Get { .. } = query { 0 } else { 4 })
+    }
+
+    pub(crate) fn of_write(write: &Write) -> Self {
+        Self(match write {
+            Write::Put { .. } => 1,
+            Write::Append { .. } => 2,
+            Write::Delete { .. } => 3,
+            Write::Txn(_) => 4,
+        })
     }
 
     pub(crate) fn of_operation(operation: Option<&v1::Operation>) -> Self {

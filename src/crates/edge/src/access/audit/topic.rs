@@ -47,7 +47,8 @@ impl Topic {
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
             ClusterArchivers | ClusterFeatures | ReportArchiver => None,
-            Batch | ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
+            Batch | ShardBatch => None,
+            ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }
 

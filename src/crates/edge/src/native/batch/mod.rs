@@ -32,7 +32,7 @@ use crate::scope::{PolicyWait, Scope};
 use outcomes::Outcomes;
 
 /// The bytes in flight that an operation takes besides its message: its decoded form and a short outcome.
-const OPERATION_BYTES: usize = 512;
+pub(super) const OPERATION_BYTES: usize = 512;
 
 /// A valid operation.
 struct Decoded {

@@ -9,7 +9,7 @@ use distribkv_client::wire::v1;
 use distribkv_env::stages::{Stage, Tallies};
 use distribkv_shard::route::call::{Answered, Body};
 use distribkv_shard::{self as shard, LaneStatus, ReplicaStatus};
-use distribkv_state::kv::{Answer, KeyValue, OperationResult, QueryAnswer};
+use distribkv_state::kv::{Answer, KeyValue, OperationResult, QueryAnswer, Refusal};
 
 use crate::grpc::{Code, Status};
 use crate::keyspace::ShardRoute;
@@ -111,6 +111,41 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         }
     };
     Ok(v1::OperationResult { result: Some(result) })
+}
+
+/// Passes on the answer of each operation of a batch that has run.
+pub(crate) fn split(batch: Answered, mut take: impl FnMut(Result<Answered, Refusal>)) -> Result<(), Status> {
+    let Answered { node, shard, term, revision, body } = batch;
+    let answered = |revision, body| Answered { node, shard, term, revision, body };
+    match body {
+        Body::Query(QueryAnswer::Batch(outcomes)) => {
+            for outcome in outcomes.0 {
+                take(outcome.map(|answer| answered(revision, Body::Query(answer))));
+            }
+        }
+        Body::Command(Answer::Batch(outcomes)) => {
+            for outcome in outcomes.decode().map_err(|_| unexpected_answer("a batch"))? {
+                take(outcome.map(|applied| answered(applied.revision, Body::Command(applied.answer))));
+            }
+        }
+        _ => return Err(unexpected_answer("a batch")),
+    }
+    Ok(())
+}
+
+/// The outcome of an operation in a ShardBatch.
+pub(crate) fn shard_outcome(answered: Answered) -> Result<v1::ShardOutcome, Status> {
+    use v1::operation_result::Result as Of;
+    use v1::shard_outcome::Outcome;
+    let revision = answered.revision.0;
+    let outcome = operation(ClusterId(0), answered)?.result.map(|result| match result {
+        Of::Get(it) => Outcome::Get(v1::GetResponse { header: None, ..it }),
+        Of::Put(it) => Outcome::Put(v1::PutResponse { header: None, ..it }),
+        Of::Append(it) => Outcome::Append(v1::AppendResponse { header: None, ..it }),
+        Of::Delete(it) => Outcome::Delete(v1::DeleteResponse { header: None, ..it }),
+        Of::Txn(it) => Outcome::Txn(v1::TxnResponse { header: None, ..it }),
+    });
+    Ok(v1::ShardOutcome { outcome, revision })
 }
 
 /// One result in a Txn. It has no header, because the answer of the Txn has one.

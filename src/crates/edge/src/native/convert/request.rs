@@ -11,8 +11,8 @@ use distribkv_base::slot;
 use distribkv_client::wire::v1;
 use distribkv_shard::route::call::{Consistency, Request};
 use distribkv_state::kv::{
-    Command, Comparison, Condition, Limits, Operation, Previous, Query, Refusal, RequestId, Target, Txn,
-    Write, session_shard,
+    Command, Comparison, Condition, Limits, Operation, Previous, Query, Reads, Refusal, RequestId, Target,
+    Txn, Write, Writes, session_shard,
 };
 
 use crate::grpc::{Code, Status};
@@ -58,6 +58,7 @@ impl Bounds<'_> {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct ShardRequest {
     pub(crate) shard: ShardId,
     pub(crate) request: Request,
@@ -167,6 +168,38 @@ pub(crate) fn transfer(
     Ok(ShardRequest { shard: ShardId(message.shard), request: Request::Transfer { to } })
 }
 
+/// Joins the requests of one shard to a batch.
+pub(crate) fn joined(
+    requests: impl ExactSizeIterator<Item = Result<Request, Status>>,
+    id: Option<RequestId>,
+) -> Result<Request, Status> {
+    let count = requests.len();
+    let (mut writes, mut reads, mut common) = (Vec::new(), Vec::new(), None);
+    for request in requests {
+        match request? {
+            Request::Command(Command::Write { id: None, write }) if reads.is_empty() => {
+                writes.reserve(count - writes.len());
+                writes.push(write);
+            }
+            Request::Query { query, consistency } if writes.is_empty() && id.is_none() => {
+                if *common.get_or_insert(consistency) != consistency {
+                    return Err(Status::invalid("the reads of a ShardBatch must have one consistency"));
+                }
+                reads.reserve(count - reads.len());
+                reads.push(query);
+            }
+            Request::Command(Command::Write { id: Some(_), .. }) => {
+                return Err(Status::invalid("an operation in a ShardBatch must not set id"));
+            }
+            _ => return Err(Status::invalid("a ShardBatch has either writes, or reads and no id")),
+        }
+    }
+    Ok(match common {
+        Some(consistency) => Request::Query { query: Query::Batch(Reads(reads.into())), consistency },
+        None => Request::Command(Command::Batch { id, writes: Writes(writes.into()) }),
+    })
+}
+
 /// Converts the consistency of a read.
 pub(crate) fn consistency(number: i32) -> Result<Consistency, Status> {
     match v1::Consistency::try_from(number) {
@@ -176,7 +209,7 @@ pub(crate) fn consistency(number: i32) -> Result<Consistency, Status> {
     }
 }
 
-fn request_id(message: v1::RequestId) -> RequestId {
+pub(crate) fn request_id(message: v1::RequestId) -> RequestId {
     RequestId {
         session: SessionId(message.session),
         sequence: Sequence(message.sequence),
