@@ -1,23 +1,25 @@
 //! `KV/Batch`: independent operations in one unary call, each with its own outcome.
 //!
 //! All operations are submitted at once. Only those that [share a key](order) use an ordered stream, because
-//! reads and writes of a stream wait for each other.
+//! reads and writes of a stream wait for each other. In a finalized cluster, the others form [groups].
 //!
 //! Invariants:
 //! - The call fails as a whole only before its first operation is submitted.
 //! - The answer is complete before the deadline of the call, even if a shard does not answer.
 
+mod groups;
 mod order;
 mod outcomes;
 
 use std::future::poll_fn;
 
 use bytes::Bytes;
+use distribkv_base::ids::ClusterId;
 use distribkv_base::planted::PlantedBug;
 use distribkv_client::wire::batch::{OPERATIONS_MAX, answer_margin};
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::call::Request;
+use distribkv_shard::route::call::{Answered, Request};
 use distribkv_state::kv::Command;
 use futures_lite::future::or;
 
@@ -29,6 +31,7 @@ use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::scope::counters::{Begun, Row};
 use crate::scope::{PolicyWait, Scope};
+use groups::{Group, Groups};
 use outcomes::Outcomes;
 
 /// The bytes in flight that an operation takes besides its message: its decoded form and a short outcome.
@@ -77,6 +80,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     // Clients log in again after the status of a call, not after that of an operation.
     scope.access().check(caller, |_| Ok(()))?;
     let stream = scope.store().pipeline();
+    let mut groups = Groups::default();
     for Decoded { number, is_ordered, request: ShardRequest { shard, mut request } } in valid {
         if scope.store().planted().is(PlantedBug::BatchAppliedTwice)
             && let Request::Command(Command::Write { id, .. }) = &mut request
@@ -85,27 +89,23 @@ pub(super) async fn answer<E: Env, S: Store>(
         }
         match policy.check(&mut request) {
             Ok(()) if is_ordered => stream.submit(number as u64, shard, request, deadline),
-            Ok(()) => stream.submit_unordered(number as u64, shard, request, deadline),
+            Ok(()) => {
+                let alone = if scope.store().is_finalized() {
+                    groups.add(number, shard, request)
+                } else {
+                    Some(request)
+                };
+                if let Some(request) = alone {
+                    stream.submit_unordered(number as u64, shard, request, deadline);
+                }
+            }
             Err(error) => outcomes.fail(number, error.into()),
         }
     }
 
-    let cluster = scope.store().identity().cluster;
-    let collect = async {
-        while !outcomes.is_complete() {
-            let (number, outcome) = poll_fn(|context| stream.poll_answer(context)).await;
-            let number = usize::try_from(number).expect("it is a position in the request");
-            let is_write = outcome.as_ref().is_ok_and(answer::is_of_write);
-            let outcome = outcome.map_err(|failure| Status::of_failure(&failure));
-            match outcome.and_then(|answered| answer::operation(cluster, answered)) {
-                Ok(result) if is_write => outcomes.add_write(number, result),
-                Ok(result) => outcomes.add_read(number, result),
-                Err(status) => outcomes.fail(number, status),
-            }
-        }
-    };
+    let collecting = collect(scope, &stream, groups.finish(), &mut outcomes, deadline);
     // The store notices a deadline only at its next tick.
-    or(collect, scope.env().sleep(deadline.since(scope.env().now()))).await;
+    or(collecting, scope.env().sleep(deadline.since(scope.env().now()))).await;
 
     let counters = scope.counters();
     let response = outcomes.finish(|number, failure| match failure {
@@ -115,6 +115,52 @@ pub(super) async fn answer<E: Env, S: Store>(
     counters.settle_now();
     // `Outcomes` enforces the limit. An error at this point would deny the writes.
     frame::encode(&response, usize::MAX)
+}
+
+/// Submits the groups, and waits for all outcomes. The numbers of the groups follow those of the operations.
+async fn collect<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    stream: &S::Pipeline,
+    groups: Vec<Group>,
+    outcomes: &mut Outcomes,
+    deadline: Instant,
+) {
+    for (number, group) in (OPERATIONS_MAX as u64..).zip(&groups) {
+        stream.submit_unordered(number, group.shard, group.request.clone(), deadline);
+    }
+    let cluster = scope.store().identity().cluster;
+    while !outcomes.is_complete() {
+        let (number, outcome) = poll_fn(|context| stream.poll_answer(context)).await;
+        let number = usize::try_from(number).expect("it was a `usize`");
+        let outcome = outcome.map_err(|failure| Status::of_failure(&failure));
+        let Some(group) = number.checked_sub(OPERATIONS_MAX).map(|at| &groups[at]) else {
+            record(outcomes, cluster, number, outcome);
+            continue;
+        };
+        let mut rest = group.numbers.iter().copied().enumerate();
+        let take = |outcome: Result<Answered, _>| {
+            if let Some((_, number)) = rest.next() {
+                record(outcomes, cluster, number, outcome.map_err(|refusal| Status::of_refusal(&refusal)));
+            }
+        };
+        let ended = outcome.and_then(|answered| answer::split(answered, take));
+        for (at, number) in rest {
+            match &ended {
+                // The group has stopped before this operation, because the values are large.
+                Ok(()) => stream.submit_unordered(number as u64, group.shard, group.member(at), deadline),
+                Err(status) => outcomes.fail(number, status.clone()),
+            }
+        }
+    }
+}
+
+fn record(outcomes: &mut Outcomes, cluster: ClusterId, number: usize, outcome: Result<Answered, Status>) {
+    let is_write = outcome.as_ref().is_ok_and(answer::is_of_write);
+    match outcome.and_then(|answered| answer::operation(cluster, answered)) {
+        Ok(result) if is_write => outcomes.add_write(number, result),
+        Ok(result) => outcomes.add_read(number, result),
+        Err(status) => outcomes.fail(number, status),
+    }
 }
 
 /// Converts the valid operations, and fails the others.
