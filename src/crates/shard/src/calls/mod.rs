@@ -625,9 +625,8 @@ impl Calls {
                 // The election is still running, and its end may show that the change can be resent.
                 pending.lost_at = moment.now + self.config.times.election();
             }
-            let is_lost = pending.lost_at <= moment.now
-                || pending.may_be_sent_again(&self.config)
-                || (pending.member.is_some() && pending.lost_at == Instant::MAX);
+            // A late call may only wait for its turn. Unless it can be resent, giving it up would lose its result.
+            let is_lost = pending.lost_at <= moment.now || self.may_resend(&pending);
             if pending.deadline > moment.now && is_lost {
                 self.lost(pending, moment, out);
             } else if pending.deadline > moment.now {

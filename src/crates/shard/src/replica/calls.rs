@@ -83,8 +83,14 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
     /// Serves the calls of streams that no longer wait for earlier ones, and refuses those after a refused
     /// one.
     pub(super) fn serve_streams(&mut self) {
-        while let Some(call) = self.cx.streams.next() {
-            self.serve(call);
+        while let Some((mut call, arrived_at)) = self.cx.streams.next() {
+            call.remaining = call.remaining.saturating_sub(self.cx.turn.now.since(arrived_at));
+            if call.remaining.is_zero() {
+                // Its caller has given up, and may lack the result of the read before it.
+                self.cx.fail(&Caller::of(&call, self.cx.turn.now), FailureKind::DeadlineExceeded);
+            } else {
+                self.serve(call);
+            }
             self.cx.refuse_queued(Streams::take_refused);
         }
         self.cx.refuse_queued(Streams::take_refused);

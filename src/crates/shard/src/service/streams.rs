@@ -55,7 +55,8 @@ struct Stream {
     is_closed: bool,
     changes: usize,
     reads: usize,
-    waiting: VecDeque<Call>,
+    /// Each with the time of its arrival.
+    waiting: VecDeque<(Call, Instant)>,
     last_call_at: Instant,
 }
 
@@ -77,7 +78,7 @@ impl Streams {
         }
         let mut refused = Vec::new();
         if order.epoch > stream.epoch {
-            refused.extend(stream.waiting.drain(..));
+            refused.extend(stream.waiting.drain(..).map(|(call, _)| call));
             stream.begin(order.epoch);
         }
         if stream.is_closed || order.position != stream.next_position || stream.waiting.len() >= WAITING_MAX {
@@ -87,7 +88,7 @@ impl Streams {
             return refused;
         }
         stream.next_position += 1;
-        stream.waiting.push_back(call);
+        stream.waiting.push_back((call, now));
         assert!(stream.waiting.len() <= WAITING_MAX, "{} calls wait in one stream", stream.waiting.len());
         assert!(self.streams.len() <= self.streams_max, "{} streams are kept apart", self.streams.len());
         if self.runnable.back() != Some(&key) {
@@ -107,8 +108,8 @@ impl Streams {
         oldest.is_some_and(|key| self.streams.remove(&key).is_some())
     }
 
-    /// The next call to serve.
-    pub(crate) fn next(&mut self) -> Option<Call> {
+    /// The next call to serve, and the time of its arrival.
+    pub(crate) fn next(&mut self) -> Option<(Call, Instant)> {
         while let Some(key) = self.runnable.front().copied() {
             let stream = self.streams.get_mut(&key);
             let (call, has_more) = stream.map_or((None, false), |stream| {
@@ -137,7 +138,7 @@ impl Streams {
         }
         if is_refusal && order.epoch == stream.epoch {
             stream.is_closed = true;
-            self.refused.extend(stream.waiting.drain(..));
+            self.refused.extend(stream.waiting.drain(..).map(|(call, _)| call));
         }
         if !stream.waiting.is_empty() {
             self.runnable.push_back(key);
@@ -154,7 +155,7 @@ impl Streams {
         let mut refused = std::mem::take(&mut self.refused);
         for stream in self.streams.values_mut() {
             stream.is_closed = true;
-            refused.extend(stream.waiting.drain(..));
+            refused.extend(stream.waiting.drain(..).map(|(call, _)| call));
         }
         refused
     }
@@ -188,8 +189,8 @@ impl Stream {
         self.changes > 0 || self.reads > 0 || !self.waiting.is_empty()
     }
 
-    fn take_next(&mut self) -> Option<Call> {
-        let is_change = self.waiting.front()?.request.is_change();
+    fn take_next(&mut self) -> Option<(Call, Instant)> {
+        let is_change = self.waiting.front()?.0.request.is_change();
         if is_change && self.reads == 0 {
             self.changes += 1;
         } else if !is_change && self.changes == 0 {

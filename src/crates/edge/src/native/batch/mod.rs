@@ -41,7 +41,8 @@ pub(super) const OPERATION_BYTES: usize = 512;
 struct Decoded {
     /// Its position in the request.
     number: usize,
-    is_ordered: bool,
+    /// `None`: its order does not matter.
+    round: Option<usize>,
     request: ShardRequest,
 }
 
@@ -81,14 +82,14 @@ pub(super) async fn answer<E: Env, S: Store>(
     scope.access().check(caller, |_| Ok(()))?;
     let stream = scope.store().pipeline();
     let mut groups = Groups::default();
-    for Decoded { number, is_ordered, request: ShardRequest { shard, mut request } } in valid {
+    for Decoded { number, round, request: ShardRequest { shard, mut request } } in valid {
         if scope.store().planted().is(PlantedBug::BatchAppliedTwice)
             && let Request::Command(Command::Write { id, .. }) = &mut request
         {
             *id = None;
         }
         match policy.check(&mut request) {
-            Ok(()) if is_ordered => stream.submit(number as u64, shard, request, deadline),
+            Ok(()) if round.is_some() => stream.submit(number as u64, shard, request, deadline),
             Ok(()) => {
                 let alone = if scope.store().is_finalized() {
                     groups.add(number, shard, request)
@@ -171,12 +172,17 @@ fn convert<E: Env, S: Store>(
 ) -> Vec<Decoded> {
     let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     let conflicts = order::conflicts(&batch);
+    let mut rounds = order::Rounds::default();
     let mut valid = Vec::with_capacity(conflicts.len());
     for (number, (operation, is_ordered)) in batch.operations.into_iter().zip(conflicts).enumerate() {
         match request::operation(Some(operation), &bounds) {
-            Ok(request) => valid.push(Decoded { number, is_ordered, request }),
+            Ok(request) => {
+                let round = is_ordered.then(|| rounds.next(&request.request));
+                valid.push(Decoded { number, round, request });
+            }
             Err(status) => outcomes.fail(number, status),
         }
     }
+    valid.sort_by_key(|decoded| decoded.round);
     valid
 }

@@ -1,7 +1,12 @@
-//! Finds the operations of a Batch whose order matters.
+//! Finds the operations of a Batch whose order matters, and arranges them in few rounds.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::operation::Operation;
+use distribkv_shard::route::call::Request;
+use distribkv_state::kv::{Query, Write};
 
 /// An operation's use of a key.
 struct Use<'a> {
@@ -35,6 +40,40 @@ pub(super) fn conflicts(batch: &v1::BatchRequest) -> Vec<bool> {
         }
     }
     conflicts
+}
+
+/// The latest round of each key. A stream waits at each change between reads and writes, so the operations
+/// are sorted into rounds: even ones read, and odd ones write.
+#[derive(Default)]
+pub(super) struct Rounds(BTreeMap<Bytes, usize>);
+
+impl Rounds {
+    /// The first round that keeps the next operation behind the earlier ones of its keys.
+    pub(super) fn next(&mut self, request: &Request) -> usize {
+        let keys = keys_of(request);
+        let latest = keys.iter().filter_map(|key| self.0.get(*key).copied()).max().unwrap_or(0);
+        let round = latest + usize::from(latest % 2 != usize::from(request.is_change()));
+        self.0.extend(keys.into_iter().map(|key| (key.clone(), round)));
+        round
+    }
+}
+
+fn keys_of(request: &Request) -> Vec<&Bytes> {
+    match request {
+        Request::Query { query: Query::Txn(txn), .. } => {
+            txn.conditions.iter().map(|it| &it.key).chain(&txn.then).chain(&txn.otherwise).collect()
+        }
+        Request::Query { query, .. } => query.key().into_iter().collect(),
+        Request::Command(command) => match command.writes() {
+            [Write::Put { key, .. } | Write::Append { key, .. } | Write::Delete { key, .. }] => vec![key],
+            [Write::Txn(txn)] => {
+                let of_branches = txn.then.iter().chain(&txn.otherwise).map(|it| it.key());
+                txn.conditions.iter().map(|it| &it.key).chain(of_branches).collect()
+            }
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    }
 }
 
 fn use_of(number: usize, operation: &v1::Operation) -> Option<Use<'_>> {
