@@ -9,10 +9,11 @@ pub const SHARD_OPERATIONS_MAX: usize = 512;
 /// The most bytes of a ShardBatch with more than one operation.
 pub const SHARD_BYTES_MAX: usize = 64 << 10;
 
-const MARGIN_MAX: Duration = Duration::from_millis(200);
+const TRANSIT_TIME: Duration = Duration::from_millis(200);
 
 /// How long before the end of its timeout a Batch is answered, so that the client still gets the outcomes.
+/// grpcio states a timeout that is up to 3 % longer than its own.
 #[must_use]
 pub fn answer_margin(timeout: Duration) -> Duration {
-    (timeout / 10).min(MARGIN_MAX)
+    (timeout / 10).min(TRANSIT_TIME.max(timeout / 25))
 }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::planted::PlantedBug;
+use distribkv_client::wire::batch::answer_margin;
 use distribkv_env::signal::{AnswerSender, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
@@ -43,8 +44,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(20);
 /// The pause between two questions to the peers of a node without a policy.
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A wait fails at most this long before its deadline, so that the client learns that nothing was executed.
-const EARLY_MAX: Duration = Duration::from_millis(200);
 
 /// The requests of one core that wait for the next read. Each belongs to an open call.
 #[derive(Default)]
@@ -180,7 +179,8 @@ async fn wait_for_read<E: Env, S: Store>(
         Freshness::Preferred => now + PREFERRED_WAIT_MAX.min(wait / 2),
         Freshness::Confirmed => Instant::MAX,
     };
-    let early = (wait / 10).clamp(3 * TICK, EARLY_MAX).min(wait / 2);
+    // A wait fails before its deadline, so that the client learns that nothing was executed.
+    let early = answer_margin(wait).max(3 * TICK).min(wait / 2);
     let (sender, receiver) = answer();
     let fails_at = now + (wait - early);
     waiters.queue.borrow_mut().push(Waiter { needs_catalog, settles_at, fails_at, sender });

@@ -733,12 +733,13 @@ impl Pending {
 }
 
 /// The time at which a call fails with NO_LEADER. It is a tenth of the call's timeout before the deadline, at
-/// most 200 ms, so that the caller still receives the answer. Calls are checked at ticks, up to two ticks
-/// apart, so it is also at least three ticks before the deadline, but never in the first half of the timeout.
+/// most 200 ms or the 4 % by which a client may overstate it, so that the caller still receives the answer.
+/// Calls are checked at ticks, up to two ticks apart, so it is also at least three ticks before the deadline,
+/// but never in the first half of the timeout.
 fn no_leader_at(now: Instant, deadline: Instant, tick: Duration) -> Instant {
     const EARLY_MAX: Duration = Duration::from_millis(200);
     let wait = deadline.since(now);
-    let early = (wait / 10).min(EARLY_MAX).max((3 * tick).min(wait / 2));
+    let early = (wait / 10).min(EARLY_MAX.max(wait / 25)).max((3 * tick).min(wait / 2));
     assert!(early <= wait, "NO_LEADER {early:?} before the end of a timeout of {wait:?}");
     now + (wait - early)
 }
