@@ -2,7 +2,7 @@
 
 mod expiry;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use distribkv_base::codec::DecodeError;
@@ -22,6 +22,11 @@ use crate::service::read_indexes::ReadIndexes;
 use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::shared::BlocksFor;
 
+/// The bytes that the reads of all shards load at once, and the least part of a shard. A read may exceed its
+/// shard's part if it is alone.
+const LOADING_BYTES_MAX: usize = 16 << 20;
+const SHARD_LOADING_BYTES_MIN: usize = 256 << 10;
+
 pub(crate) struct Native {
     pub(super) state: kv::KvState,
     pub(super) is_system: bool,
@@ -30,6 +35,10 @@ pub(crate) struct Native {
     /// The reads that wait for blocks, by the numbers of their loads.
     loading: BTreeMap<u64, Reading>,
     last_load: u64,
+    /// The bytes that they have reserved.
+    loading_bytes: usize,
+    /// The reads that wait for room among them, with the bytes that they need. They hold no blocks.
+    deferred: VecDeque<(Read, usize)>,
 }
 
 struct Read {
@@ -42,12 +51,30 @@ struct Reading {
     read: Read,
     run: ScanRun,
     pinned: Pinned,
+    /// The bytes that it has loaded, and its part of `loading_bytes`.
+    loaded: usize,
+    reserved: usize,
+}
+
+impl Reading {
+    fn new(read: Read, reserved: usize) -> Self {
+        Self { read, run: ScanRun::default(), pinned: Pinned::default(), loaded: 0, reserved }
+    }
 }
 
 impl Native {
     pub(super) fn new(state: kv::KvState, is_system: bool, reads_max: usize) -> Self {
-        let (sessions, loading, last_load) = Default::default();
-        Self { state, is_system, sessions, reads: ReadIndexes::new(reads_max), loading, last_load }
+        let (sessions, loading, last_load, loading_bytes, deferred) = Default::default();
+        Self {
+            state,
+            is_system,
+            sessions,
+            reads: ReadIndexes::new(reads_max),
+            loading,
+            last_load,
+            loading_bytes,
+            deferred,
+        }
     }
 
     /// Applies a plain Put of a key that is in the memtable, the most common command. `None`: it is another
@@ -124,16 +151,18 @@ impl Native {
     }
 
     fn start(&mut self, read: Read, cx: &mut Context<'_, '_>) {
-        self.step(Reading { read, run: ScanRun::default(), pinned: Pinned::default() }, cx);
+        self.step(Reading::new(read, 0), cx);
     }
 
     /// Answers a read, or loads the blocks that it needs.
     fn step(&mut self, mut reading: Reading, cx: &mut Context<'_, '_>) {
-        let Reading { read: Read { caller, query }, run, pinned } = &mut reading;
+        let Reading { read: Read { caller, query }, run, pinned, .. } = &mut reading;
         let result = match self.state.resolve_query(query, run, &mut cx.blocks(pinned)) {
             _ if self.state.is_index_lost() => Err(FailureKind::NotProposed),
             Resolved::Done(base) => self.state.query(query, &base).map_err(FailureKind::Refused),
-            Resolved::Missing(_) if self.loading.len() >= cx.turn.config.limits.reads_pending_max => {
+            Resolved::Missing(_)
+                if self.loading.len() + self.deferred.len() >= cx.turn.config.limits.reads_pending_max =>
+            {
                 Err(FailureKind::Overloaded)
             }
             Resolved::Missing(handles) => {
@@ -141,14 +170,49 @@ impl Native {
                 if let Query::Scan { .. } = query {
                     *pinned = Pinned::default();
                 }
-                self.last_load += 1;
-                self.loading.insert(self.last_load, reading);
-                return cx.load(BlocksFor::Read(self.last_load), handles, None);
+                return self.load(reading, handles, cx);
             }
         };
         // Another replica may answer instead of one that has lost its index.
         let result = if self.state.is_index_lost() { Err(FailureKind::NotProposed) } else { result };
         cx.reply(caller, result.map(|(revision, answer)| (revision, Body::Query(answer))));
+    }
+
+    fn has_room(&self, bytes: usize, cx: &Context<'_, '_>) -> bool {
+        let bytes_max = LOADING_BYTES_MAX / cx.turn.config.layout.shards as usize;
+        self.loading.is_empty() || self.loading_bytes + bytes <= bytes_max.max(SHARD_LOADING_BYTES_MIN)
+    }
+
+    /// Loads blocks for a read. Without room, the read drops its progress, and starts again when there is room.
+    fn load(&mut self, mut reading: Reading, handles: Vec<BlockHandle>, cx: &mut Context<'_, '_>) {
+        let is_new = reading.reserved == 0;
+        reading.loaded += handles.iter().map(|handle| handle.length as usize).sum::<usize>();
+        let grows = reading.loaded > reading.reserved;
+        if is_new && !(self.deferred.is_empty() && self.has_room(reading.loaded, cx)) {
+            return self.deferred.push_back((reading.read, reading.loaded));
+        }
+        if grows && !self.has_room(reading.loaded, cx) {
+            // Doubling limits the restarts of a read with many steps.
+            return self.deferred.push_front((reading.read, reading.loaded.max(2 * reading.reserved)));
+        }
+        reading.reserved = reading.reserved.max(reading.loaded);
+        self.loading_bytes += reading.reserved;
+        self.last_load += 1;
+        self.loading.insert(self.last_load, reading);
+        cx.load(BlocksFor::Read(self.last_load), handles, None);
+    }
+
+    /// Starts the deferred reads that have room now.
+    fn start_deferred(&mut self, cx: &mut Context<'_, '_>) {
+        while self.deferred.front().is_some_and(|(_, bytes)| self.has_room(*bytes, cx))
+            && let Some((read, bytes)) = self.deferred.pop_front()
+        {
+            if read.caller.deadline <= cx.turn.now {
+                cx.fail(&read.caller, FailureKind::DeadlineExceeded);
+            } else {
+                self.step(Reading::new(read, bytes), cx);
+            }
+        }
     }
 
     pub(super) fn is_scan(&self, load: u64) -> bool {
@@ -157,14 +221,18 @@ impl Native {
 
     pub(super) fn blocks_loaded(&mut self, load: u64, blocks: &[Block], cx: &mut Context<'_, '_>) {
         if let Some(mut reading) = self.loading.remove(&load) {
+            self.loading_bytes -= reading.reserved;
             reading.pinned.add(blocks);
             self.step(reading, cx);
+            self.start_deferred(cx);
         }
     }
 
     pub(super) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);
-        for read in loading.chain(self.reads.take_all()) {
+        self.loading_bytes = 0;
+        for read in loading.chain(self.deferred.drain(..).map(|(read, _)| read)).chain(self.reads.take_all())
+        {
             cx.fail(&read.caller, FailureKind::NotProposed);
         }
     }
