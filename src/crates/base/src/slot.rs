@@ -36,6 +36,18 @@ pub fn tag_of(key: &[u8]) -> &[u8] {
     }
 }
 
+/// Whether all keys from `start` up to the exclusive `end` have the tag of `start`. An empty end is no bound.
+#[must_use]
+pub fn is_within_tag(start: &[u8], end: &[u8]) -> bool {
+    let tag = tag_of(start);
+    let Some(open) = start.iter().position(|byte| *byte == b'{') else { return false };
+    if tag.len() == start.len() {
+        return false;
+    }
+    // The end of a prefix that ends with the tag has `~`, the byte after `}`.
+    matches!(end.strip_prefix(&start[..=open + tag.len()]), Some([b'}', ..] | [b'~']))
+}
+
 /// The shard that contains a slot, in a cluster with `shards` shards.
 #[must_use]
 pub fn shard_of(slot: Slot, shards: u32) -> ShardId {
@@ -69,6 +81,16 @@ fn check_shards(shards: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_range_is_within_a_tag_only_if_both_ends_are() {
+        for (start, end) in [("{a}", "{a~"), ("x{a}1", "x{a}2"), ("{a}z", "{a~"), ("{a}{b}", "{a}{c}")] {
+            assert!(is_within_tag(start.as_bytes(), end.as_bytes()), "{start} to {end}");
+        }
+        for (start, end) in [("{a}", ""), ("{a}", "{a~0"), ("{a", "{a~"), ("{}a", "{}b"), ("x{a}", "y{a}")] {
+            assert!(!is_within_tag(start.as_bytes(), end.as_bytes()), "{start} to {end}");
+        }
+    }
 
     #[test]
     fn checksum_is_the_crc_32_of_zlib() {

@@ -9,6 +9,8 @@
 //! shard 2   c       │ no more
 //! ```
 //!
+//! A range within one tag has only one shard. Otherwise each is asked for its expected share of the limit.
+//!
 //! Invariants:
 //! - A key is only returned while a part of every unfinished shard is buffered, so no smaller key can
 //!   follow.
@@ -23,6 +25,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
+use distribkv_base::slot;
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Request};
@@ -107,6 +110,8 @@ struct Part {
     header: Option<v1::ResponseHeader>,
     /// The current page has to include the header.
     is_in_page: bool,
+    /// The number of its keys that were returned.
+    returned: u64,
 }
 
 impl Part {
@@ -147,16 +152,25 @@ impl Scan {
             more: Some(message.start.clone()),
             header: None,
             is_in_page: false,
+            returned: 0,
         };
         let is_empty = !message.end.is_empty() && message.start >= message.end;
-        let shards = if is_empty { 0 } else { scope.store().identity().shards };
+        let count = scope.store().identity().shards;
+        let shards = if is_empty {
+            0..0
+        } else if slot::is_within_tag(&message.start, &message.end) {
+            let only = slot::shard_of_key(&message.start, count);
+            only.0..only.0 + 1
+        } else {
+            0..count
+        };
         Ok(Self {
             start: message.start.clone(),
             end: message.end,
             left: (message.limit > 0).then_some(message.limit),
             keys: if message.keys_only { ScanKeys::KeysOnly } else { ScanKeys::Whole },
             consistency,
-            parts: (0..shards).map(part).collect(),
+            parts: shards.map(part).collect(),
         })
     }
 
@@ -224,21 +238,30 @@ impl Scan {
     fn request<E: Env, S: Store>(&self, scope: &Scope<E, S>, part: &Part) -> Request {
         let limits = scope.limits();
         let bytes_max = (limits.scan_bytes_max / self.parts.len()).max(PART_BYTES_MIN);
-        let left = self.left.map_or(limits.scan_keys_max, |left| u32::try_from(left).unwrap_or(u32::MAX));
+        let share = self.left.map_or(u32::MAX, |left| self.share_of(part, left));
         let query = Query::Scan {
             start: part.more.clone().unwrap_or_default(),
             end: self.end.clone(),
-            limit: left.min(limits.scan_keys_max),
+            limit: share.min(limits.scan_keys_max),
             bytes_max: u32::try_from(bytes_max).unwrap_or(u32::MAX),
             keys: self.keys,
         };
         Request::Query { query, consistency: self.consistency }
     }
 
+    /// The keys to request from a shard: its share of those so far, and two standard deviations.
+    fn share_of(&self, part: &Part, left: u64) -> u32 {
+        let unfinished = self.parts.iter().filter(|it| it.more.is_some() || !it.kvs.is_empty());
+        let total: u64 = unfinished.map(|it| it.returned + 1).sum();
+        let mean = left.saturating_mul(part.returned + 1).div_ceil(total);
+        u32::try_from(mean.saturating_add(2 * (mean - 1).isqrt()).min(left)).unwrap_or(u32::MAX)
+    }
+
     fn take_smallest(&mut self) -> Option<KeyValue> {
         let fronts = self.parts.iter_mut().filter(|part| !part.kvs.is_empty());
         let part = fronts.min_by(|one, other| one.kvs[0].key.cmp(&other.kvs[0].key))?;
         part.is_in_page = true;
+        part.returned += 1;
         part.kvs.pop_front()
     }
 
