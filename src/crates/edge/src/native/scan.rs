@@ -16,8 +16,9 @@
 //!   follow.
 //! - A page contains the revision of every shard that contributed to it.
 //! - The buffered parts are limited by the size of a page, divided among the shards, plus one pair for each
-//!   shard.
+//!   shard. They count as bytes in flight. Without room, a scan drops them, and reads them again later.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -33,12 +34,12 @@ use distribkv_state::auth::Rights;
 use distribkv_state::kv::{KeyValue, Query, QueryAnswer, ScanKeys};
 use prost::Message as _;
 
-use super::{Scope, encode};
+use super::{ANSWER_BYTES_SHORT, Scope, encode, reserve_answer};
 use crate::access::Caller;
 use crate::call::{Messages, Reply};
 use crate::grpc::{CallError, Status, guard};
 use crate::keyspace::Store;
-use crate::limits::budget::Budget;
+use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::{answer, request};
 use crate::scope::wait_for_policy;
 
@@ -60,7 +61,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let begin = async {
         let message = messages.single().await?;
         let (message, _reserved) = message.decode::<v1::ScanRequest>()?;
-        let mut scan = Scan::new(scope, message)?;
+        let mut scan = Scan::new(scope, budget, message)?;
         let page = scan.permitted_page(scope, caller, page_deadline()).await?;
         Ok::<_, CallError>((scan, page))
     };
@@ -73,7 +74,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let sending = async {
         while !page.headers.is_empty() {
-            let frame = encode(scope, &page)?;
+            let frame = encode(scope, &std::mem::take(&mut page))?;
             let reserved = budget.force_reserve(frame.len());
             answers.send(frame).await?;
             drop(reserved);
@@ -99,6 +100,24 @@ struct Scan {
     keys: ScanKeys,
     consistency: Consistency,
     parts: Vec<Part>,
+    memory: RefCell<Memory>,
+}
+
+/// The bytes of the parts and of the page.
+struct Memory {
+    used: usize,
+    reserved: Reservation,
+    /// Whether the scan has waited for `reserved`. It then completes its page in any case.
+    has_waited: bool,
+}
+
+impl Memory {
+    /// Counts an answer, and returns whether it may be kept.
+    fn admits(&mut self, bytes: usize) -> bool {
+        self.used += bytes;
+        let missing = self.used.saturating_sub(self.reserved.bytes() + ANSWER_BYTES_SHORT);
+        missing == 0 || self.reserved.try_grow(missing) || self.has_waited
+    }
 }
 
 /// The buffered keys of one shard.
@@ -136,7 +155,11 @@ impl Scan {
         self.page(scope, deadline).await
     }
 
-    fn new<E: Env, S: Store>(scope: &Scope<E, S>, message: v1::ScanRequest) -> Result<Self, Status> {
+    fn new<E: Env, S: Store>(
+        scope: &Scope<E, S>,
+        budget: &Budget,
+        message: v1::ScanRequest,
+    ) -> Result<Self, Status> {
         let consistency = request::consistency(message.consistency)?;
         let check = Query::Scan {
             start: message.start.clone(),
@@ -171,6 +194,7 @@ impl Scan {
             keys: if message.keys_only { ScanKeys::KeysOnly } else { ScanKeys::Whole },
             consistency,
             parts: shards.map(part).collect(),
+            memory: RefCell::new(Memory { used: 0, reserved: budget.force_reserve(0), has_waited: false }),
         })
     }
 
@@ -187,7 +211,13 @@ impl Scan {
             && page.kvs.len() < limits.scan_keys_max as usize
             && bytes < limits.scan_bytes_max
         {
-            self.refill(scope, deadline).await?;
+            if !self.refill(scope, deadline).await? {
+                if !page.kvs.is_empty() {
+                    break;
+                }
+                self.wait_for_room(scope, deadline).await?;
+                continue;
+            }
             let Some(kv) = self.take_smallest() else { break };
             bytes += kv.key.len() + kv.value.len() + PAIR_OVERHEAD_BYTES;
             page.kvs.push(answer::key_value(kv));
@@ -198,41 +228,76 @@ impl Scan {
             // Release the buffered keys, because the client may take long to read the last page.
             self.parts.clear();
         }
+        let memory = self.memory.get_mut();
+        memory.used =
+            self.parts.iter().flat_map(|part| &part.kvs).map(|kv| kv.key.len() + kv.value.len()).sum();
+        memory.reserved.shrink_to(memory.used.min(memory.reserved.bytes()));
+        memory.has_waited = false;
         assert!(bytes <= limits.scan_bytes_max + largest_pair(scope), "a page of {bytes} bytes");
         debug_assert!(page.encoded_len() <= bytes + page.headers.len() * PAIR_OVERHEAD_BYTES);
         Ok(page)
     }
 
-    /// Requests parts until every unfinished shard has buffered keys. A part may be empty, if its range
-    /// contains only deleted keys.
-    async fn refill<E: Env, S: Store>(
+    /// Drops the parts, so that waiting scans hold no memory, and waits for as much room as they needed.
+    async fn wait_for_room<E: Env, S: Store>(
         &mut self,
         scope: &Scope<E, S>,
         deadline: Instant,
     ) -> Result<(), Status> {
-        while self.parts.iter().any(Part::needs_more) {
-            self.ask(scope, deadline).await?;
+        for part in &mut self.parts {
+            if let Some(first) = std::mem::take(&mut part.kvs).pop_front() {
+                part.more = Some(Bytes::copy_from_slice(&first.key));
+            }
         }
+        let memory = self.memory.get_mut();
+        memory.reserved.shrink_to(0);
+        let reserved = reserve_answer(scope.env(), memory.reserved.budget(), memory.used, deadline).await?;
+        *memory = Memory { used: 0, reserved, has_waited: true };
         Ok(())
     }
 
+    /// Requests parts until every unfinished shard has buffered keys. A part may be empty, if its range
+    /// contains only deleted keys. Returns false if there is no room for a part.
+    async fn refill<E: Env, S: Store>(
+        &mut self,
+        scope: &Scope<E, S>,
+        deadline: Instant,
+    ) -> Result<bool, Status> {
+        while self.parts.iter().any(Part::needs_more) {
+            if !self.ask(scope, deadline).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Requests the next part of every unfinished shard without buffered keys, some shards at a time.
-    async fn ask<E: Env, S: Store>(&mut self, scope: &Scope<E, S>, deadline: Instant) -> Result<(), Status> {
+    async fn ask<E: Env, S: Store>(
+        &mut self,
+        scope: &Scope<E, S>,
+        deadline: Instant,
+    ) -> Result<bool, Status> {
+        let mut has_room = true;
         let cluster = scope.store().identity().cluster;
         let wanted: Vec<usize> = (0..self.parts.len()).filter(|at| self.parts[*at].needs_more()).collect();
         for group in wanted.chunks(scope.limits().scan_parallel_max) {
             let calls = group.iter().map(|at| {
                 let part = &self.parts[*at];
-                scope.store().call(part.shard, self.request(scope, part), deadline)
+                let answering = scope.store().call(part.shard, self.request(scope, part), deadline);
+                async { answering.await.map(|it| self.memory.borrow_mut().admits(it.weight()).then_some(it)) }
             });
             let answers = join_all(calls).await;
             for (at, answered) in group.iter().zip(answers) {
                 let answered = answered.map_err(|failure| Status::of_failure(&failure))?;
+                let Some(answered) = answered else {
+                    has_room = false;
+                    continue;
+                };
                 self.parts[*at].header = Some(answer::header(cluster, &answered));
                 self.parts[*at].take(answered)?;
             }
         }
-        Ok(())
+        Ok(has_room)
     }
 
     fn request<E: Env, S: Store>(&self, scope: &Scope<E, S>, part: &Part) -> Request {
