@@ -60,6 +60,8 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) writes: Writes,
     /// The memory of its leases from which a leader proposes no further one.
     pub(crate) lease_bytes_max: usize,
+    /// The memory that the indexes of small blocks may take.
+    pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
     memtables: Rc<Cell<Memtables>>,
 }
@@ -105,6 +107,7 @@ impl<E: Env> GroupStorage<E> {
             disk: DiskSpace::default(),
             writes: Writes::default(),
             lease_bytes_max: usize::MAX,
+            small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
 
             // No load may delay the revocation of a permission.

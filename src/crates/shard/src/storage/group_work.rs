@@ -11,7 +11,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
 use distribkv_raft::{Installed, Raft};
-use distribkv_state::engine::table::TableMeta;
+use distribkv_state::engine::table::{INDEX_SHARE, TableMeta};
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
 use distribkv_state::engine::{Frozen, Merge, Retired};
@@ -271,7 +271,7 @@ impl<E: Env> GroupWork<'_, E> {
         let merge = if frozen.is_full() {
             self.merge_of(frozen.clone(), context)
         } else {
-            Merge::new(frozen.clone(), None, job.salt)
+            self.new_merge(frozen.clone(), job.salt)
         };
         Ok((frozen, merge))
     }
@@ -289,12 +289,22 @@ impl<E: Env> GroupWork<'_, E> {
         )
     }
 
+    /// Shards read single keys, so they get small blocks while there is memory for the larger index.
+    fn new_merge(&self, frozen: Frozen, salt: u64) -> Merge {
+        let mut merge = Merge::new(frozen, None, salt);
+        let index_bytes = self.stored().run_bytes() / INDEX_SHARE as u64;
+        if self.kind == GroupKind::Hashed && index_bytes < self.storage.small_index_bytes_max {
+            merge.use_small_blocks();
+        }
+        merge
+    }
+
     /// A flush or a full merge. Only these separate values.
     fn merge_of(&mut self, frozen: Frozen, context: &JobContext<'_>) -> Merge {
         let stored = Stored { state: self.state, files: &self.storage.files };
         let (separation, marks) =
             self.storage.merges.plan_values(context.salt, &frozen, &stored, context.config);
-        let mut merge = Merge::new(frozen, None, context.salt);
+        let mut merge = self.new_merge(frozen, context.salt);
         if let Some(separation) = separation {
             merge.separate(separation);
         }

@@ -40,6 +40,8 @@ const LEASE_BYTES_MIN: usize = 32 << 10;
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
 const WINDOW_BYTES_IF_SHORT: usize = 1 << 20;
+/// The indexes of small blocks take at most this fraction of the budget. Larger shards write large blocks.
+const SMALL_INDEX_SHARE: usize = 8;
 /// Views may take this much even on a small node.
 const VIEW_BYTES_MIN: usize = 128 << 20;
 /// The cache has at least this size, even if memtables and indexes take the whole budget.
@@ -184,6 +186,8 @@ impl CoreMemory {
         }
         let mut cache = cache.borrow_mut();
         for group in groups {
+            group.storage.small_index_bytes_max =
+                (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(config.layout.shards);
             for handle in group.state.take_released() {
                 cache.release(group.storage.shard, &handle);
             }

@@ -44,7 +44,7 @@ impl<E: Env> Stored<'_, E> {
     }
 
     /// The length of the runs' files.
-    fn run_bytes(&self) -> u64 {
+    pub(super) fn run_bytes(&self) -> u64 {
         self.tables().map(|run| run.footer().file_length).sum()
     }
 

@@ -18,7 +18,7 @@ const NEEDED_VALUES_MAX: usize = 2;
 const REQUEST_MAX: usize = 128;
 /// A request of this size gets nothing more. The held blocks that were read ahead take twice as much.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The blocks of a run that a scan reads ahead.
+/// The blocks of a run that a scan reads ahead, unless it sets another number.
 const READ_AHEAD: usize = 7;
 
 /// The held and the requested blocks of one operation.
@@ -31,6 +31,8 @@ pub(crate) struct Held {
     /// The first block is needed, the others are read ahead.
     request: Vec<BlockHandle>,
     request_bytes: usize,
+    /// The blocks of a run that the next fetch reads ahead.
+    pub(crate) read_ahead: Option<usize>,
 }
 
 impl Held {
@@ -83,7 +85,9 @@ impl Held {
         }
         let is_wanted =
             |next: &usize| ahead.is_some_and(|end| end.is_empty() || index.first_key(*next) < end);
-        for next in (number + 1..index.blocks()).take(READ_AHEAD).take_while(is_wanted) {
+        for next in
+            (number + 1..index.blocks()).take(self.read_ahead.unwrap_or(READ_AHEAD)).take_while(is_wanted)
+        {
             self.get(index.handle(next), source);
         }
         Fetched::Missing

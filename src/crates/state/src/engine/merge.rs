@@ -73,6 +73,12 @@ impl Merge {
         merge.output.separator = Some(Separator::new(separation, run, merge.frozen().meta().clone()));
     }
 
+    /// Makes a new merge write blocks of one page if its entries are small.
+    #[doc(hidden)]
+    pub fn use_small_blocks(&mut self) {
+        self.runs().output.writer.use_small_blocks();
+    }
+
     /// Makes a new full merge mark the values that its run refers to.
     pub fn mark(&mut self, marks: Marks) {
         assert!(self.runs().frozen().is_full(), "only a full merge sees all references");

@@ -30,14 +30,15 @@ use super::query::{Query, ReadTxn, ScanKeys};
 use super::store::{Keys, Store};
 use super::txn;
 use crate::engine::BlockSource;
+use crate::engine::cursor::Fetched;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
-use crate::engine::table::{Block, BlockHandle, Place, Row};
+use crate::engine::table::{Block, BlockHandle, Place, Row, TableIndex};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
 /// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
 pub const RUN_VISITED_MAX: usize = 8192;
-/// The most blocks of one run that a scan requests at once.
+/// The most bytes of one run that a scan requests at once, in units of 16 KiB.
 pub const RUN_AHEAD_MAX: usize = 8;
 
 /// The result of resolving a command or a query.
@@ -188,7 +189,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     /// Resolves the keys of a batch, then the values of the operations that can run. If that is only the
     /// first one, `alone` resolves it, because both branches of a Txn together have no limit.
     fn batch<M: Member>(&mut self, members: &[M], alone: impl FnOnce(&mut Self, &M) -> Resolved) -> Resolved {
-        let uses = uses_of(members);
+        let uses = uses_of(batch::within_keys(members));
         self.store.warm(uses.iter().map(|(key, _)| &key[..]));
         let mut base = match self.keys(uses.iter().map(|(key, it)| (*key, *it != ValueUse::Never)).collect())
         {
@@ -218,7 +219,8 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         keys.dedup_by_key(|(key, _)| *key);
         let mut found: Vec<Option<TableEntry>> = vec![None; keys.len()];
         let mut missing = Vec::new();
-        // The numbers of the keys that no newer run has. Each step runs for all, so that cache misses overlap.
+        // The numbers of the keys that no newer run has. Each step runs for all, so that cache misses
+        // overlap.
         let mut open: Vec<usize> = (0..keys.len()).collect();
         for run in self.store.runs() {
             run.index.warm(open.iter().map(|number| &keys[*number].0[..]));
@@ -331,8 +333,7 @@ impl ScanRun {
     ) -> Option<Vec<u8>> {
         let (mut cursor, mut next) = (RunCursor::new(store.runs().iter(), &start), start.clone());
         let end = Some(&page.end[..]).filter(|end| !end.is_empty());
-        while cursor.fill(&start, end, |index, number| self.held.fetch(index, number, Some(page.end), source))
-        {
+        while cursor.fill(&start, end, |index, number| self.fetch(index, number, page, store, source)) {
             let (block, at) = cursor.head()?;
             let row = block.row(at);
             if self.take(&row, page, store, block) {
@@ -343,6 +344,23 @@ impl ScanRun {
             cursor.advance();
         }
         Some(next)
+    }
+
+    /// Provides a block. A miss also reads the blocks that this run is likely to add to the page.
+    fn fetch(
+        &mut self,
+        index: &TableIndex,
+        number: usize,
+        page: &Page<'_>,
+        store: &Store,
+        source: &mut dyn BlockSource,
+    ) -> Fetched {
+        // Deleted keys are not in the page, so the estimate grows with their number.
+        let entries = (page.keys_max - self.span.len()).max(self.visited - self.span.len());
+        let likely = (entries * index.blocks()).div_ceil(store.sums().keys.max(1) as usize);
+        let most = (RUN_AHEAD_MAX << 14) / (index.handle(number).length as usize).clamp(1, 1 << 14);
+        self.held.read_ahead = Some(likely.min(most - 1));
+        self.held.fetch(index, number, Some(page.end), source)
     }
 
     /// Returns whether all entries have their values.

@@ -20,7 +20,7 @@
 //!   0  checksum: u64, of bytes 8 to 4096     16  format: u32, 1 or 2  24  salt: u64, unique to the table
 //!   8  magic: u64                            20  shard: u32           32  zeros
 //!
-//! block, as many pages as it needs: 16 KiB of entries, or one larger entry
+//! block, as many pages as it needs: 4 to 16 KiB of entries, or one larger entry
 //!   0  checksum: u64, of all its pages from byte 8 on
 //!   8  entries: u32, at least 1
 //!  12  used: u32, the bytes from its start to the end of its last entry
@@ -105,4 +105,4 @@ pub use layout::{ENTRY_BYTES_MAX, PAGE_BYTES, checksum};
 pub(super) use layout::{u32_at, u64_at};
 pub(crate) use row::{Data, VALUE_ID_LIMIT};
 pub use row::{REFERENCE_BYTES, Row, RowValue, ValueRef};
-pub use writer::{CHUNK_BYTES, Chunk, TableId, TableWriter};
+pub use writer::{CHUNK_BYTES, Chunk, INDEX_SHARE, TableId, TableWriter};

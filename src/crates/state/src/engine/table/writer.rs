@@ -23,8 +23,8 @@ use super::error::Part;
 use super::filter::FilterBuilder;
 use super::footer::{Footer, Header, Section, TableMeta};
 use super::layout::{
-    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Checksum, FORMAT, FORMAT_WITH_VALUES, PAGE, PAGE_BYTES,
-    VALUE_BLOCK_TARGET_BYTES, padded,
+    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Checksum, FORMAT, FORMAT_WITH_VALUES, INDEX_ENTRY_HEADER_BYTES,
+    PAGE, PAGE_BYTES, VALUE_BLOCK_TARGET_BYTES, padded,
 };
 use super::row::Row;
 use crate::engine::sums::Sums;
@@ -32,6 +32,11 @@ use crate::engine::sums::Sums;
 /// The size of a chunk, which is written at once. One block may exceed it.
 pub const CHUNK_BYTES: usize = 256 << 10;
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(PAGE_BYTES));
+
+/// The padding of a small block is at most this fraction of it.
+const PADDING_SHARE: usize = 10;
+/// The same for the memory of its entry in the index.
+pub const INDEX_SHARE: usize = 64;
 
 /// The identity of a new table.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +72,7 @@ impl Chunk<'_> {
 pub struct TableWriter {
     id: TableId,
     chunk_bytes: usize,
+    has_small_blocks: bool,
     /// Finished bytes, then the current block. The last [`Self::take_output`] returned the first `taken`.
     out: Vec<u8>,
     taken: usize,
@@ -135,6 +141,7 @@ impl TableWriter {
         Self {
             id,
             chunk_bytes: CHUNK_BYTES,
+            has_small_blocks: false,
             out: Header { shard: id.shard, salt: id.salt }.encode(format),
             taken: 0,
             out_offset: 0,
@@ -158,6 +165,21 @@ impl TableWriter {
         self.chunk_bytes *= factor;
     }
 
+    /// Ends each block at the first page where that wastes little, so that a lookup reads less.
+    pub(crate) fn use_small_blocks(&mut self) {
+        self.has_small_blocks = true;
+    }
+
+    /// Whether the current block ends before this entry.
+    fn ends_block(&self, row: &Row<'_>) -> bool {
+        let target = if self.filter.is_some() { BLOCK_TARGET_BYTES } else { VALUE_BLOCK_TARGET_BYTES };
+        let with_row = self.block_bytes + row.encoded_len();
+        let pages = self.block_bytes.next_multiple_of(PAGE_BYTES);
+        let is_cheap = pages - self.block_bytes <= pages / PADDING_SHARE
+            && INDEX_ENTRY_HEADER_BYTES + size_of::<usize>() + self.separator.len() <= pages / INDEX_SHARE;
+        with_row > target || (self.has_small_blocks && with_row > pages && is_cheap)
+    }
+
     /// Adds an entry. Its key must be above all previous ones.
     pub fn push(&mut self, entry: &EntryRef<'_>) {
         self.push_row(&Row::from(*entry));
@@ -173,8 +195,7 @@ impl TableWriter {
             row.key,
             self.last_key
         );
-        let target = if self.filter.is_some() { BLOCK_TARGET_BYTES } else { VALUE_BLOCK_TARGET_BYTES };
-        if self.block_entries > 0 && self.block_bytes + row.encoded_len() > target {
+        if self.block_entries > 0 && self.ends_block(row) {
             self.seal_block(self.filter.is_some());
         }
         if self.block_entries == 0 {
