@@ -17,6 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
 
@@ -222,6 +223,12 @@ fn check<E: Env, S: Store>(
     };
     if scope.is_selection_outdated() {
         return Err(HeaderError::Grpc(etcd_error::selection_outdated()));
+    }
+    if fields.instance.is_some_and(|wanted| scope.store().instance().is_none_or(|own| own.id != wanted)) {
+        // A wiped cluster repeats its session ids, and a proxy hides that from its clients.
+        let text = "distribkv-instance is not that of this node: call Cluster.Identify again";
+        let reason = scope.store().instance().map_or(Reason::NoLeader, |_| Reason::SessionExpired);
+        return Err(HeaderError::Grpc(Status::new(Code::Unavailable, reason, text)));
     }
     if let Some(tenant) = scope.tenant() {
         tenant.meter.work.borrow_mut().calls += 1;

@@ -24,6 +24,8 @@ pub struct RequestFields {
     pub requires_leader: bool,
     /// Whether `distribkv-require-root-login` is true: AuthEnable has to fail if root could not log in.
     pub(crate) requires_root_login: bool,
+    /// `distribkv-instance`: the call is only for this instance of the cluster. 0: the value is no number.
+    pub(crate) instance: Option<u64>,
     /// `token`, or else `authorization`, without the prefix `Bearer `.
     pub token: Option<Rc<str>>,
     /// The size of the header list, as defined by HTTP/2.
@@ -107,6 +109,7 @@ impl HeaderFields for RequestFields {
             b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
             b"distribkv-require-root-login" => Name::RootLogin,
+            b"distribkv-instance" => Name::Instance,
             b"grpc-metadata-token" => Name::WebToken,
             b"grpc-metadata-hasleader" => Name::WebHasLeader,
             b"user-agent" => Name::UserAgent,
@@ -164,6 +167,7 @@ impl HeaderFields for RequestFields {
             Name::HasLeader if value == b"true" => ParsedField::RequiresLeader,
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
+            Name::Instance => ParsedField::Instance(text().parse().unwrap_or(0)),
             Name::RootLogin if value == b"true" => ParsedField::RequiresRootLogin,
             Name::HasLeader | Name::WebHasLeader | Name::Expect | Name::RootLogin | Name::Other => {
                 ParsedField::Ignored
@@ -207,6 +211,7 @@ impl HeaderFields for RequestFields {
             ParsedField::ExpectsContinue => self.web.expects_continue = true,
             ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::RequiresRootLogin => self.requires_root_login = true,
+            ParsedField::Instance(instance) => self.instance = Some(*instance),
             ParsedField::Malformed => self.is_malformed = true,
             ParsedField::Ignored => {}
         }
@@ -226,6 +231,7 @@ pub enum Name {
     Timeout,
     HasLeader,
     RootLogin,
+    Instance,
     Token,
     Authorization,
     WebToken,
@@ -252,6 +258,7 @@ pub enum ParsedField<Text = Rc<str>> {
     Timeout(Result<Duration, Text>),
     RequiresLeader,
     RequiresRootLogin,
+    Instance(u64),
     Token(Text),
     Authorization { whole: Text, token: Text },
     WebToken(Text),
@@ -277,6 +284,7 @@ impl<Text: AsRef<str>> ParsedField<Text> {
             Self::Encoding(text) => ParsedField::Encoding(copy(text)),
             Self::Timeout(timeout) => ParsedField::Timeout(timeout.map_err(copy)),
             Self::RequiresLeader => ParsedField::RequiresLeader,
+            Self::Instance(instance) => ParsedField::Instance(*instance),
             Self::RequiresRootLogin => ParsedField::RequiresRootLogin,
             Self::Token(text) => ParsedField::Token(copy(text)),
             Self::Authorization { whole, token } => {
