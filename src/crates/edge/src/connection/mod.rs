@@ -63,6 +63,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use distribkv_base::http2::frame::Code;
+use distribkv_base::ids::ShardId;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -96,6 +97,8 @@ struct Paused {
     session: PausedSession,
     /// The received bytes that the session has not seen.
     input: Vec<u8>,
+    /// The shard that the connection has named.
+    shard: Option<ShardId>,
 }
 
 /// Serves a new or a paused connection until it ends. Returns it if its placement asks for a move.
@@ -243,7 +246,7 @@ where
         let Buffered { io, input, received, .. } = self.transport;
         let session =
             self.channel.into_session().expect("`is_idle` has checked that no stream has it").pause();
-        (io, Box::new(Paused { session, input: input[..received].to_vec() }))
+        (io, Box::new(Paused { session, input: input[..received].to_vec(), shard: self.placement.shard() }))
     }
 
     /// Whether nothing of a call is left on this core.
@@ -390,7 +393,7 @@ where
 
     /// Returns whether the connection should move now, and holds its input back if so.
     fn begin_move(&mut self) -> bool {
-        let may_move = !matches!(self.placement, Placement::Fixed)
+        let may_move = !matches!(self.placement, Placement::Fixed | Placement::Home)
             && self.new_streams.is_empty()
             && self.channel.session().can_pause_soon();
         if may_move {
@@ -427,6 +430,11 @@ where
         };
         if accepted.is_for_etcd() {
             self.placement.count_etcd_call();
+        } else if let (Some(shard), stream::Opened::Admitted(_)) = (fields.shard, &accepted)
+            && shard.0 < self.scope.store().identity().shards
+            && self.scope.tenant().is_none()
+        {
+            self.placement.bind(shard, self.scope.store().is_core_of(shard));
         }
         let Some((accepted, active)) = self.calls.begin(&self.scope, &self.budget, accepted, active, context)
         else {

@@ -5,6 +5,7 @@
 //!  link     accepting core ── after the hello ──► the core with the number of the sender's core
 //!  client   accepting core ── between calls ───► the core of its keyspace, as a guest
 //!                          ◄─ if that is busy ──
+//!           accepting core ── between calls ───► the core of the shard that it names, for good
 //! ```
 //!
 //! Invariants:
@@ -161,15 +162,18 @@ pub(super) async fn serve_movable<E: Env, S: Store>(
     let Some((mut io, web, _slot)) = admit_http2(edge, io, info, role, may_be_probe).await else { return };
     let (group, web) = (scope.keyspace().group(), Rc::new(web));
     let home = if scope.store().is_core_of(group) { None } else { scope.store().core_of(group) };
-    let mut placement = home.map_or(Placement::Fixed, |_| Placement::away(scope.env().now()));
+    let mut placement = home.map_or(Placement::Home, |_| Placement::away(scope.env().now()));
     let mut resumed = None;
     loop {
         let Some((left, paused)) = serve(edge, io, Rc::clone(&web), placement, resumed).await else {
             return;
         };
-        let home = home.expect("a fixed connection does not pause");
+        let home = paused.shard.map_or(home, |shard| scope.store().core_of(shard));
+        let home = home.expect("a connection pauses only for another core");
         let Some((back, paused)) = Box::pin(visit(edge, home, left, paused, &web)).await else { return };
-        (io, resumed, placement) = (back, Some(paused), Placement::returned(scope.env().now()));
+        placement =
+            if paused.shard.is_some() { Placement::Fixed } else { Placement::returned(scope.env().now()) };
+        (io, resumed) = (back, Some(paused));
     }
 }
 
@@ -183,7 +187,7 @@ async fn visit<E: Env, S: Store>(
 ) -> Option<(TcpIo, Box<Paused>)> {
     let scope = edge.scope();
     // That core may still read its log, and calls such as Status do not need it.
-    let is_running = scope.store().serves(scope.keyspace().group());
+    let is_running = scope.store().serves(paused.shard.unwrap_or(scope.keyspace().group()));
     let (true, Some(arrival), Some(keyspace)) =
         (is_running, edge.moves().reserve_arrival(to), scope.choice())
     else {
@@ -208,7 +212,8 @@ async fn visit<E: Env, S: Store>(
 async fn receive_guest<E: Env, S: Store>(edge: Edge<E, S>, guest: Guest) {
     let Guest { connection, keyspace, role, address, common_name, is_tls, way_back } = guest;
     let Moves { guests, load, .. } = edge.moves();
-    let has_room = guests.get() < GUESTS_MAX && !load.is_busy(edge.scope().env());
+    let has_room =
+        guests.get() < GUESTS_MAX && (connection.1.shard.is_some() || !load.is_busy(edge.scope().env()));
     let leaving = if let Some(chosen) = edge.chosen(keyspace)
         && has_room
     {
@@ -235,6 +240,9 @@ async fn serve_guest<E: Env, S: Store>(
 ) -> Option<Moving> {
     let (scope, Moves { load, returns, .. }) = (edge.scope(), edge.moves());
     let (mut io, mut placement) = (TcpIo::from(io), Placement::guest(Rc::clone(load), scope.env().now()));
+    if paused.shard.is_some() {
+        placement = Placement::Fixed;
+    }
     loop {
         (io, paused) = serve(edge, io, Rc::clone(&web), placement, Some(paused)).await?;
         match io.detach() {

@@ -3,11 +3,14 @@
 //! Under light load, most of the cost of a call is waking cores, so one core should do all of its work. Under
 //! heavy load the cores are awake anyway, and the core of the keyspace is the bottleneck. A connection moves
 //! only while it has no stream, so one with a watch stays where it is.
+//!
+//! A connection that names a shard moves to the core of that shard, and stays there.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
 use distribkv_env::os::cpu;
 use distribkv_env::{Env, Instant};
 
@@ -52,8 +55,12 @@ impl Load {
 
 /// Where a connection is served.
 pub(crate) enum Placement {
-    /// On its accepting core, for good.
+    /// Where it is, for good.
     Fixed,
+    /// On its accepting core, which has its keyspace.
+    Home,
+    /// On its accepting core, although another one has its shard.
+    Bound { shard: ShardId, drains_at: Instant },
     /// On its accepting core, although another one has its keyspace.
     Away { calls: u32, not_before: Instant },
     /// On the core of its keyspace, which has this load.
@@ -78,6 +85,17 @@ impl Placement {
         Self::guest(load, now + PERIOD)
     }
 
+    /// Handles a call that names the shard of its connection. Only the first one counts.
+    pub(super) fn bind(&mut self, shard: ShardId, is_here: bool) {
+        if let Self::Home | Self::Away { .. } = self {
+            *self = if is_here { Self::Fixed } else { Self::Bound { shard, drains_at: Instant::default() } };
+        }
+    }
+
+    pub(super) fn shard(&self) -> Option<ShardId> {
+        if let Self::Bound { shard, .. } = self { Some(*shard) } else { None }
+    }
+
     pub(super) fn count_etcd_call(&mut self) {
         if let Self::Away { calls, .. } = self {
             *calls = calls.saturating_add(1);
@@ -92,6 +110,10 @@ impl Placement {
             }
             Self::Guest { load, not_before } if load.is_busy(env) && env.now() >= *not_before => {
                 *not_before = env.now() + RETRY_AFTER;
+                Some(env.now() + DRAIN_MAX)
+            }
+            Self::Bound { drains_at, .. } if is_idle || env.now() >= *drains_at => {
+                *drains_at = env.now() + RETRY_AFTER;
                 Some(env.now() + DRAIN_MAX)
             }
             _ => None,

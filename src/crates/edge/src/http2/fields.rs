@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::http2::hpack::decoder::HeaderFields;
+use distribkv_base::ids::ShardId;
 
 /// The parsed headers of a request.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +27,8 @@ pub struct RequestFields {
     pub(crate) requires_root_login: bool,
     /// `distribkv-instance`: the call is only for this instance of the cluster. 0: the value is no number.
     pub(crate) instance: Option<u64>,
+    /// `distribkv-shard`: the connection carries the calls of this shard.
+    pub(crate) shard: Option<ShardId>,
     /// `token`, or else `authorization`, without the prefix `Bearer `.
     pub token: Option<Rc<str>>,
     /// The size of the header list, as defined by HTTP/2.
@@ -109,6 +112,7 @@ impl HeaderFields for RequestFields {
             b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
             b"distribkv-require-root-login" => Name::RootLogin,
+            b"distribkv-shard" => Name::Shard,
             b"distribkv-instance" => Name::Instance,
             b"grpc-metadata-token" => Name::WebToken,
             b"grpc-metadata-hasleader" => Name::WebHasLeader,
@@ -168,6 +172,7 @@ impl HeaderFields for RequestFields {
             Name::Te if value == b"trailers" => ParsedField::Ignored,
             Name::Te | Name::Forbidden => ParsedField::Malformed,
             Name::Instance => ParsedField::Instance(text().parse().unwrap_or(0)),
+            Name::Shard => text().parse().map(ShardId).map_or(ParsedField::Ignored, ParsedField::Shard),
             Name::RootLogin if value == b"true" => ParsedField::RequiresRootLogin,
             Name::HasLeader | Name::WebHasLeader | Name::Expect | Name::RootLogin | Name::Other => {
                 ParsedField::Ignored
@@ -212,6 +217,7 @@ impl HeaderFields for RequestFields {
             ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::RequiresRootLogin => self.requires_root_login = true,
             ParsedField::Instance(instance) => self.instance = Some(*instance),
+            ParsedField::Shard(shard) => self.shard = Some(*shard),
             ParsedField::Malformed => self.is_malformed = true,
             ParsedField::Ignored => {}
         }
@@ -231,6 +237,7 @@ pub enum Name {
     Timeout,
     HasLeader,
     RootLogin,
+    Shard,
     Instance,
     Token,
     Authorization,
@@ -258,6 +265,7 @@ pub enum ParsedField<Text = Rc<str>> {
     Timeout(Result<Duration, Text>),
     RequiresLeader,
     RequiresRootLogin,
+    Shard(ShardId),
     Instance(u64),
     Token(Text),
     Authorization { whole: Text, token: Text },
@@ -284,7 +292,8 @@ impl<Text: AsRef<str>> ParsedField<Text> {
             Self::Encoding(text) => ParsedField::Encoding(copy(text)),
             Self::Timeout(timeout) => ParsedField::Timeout(timeout.map_err(copy)),
             Self::RequiresLeader => ParsedField::RequiresLeader,
-            Self::Instance(instance) => ParsedField::Instance(*instance),
+            Self::Instance(instance) => ParsedField::Instance(instance),
+            Self::Shard(shard) => ParsedField::Shard(shard),
             Self::RequiresRootLogin => ParsedField::RequiresRootLogin,
             Self::Token(text) => ParsedField::Token(copy(text)),
             Self::Authorization { whole, token } => {
