@@ -218,7 +218,9 @@ impl MapStore {
                 state.apply(shard, command).map_err(|refusal| Failure::of(FailureKind::Refused(refusal)))?,
             ),
             Request::Transfer { to } => Body::Transferred { leader: to.unwrap_or(NodeId(3)) },
-            Request::Ordered(_) | Request::Members => return Err(Failure::of(FailureKind::NoLeader)),
+            Request::Ordered(_) | Request::Members | Request::Witnessed(_) => {
+                return Err(Failure::of(FailureKind::NoLeader));
+            }
         };
         Ok(Answered { node: NodeId(1), shard, term: Term(4), revision: Revision(state.revision), body })
     }

@@ -635,7 +635,7 @@ fn assert_round_trip(request: &Request) {
             query.encode(&mut bytes);
             assert_eq!(Query::decode(bytes.into()).as_ref(), Ok(query));
         }
-        Request::Transfer { .. } | Request::Ordered(_) | Request::Members => {}
+        Request::Transfer { .. } | Request::Ordered(_) | Request::Members | Request::Witnessed(_) => {}
     }
 }
 

@@ -240,6 +240,8 @@ pub struct Raft {
     verified: Index,
     /// The latest heartbeat round. It is never reset, so a process never reuses a round's id.
     round: u64,
+    /// The most concurrent rounds for reads.
+    read_rounds_max: usize,
     willingness: Willingness,
     /// The latest table that a leader offered and this replica has not installed yet.
     offered: Option<Offered>,

@@ -7,6 +7,9 @@
 //! sent only once it is durable, and a follower that has voted for another candidate is in a newer term and
 //! no longer confirms the old leader.
 //!
+//! A follower that forwards a read can be its *witness*. It reports its term after the read began, which
+//! proves as much as its answer to a round. With three voters, it and the leader are a quorum.
+//!
 //! Invariants:
 //! - Round ids increase. A term and a round id together are unique.
 //! - Reads are rejected until an entry of the leader's term is committed, because its commit index may be
@@ -19,16 +22,16 @@
 
 use std::collections::VecDeque;
 
-use distribkv_base::ids::{Index, NodeId};
+use distribkv_base::ids::{Index, NodeId, Term};
 use distribkv_base::planted::PlantedBug;
 
 use crate::config::ReadMode;
 use crate::ready::{ReadError, ReadState};
-use crate::{Raft, RoleState};
+use crate::{QuorumStatus, Raft, Role, RoleState};
 
 /// The maximum number of concurrent read rounds. Reads that arrive while all are in use share the next one,
 /// which saves heartbeats under load.
-const ROUNDS_MAX: usize = 4;
+pub(super) const ROUNDS_MAX: usize = 4;
 
 /// The pending reads of a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -49,8 +52,8 @@ struct ReadRound {
 
 impl Reads {
     /// Whether a new round should begin.
-    pub(super) fn is_due(&self) -> bool {
-        !self.waiting.is_empty() && self.rounds.len() < ROUNDS_MAX
+    pub(super) fn is_due(&self, rounds_max: usize) -> bool {
+        !self.waiting.is_empty() && self.rounds.len() < rounds_max
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -65,7 +68,7 @@ impl Reads {
     /// Assigns the waiting reads to a new round.
     fn begin(&mut self, id: u64, index: Index) {
         let tokens = std::mem::take(&mut self.waiting);
-        assert!(self.rounds.len() < ROUNDS_MAX, "{} read rounds already in progress", self.rounds.len());
+
         self.rounds.push_back(ReadRound { id, index, tokens });
     }
 
@@ -134,6 +137,37 @@ impl Raft {
         Ok(())
     }
 
+    /// Lets more rounds overlap, so that no read waits for an earlier one.
+    #[doc(hidden)]
+    pub fn set_read_rounds_max(&mut self, rounds_max: usize) {
+        self.read_rounds_max = rounds_max;
+    }
+
+    /// Whether this follower can be the witness of a read that has begun, in its current term.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_witness(&self) -> bool {
+        self.role() == Role::Follower
+            && self.is_voter()
+            && !self.members.is_pending()
+            && self.quorum_status_in(self.term) == QuorumStatus::Whole
+    }
+
+    /// The index of a read that began before a witness was in this term. `None`: the read needs a round.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn witnessed_index(&self, witness: NodeId, term: Term) -> Option<Index> {
+        let RoleState::Leader(own) = &self.role else { return None };
+        let peer = own.peers.get(&witness)?;
+        let counts = peer.is_voter
+            && peer.quorum_status == QuorumStatus::Whole
+            && peer.stamp == self.configuration().stamp;
+        let is_quorum = counts && self.is_voter() && self.configuration().quorum() <= 2;
+        let is_settled = !self.members.is_pending() && self.has_met_target();
+        let is_current = term == self.term && self.log.term_at(self.commit) == Some(term);
+        (is_quorum && is_settled && is_current).then_some(self.commit)
+    }
+
     /// Whether no other node can be leader at this tick.
     fn has_lease(&self) -> bool {
         let RoleState::Leader(own) = &self.role else { return false };
@@ -152,7 +186,7 @@ impl Raft {
     /// Begins a round for the waiting reads, if there are any. A single voter confirms it on its own.
     pub(super) fn begin_read_round(&mut self) {
         let RoleState::Leader(own) = &self.role else { return };
-        if !own.reads.is_due() {
+        if !own.reads.is_due(self.read_rounds_max) {
             return;
         }
         // A round in progress cannot confirm these reads. Its replies may have left before a read arrived,

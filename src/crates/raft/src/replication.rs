@@ -208,7 +208,8 @@ impl Raft {
     pub(super) fn has_due(&self) -> bool {
         let RoleState::Leader(own) = &self.role else { return false };
         let last = self.log.last_index();
-        own.reads.is_due() || own.peers.values().any(|progress| progress.is_due(&self.config, last))
+        own.reads.is_due(self.read_rounds_max)
+            || own.peers.values().any(|progress| progress.is_due(&self.config, last))
     }
 
     /// Sends all followers the entries that they lack, within the limits of their windows.

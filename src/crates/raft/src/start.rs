@@ -41,6 +41,7 @@ impl Raft {
             now_tick: 0,
             verified: commit,
             round: 0,
+            read_rounds_max: crate::reads::ROUNDS_MAX,
             willingness: Willingness::Willing,
             offered: None,
             recovery,

@@ -25,6 +25,7 @@ use super::audit::log_own_change;
 use super::error::AccessError;
 use super::node::{NodeAccess, Stored};
 use crate::keyspace::Store;
+use crate::keyspace::store::call_system_group;
 use crate::members::{CatalogStore, confirmation_key};
 
 /// How long a change waits for the confirmation of a node. It is below the default timeout of etcdctl.
@@ -254,8 +255,7 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
     }
 
     async fn call(&self, request: Request) -> Result<Body, AccessError> {
-        let group = self.store.identity().system_group();
-        Ok(self.store.call(group, request, self.deadline).await.map_err(AccessError::Failed)?.body)
+        Ok(call_system_group(self.store, request, self.deadline).await.map_err(AccessError::Failed)?.body)
     }
 }
 

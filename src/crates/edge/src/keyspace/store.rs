@@ -24,7 +24,7 @@ use distribkv_shard::admission::Finalization;
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog};
-use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
 use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
@@ -197,6 +197,23 @@ pub trait Store: Clone + 'static {
     /// Waits until `health_version` differs from `seen`, and returns it. Any number of tasks may wait at
     /// once.
     async fn health_changed(&self, seen: u64) -> u64;
+}
+
+/// Calls the system group. A follower is the witness of its own linearizable read, which saves a round trip.
+pub(crate) async fn call_system_group(
+    store: &impl Store,
+    mut request: Request,
+    deadline: Instant,
+) -> Result<Answered, Failure> {
+    let (group, own) = (store.identity().system_group(), store.identity().node);
+    if let Request::Query { query, consistency: Consistency::Linearizable } = &request
+        && store.is_finalized()
+        && store.leader(group).leader.is_some_and(|leader| leader != own)
+        && let Ok(witness) = store.call(group, Request::Witnessed(Witnessed::Term), deadline).await
+    {
+        request = Request::Witnessed(Witnessed::Read(witness.term, query.clone()));
+    }
+    store.call(group, request, deadline).await
 }
 
 /// The requests of one Pipeline stream. Requests to the same shard take effect in the order of submission,

@@ -18,6 +18,7 @@ use futures_lite::future::or;
 use super::described;
 use crate::keyspace::Store;
 use crate::keyspace::published::Stored;
+use crate::keyspace::store::call_system_group;
 
 /// The pause before a change is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -250,7 +251,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
     }
 
     async fn call(&self, request: Request) -> Result<Body, MemberError> {
-        Ok(self.store.call(self.store.identity().system_group(), request, self.deadline).await?.body)
+        Ok(call_system_group(self.store, request, self.deadline).await?.body)
     }
 
     fn key(&self) -> Bytes {

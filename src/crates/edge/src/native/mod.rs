@@ -226,7 +226,11 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         Request::Query { query, consistency } => {
             Some(Read { shard, query: query.clone(), consistency: *consistency })
         }
-        Request::Command(_) | Request::Transfer { .. } | Request::Ordered(_) | Request::Members => None,
+        Request::Command(_)
+        | Request::Transfer { .. }
+        | Request::Ordered(_)
+        | Request::Members
+        | Request::Witnessed(_) => None,
     };
     // Without a check, nothing can wait before the shard, so the call needs no boxed future.
     let answer = if scope.access().is_off() && !scope.depends_on_catalog() {

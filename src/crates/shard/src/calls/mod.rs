@@ -41,7 +41,7 @@ use distribkv_state::kv::Command;
 use self::outgoing_streams::{Member, OutgoingStreams};
 use self::term_end::TermEnd;
 use crate::calls::directory::Directory;
-use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
+use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::runner_config::Config;
@@ -499,6 +499,7 @@ impl Calls {
         let known = moment.directory.known(pending.shard);
         let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
         match &pending.request {
+            Request::Witnessed(Witnessed::Term) => Some((self.config.node(), None)),
             Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
@@ -509,6 +510,7 @@ impl Calls {
             | Request::Command(_)
             | Request::Transfer { .. }
             | Request::Members
+            | Request::Witnessed(_)
             | Request::Ordered(_) => to_leader,
         }
     }
@@ -625,7 +627,8 @@ impl Calls {
                 // The election is still running, and its end may show that the change can be resent.
                 pending.lost_at = moment.now + self.config.times.election();
             }
-            // A late call may only wait for its turn. Unless it can be resent, giving it up would lose its result.
+            // A late call may only wait for its turn. Unless it can be resent, giving it up would lose its
+            // result.
             let is_lost = pending.lost_at <= moment.now || self.may_resend(&pending);
             if pending.deadline > moment.now && is_lost {
                 self.lost(pending, moment, out);
@@ -698,7 +701,7 @@ impl Pending {
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
     fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {
-            Request::Query { .. } | Request::Members => true,
+            Request::Query { .. } | Request::Members | Request::Witnessed(_) => true,
             // A read of the local replica cannot be lost, and may take long.
             Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
             Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {

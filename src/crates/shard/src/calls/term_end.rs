@@ -50,7 +50,9 @@ impl TermEnd {
                 etcd::Request::Change(command) => command.encode(&mut data),
                 etcd::Request::Leader(_) | etcd::Request::Read { .. } => return false,
             },
-            Request::Query { .. } | Request::Transfer { .. } | Request::Members => return false,
+            Request::Query { .. } | Request::Transfer { .. } | Request::Members | Request::Witnessed(_) => {
+                return false;
+            }
         }
         let equal = self.listed.get(&crc32fast::hash(&data));
         self.listed_since < sent_at && equal.is_none_or(|arrived_at| *arrived_at < sent_at)

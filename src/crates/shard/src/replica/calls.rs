@@ -117,6 +117,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
                 service.read(caller, call.request, cx)
             }
             Demand::Transfer(to) => self.transfers.begin(to, caller, service.state().revision(), cx),
+            Demand::Witness => cx.reply(&caller, Ok((Revision(0), Body::Members(GroupReport::default())))),
             Demand::Members => {
                 let report = GroupReport {
                     settled: cx.raft.settled_revision().unwrap_or(0),
@@ -141,6 +142,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
             }
             Demand::AnyState => self.stale_refusal(self.cx.turn.config),
             Demand::Transfer(_) => None,
+            Demand::Witness => (!raft.can_witness()).then_some(FailureKind::NoLeader),
             Demand::Members => (raft.leader() != Some(raft.id())).then_some(FailureKind::NotProposed),
         }
     }

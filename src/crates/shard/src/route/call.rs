@@ -30,6 +30,19 @@ pub enum Request {
     /// Asks the leader for the state of its members.
     #[doc(hidden)]
     Members,
+    /// A step of a linearizable read that the caller's own replica helps to confirm. It needs a finalized
+    /// node.
+    #[doc(hidden)]
+    Witnessed(Witnessed),
+}
+
+/// The steps of a read with a witness: see [`Raft::witnessed_index`](distribkv_raft::Raft::witnessed_index).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Witnessed {
+    /// Asks the local replica for its term. It fails with `NoLeader` if that cannot be a witness.
+    Term,
+    /// Asks the leader, with that term.
+    Read(Term, Query),
 }
 
 /// The consistency of a read.
@@ -153,7 +166,7 @@ impl Request {
     #[must_use]
     pub fn is_change(&self) -> bool {
         match self {
-            Self::Query { .. } | Self::Members => false,
+            Self::Query { .. } | Self::Members | Self::Witnessed(_) => false,
             Self::Command(_) | Self::Transfer { .. } => true,
             Self::Ordered(request) => matches!(**request, etcd::Request::Change(_)),
         }

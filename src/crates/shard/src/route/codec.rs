@@ -13,6 +13,7 @@
 //!                        4 change of the etcd keyspace: command…
 //!                        5 read index   6 keep alive: lease i64   7 time to live: lease i64   8 leases
 //!                        9 keep history: revision u64   10 members
+//!                        11 term of a witness   12 witnessed read: term u64 | query…
 //! reply    id | outcome u8
 //!            0 answered: node u32 | shard u32 | term u64 | revision u64
 //!                | body u8  1 query answer…  2 command answer…  3 transferred: leader u32
@@ -46,7 +47,7 @@ use distribkv_state::kv;
 use distribkv_state::mvcc::{self, LeaseId};
 
 use crate::members::{Catalog, GroupReport};
-use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, LeaseTime, Question};
 use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::parcel::{
@@ -390,6 +391,12 @@ fn encode_call(call: &Call, out: &mut Vec<u8>) {
         }
         Request::Ordered(request) => encode_etcd_request(request, out),
         Request::Members => out.push(10),
+        Request::Witnessed(Witnessed::Term) => out.push(11),
+        Request::Witnessed(Witnessed::Read(term, query)) => {
+            out.push(12);
+            out.extend_from_slice(&term.0.to_le_bytes());
+            query.encode(out);
+        }
     }
 }
 
@@ -419,6 +426,10 @@ fn decode_call(mut reader: Reader) -> Result<Call, DecodeError> {
             Request::Transfer { to }
         }
         10 => reader.end().map(|()| Request::Members)?,
+        11 => reader.end().map(|()| Request::Witnessed(Witnessed::Term))?,
+        12 => {
+            Request::Witnessed(Witnessed::Read(Term(reader.u64()?), kv::Query::decode(reader.into_rest())?))
+        }
         kind => Request::Ordered(Box::new(decode_etcd_request(kind, reader)?)),
     };
     Ok(Call { id, shard, term, remaining, order, request })

@@ -302,7 +302,10 @@ impl Parcel {
                 },
                 Self::Call(call) => match &call.request {
                     Request::Query { query: query @ Query::Batch(_), .. } => query.encoded_len(),
-                    Request::Query { .. } | Request::Transfer { .. } | Request::Members => 0,
+                    Request::Query { .. }
+                    | Request::Transfer { .. }
+                    | Request::Members
+                    | Request::Witnessed(_) => 0,
                     Request::Command(command) => command.encoded_len(),
                     Request::Ordered(request) => request.weight(),
                 },

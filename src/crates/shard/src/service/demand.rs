@@ -5,7 +5,7 @@ use distribkv_base::ids::{Index, NodeId};
 use distribkv_state::kv::Command;
 use distribkv_state::mvcc;
 
-use crate::route::call::{Consistency, FailureKind, Request};
+use crate::route::call::{Consistency, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, After, PLAIN_ENTRY_BYTES_MAX};
 use crate::route::place::GroupKind;
 
@@ -22,6 +22,8 @@ pub(crate) enum Demand {
     AnyState,
     Transfer(Option<NodeId>),
     Members,
+    /// A follower that can confirm a read.
+    Witness,
 }
 
 impl Demand {
@@ -37,7 +39,8 @@ impl Demand {
                 Self::Entry { grows: command.grows() && kind != GroupKind::System }
             }
             (Request::Query { consistency: Consistency::Stale, .. }, _) => Self::AnyState,
-            (Request::Query { .. }, _) => Self::Leader(FailureKind::NotProposed),
+            (Request::Witnessed(Witnessed::Term), _) => Self::Witness,
+            (Request::Query { .. } | Request::Witnessed(_), _) => Self::Leader(FailureKind::NotProposed),
         })
     }
 
@@ -65,7 +68,7 @@ pub(crate) fn needs_leader(request: &Request) -> bool {
             etcd::Request::Read { after, .. } => matches!(after, After::ConfirmedWithin(_)),
             etcd::Request::Change(_) | etcd::Request::Leader(_) => true,
         },
-        Request::Command(_) | Request::Transfer { .. } | Request::Members => true,
+        Request::Command(_) | Request::Transfer { .. } | Request::Members | Request::Witnessed(_) => true,
     }
 }
 

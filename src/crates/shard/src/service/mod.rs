@@ -23,7 +23,7 @@ use distribkv_state::kv::{self, Peek};
 use distribkv_state::machine::{GroupState, Machine};
 
 use crate::fair_queue::Cost;
-use crate::route::call::{Body, FailureKind, Request};
+use crate::route::call::{Body, FailureKind, Request, Witnessed};
 use crate::route::groups::Group;
 use crate::route::parcel::{CallId, LeaseTimes};
 use crate::route::place::{GroupKind, system_group};
@@ -184,6 +184,9 @@ impl Service {
         match (self, request) {
             (Self::Native(it), Request::Query { query, consistency }) => {
                 it.read(caller, query, consistency, cx)
+            }
+            (Self::Native(it), Request::Witnessed(Witnessed::Read(term, query))) => {
+                it.read_witnessed(caller, term, query, cx)
             }
             (Self::Etcd(it), Request::Ordered(request)) => it.read(caller, *request, cx),
             _ => cx.fail(&caller, FailureKind::NotProposed),

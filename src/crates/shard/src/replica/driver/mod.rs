@@ -75,6 +75,9 @@ const LOG_TARGET: &str = "distribkv::shard::replica";
 /// The longest time for which only Raft counts the ticks of a replica.
 const QUIET_MAX: Duration = Duration::from_millis(100);
 
+/// With access control, each call waits for a read of the system group. The edges limit their rate.
+const SYSTEM_READ_ROUNDS_MAX: usize = 256;
+
 /// One replica of one shard.
 pub(crate) struct Replica<E: Env> {
     shard: ShardId,
@@ -128,7 +131,10 @@ impl<E: Env> Replica<E> {
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
         let lane = &resources.lanes[&group.lane];
-        let Recovered { raft, state, files, lost } = start.recover(config, group, random)?;
+        let Recovered { mut raft, state, files, lost } = start.recover(config, group, random)?;
+        if group.kind == GroupKind::System {
+            raft.set_read_rounds_max(SYSTEM_READ_ROUNDS_MAX);
+        }
         let flushes = FlushSchedule::at_start(config, shard, now);
         let mut replica = Self {
             shard,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use distribkv_base::codec::DecodeError;
-use distribkv_base::ids::Revision;
+use distribkv_base::ids::{Revision, Term};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_raft::{Entry, Raft, ReadState, Role};
@@ -125,6 +125,21 @@ impl Native {
         }
     }
 
+    pub(super) fn read_witnessed(
+        &mut self,
+        caller: Caller,
+        term: Term,
+        query: Query,
+        cx: &mut Context<'_, '_>,
+    ) {
+        match cx.raft.witnessed_index(caller.id.node, term) {
+            Some(index) if self.reads.len() < cx.turn.config.limits.reads_pending_max => {
+                self.reads.wait_for(index, Read { caller, query })
+            }
+            _ => self.read(caller, query, Consistency::Linearizable, cx),
+        }
+    }
+
     pub(super) fn confirmed(&mut self, reads: &[ReadState], lost: &[u64], cx: &mut Context<'_, '_>) {
         self.state.warm(reads.iter().filter_map(|read| key_of(self.reads.unconfirmed(read.token)?)));
         for &ReadState { token, index } in reads {
@@ -183,7 +198,8 @@ impl Native {
         self.loading.is_empty() || self.loading_bytes + bytes <= bytes_max.max(SHARD_LOADING_BYTES_MIN)
     }
 
-    /// Loads blocks for a read. Without room, the read drops its progress, and starts again when there is room.
+    /// Loads blocks for a read. Without room, the read drops its progress, and starts again when there is
+    /// room.
     fn load(&mut self, mut reading: Reading, handles: Vec<BlockHandle>, cx: &mut Context<'_, '_>) {
         let is_new = reading.reserved == 0;
         reading.loaded += handles.iter().map(|handle| handle.length as usize).sum::<usize>();
