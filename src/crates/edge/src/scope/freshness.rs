@@ -2,9 +2,9 @@
 //!
 //! A change of the policy succeeds without a node that is paused or cut off, and no clock can show that node
 //! that it missed one: a virtual machine pauses together with its clocks. So a write or a linearizable read
-//! waits for a linearizable read of the policy, and is checked afterwards. One task of the core reads for all
-//! waiting requests, so the cost is latency and not throughput. A read has no effect, so it may run
-//! [during that wait](read_with_check), and only its result waits for the check.
+//! waits for a linearizable read of the policy, and is checked afterwards. The waiting requests of a core
+//! share one read, and slow reads overlap, so the cost is the latency of one. A read has no effect, so it may
+//! run [during that wait](read_with_check), and only its result waits for the check.
 //!
 //! The same holds for the catalog, which gives ports and names their meaning. It is read at the same time, if
 //! the keyspace of a waiting request depends on it. Such a request waits even while access control is off.
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use distribkv_base::planted::PlantedBug;
 use distribkv_client::wire::batch::answer_margin;
-use distribkv_env::signal::{AnswerSender, answer};
+use distribkv_env::signal::{AnswerSender, Signal, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind, Request};
@@ -42,6 +42,10 @@ const BRIEF_WAIT_MAX: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed read, and between two checks of the deadlines.
 const TICK: Duration = Duration::from_millis(20);
+/// The most reads of a core that overlap. They are spread over twice the duration of one.
+const READS_MAX: u32 = 32;
+/// The least time between their starts, so that fast reads do not overlap.
+const SPACING_MIN: Duration = Duration::from_millis(2);
 /// The pause between two questions to the peers of a node without a policy.
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,7 +53,15 @@ const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Waiters {
     queue: RefCell<Vec<Waiter>>,
+    /// Whether a task is about to take the queue.
     has_task: Cell<bool>,
+    /// The reads in progress. The end of each raises the signal.
+    reads: Cell<u32>,
+    read_ended: Signal,
+    /// The time from which the next read may overlap them.
+    next_at: Cell<Instant>,
+    /// The duration of the last read that succeeded.
+    latency: Cell<Duration>,
 }
 
 /// The end of a wait, with the current catalog if that was read.
@@ -236,26 +248,42 @@ pub(crate) async fn admit_late<E: Env, S: Store>(
     access.admit(caller, method)
 }
 
-/// Reads the policy until no request waits.
+/// Waits until another read may start, and reads for the requests that have arrived by then.
 async fn read_for_waiters<E: Env, S: Store>(scope: Scope<E, S>) {
-    let (env, node, waiters) = (scope.env(), scope.access().node(), &scope.core.waiters);
-    let mut covered: Vec<Waiter> = Vec::new();
-    loop {
-        // The other requests of this round of the event loop share the read.
-        yield_now().await;
-        covered.append(&mut waiters.queue.borrow_mut());
-        if covered.is_empty() {
-            return waiters.has_task.set(false);
+    let (env, waiters) = (scope.env(), &scope.core.waiters);
+    while let reads @ 1.. = waiters.reads.get() {
+        let may_overlap =
+            reads < READS_MAX && !scope.access().node().planted().is(PlantedBug::PolicyReadJoinedLate);
+        let pause = if may_overlap { waiters.next_at.get().since(env.now()) } else { TICK };
+        if pause.is_zero() {
+            break;
         }
+        waiters.read_ended.wait_until(env.sleep(pause.min(TICK))).await;
+        release_due(&mut waiters.queue.borrow_mut(), scope.access().node(), env.now());
+    }
+    // The other requests of this round of the event loop share the read.
+    yield_now().await;
+    waiters.has_task.set(false);
+    waiters.next_at.set(env.now() + (2 * waiters.latency.get() / READS_MAX).max(SPACING_MIN));
+    waiters.reads.update(|reads| reads + 1);
+    read_for(&scope, waiters.queue.take()).await;
+    waiters.reads.update(|reads| reads - 1);
+    waiters.read_ended.raise();
+}
+
+/// Reads the policy until none of these requests waits.
+async fn read_for<E: Env, S: Store>(scope: &Scope<E, S>, mut covered: Vec<Waiter>) {
+    let (env, node, waiters) = (scope.env(), scope.access().node(), &scope.core.waiters);
+    while !covered.is_empty() {
+        let began = env.now();
         let needs_catalog = covered.iter().any(|waiter| waiter.needs_catalog);
         let ticks = async {
             loop {
                 env.sleep(TICK).await;
                 release_due(&mut covered, node, env.now());
-                release_due(&mut waiters.queue.borrow_mut(), node, env.now());
             }
         };
-        let outcome = or(read(&scope, needs_catalog), ticks).await;
+        let outcome = or(read(scope, needs_catalog), ticks).await;
         let may_retry = match &outcome {
             Err(AccessError::Failed(failure)) => failure.kind != FailureKind::ShuttingDown,
             Err(error) => *error == AccessError::UnknownPolicy,
@@ -268,6 +296,7 @@ async fn read_for_waiters<E: Env, S: Store>(scope: Scope<E, S>) {
             env.sleep(TICK).await;
             release_due(&mut covered, node, env.now());
         } else {
+            waiters.latency.set(env.now().since(began));
             covered.drain(..).for_each(|waiter| waiter.sender.send(outcome.clone()));
         }
     }
