@@ -14,7 +14,7 @@ use distribkv_base::planted::PlantedBug;
 
 use crate::error::{Cause, Error, FailedAttempt, Reaction};
 use crate::message::{Action, Answer, CallId, Kind, Refusal, Request, Route, Stamp, Target};
-use crate::policy::state::Phase;
+use crate::policy::state::{Phase, ShardSession};
 use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
 
 /// State transitions of calls.
@@ -50,7 +50,7 @@ impl<P: Clone, A> Policy<P, A> {
     /// its sequence as long as an attempt may still be executed.
     fn stamp_or_queue(&mut self, id: CallId, shard: ShardId) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        call.stamp = self.sessions.entry(shard).or_default().next_stamp(self.config.window_max);
+        call.stamp = self.sessions.entry(shard).or_default().next_stamp(self.config.window_max, self.now);
         if call.stamp.is_some() {
             return self.send_call(id);
         }
@@ -266,6 +266,12 @@ impl<P: Clone, A> Policy<P, A> {
         }
         if let (Phase::Session, Some(shard)) = (call.phase, call.shard) {
             self.leave_queue(shard, id);
+        }
+        if let (Err(Error::CheckOutcome { .. }), Some(shard), Some(stamp)) = (&result, call.shard, call.stamp)
+            && let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open)
+            && open.id == stamp.session
+        {
+            open.fence = open.fence.max(stamp.sequence);
         }
         self.actions.push_back(Action::Finish { call: id, result });
         self.sequence_finished(call.shard, call.stamp);

@@ -14,7 +14,8 @@
 //!
 //! Invariants:
 //! - Only an open session assigns sequences, within its window. Writes wait in FIFO order.
-//! - A write waits only while the session is not open or its window is full.
+//! - A write waits only while the session is not open, its window is full, it is past its time to live and
+//!   not renewed yet, or a write with an unknown outcome cannot be acknowledged yet.
 //!
 //! An idle session is kept open as long as the client exists.
 
@@ -123,7 +124,9 @@ impl<P: Clone, A> Policy<P, A> {
     /// Sends queued writes as long as the window has room.
     fn send_waiting(&mut self, shard: ShardId) {
         let window_max = self.config.window_max;
-        while let Some(first) = self.sessions.get_mut(&shard).and_then(|s| s.pop_sendable(window_max)) {
+        while let Some(first) =
+            self.sessions.get_mut(&shard).and_then(|s| s.pop_sendable(window_max, self.now))
+        {
             if self.is_past_deadline(first) {
                 self.fail(first);
             } else if let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open)
@@ -190,7 +193,14 @@ impl<P: Clone, A> Policy<P, A> {
             "the session of shard {shard} was opened without a request"
         );
         let ttl = ttl.max(TTL_MIN);
-        let open = OpenSession { id, ttl, renewed_at: sent_at, window: Window::default(), keep_alive: None };
+        let open = OpenSession {
+            id,
+            ttl,
+            renewed_at: sent_at,
+            window: Window::default(),
+            keep_alive: None,
+            fence: Sequence(0),
+        };
         let keep_alive_at = open.keep_alive_at();
         session.retry = RetryState::default();
         session.state = SessionState::Open(open);
@@ -283,7 +293,7 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// Handles the outcome of a KeepAlive. The client gives up the session only if the node reports that it
-    /// does not exist.
+    /// does not exist, or refuses it beyond its time to live.
     pub(super) fn on_keep_alive_outcome(
         &mut self,
         shard: ShardId,
@@ -298,7 +308,8 @@ impl<P: Clone, A> Policy<P, A> {
             return;
         }
         open.keep_alive = None;
-        let refusal = match outcome {
+        let is_stale = open.is_stale(self.now);
+        let (refusal, failed) = match outcome {
             Outcome::Answered(answer) => {
                 if let Answer::KeptAlive { ttl } = answer {
                     open.ttl = ttl.max(TTL_MIN);
@@ -306,12 +317,17 @@ impl<P: Clone, A> Policy<P, A> {
                 }
                 session.retry = RetryState::default();
                 let at = open.keep_alive_at().max(self.now + TTL_MIN / 3);
-                return self.set_session_timer(shard, Some(at));
+                self.set_session_timer(shard, Some(at));
+                return self.send_waiting(shard);
             }
-            Outcome::Refused(refusal, _) => Some(refusal),
-            Outcome::Lost(_) => None,
+            Outcome::Refused(refusal, failed) => (Some(refusal), failed),
+            Outcome::Lost(failed) => (None, failed),
         };
-        if refusal.as_ref().is_some_and(|refusal| refusal.reason.reaction() == Reaction::NewSession) {
+        session.retry.last = Some(failed);
+        let reaction = refusal.as_ref().map(|refusal| refusal.reason.reaction());
+        // The next Open reports a lasting refusal to the waiting writes.
+        let is_lasting = matches!(reaction, Some(Reaction::ChangeRequest | Reaction::FreeSpace));
+        if reaction == Some(Reaction::NewSession) || (is_stale && is_lasting) {
             return self.session_expired(shard, id);
         }
         session.retry.avoid = Some(attempt.target);

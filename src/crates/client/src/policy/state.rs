@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{SessionId, ShardId};
+use distribkv_base::ids::{Sequence, SessionId, ShardId};
 
 use crate::backoff::RetryState;
 use crate::error::FailedAttempt;
@@ -91,13 +91,16 @@ pub(super) struct OpenSession {
     pub(super) renewed_at: Duration,
     pub(super) window: Window,
     pub(super) keep_alive: Option<AttemptId>,
+    /// The highest sequence whose outcome is unknown. A later write has to acknowledge it, because the node
+    /// then refuses a delayed copy, which could overwrite that write.
+    pub(super) fence: Sequence,
 }
 
 impl ShardSession {
     /// Assigns the next sequence, if the session is open, its window has room and no other write waits.
-    pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
+    pub(super) fn next_stamp(&mut self, window_max: u64, now: Duration) -> Option<Stamp> {
         let SessionState::Open(open) = &mut self.state else { return None };
-        if !self.waiting.is_empty() {
+        if !self.waiting.is_empty() || !open.is_usable(now) {
             return None;
         }
         open.next_stamp(window_max)
@@ -118,8 +121,9 @@ impl ShardSession {
     }
 
     /// Removes the longest waiting write, if the session can assign a sequence to it.
-    pub(super) fn pop_sendable(&mut self, window_max: u64) -> Option<CallId> {
-        let has_room = self.as_open().is_some_and(|open| open.window.has_room(window_max));
+    pub(super) fn pop_sendable(&mut self, window_max: u64, now: Duration) -> Option<CallId> {
+        let has_room =
+            self.as_open().is_some_and(|open| open.window.has_room(window_max) && open.is_usable(now));
         if has_room { self.waiting.pop_first() } else { None }
     }
 
@@ -133,6 +137,15 @@ impl ShardSession {
 }
 
 impl OpenSession {
+    /// Whether the session may expire before a request arrives. A lost attempt could not be repeated then.
+    pub(super) fn is_stale(&self, now: Duration) -> bool {
+        now >= self.renewed_at + (self.ttl - self.ttl / 8)
+    }
+
+    fn is_usable(&self, now: Duration) -> bool {
+        !self.is_stale(now) && self.window.acknowledged() >= self.fence
+    }
+
     /// The stamp of the next request, if the window has room.
     pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
         let sequence = self.window.give(window_max)?;
