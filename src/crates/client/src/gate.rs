@@ -13,12 +13,14 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{Service as _, StdError};
 use tonic::metadata::MetadataValue;
-use tonic::{ConnectError, Status};
+use tonic::{Code, ConnectError, Status};
 
-use crate::identity::{Home, Identity, Origin};
+use crate::error::Reason;
+use crate::identity::{Home, Identity, Instance, Origin, Rejection};
 use crate::link::{Connection, Link};
 use crate::replay::Recorder;
-use crate::status::TRAILER;
+use crate::rpc::verdict_of;
+use crate::status::{TRAILER, Verdict};
 use crate::tls_connector::{is_spent, is_tls_required};
 use crate::wire::v1;
 
@@ -90,7 +92,7 @@ impl Gate {
         link: &Link,
         connection: &Arc<Connection>,
         scope: Scope,
-        request: Request<Body>,
+        mut request: Request<Body>,
     ) -> Result<Response<Body>, StdError> {
         let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
         if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
@@ -98,9 +100,21 @@ impl Gate {
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
         let is_batch = request.uri().path().ends_with("/Batch");
+        let is_of_session =
+            matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
+        if is_of_session
+            && let Some(Instance::Private(id) | Instance::Public(id)) = identity.map(|it| it.instance)
+        {
+            request.headers_mut().insert("distribkv-instance", id.into());
+        }
         let mut channel = connection.channel.clone();
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         let mut response = channel.call(request).await?;
+        if is_of_session && is_of_other_instance(&response) {
+            // A proxy has kept the connection. The next one is identified again.
+            link.discard(connection);
+            return Err(ConnectError(Rejection::Stranger.into()).into());
+        }
         if let Some(identity) = identity {
             response.extensions_mut().insert(identity);
             // Only a failure has its status in the headers. Those of a Batch are in its outcomes.
@@ -183,6 +197,11 @@ fn not_identified(status: Status) -> StdError {
         return status.into();
     }
     ConnectError(Unidentified(status).into()).into()
+}
+
+fn is_of_other_instance(response: &Response<Body>) -> bool {
+    let status = Status::from_header_map(response.headers()).filter(|it| it.code() == Code::Unavailable);
+    matches!(status.as_ref().map(verdict_of), Some(Verdict::Refused(it)) if it.reason == Reason::SessionExpired)
 }
 
 fn session_expired() -> Status {

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use distribkv_base::planted::PlantedBug;
 
 use crate::error::{Cause, Error, FailedAttempt, Reaction};
@@ -304,6 +304,21 @@ impl<P: Clone, A> Policy<P, A> {
         if due.cancelled == due.ids.len() {
             self.due_calls.remove(&at);
             self.timers.remove(&(at, Timer::Calls));
+        }
+    }
+
+    /// Takes their stamps from the calls of an earlier session with the id of a new one. A wiped cluster repeats
+    /// its ids, so a retry would take a sequence of the new session.
+    pub(super) fn revoke_stamps(&mut self, shard: ShardId, session: SessionId) {
+        let mut unknown = BTreeSet::new();
+        for (id, call) in self.calls.iter_mut().filter(|(_, call)| call.shard == Some(shard)) {
+            if call.stamp.take_if(|stamp| stamp.session == session).is_some() {
+                call.retry.lost += u32::from(matches!(call.phase, Phase::InFlight(_)));
+                unknown.extend((call.retry.lost > 0).then_some(*id));
+            }
+        }
+        for id in unknown {
+            self.fail(id);
         }
     }
 

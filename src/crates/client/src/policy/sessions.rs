@@ -87,8 +87,9 @@ impl<P: Clone, A> Policy<P, A> {
     /// A node has reported that the session does not exist. The next write opens a new one.
     pub(super) fn session_expired(&mut self, shard: ShardId, expired: SessionId) {
         let Some(session) = self.sessions.get_mut(&shard) else { return };
-        if session.as_open().is_none_or(|open| open.id != expired) {
-            return;
+        let Some(open) = session.as_open().filter(|open| open.id == expired) else { return };
+        if let Some(attempt) = open.keep_alive {
+            self.attempts.remove(&attempt);
         }
         session.state = SessionState::Closed;
         let waiting = std::mem::take(&mut session.waiting);
@@ -187,6 +188,7 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// Stores the new session and sends the queued writes.
     fn opened(&mut self, shard: ShardId, id: SessionId, ttl: Duration, sent_at: Duration) {
+        self.revoke_stamps(shard, id);
         let Some(session) = self.sessions.get_mut(&shard) else { return };
         assert!(
             matches!(session.state, SessionState::Opening(..)),
