@@ -94,6 +94,7 @@ impl Gate {
         scope: Scope,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, StdError> {
+        let wait = link.begin_wait(connection);
         let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
         if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
             return Err(session_expired().into());
@@ -110,6 +111,7 @@ impl Gate {
         let mut channel = connection.channel.clone();
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         let mut response = channel.call(request).await?;
+        wait.answered();
         if is_of_session && is_of_other_instance(&response) {
             // A proxy has kept the connection. The next one is identified again.
             link.discard(connection);
