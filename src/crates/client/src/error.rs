@@ -4,11 +4,13 @@
 //! - Every variant except [`Error::CheckOutcome`] guarantees that a write was not and will not be executed.
 //! - A read changes nothing, so it never ends in [`Error::CheckOutcome`].
 //!
-//! Errors contain no status or error types of the transport. The text of a node is for people; no code
-//! matches on it.
+//! Errors contain no status or error types of the transport. The text of a node is for people. Programs
+//! use [`Error::kind`].
 
 use std::fmt;
 use std::sync::Arc;
+
+use tonic::Code;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +44,86 @@ pub enum Error {
     Reconnect,
 }
 
+/// The cause of an [`Error`], in more detail than its variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// No node could execute the call in time.
+    Unavailable,
+    /// The cluster or this Clerk has too much load.
+    Overloaded,
+    /// The disk is full, or the quota is reached.
+    NoSpace,
+    /// The credentials are missing or wrong.
+    Unauthenticated,
+    /// The user lacks a permission.
+    PermissionDenied,
+    /// A size or a count exceeds its limit.
+    LimitExceeded,
+    /// The keys of a transaction belong to several shards.
+    CrossShard,
+    /// The request is invalid in another way.
+    InvalidRequest,
+    /// The write may have been executed, or may be executed later.
+    OutcomeUnknown,
+    /// This Clerk was closed.
+    Closed,
+}
+
+/// How the details of refusals by access control and by limits of the etcd API begin. No released type has a
+/// field for that. The first text of each kind is added to a detail that begins otherwise.
+const KIND_TEXTS: [(&str, ErrorKind); 11] = [
+    ("permission denied", ErrorKind::PermissionDenied),
+    ("not authenticated", ErrorKind::Unauthenticated),
+    ("this call concerns the whole cluster", ErrorKind::PermissionDenied),
+    ("access control is on", ErrorKind::Unauthenticated),
+    ("the token is invalid", ErrorKind::Unauthenticated),
+    ("wrong user name or password", ErrorKind::Unauthenticated),
+    ("authentication failed", ErrorKind::Unauthenticated),
+    ("invalid auth token", ErrorKind::Unauthenticated),
+    ("user name is empty", ErrorKind::Unauthenticated),
+    ("request is too large", ErrorKind::LimitExceeded),
+    ("too many operations", ErrorKind::LimitExceeded),
+];
+
+impl ErrorKind {
+    fn of_detail(detail: &str) -> Self {
+        let text = detail.strip_prefix("etcdserver: ").unwrap_or(detail);
+        KIND_TEXTS
+            .iter()
+            .find(|(start, _)| text.starts_with(start))
+            .map_or(Self::InvalidRequest, |(_, kind)| *kind)
+    }
+
+    /// Makes the detail of a refusal with this status code show its kind.
+    pub(crate) fn label(code: Code, detail: String) -> String {
+        let (start, kind) = match code {
+            Code::PermissionDenied => KIND_TEXTS[0],
+            Code::Unauthenticated => KIND_TEXTS[1],
+            _ => return detail,
+        };
+        if Self::of_detail(&detail) == kind { detail } else { format!("{start}: {detail}") }
+    }
+}
+
 impl Error {
+    /// The cause, for programs.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::TryAgain { .. } => ErrorKind::Unavailable,
+            Self::SlowDown { .. } => ErrorKind::Overloaded,
+            Self::FreeSpace { .. } => ErrorKind::NoSpace,
+            Self::ChangeRequest { last } => match last.cause {
+                Cause::Refused(Reason::Limit) => ErrorKind::LimitExceeded,
+                Cause::Refused(Reason::CrossShard) => ErrorKind::CrossShard,
+                _ => ErrorKind::of_detail(&last.detail),
+            },
+            Self::CheckOutcome { .. } => ErrorKind::OutcomeUnknown,
+            Self::Reconnect => ErrorKind::Closed,
+        }
+    }
+
     /// Whether it is certain that the write was not and will not be executed.
     #[must_use]
     pub fn is_not_executed(&self) -> bool {
@@ -154,7 +235,7 @@ pub enum Reason {
     Limit,
     /// The keys belong to several shards.
     CrossShard,
-    /// The request is invalid in another way, or access control refused it; see the detail.
+    /// The request is invalid in another way, or access control refused it; see [`Error::kind`].
     Invalid,
 }
 

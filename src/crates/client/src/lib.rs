@@ -127,7 +127,7 @@ mod tls_connector;
 
 pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
-pub use error::{Cause, Error, FailedAttempt, Reason, Setback};
+pub use error::{Cause, Error, ErrorKind, FailedAttempt, Reason, Setback};
 pub use login::{Credentials, UserChannel};
 pub use maintenance::{BackupStream, NodeSnapshot};
 pub use message::{

@@ -12,7 +12,7 @@ use std::time::Duration;
 use distribkv_base::ids::NodeId;
 use prost::Message as _;
 
-use crate::error::Reason;
+use crate::error::{ErrorKind, Reason};
 use crate::message::Refusal;
 use crate::wire::v1;
 
@@ -64,7 +64,12 @@ pub(crate) fn judge_error(code: i32, text: &str, error: &v1::Error) -> Verdict {
     match reason_of(code, error.reason()) {
         Some(reason) => {
             let retry_after = (error.retry_after_ms > 0).then(|| Duration::from_millis(error.retry_after_ms));
-            Verdict::Refused(Refusal { reason, leader, retry_after, detail })
+            Verdict::Refused(Refusal {
+                reason,
+                leader,
+                retry_after,
+                detail: ErrorKind::label(code.into(), detail),
+            })
         }
         None => Verdict::Unknown { leader, detail },
     }
