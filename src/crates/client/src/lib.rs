@@ -14,7 +14,7 @@
 //!
 //! ```no_run
 //! use distribkv_client::{Clerk, range_of_prefix};
-//! use distribkv_client::wire::v1;
+//! use distribkv_client::wire::v1::{self, Condition, Operation};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let clerk = Clerk::connect(["localhost:10001", "localhost:10002", "localhost:10003"])?;
@@ -29,15 +29,9 @@
 //! println!("swapped: {}, made: {}", swapped.succeeded, made.succeeded);
 //!
 //! // One atomic transaction on one shard: the keys have the same {tag}.
-//! let put = |key: &'static str, value: &'static str| v1::Operation {
-//!     operation: Some(v1::operation::Operation::Put(v1::PutRequest {
-//!         key: key.into(),
-//!         value: value.into(),
-//!         ..Default::default()
-//!     })),
-//! };
-//! let then = vec![put("{order-7}state", "paid"), put("{order-7}by", "card")];
-//! clerk.txn(v1::TxnRequest { then, ..Default::default() }).await?;
+//! let pay = v1::TxnRequest::when([Condition::absent("{order-7}state")])
+//!     .then([Operation::put("{order-7}state", "paid"), Operation::put("{order-7}by", "card")]);
+//! clerk.txn(pay).await?;
 //!
 //! let (start, end) = range_of_prefix(b"{order-7}");
 //! let mut scan = clerk.scan(v1::ScanRequest { start, end, ..Default::default() });

@@ -7,6 +7,7 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
 pub mod batch;
+mod txn;
 
 /// Package `distribkv.v1`: the API of distribKV.
 pub mod v1 {
