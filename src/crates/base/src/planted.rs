@@ -423,5 +423,7 @@ planted_bugs! {
         ClerkAcknowledgedTooFar,
         /// Sends calls to a discovered address before the connection has reported its cluster.
         ClerkChecksAfterSending,
+        /// Splits a refused batch, although an earlier attempt of it was lost.
+        ClerkSplitsLostBatch,
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! A Clerk is cheap to clone and can be used by many tasks at once. Each call has one deadline for all its
 //! attempts. Writes happen exactly once unless the options say otherwise. Dropping the future of a call does
-//! not cancel it: the call continues until its deadline, so a write can still happen afterwards.
+//! not cancel it: the call continues until its deadline, so a write can still happen afterwards. With sessions,
+//! a later write of the same key waits for it.
 //!
 //! `put`, `get`, `append` and `delete` take keys and values as text or bytes. Each has a variant (`put_with`,
 //! …) that takes the full gRPC request. All return the gRPC response.
 //!
-//! A Clerk runs on the tokio runtime in which [`Clerk::connect`] was called.
+//! A Clerk runs on the tokio runtime in which [`Clerk::connect`] was called. While that runtime is idle, no
+//! call is sent, and calls end about 0.2 s after their deadlines.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,17 +17,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::input::address;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::watch;
 
 use crate::channels::Channels;
-use crate::driver::{COMMANDS_MAX, Command, Driver};
+use crate::driver::Driver;
 use crate::error::Error;
 use crate::keyspace_nodes::KeyspaceNodes;
-use crate::message::{Kind, Spec};
-use crate::operation::{BoxedReply, Operation, Reply, StreamEnd};
-use crate::policy::{Config, Policy};
+use crate::operation::{Operation, Reply, StreamEnd};
+use crate::policy::Config;
 use crate::routing::TARGETS_MAX;
 use crate::security::Security;
+use crate::shared::Shared;
+use crate::tracker::Pending;
 use crate::wire::v1;
 
 pub use crate::channels::EndpointFault;
@@ -61,11 +64,24 @@ impl Default for Options {
 /// A client of the cluster.
 #[derive(Clone)]
 pub struct Clerk {
-    commands: mpsc::Sender<Command>,
+    handle: Arc<Handle>,
     pub(super) channels: Arc<Channels>,
     pub(super) endpoints: Arc<[String]>,
     pub(super) options: Arc<Options>,
     pub(super) keyspace_nodes: Arc<Mutex<KeyspaceNodes>>,
+}
+
+/// Closes the Clerk when its last clone is dropped.
+struct Handle {
+    shared: Arc<Shared>,
+    /// The driver has the receiver.
+    driver: watch::Sender<()>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
 }
 
 /// Calls on keys.
@@ -127,12 +143,12 @@ impl Clerk {
             return Err(EndpointFault::TooMany { count: endpoints.len() });
         }
         let channels = Arc::new(Channels::new(&endpoints, options.connect_timeout, security)?);
-        let policy = Policy::new(options.policy.clone(), &endpoints);
-        let (commands, queue) = mpsc::channel(COMMANDS_MAX);
-        tokio::spawn(Driver::new(policy, &endpoints, Arc::clone(&channels), queue).run());
+        let shared = Shared::new(options.policy.clone(), &endpoints);
+        let (driver, running) = watch::channel(());
+        tokio::spawn(Driver::new(Arc::clone(&shared), &endpoints, Arc::clone(&channels), running).run());
         let keyspace_nodes = Arc::new(Mutex::new(KeyspaceNodes::new(&endpoints)));
         Ok(Self {
-            commands,
+            handle: Arc::new(Handle { shared, driver }),
             channels,
             endpoints: endpoints.into(),
             options: Arc::new(options),
@@ -167,7 +183,7 @@ impl Clerk {
     /// # Errors
     /// As [`Clerk::get`].
     pub async fn get_with(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
-        match *self.call(Operation::Get(request)).await? {
+        match self.call(Operation::Get(request)).await? {
             Reply::Get(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -211,7 +227,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn put_with(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
-        match *self.call(Operation::Put(request)).await? {
+        match self.call(Operation::Put(request)).await? {
             Reply::Put(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -235,7 +251,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn append_with(&self, request: v1::AppendRequest) -> Result<v1::AppendResponse, Error> {
-        match *self.call(Operation::Append(request)).await? {
+        match self.call(Operation::Append(request)).await? {
             Reply::Append(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -254,7 +270,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn delete_with(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
-        match *self.call(Operation::Delete(request)).await? {
+        match self.call(Operation::Delete(request)).await? {
             Reply::Delete(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -265,7 +281,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
-        match *self.call(Operation::Txn(request)).await? {
+        match self.call(Operation::Txn(request)).await? {
             Reply::Txn(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -277,27 +293,15 @@ impl Clerk {
         Scan { clerk: self.clone(), request, state: ScanState::More }
     }
 
-    /// Sends an operation to the driver at once, and returns the future of the result.
-    ///
-    /// A program may hold thousands of these futures, and their size costs it cache misses. So the future
-    /// contains neither the operation nor the rare wait for room in the queue.
-    fn call(&self, operation: Operation) -> impl Future<Output = Result<BoxedReply, Error>> {
-        let kind = operation.kind(self.options.writes);
-        let (route, payload) = (operation.route(), Arc::new(operation));
-        let spec = Spec { kind, route, payload, timeout: self.options.timeout };
-        let (reply, answer) = oneshot::channel();
-        let refused = self.commands.try_send(Command::Call(spec, reply)).err();
-        let sending = refused.map(|refused| Box::pin(self.commands.send(refused.into_inner())));
-        async move {
-            if let Some(sending) = sending {
-                sending.await.map_err(|_| Error::Reconnect)?;
-            }
-            // An error means that the runtime has stopped the driver: the state of its attempts is unknown.
-            answer.await.unwrap_or_else(|_| match kind {
-                Kind::Read | Kind::ReadAnywhere => Err(Error::TryAgain { last: None }),
-                Kind::Write | Kind::WriteOnce => Err(Error::CheckOutcome { last: None }),
-            })
+    /// Starts an operation at once, and returns the future of its result.
+    fn call(&self, operation: Operation) -> Pending {
+        let shared = &self.handle.shared;
+        let (pending, is_first) =
+            shared.intake.push(shared.now(), self.options.timeout, self.options.writes, operation);
+        if is_first {
+            shared.wake.notify_one();
         }
+        pending
     }
 }
 
@@ -308,7 +312,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn shards(&self) -> Result<v1::ShardsResponse, Error> {
-        match *self.call(Operation::Shards).await? {
+        match self.call(Operation::Shards).await? {
             Reply::Shards(response) => Ok(response),
             other => mismatch(&other),
         }
@@ -321,24 +325,21 @@ impl Clerk {
     /// See [`Error`].
     pub async fn transfer(&self, shard: ShardId, to: Option<NodeId>) -> Result<Option<NodeId>, Error> {
         let request = v1::TransferLeadershipRequest { shard: shard.0, to: to.unwrap_or_default().0 };
-        match *self.call(Operation::Transfer(request)).await? {
+        match self.call(Operation::Transfer(request)).await? {
             Reply::Transfer(response) => Ok((response.leader != 0).then_some(NodeId(response.leader))),
             other => mismatch(&other),
         }
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.commands.is_closed()
+        self.handle.driver.is_closed()
     }
 
     /// Finishes the calls in progress and closes the sessions, so that the cluster can free them before they
     /// expire. Later calls of this client and its clones return [`Error::Reconnect`].
     pub async fn close(self) {
-        let (done, closed) = oneshot::channel();
-        if self.commands.send(Command::Close(done)).await.is_ok() {
-            // An error means that the driver has already stopped.
-            let _ = closed.await;
-        }
+        self.handle.shared.close();
+        self.handle.driver.closed().await;
     }
 }
 
@@ -366,7 +367,7 @@ impl Scan {
             return Ok(None);
         }
         let operation = Operation::ScanPart { request: self.request.clone(), bytes_max: SCAN_PART_BYTES };
-        let (mut kvs, ended) = match *self.clerk.call(operation).await? {
+        let (mut kvs, ended) = match self.clerk.call(operation).await? {
             Reply::ScanPart { kvs, ended } => (kvs, ended),
             other => mismatch(&other),
         };

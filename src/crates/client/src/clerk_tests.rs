@@ -35,6 +35,7 @@ struct Node {
     address: String,
     /// The address in the routing table, if it is not `address`.
     advertised: Option<String>,
+    is_finalized: bool,
     values: BTreeMap<Bytes, Vec<u8>>,
     answers: BTreeMap<(u64, u64), u64>,
     twists: BTreeMap<&'static str, VecDeque<Twist>>,
@@ -83,6 +84,8 @@ async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendRespons
         let mut node = node.lock().unwrap_or_else(PoisonError::into_inner);
         node.seen.push(method.clone());
         let twist = node.twists.get_mut(method.as_str()).and_then(VecDeque::pop_front);
+        let lacks_method = method == "ShardBatch" && !node.is_finalized;
+        let twist = twist.or(lacks_method.then_some(Twist::Refuse(12, v1::Reason::Unspecified)));
         let serves = matches!(twist, None | Some(Twist::ServeAndReset));
         let answers = if serves { node.serve(&method, message.freeze()) } else { Vec::new() };
         (twist, answers)

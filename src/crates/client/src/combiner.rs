@@ -1,5 +1,8 @@
 //! Combines concurrent attempts to one shard into Batch calls. Pure, and public for the simulator.
 //!
+//! The attempts are those that the [tracker](crate::tracker) could not keep in a ShardBatch: the cluster is
+//! not finalized, a proxy lacks that method, or a node has refused one operation.
+//!
 //! A call of gRPC costs a client as much CPU time as dozens of operations in a Batch. So while
 //! `IN_FLIGHT_MAX` calls of a queue are unanswered, further attempts gather in it. They leave when one of
 //! these calls ends, when they fill a Batch, or after `HOLD_MAX`.

@@ -41,6 +41,10 @@ pub(crate) enum Scope {
     Session(u64),
 }
 
+/// Marks a request that a node answers even if its cluster is lost.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe;
+
 pub(crate) struct Gate {
     home: Mutex<Home>,
     endpoints: Vec<Arc<Link>>,
@@ -101,6 +105,7 @@ impl Gate {
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
         let is_batch = request.uri().path().ends_with("/Batch");
+        let is_probe = request.extensions().get::<Probe>().is_some();
         let is_of_session =
             matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
         if is_of_session
@@ -120,7 +125,7 @@ impl Gate {
         if let Some(identity) = identity {
             response.extensions_mut().insert(identity);
             // Only a failure has its status in the headers. Those of a Batch are in its outcomes.
-            if !is_local && !is_batch && !response.headers().contains_key("grpc-status") {
+            if !is_local && !is_batch && !is_probe && !response.headers().contains_key("grpc-status") {
                 self.home().served(identity);
             }
         }

@@ -5,9 +5,9 @@
 //! same rules as production. [`clerk`] drives it over gRPC on tokio.
 //!
 //! ```text
-//! caller ─► Clerk ─► driver ── start ──► Policy ── Action::Send ──► combiner ─► rpc, batch ─► node
-//!                      ▲                   ▲                                        │
-//!                      └── Action::Finish ─┘ ◄──── Event ◄──────────────────────────┘
+//! caller ─► Clerk ─► tracker ── a batch ──► Policy ── Action::Send ──► driver ─► node
+//!    ▲                │   ▲                  │  ▲                                 │
+//!    └─── a result ───┘   └─ Action::Finish ─┘  └──────────── Event ──────────────┘
 //! ```
 //!
 //! With a cluster on this machine (`cargo run --release -- local`):
@@ -46,8 +46,8 @@
 //! # }
 //! ```
 //!
-//! Concurrent calls to one shard travel together in `KV.Batch`, so one Clerk with many calls in flight is
-//! the fastest way to use a cluster. A lone call is sent at once.
+//! Concurrent calls to one shard travel together in `KV.ShardBatch`, so one Clerk with many calls in flight
+//! is the fastest way to use a cluster. A lone call is sent at once.
 //!
 //! ```no_run
 //! # async fn example(clerk: distribkv_client::Clerk) -> Result<(), distribkv_client::Error> {
@@ -80,7 +80,8 @@
 //!   cluster of the endpoints. The Clerk moves to another cluster only if no endpoint has the old one.
 //!
 //! Non-goals: the Clerk does not cache values, or order concurrent calls (await one before the next).
-//! Dropping the future of a call does not cancel the call, which continues until its deadline.
+//! Dropping the future of a call does not cancel the call, which continues until its deadline. A later
+//! write of the same key waits for it, if both have a session.
 
 #![warn(missing_docs)]
 
@@ -98,8 +99,12 @@ mod keyspace_nodes;
 pub mod message;
 pub mod policy;
 pub mod routing;
+#[doc(hidden)]
+pub mod shard_batch;
 pub mod status;
 pub mod tls;
+#[doc(hidden)]
+pub mod tracker;
 pub mod window;
 pub mod wire;
 
@@ -117,6 +122,7 @@ mod preamble;
 mod replay;
 mod rpc;
 mod security;
+mod shared;
 mod tls_connector;
 
 pub use auth::AuthService;

@@ -5,23 +5,28 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::slot::is_within_tag;
 use prost::Message as _;
 
+use crate::error::Error;
 use crate::message::{Kind, Route, Stamp};
 use crate::wire::v1;
 
 /// The payload and the answer of a call in the policy. They pass many queues, so only pointers are moved.
-pub(super) type Payload = Arc<Operation>;
-pub(super) type BoxedReply = Box<Reply>;
+pub type Payload = Arc<Operation>;
+pub type BoxedReply = Box<Reply>;
 
 /// The request of a caller.
 #[derive(Clone, Debug)]
-pub(super) enum Operation {
+#[doc(hidden)]
+pub enum Operation {
     Get(v1::GetRequest),
     Put(v1::PutRequest),
     Append(v1::AppendRequest),
     Delete(v1::DeleteRequest),
     Txn(v1::TxnRequest),
+    /// Some of the operations above, with one shard and one kind.
+    Batch(Vec<Operation>),
     /// One part of a scan: whole pages until `bytes_max` is reached.
     ScanPart {
         request: v1::ScanRequest,
@@ -33,20 +38,31 @@ pub(super) enum Operation {
 
 /// The answer to an [`Operation`].
 #[derive(Clone, Debug)]
-pub(super) enum Reply {
+#[doc(hidden)]
+pub enum Reply {
     Get(v1::GetResponse),
     Put(v1::PutResponse),
     Append(v1::AppendResponse),
     Delete(v1::DeleteResponse),
     Txn(v1::TxnResponse),
-    ScanPart { kvs: Vec<v1::KeyValue>, ended: StreamEnd },
+    /// The outcomes of the first operations, and the bytes of their keys and values. The others were not
+    /// executed.
+    Batch {
+        outcomes: Vec<Result<Reply, Error>>,
+        header: Option<v1::ResponseHeader>,
+        bytes: usize,
+    },
+    ScanPart {
+        kvs: Vec<v1::KeyValue>,
+        ended: StreamEnd,
+    },
     Shards(v1::ShardsResponse),
     Transfer(v1::TransferLeadershipResponse),
 }
 
 /// Why the client stopped reading a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StreamEnd {
+pub enum StreamEnd {
     /// The node sent all keys.
     Exhausted,
     /// The client has read enough for one part.
@@ -70,6 +86,7 @@ impl Operation {
         match self {
             Self::Get(request) if stale(request.consistency) => Kind::ReadAnywhere,
             Self::Get(_) | Self::ScanPart { .. } | Self::Shards => Kind::Read,
+            Self::Batch(members) => members[0].kind(writes),
             Self::Txn(request) if only_reads(request) => Kind::Read,
             Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Txn(_) => match writes {
                 Writes::ExactlyOnce => Kind::Write,
@@ -83,45 +100,76 @@ impl Operation {
     /// Which nodes can serve the operation.
     pub(super) fn route(&self) -> Route {
         match self {
-            Self::Get(request) => Route::Key(request.key.clone()),
-            Self::Put(request) => Route::Key(request.key.clone()),
-            Self::Append(request) => Route::Key(request.key.clone()),
-            Self::Delete(request) => Route::Key(request.key.clone()),
-            Self::Txn(request) => Route::Key(key_of_txn(request)),
+            Self::ScanPart { request, .. }
+                if is_within_tag(&request.start, &request.end)
+                    && request.consistency() == v1::Consistency::Linearizable =>
+            {
+                Route::Key(request.start.clone())
+            }
             Self::ScanPart { .. } | Self::Shards => Route::Anywhere,
             Self::Transfer(request) => Route::Shard(ShardId(request.shard)),
+            // The shard of the empty key refuses a transaction without keys.
+            _ => Route::Key(self.key().cloned().unwrap_or_default()),
+        }
+    }
+
+    /// Its first key, if it may be part of a batch. The node refuses keys of several shards.
+    pub(super) fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Get(request) => Some(&request.key),
+            Self::Put(request) => Some(&request.key),
+            Self::Append(request) => Some(&request.key),
+            Self::Delete(request) => Some(&request.key),
+            Self::Txn(request) => keys_of_txn(request).next(),
+            Self::Batch(members) => members[0].key(),
+            Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => None,
+        }
+    }
+
+    /// All keys of one operation, some of them more than once.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let txn = if let Self::Txn(request) = self { Some(request) } else { None };
+        self.key().into_iter().chain(txn.into_iter().flat_map(keys_of_txn))
+    }
+
+    /// The operations of a batch, or else itself.
+    pub(super) fn members(&self) -> &[Self] {
+        if let Self::Batch(members) = self { members } else { std::slice::from_ref(self) }
+    }
+
+    /// The bytes of its keys and values.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Put(it) => it.key.len() + it.value.len(),
+            Self::Append(it) => it.key.len() + it.value.len(),
+            Self::Txn(it) => it.encoded_len(),
+            Self::Batch(members) => members.iter().map(Self::bytes).sum(),
+            _ => self.key().map_or(0, Bytes::len),
         }
     }
 
     /// The size of the request, if it may go into a Batch. An unstamped write with a long result may not: it
     /// could not be repeated if that result does not fit in the answer.
     pub(super) fn combinable_bytes(&self, kind: Kind) -> Option<usize> {
-        let (bytes, may_return_values) = match self {
-            Self::Get(it) => (it.key.len(), true),
-            Self::Put(it) => {
-                (it.key.len() + it.value.len(), it.return_previous || it.if_mod_revision.is_some())
-            }
-            Self::Append(it) => (it.key.len() + it.value.len(), false),
-            Self::Delete(it) => (it.key.len(), it.return_previous || it.if_mod_revision.is_some()),
-            Self::Txn(it) => (it.encoded_len(), true),
-            Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => return None,
+        let may_return_values = match self {
+            Self::Get(_) | Self::Txn(_) => true,
+            Self::Put(it) => it.return_previous || it.if_mod_revision.is_some(),
+            Self::Append(_) => false,
+            Self::Delete(it) => it.return_previous || it.if_mod_revision.is_some(),
+            Self::Batch(_) | Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => return None,
         };
-        (kind != Kind::WriteOnce || !may_return_values).then_some(bytes)
+        (kind != Kind::WriteOnce || !may_return_values).then(|| self.bytes())
     }
 
     /// Sets the id of the request.
     pub(super) fn stamped(mut self, stamp: Option<Stamp>) -> Self {
-        let id = stamp.map(|stamp| v1::RequestId {
-            session: stamp.session.0,
-            sequence: stamp.sequence.0,
-            acknowledged: stamp.acknowledged.0,
-        });
+        let id = stamp.map(request_id);
         match &mut self {
             Self::Put(request) => request.id = id,
             Self::Append(request) => request.id = id,
             Self::Delete(request) => request.id = id,
             Self::Txn(request) => request.id = id,
-            Self::Get(_) | Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => {}
+            Self::Batch(_) | Self::Get(_) | Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => {}
         }
         self
     }
@@ -134,6 +182,7 @@ impl Reply {
             Self::Get(response) => &response.kv,
             Self::Put(response) => &response.previous,
             Self::Delete(response) => &response.previous,
+            Self::Batch { bytes, .. } => return *bytes,
             Self::Txn(response) => return response.encoded_len(),
             Self::Append(_) | Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => &None,
         };
@@ -148,6 +197,7 @@ impl Reply {
             Self::Append(response) => response.header.as_ref(),
             Self::Delete(response) => response.header.as_ref(),
             Self::Txn(response) => response.header.as_ref(),
+            Self::Batch { header, .. } => header.as_ref(),
             Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => None,
         };
         header.map(|header| NodeId(header.node_id)).filter(|node| node.0 != 0)
@@ -161,19 +211,20 @@ fn only_reads(request: &v1::TxnRequest) -> bool {
     request.then.iter().chain(&request.otherwise).all(is_get)
 }
 
-/// The first key of a transaction. The node refuses a transaction whose keys belong to several shards.
-/// Without any key, this is the empty key, whose shard refuses the transaction as well.
-fn key_of_txn(request: &v1::TxnRequest) -> Bytes {
-    let of_operation = |operation: &v1::Operation| match operation.operation.as_ref()? {
-        v1::operation::Operation::Get(get) => Some(get.key.clone()),
-        v1::operation::Operation::Put(put) => Some(put.key.clone()),
-        v1::operation::Operation::Append(append) => Some(append.key.clone()),
-        v1::operation::Operation::Delete(delete) => Some(delete.key.clone()),
+fn keys_of_txn(request: &v1::TxnRequest) -> impl Iterator<Item = &Bytes> {
+    let branches = request.then.iter().chain(&request.otherwise);
+    let of_branches = branches.filter_map(|operation| match operation.operation.as_ref()? {
+        v1::operation::Operation::Get(it) => Some(&it.key),
+        v1::operation::Operation::Put(it) => Some(&it.key),
+        v1::operation::Operation::Append(it) => Some(&it.key),
+        v1::operation::Operation::Delete(it) => Some(&it.key),
         v1::operation::Operation::Txn(_) => None,
-    };
-    let of_condition = request.conditions.first().map(|condition| condition.key.clone());
-    let branches = || request.then.iter().chain(&request.otherwise);
-    of_condition.or_else(|| branches().find_map(of_operation)).unwrap_or_default()
+    });
+    request.conditions.iter().map(|condition| &condition.key).chain(of_branches)
+}
+
+pub(super) fn request_id(stamp: Stamp) -> v1::RequestId {
+    v1::RequestId { session: stamp.session.0, sequence: stamp.sequence.0, acknowledged: stamp.acknowledged.0 }
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{IdHasher, NodeId, SessionId, ShardId};
+use distribkv_base::ids::{IdHasher, NodeId, SessionId, ShardId, Slot};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
@@ -44,12 +44,13 @@ use crate::combiner::{Outgoing, QueueId};
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
 use crate::routing::Routing;
+pub(crate) use calls::error_of;
 use state::{Call, DueCalls, Refresh, ShardSession};
 
 /// The longest `retry_after` of a node that is obeyed.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The longest timeout of a call: one day.
-const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// A map whose keys are consecutive numbers. No decision may depend on the order of its entries.
 pub(crate) type ById<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
@@ -62,9 +63,10 @@ pub struct Config {
     /// The most unacknowledged sequences of a session. Further writes wait. Default and maximum: 1024, the
     /// protocol's limit.
     pub window_max: u64,
-    /// The most calls in progress. Further ones end in [`Error::SlowDown`]. Default 65536.
+    /// The most calls in progress. Further ones end in [`Error::SlowDown`]. Default 65536. A Clerk starts
+    /// about 16,384 at a time, and the others wait within their deadlines.
     pub calls_max: usize,
-    /// The timeout of the first attempt. Default 2 s.
+    /// The timeout of the first attempt. Default 2 s. A Clerk adds a quarter for each 128 KiB of a call.
     pub attempt_timeout: Duration,
     /// The delays between attempts.
     pub backoff: Backoff,
@@ -150,6 +152,16 @@ pub struct Policy<P, A> {
     last_call: u64,
     last_attempt: u64,
     lifecycle: Lifecycle,
+}
+
+/// What the policy has to know about a payload.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Extent {
+    /// The lowest and the highest slot of a batch. It fails with [`Reason::CrossShard`] unless they have one
+    /// shard.
+    pub(crate) slots: Option<(Slot, Slot)>,
+    /// The bytes of the request and of the expected answer.
+    pub(crate) bytes: usize,
 }
 
 /// Whether new calls are accepted.
@@ -238,6 +250,10 @@ impl<P: Clone, A> Policy<P, A> {
     /// # Panics
     /// A [`Kind::Write`] without a key, because its shard would be unknown.
     pub fn start(&mut self, now: Duration, random: u64, spec: Spec<P>) -> CallId {
+        self.start_with(now, random, spec, Extent::default())
+    }
+
+    pub(crate) fn start_with(&mut self, now: Duration, random: u64, spec: Spec<P>, extent: Extent) -> CallId {
         self.enter(now, random);
         self.last_call += 1;
         let id = CallId(self.last_call);
@@ -252,7 +268,7 @@ impl<P: Clone, A> Policy<P, A> {
             return id;
         }
         let deadline = self.now + spec.timeout.min(TIMEOUT_MAX);
-        self.calls.insert(id, Call::new(spec, deadline));
+        self.calls.insert(id, Call::new(spec, extent, deadline));
         assert!(self.calls.len() <= self.config.calls_max, "{} calls in progress", self.calls.len());
         self.request_table_if_due();
         self.advance(id);
@@ -324,6 +340,15 @@ impl<P: Clone, A> Policy<P, A> {
         let (target, call) = self.call_of(attempt)?;
         let request = Request::Call { payload: call.spec.payload.clone(), stamp: call.stamp };
         Some((target, Outgoing { attempt, request, expires_at: call.wake_at? }))
+    }
+
+    /// Whether the call of an attempt may have been executed by an earlier one.
+    pub(crate) fn follows_lost_attempt(&self, attempt: AttemptId) -> bool {
+        self.call_of(attempt).is_some_and(|(_, call)| call.stamp.is_some() && call.retry.lost > 0)
+    }
+
+    pub(crate) fn routing(&self) -> &Routing {
+        &self.routing
     }
 
     fn call_of(&self, attempt: AttemptId) -> Option<(Target, &Call<P>)> {

@@ -210,6 +210,14 @@ impl Routing {
         self.table.as_ref().map(|table| table.shard_of(slot_of(key)))
     }
 
+    pub(crate) fn shard_of_slot(&self, slot: Slot) -> Option<ShardId> {
+        self.table.as_ref().map(|table| table.shard_of(slot))
+    }
+
+    pub(crate) fn shard_count(&self) -> Option<u32> {
+        self.table.as_ref().map(|table| table.shards.len() as u32)
+    }
+
     /// The address of a target.
     #[must_use]
     pub fn address(&self, target: Target) -> Arc<str> {

@@ -40,6 +40,8 @@ pub(super) struct Ended {
     pub(super) batch: Option<BatchReport>,
     /// The server that has executed an operation of a Batch.
     pub(super) served_by: Option<Identity>,
+    /// Whether ShardBatch reaches a node through this address, if the call has shown that.
+    pub(super) is_proof: Option<bool>,
 }
 
 /// The end of an attempt.
@@ -47,11 +49,13 @@ pub(super) enum End {
     Event(Event<BoxedReply>),
     /// It was not executed in a Batch, and needs a call of its own.
     Repeat(AttemptId),
+    /// It was not executed, because the address does not serve ShardBatch.
+    Unsupported(AttemptId),
 }
 
 impl Ended {
     pub(super) fn of(ends: Vec<End>) -> Self {
-        Self { ends, is_mismatch: false, batch: None, served_by: None }
+        Self { ends, is_mismatch: false, batch: None, served_by: None, is_proof: None }
     }
 
     /// The same end for each attempt.
@@ -77,7 +81,7 @@ impl Ended {
     pub(super) fn answer_bytes(&self) -> usize {
         let bytes = |end: &End| match end {
             End::Event(Event::Answered { answer: Answer::Call { answer, .. }, .. }) => answer.value_bytes(),
-            End::Event(_) => 0,
+            End::Event(_) | End::Unsupported(_) => 0,
             End::Repeat(_) => MESSAGE_BYTES_MAX,
         };
         self.ends.iter().map(bytes).sum::<usize>() / self.ends.len().max(1)
@@ -199,6 +203,7 @@ async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration
             let pages = kv.scan(with_deadline(request, timeout)).await?.into_inner();
             read_pages(pages, bytes_max, stop_at).await?
         }
+        Operation::Batch(_) => unreachable!("`shard_batch` sends batches"),
         Operation::Shards => Reply::Shards(shards(channel, timeout).await?),
         Operation::Transfer(request) => {
             let (mut maintenance, request) =

@@ -12,10 +12,13 @@ use std::time::Duration;
 use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use distribkv_base::planted::PlantedBug;
 
-use crate::error::{Cause, Error, FailedAttempt, Reaction};
+use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, CallId, Kind, Refusal, Request, Route, Stamp, Target};
 use crate::policy::state::{Phase, ShardSession};
 use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
+
+/// For each of these sizes, an attempt gets a quarter more time, so that a slow link can carry it.
+const TRANSFER_BYTES: usize = 128 << 10;
 
 /// State transitions of calls.
 impl<P: Clone, A> Policy<P, A> {
@@ -33,7 +36,17 @@ impl<P: Clone, A> Policy<P, A> {
                 Route::Anywhere => None,
             };
         }
-        if call.spec.kind != Kind::Write || call.stamp.is_some() {
+        let is_batch = call.extent.slots.is_some();
+        let waits_for_table = call.shard.is_none()
+            && (call.spec.kind == Kind::Write || (is_batch && self.refresh.retry.last.is_none()));
+        if let (Some((low, high)), None, false) = (call.extent.slots, call.stamp, waits_for_table)
+            && (call.shard.is_none() || self.routing.shard_of_slot(low) != self.routing.shard_of_slot(high))
+        {
+            let (address, cause) = (self.routing.address(Target(0)), Cause::Refused(Reason::CrossShard));
+            call.retry.last = Some(FailedAttempt { address, cause, detail: String::new() });
+            return self.fail(id);
+        }
+        if (call.spec.kind != Kind::Write && !waits_for_table) || call.stamp.is_some() {
             return self.send_call(id);
         }
         match call.shard {
@@ -81,7 +94,9 @@ impl<P: Clone, A> Policy<P, A> {
         let shard = if call.spec.kind == Kind::ReadAnywhere { None } else { call.shard };
         let target = self.routing.pick(shard, call.retry.avoid, self.now, random);
         let attempt_timeout = self.config.attempt_timeout.saturating_mul(1 << call.retry.lost.min(10));
-        let timeout = attempt_timeout.min(call.deadline.saturating_sub(self.now));
+        let transfer =
+            (self.config.attempt_timeout / 4).saturating_mul((call.extent.bytes / TRANSFER_BYTES) as u32);
+        let timeout = attempt_timeout.saturating_add(transfer).min(call.deadline.saturating_sub(self.now));
         let payload = call.spec.payload.clone();
         let mut stamp = call.stamp;
         if let (Some(stamp), Some(shard)) = (&mut stamp, call.shard) {
@@ -307,8 +322,8 @@ impl<P: Clone, A> Policy<P, A> {
         }
     }
 
-    /// Takes their stamps from the calls of an earlier session with the id of a new one. A wiped cluster repeats
-    /// its ids, so a retry would take a sequence of the new session.
+    /// Takes their stamps from the calls of an earlier session with the id of a new one. A wiped cluster
+    /// repeats its ids, so a retry would take a sequence of the new session.
     pub(super) fn revoke_stamps(&mut self, shard: ShardId, session: SessionId) {
         let mut unknown = BTreeSet::new();
         for (id, call) in self.calls.iter_mut().filter(|(_, call)| call.shard == Some(shard)) {
@@ -353,7 +368,7 @@ impl<P: Clone, A> Policy<P, A> {
 }
 
 /// The error for a call that was certainly not executed.
-fn error_of(last: Option<FailedAttempt>) -> Error {
+pub(crate) fn error_of(last: Option<FailedAttempt>) -> Error {
     let Some(last) = last else { return Error::TryAgain { last: None } };
     let Cause::Refused(reason) = last.cause else { return Error::TryAgain { last: Some(last) } };
     match reason.reaction() {

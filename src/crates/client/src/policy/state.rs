@@ -11,11 +11,13 @@ use distribkv_base::ids::{Sequence, SessionId, ShardId};
 use crate::backoff::RetryState;
 use crate::error::FailedAttempt;
 use crate::message::{AttemptId, CallId, Route, Spec, Stamp};
+use crate::policy::Extent;
 use crate::window::Window;
 
 /// A call in progress.
 pub(super) struct Call<P> {
     pub(super) spec: Spec<P>,
+    pub(super) extent: Extent,
     pub(super) deadline: Duration,
     /// Unknown until there is a routing table.
     pub(super) shard: Option<ShardId>,
@@ -54,9 +56,18 @@ impl<P> Call<P> {
     }
 
     /// A new call without an attempt.
-    pub(super) fn new(spec: Spec<P>, deadline: Duration) -> Self {
+    pub(super) fn new(spec: Spec<P>, extent: Extent, deadline: Duration) -> Self {
         let (phase, wake_at) = (Phase::Backoff, None);
-        Self { spec, deadline, shard: None, stamp: None, phase, retry: RetryState::default(), wake_at }
+        Self {
+            spec,
+            extent,
+            deadline,
+            shard: None,
+            stamp: None,
+            phase,
+            retry: RetryState::default(),
+            wake_at,
+        }
     }
 
     /// The shard of the call, if known.

@@ -37,7 +37,7 @@ impl<P: Clone, A> Policy<P, A> {
 
     /// Requests a new routing table, at once or after the minimum interval, unless a request is in flight or
     /// scheduled.
-    pub(super) fn request_table(&mut self) {
+    pub(crate) fn request_table(&mut self) {
         if self.refresh.in_flight.is_some() || self.refresh.wake_at.is_some() {
             return;
         }
@@ -103,6 +103,8 @@ impl<P: Clone, A> Policy<P, A> {
         let (asked, refusal) = (attempt.target, refusal.as_ref());
         let delay = delay_after(&self.config, &self.routing, &mut self.rng, retry, asked, refusal);
         self.set_refresh_timer(Some(self.now + delay.max(self.config.backoff.first)));
+        // Batches without a session do not wait for a second attempt.
+        self.resume_calls_without_table();
     }
 
     /// Sets the timer of the request.

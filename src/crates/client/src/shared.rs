@@ -1,0 +1,96 @@
+//! What the handles of a Clerk share with its driver, and the thread that keeps deadlines without the driver.
+//!
+//! A program may wait for a call on another runtime, while that of the Clerk is idle or blocked. A timer for
+//! each call would cost more than the rest of the call. So one thread of the process watches all Clerks.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::policy::Config;
+use crate::tracker::{Intake, Tracker, lock};
+
+const LOG_TARGET: &str = "distribkv::client";
+
+/// The pause of the thread, and the time after a deadline that it leaves to the driver.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The Clerks of this process, and the id of the process in which the thread runs. A child of `fork` has
+/// none.
+static WATCHED: Mutex<(Vec<Weak<Shared>>, Option<u32>)> = Mutex::new((Vec::new(), None));
+
+pub(crate) struct Shared {
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) tracker: Mutex<Tracker>,
+    /// Wakes the driver.
+    pub(crate) wake: Notify,
+    pub(crate) started_at: Instant,
+    is_closing: AtomicBool,
+}
+
+impl Shared {
+    pub(crate) fn new(config: Config, endpoints: &[String]) -> Arc<Self> {
+        let intake = Arc::default();
+        let tracker = Mutex::new(Tracker::new(config, endpoints, Arc::clone(&intake)));
+        let (wake, is_closing) = Default::default();
+        let shared = Arc::new(Self { intake, tracker, wake, started_at: Instant::now(), is_closing });
+        let (clerks, process) = &mut *lock(&WATCHED);
+        if *process != Some(std::process::id()) {
+            clerks.clear();
+            match std::thread::Builder::new().name("clerk-deadlines".into()).spawn(watch) {
+                Ok(_) => *process = Some(std::process::id()),
+                Err(error) => {
+                    tracing::warn!(target: LOG_TARGET, %error, "cannot start a thread for deadlines")
+                }
+            }
+        }
+        clerks.push(Arc::downgrade(&shared));
+        shared
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.started_at.elapsed()
+    }
+
+    /// Accepts no more calls. The driver finishes the others, and closes the sessions.
+    pub(crate) fn close(&self) {
+        self.intake.close();
+        self.is_closing.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire)
+    }
+
+    fn expire_overdue(&self) {
+        if let Ok(mut tracker) = self.tracker.try_lock()
+            && tracker.has_deadline_before(self.now().saturating_sub(WATCH_INTERVAL))
+        {
+            tracker.expire(self.now());
+            drop(tracker);
+            self.wake.notify_one();
+        }
+    }
+}
+
+/// Runs as long as the process has a Clerk.
+fn watch() {
+    loop {
+        std::thread::sleep(WATCH_INTERVAL);
+        let mut watched = lock(&WATCHED);
+        watched.0.retain(|clerk| clerk.strong_count() > 0);
+        if watched.0.is_empty() {
+            watched.1 = None;
+            return;
+        }
+        let clerks: Vec<_> = watched.0.iter().filter_map(Weak::upgrade).collect();
+        drop(watched);
+        for clerk in clerks {
+            clerk.expire_overdue();
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! Tracks the calls of a Clerk as batches. It reads no clock and sends nothing, so the simulator runs it too.
+//!
+//! ```text
+//! caller ─► Intake: open batch ─► lane: queue, window ─► Policy: one call ─► Ticket ─► caller
+//!                                   ▲                       │ refused, or answered in part
+//!                                   └───────────────────────┘
+//! ```
+//!
+//! While two calls of a lane are unanswered, further operations gather. A batch is one call of the policy,
+//! with one stamp, one deadline and one answer. A lone operation leaves at once, as its ordinary method.
+//!
+//! Invariants:
+//! - A batch that may have been executed never changes. It is divided only if the policy reports "not executed",
+//!   or after the operations that its answer covers.
+//! - One operation never fails because of another one's key, size or permission, unless an attempt was lost.
+//! - Each queued operation has a waiting caller, except for about `calls_max` dropped ones.
+
+mod batch;
+mod dropped;
+mod intake;
+mod lane;
+mod ticket;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use distribkv_base::planted::{Planted, PlantedBug};
+
+use crate::combiner::Outgoing;
+use crate::error::{Cause, Error, ErrorKind, Reason};
+use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Spec, Target};
+use crate::operation::{BoxedReply, Payload};
+use crate::policy::{Config, Extent, Policy};
+use batch::{Batch, LaneId};
+use dropped::Dropped;
+use lane::Lane;
+
+pub use crate::operation::{Operation, Reply};
+pub use intake::Intake;
+pub use ticket::Pending;
+
+/// The operations in flight from which only lanes without a call start a batch.
+const OPERATIONS_MAX: usize = 16 << 10;
+/// How long operations are single calls after a node has lacked ShardBatch. It may be finalized meanwhile.
+const PAUSE: Duration = Duration::from_secs(5);
+
+pub struct Tracker {
+    /// The driver reports the ends of attempts to it, and then calls [`Self::advance`].
+    pub policy: Policy<Payload, BoxedReply>,
+    pub planted: Planted,
+    intake: Arc<Intake>,
+    calls_max: usize,
+    attempt_timeout: Duration,
+    /// The writes that wait for dropped ones.
+    held: Vec<Batch>,
+    lanes: BTreeMap<LaneId, Lane>,
+    calls: BTreeMap<CallId, Call>,
+    /// Those of `calls`.
+    operations: usize,
+    sends: VecDeque<(Target, Outgoing<Payload>)>,
+    /// The drops that the last round has seen, and how many of those calls were unfinished.
+    drops_seen: u64,
+    dropped: usize,
+    /// When the intake needs the next round.
+    intake_due: Option<Duration>,
+    paused_until: Duration,
+}
+
+/// A batch in the policy.
+struct Call {
+    batch: Batch,
+    payload: Payload,
+    bytes: usize,
+    began: Duration,
+}
+
+impl Tracker {
+    #[must_use]
+    pub fn new(config: Config, endpoints: &[String], intake: Arc<Intake>) -> Self {
+        Self {
+            calls_max: config.calls_max,
+            attempt_timeout: config.attempt_timeout,
+            policy: Policy::new(config, endpoints),
+            planted: Planted::NONE,
+            intake,
+            held: Vec::new(),
+            lanes: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            operations: 0,
+            sends: VecDeque::new(),
+            drops_seen: 0,
+            dropped: 0,
+            intake_due: None,
+            paused_until: Duration::ZERO,
+        }
+    }
+
+    /// Does all that is due. Call it after events, after a new batch, and at [`Self::wake_at`].
+    pub fn advance(&mut self, now: Duration, random: u64) {
+        self.policy.tick(now, random);
+        self.run_actions(now);
+        loop {
+            self.admit(now);
+            self.start_queued(now, random);
+            if !self.run_actions(now) {
+                return;
+            }
+        }
+    }
+
+    /// The next attempt for the driver to send.
+    pub fn next_send(&mut self) -> Option<(Target, Outgoing<Payload>)> {
+        self.sends.pop_front()
+    }
+
+    #[must_use]
+    pub fn wake_at(&self) -> Option<Duration> {
+        let of_lanes = self.lanes.values().filter_map(Lane::expires_at);
+        let of_held = self.held.iter().map(|batch| batch.deadline);
+        of_lanes.chain(of_held).chain(self.intake_due).chain(self.policy.wake_at()).min()
+    }
+
+    /// Ends the attempt of a batch that was not executed, because the node or a proxy lacks ShardBatch.
+    pub fn unsupported(&mut self, now: Duration, random: u64, attempt: AttemptId) {
+        self.paused_until = now + PAUSE;
+        // Only another node can return the stored answer.
+        let reason =
+            if self.policy.follows_lost_attempt(attempt) { Reason::Unavailable } else { Reason::Invalid };
+        let refusal = Refusal { detail: "it does not serve ShardBatch".to_owned(), ..Refusal::of(reason) };
+        self.policy.event(now, random, Event::Refused { attempt, refusal });
+    }
+
+    /// Whether all calls that it has taken from the intake have ended.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.batches().next().is_none()
+    }
+
+    pub(crate) fn has_deadline_before(&self, time: Duration) -> bool {
+        self.batches().any(|(batch, _)| batch.deadline < time) || self.intake.has_deadline_before(time)
+    }
+
+    /// Ends the calls whose deadline has passed, in place of a driver that does not run. It starts none.
+    pub(crate) fn expire(&mut self, now: Duration) {
+        self.policy.tick(now, 0);
+        self.run_actions(now);
+        self.admit(now);
+        self.sends.retain(|(_, outgoing)| outgoing.expires_at > now);
+    }
+
+    /// Ends all calls, because the driver is gone.
+    pub(crate) fn abort(&mut self) {
+        self.intake.close();
+        for Call { batch, .. } in std::mem::take(&mut self.calls).into_values() {
+            match batch.lane.kind {
+                Kind::Read | Kind::ReadAnywhere => batch.fail(&Error::TryAgain { last: None }),
+                Kind::Write | Kind::WriteOnce => batch.fail(&Error::CheckOutcome { last: None }),
+            }
+        }
+        self.admit(Duration::MAX);
+    }
+
+    /// The unfinished batches with their operations.
+    fn batches(&self) -> impl Iterator<Item = (&Batch, &[Operation])> {
+        let waiting = self.held.iter().chain(self.lanes.values().flat_map(Lane::queued));
+        let started = self.calls.values().map(|call| (&call.batch, call.payload.members()));
+        started.chain(waiting.map(|batch| (batch, &batch.operations[..])))
+    }
+
+    /// Moves batches from the intake to their lanes, and ends those that have waited until their deadline.
+    fn admit(&mut self, now: Duration) {
+        if let Some(shards) = self.policy.routing().shard_count() {
+            self.intake.set_shards(shards);
+        }
+        // A dropped write may be in any open batch.
+        let drops = self.intake.drops();
+        let takes_all = drops != self.drops_seen || now < self.paused_until;
+        let (taken, due) =
+            self.intake.take(now, |id| takes_all || self.lanes.get(&id).is_none_or(Lane::is_idle));
+        let has_later_drops = self.intake.drops() != drops;
+        self.intake_due = if has_later_drops { Some(now) } else { due };
+        let may_wait = drops != self.drops_seen || has_later_drops || self.dropped > 0;
+        self.drops_seen = drops;
+        for batch in taken {
+            if self.dropped >= self.calls_max {
+                batch.fail(&Error::SlowDown { last: None });
+            } else if may_wait && batch.lane.kind == Kind::Write {
+                self.held.push(batch);
+            } else {
+                self.queue(batch);
+            }
+        }
+        for batch in self.held.extract_if(.., |batch| batch.deadline <= now) {
+            batch.fail(&Error::TryAgain { last: None });
+        }
+        for lane in self.lanes.values_mut() {
+            lane.expire(now);
+        }
+        if may_wait {
+            self.release_held();
+        }
+    }
+
+    fn release_held(&mut self) {
+        let dropped = Dropped::find(self.drops_seen, self.batches());
+        self.dropped = dropped.count;
+        for batch in std::mem::take(&mut self.held) {
+            for (waits, part) in batch.divide(|_, member, operation| dropped.blocks(member, operation)) {
+                if waits { self.held.push(part) } else { self.queue(part) }
+            }
+        }
+    }
+
+    fn queue(&mut self, batch: Batch) {
+        self.lanes.entry(batch.lane).or_default().push(batch);
+    }
+
+    fn start_queued(&mut self, now: Duration, random: u64) {
+        let waiting = self.lanes.iter().filter_map(|(id, lane)| Some((lane.expires_at()?, *id)));
+        let mut waiting: Vec<_> = waiting.collect();
+        waiting.sort_unstable();
+        for (_, id) in waiting {
+            while let Some(lane) = self.lanes.get_mut(&id)
+                && (self.operations < OPERATIONS_MAX || !lane.has_calls())
+                && let Some(batch) = lane.pop()
+            {
+                self.start(now, random, batch);
+            }
+        }
+    }
+
+    fn start(&mut self, now: Duration, random: u64, mut batch: Batch) {
+        let is_over_limit = self.operations + batch.len() > self.calls_max;
+        if batch.len() > 1 && (batch.is_split || now < self.paused_until || is_over_limit) {
+            for single in batch.singles() {
+                self.start(now, random, single);
+            }
+            return;
+        }
+        if is_over_limit {
+            return batch.fail(&Error::SlowDown { last: None });
+        }
+        let operation = <[_; 1]>::try_from(std::mem::take(&mut batch.operations));
+        let payload = Arc::new(operation.map_or_else(Operation::Batch, |[only]| only));
+        let bytes = self.lanes.entry(batch.lane).or_default().begin(&batch);
+        let timeout = batch.deadline.saturating_sub(now);
+        let spec =
+            Spec { kind: batch.lane.kind, route: payload.route(), payload: Arc::clone(&payload), timeout };
+        let id = self.policy.start_with(now, random, spec, Extent { slots: batch.slots(), bytes });
+        self.operations += batch.len();
+        self.calls.insert(id, Call { batch, payload, bytes, began: now });
+    }
+
+    /// Executes the actions of the policy. Returns whether a call has ended.
+    fn run_actions(&mut self, now: Duration) -> bool {
+        let before = self.calls.len();
+        while let Some(action) = self.policy.next_action() {
+            match action {
+                Action::Send { attempt, target, request, timeout } => {
+                    self.sends.push_back((target, Outgoing { attempt, request, expires_at: now + timeout }));
+                }
+                Action::Finish { call, result } => self.finish(now, call, result.map(|reply| *reply)),
+            }
+        }
+        self.calls.len() < before
+    }
+
+    fn finish(&mut self, now: Duration, id: CallId, result: Result<Reply, Error>) {
+        let Some(Call { mut batch, payload, bytes, began }) = self.calls.remove(&id) else { return };
+        self.operations -= batch.len();
+        let lane = self.lanes.entry(batch.lane).or_default();
+        lane.end(&batch, bytes);
+        let part = now.saturating_sub(began).div_duration_f32(self.attempt_timeout);
+        match result {
+            Ok(Reply::Batch { outcomes, bytes: answer_bytes, .. }) => {
+                let answered = outcomes.len();
+                lane.answered(bytes, answer_bytes / answered, part);
+                batch.settle(outcomes.into_iter());
+                if answered < batch.len() {
+                    // The rest is likely to have large values too.
+                    batch.operations = payload.members().to_vec();
+                    for rest in batch.divide(|at, _, _| at / answered).into_values().skip(1) {
+                        lane.push(rest);
+                    }
+                }
+            }
+            Ok(reply) => {
+                lane.answered(bytes, reply.value_bytes(), part);
+                batch.settle(std::iter::once(Ok(reply)));
+            }
+            Err(error) if batch.len() > 1 && self.may_split(&error) => {
+                batch.operations = payload.members().to_vec();
+                self.split(batch, &error);
+            }
+            Err(error) => batch.fail(&error),
+        }
+    }
+
+    /// Whether a batch was not executed, for a cause that may concern only some of its operations.
+    fn may_split(&self, error: &Error) -> bool {
+        if self.planted.is(PlantedBug::ClerkSplitsLostBatch) {
+            return error.last().is_some_and(|last| matches!(last.cause, Cause::Refused(_)));
+        }
+        matches!(error, Error::ChangeRequest { .. } | Error::FreeSpace { .. })
+    }
+
+    /// Queues a refused batch again: by shard if it has keys of several, and else as single calls.
+    fn split(&mut self, batch: Batch, error: &Error) {
+        let parts = batch.divide(|_, member, _| self.policy.routing().shard_of_slot(member.slot));
+        let is_split = parts.len() == 1;
+        if is_split && error.kind() == ErrorKind::CrossShard {
+            // A restore may have changed the shards.
+            self.policy.request_table();
+        }
+        for (shard, part) in parts {
+            self.queue(Batch {
+                lane: LaneId { shard: shard.or(part.lane.shard), ..part.lane },
+                is_split,
+                ..part
+            });
+        }
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
