@@ -2,8 +2,8 @@
 //!
 //! A Clerk is cheap to clone and can be used by many tasks at once. Each call has one deadline for all its
 //! attempts. Writes happen exactly once unless the options say otherwise. Dropping the future of a call does
-//! not cancel it: the call continues until its deadline, so a write can still happen afterwards. With sessions,
-//! a later write of the same key waits for it.
+//! not cancel it: the call continues until its deadline, so a write can still happen afterwards. With
+//! sessions, a later write of the same key waits for it.
 //!
 //! `put`, `get`, `append` and `delete` take keys and values as text or bytes. Each has a variant (`put_with`,
 //! …) that takes the full gRPC request. All return the gRPC response.
@@ -11,6 +11,7 @@
 //! A Clerk runs on the tokio runtime in which [`Clerk::connect`] was called. While that runtime is idle, no
 //! call is sent, and calls end about 0.2 s after their deadlines.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -189,6 +190,46 @@ impl Clerk {
         }
     }
 
+    /// Reads many keys, and returns the result of each, in order. Each read is linearizable, but together
+    /// they are no snapshot. They share one deadline, and cost less than concurrent calls of [`Clerk::get`].
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Vec<u8>>>,
+    ) -> Vec<Result<v1::GetResponse, Error>> {
+        let get = |key: Vec<u8>| Operation::Get(v1::GetRequest { key: key.into(), ..Default::default() });
+        // The caller's iterator may block or panic, so it ends before the first call starts.
+        let keys: Vec<Vec<u8>> = keys.into_iter().map(Into::into).collect();
+        let calls = self.call_all(self.handle.shared.now(), keys.into_iter().map(get));
+        let mut results = Vec::with_capacity(calls.len());
+        for call in calls {
+            results.push(call.await.map(|reply| match reply {
+                Reply::Get(response) => response,
+                other => mismatch(&other),
+            }));
+        }
+        results
+    }
+
+    /// Writes many keys, and returns the result of each, in order. That is **not atomic**: some writes may
+    /// fail while others succeed. They share one deadline. A repeated key is written as by consecutive calls.
+    pub async fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
+    ) -> Vec<Result<v1::PutResponse, Error>> {
+        let began = self.handle.shared.now();
+        let rounds = rounds_of(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
+        let mut results = vec![Err(Error::Reconnect); rounds.iter().map(|(numbers, _)| numbers.len()).sum()];
+        for (numbers, puts) in rounds {
+            for (number, call) in numbers.into_iter().zip(self.call_all(began, puts.into_iter())) {
+                results[number] = call.await.map(|reply| match reply {
+                    Reply::Put(response) => response,
+                    other => mismatch(&other),
+                });
+            }
+        }
+        results
+    }
+
     /// Writes a key unconditionally.
     ///
     /// # Errors
@@ -291,6 +332,22 @@ impl Clerk {
     #[must_use]
     pub fn scan(&self, request: v1::ScanRequest) -> Scan {
         Scan { clerk: self.clone(), request, state: ScanState::More }
+    }
+
+    /// Starts operations whose timeout counts from this time.
+    fn call_all(&self, began: Duration, operations: impl Iterator<Item = Operation>) -> Vec<Pending> {
+        let (shared, mut has_first) = (&self.handle.shared, false);
+        let mut calls = Vec::with_capacity(operations.size_hint().0);
+        for operation in operations {
+            let (pending, is_first) =
+                shared.intake.push(began, self.options.timeout, self.options.writes, operation);
+            has_first |= is_first;
+            calls.push(pending);
+        }
+        if has_first {
+            shared.wake.notify_one();
+        }
+        calls
     }
 
     /// Starts an operation at once, and returns the future of its result.
@@ -404,6 +461,24 @@ pub fn range_of_prefix(prefix: &[u8]) -> (Bytes, Bytes) {
         *last += 1;
     }
     (Bytes::copy_from_slice(prefix), end.into())
+}
+
+/// Sorts puts into rounds without a repeated key. Each round has the positions of its puts.
+fn rounds_of(pairs: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<usize>, Vec<Operation>)> {
+    let mut counts = HashMap::with_capacity(pairs.len());
+    let earlier: Vec<usize> =
+        pairs.iter().map(|(key, _)| *counts.entry(key).and_modify(|n| *n += 1).or_default()).collect();
+    let mut rounds = vec![(Vec::new(), Vec::new()); earlier.iter().max().map_or(0, |most| most + 1)];
+    for (number, (key, value)) in pairs.into_iter().enumerate() {
+        let (numbers, puts) = &mut rounds[earlier[number]];
+        numbers.push(number);
+        puts.push(Operation::Put(v1::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        }));
+    }
+    rounds
 }
 
 /// Panics: the policy matches answers to calls, and `rpc` derives the answer's type from the operation.

@@ -47,7 +47,8 @@
 //! ```
 //!
 //! Concurrent calls to one shard travel together in `KV.ShardBatch`, so one Clerk with many calls in flight
-//! is the fastest way to use a cluster. A lone call is sent at once.
+//! is the fastest way to use a cluster. A lone call is sent at once. [`Clerk::get_many`] and
+//! [`Clerk::put_many`] need no task for each key.
 //!
 //! ```no_run
 //! # async fn example(clerk: distribkv_client::Clerk) -> Result<(), distribkv_client::Error> {
