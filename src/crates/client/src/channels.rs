@@ -1,4 +1,5 @@
-//! One gRPC channel for each address, created on first use.
+//! One gRPC channel for each address, created on first use. A busy shard gets another one, because a node
+//! serves each connection on one core.
 //!
 //! A channel connects when the first request is sent, and reconnects by itself, so it is kept until the
 //! client is dropped, or has more channels than addresses in use. Its requests pass the client's [`Gate`].
@@ -8,6 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::gate::{Gate, Scope};
@@ -20,6 +24,9 @@ use crate::tls_connector::Connector;
 
 /// The idle time after which a connection sends a keepalive ping, and the time limit for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// The most connections for shards to one address. Further shards share them.
+const SHARD_LINKS_MAX: usize = 32;
 
 /// Why endpoints cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,12 +58,24 @@ pub(super) struct Channels {
 
 struct Entry {
     link: Arc<Link>,
+    shard_links: Vec<(ShardId, Arc<Link>)>,
     login: Option<Arc<Login>>,
     /// Whether it is no endpoint, and the client has used it as the address of a member.
     is_advertised: bool,
 }
 
 impl Entry {
+    fn link_of(&mut self, shard: ShardId) -> &Arc<Link> {
+        let at = self.shard_links.iter().position(|(own, _)| *own == shard).unwrap_or(self.shard_links.len());
+        if at == SHARD_LINKS_MAX {
+            return &self.shard_links[shard.0 as usize % SHARD_LINKS_MAX].1;
+        }
+        if at == self.shard_links.len() {
+            self.shard_links.push((shard, Arc::new(self.link.sibling())));
+        }
+        &self.shard_links[at].1
+    }
+
     fn new(
         address: &str,
         origin: Origin,
@@ -66,6 +85,7 @@ impl Entry {
         let link = Link::new(origin, security.endpoint(address)?, Connector::new(security, address, timeout));
         Ok(Self {
             link: Arc::new(link),
+            shard_links: Vec::new(),
             login: security.credentials.clone().map(Login::new),
             is_advertised: false,
         })
@@ -93,15 +113,21 @@ impl Channels {
 
     /// The channel to a member of the client's cluster. This does not connect.
     pub(super) fn to(&self, address: &str) -> Result<UserChannel, EndpointFault> {
-        self.with_scope(address, Scope::Cluster)
+        self.for_shard(address, Scope::Cluster, None)
     }
 
     /// The channel to a node that the caller has named. Its cluster matters only at an advertised address.
     pub(super) fn to_named(&self, address: &str) -> Result<UserChannel, EndpointFault> {
-        self.with_scope(address, Scope::Any)
+        self.for_shard(address, Scope::Any, None)
     }
 
-    pub(super) fn with_scope(&self, address: &str, scope: Scope) -> Result<UserChannel, EndpointFault> {
+    /// With a shard, the channel uses a connection for that shard as soon as that is open.
+    pub(super) fn for_shard(
+        &self,
+        address: &str,
+        scope: Scope,
+        shard: Option<ShardId>,
+    ) -> Result<UserChannel, EndpointFault> {
         let mut entries = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         if !entries.contains_key(address) {
             if entries.len() >= 3 * TARGETS_MAX {
@@ -113,8 +139,19 @@ impl Channels {
         let entry = entries.get_mut(address).expect("inserted above");
         entry.is_advertised |= scope != Scope::Any && entry.link.origin == Origin::Discovered;
         let scope = if scope == Scope::Any && entry.is_advertised { Scope::Cluster } else { scope };
-        let (gate, link) = (Arc::clone(&self.gate), Arc::clone(&entry.link));
-        let send = move |request| Arc::clone(&gate).send(Arc::clone(&link), scope, request);
+        let link = Arc::clone(if let Some(shard) = shard { entry.link_of(shard) } else { &entry.link });
+        let (gate, common) = (Arc::clone(&self.gate), Arc::clone(&entry.link));
+        let send = move |mut request: Request<Body>| {
+            let link = if let Some(shard) = shard
+                && gate.is_ready(&link)
+            {
+                request.headers_mut().insert("distribkv-shard", shard.0.into());
+                &link
+            } else {
+                &common
+            };
+            Arc::clone(&gate).send(Arc::clone(link), scope, request)
+        };
         Ok(UserChannel::over(send, entry.login.clone()))
     }
 

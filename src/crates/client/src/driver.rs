@@ -1,12 +1,12 @@
-//! Runs the tracker on tokio. Each Clerk has one such task, which works on whole batches, and starts a task for
-//! each call of gRPC. Those encode and decode, so a Clerk uses all threads of its runtime.
+//! Runs the tracker on tokio. Each Clerk has one such task, which works on whole batches, and starts a task
+//! for each call of gRPC. Those encode and decode, so a Clerk uses all threads of its runtime.
 //!
 //! Invariants:
 //! - No attempt is sent after its time is over.
 //! - The task ends when the Clerk is closed or all its handles are dropped, and the policy has finished: at
 //!   most one attempt later. If the runtime ends first, all calls end with it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -46,8 +46,8 @@ pub(super) struct Driver {
     combiner: Combiner<Payload>,
     calls: JoinSet<Returned>,
     first_contact: FirstContact,
-    /// The addresses that have answered a ShardBatch.
-    proven: BTreeSet<Target>,
+    /// Whether an address has answered its latest ShardBatch.
+    proven: BTreeMap<Target, bool>,
     /// The latest session of each shard, and the number of adoptions before it was opened.
     sessions: BTreeMap<ShardId, (SessionId, u64)>,
     /// The time of the current round.
@@ -79,7 +79,7 @@ impl Driver {
             combiner: Combiner::default(),
             calls: JoinSet::new(),
             first_contact: FirstContact::new(endpoints),
-            proven: BTreeSet::new(),
+            proven: BTreeMap::new(),
             sessions: BTreeMap::new(),
             now: Duration::ZERO,
             random_state: RandomState::new(),
@@ -154,8 +154,8 @@ impl Driver {
         if let Some(server) = ended.served_by {
             self.channels.served(server);
         }
-        if ended.is_proof {
-            self.proven.insert(target);
+        if let Some(is_proof) = ended.is_proof {
+            self.proven.insert(target, is_proof);
         }
         for end in ended.ends {
             match end {
@@ -204,17 +204,24 @@ impl Driver {
         tracker: &Tracker,
         target: Target,
         queue: Option<QueueId>,
-        members: Vec<Outgoing<Payload>>,
+        mut members: Vec<Outgoing<Payload>>,
         expires_at: Duration,
     ) {
+        // The policy may have revoked a stamp while its attempt waited.
+        members.retain(|it| {
+            !matches!(it.request, Request::Call { stamp: Some(_), .. })
+                || tracker.policy.queue_of(it.attempt).is_some()
+        });
         let address = tracker.policy.address(target);
         let scope = members.first().map_or(Scope::Cluster, |first| self.scope_of(&first.request));
+        let queue_of_first = members.first().and_then(|first| tracker.policy.queue_of(first.attempt));
+        let shard = queue_of_first.filter(|it| tracker.is_busy(it.shard, it.kind)).map(|it| it.shard);
         let call = Call {
-            channel: self.channels.with_scope(&address, scope),
+            channel: self.channels.for_shard(&address, scope, shard),
             address: Arc::clone(&address),
             members,
             expires_at: self.shared.started_at + expires_at,
-            is_proven: self.proven.contains(&target),
+            is_proven: self.proven.get(&target) == Some(&true),
         };
         self.calls.spawn(async move { Returned { target, address, queue, ended: call.run().await } });
     }

@@ -26,6 +26,9 @@ use crate::wire::v1;
 
 /// The time that a server has to report its identity, in addition to the time for connecting.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// The pause after a failure to open an additional connection.
+const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+
 /// Parts of the paths that a node answers even if its cluster is lost.
 const LOCAL_METHODS: [&str; 4] = [".Cluster/", "/grpc.", "/Authenticate", "/Status"];
 
@@ -67,6 +70,27 @@ impl Gate {
 
     pub(crate) fn home(&self) -> MutexGuard<'_, Home> {
         self.home.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether an additional link has an open connection. Otherwise a task opens it, so that no call waits
+    /// for a handshake, or fails at a limit on connections.
+    pub(crate) fn is_ready(&self, link: &Arc<Link>) -> bool {
+        let connection = link.connection();
+        if connection.has_responded() {
+            return true;
+        }
+        if connection.begin_opening() {
+            let (link, limit) = (Arc::clone(link), self.identify_timeout);
+            tokio::spawn(async move {
+                if let Ok(Ok(_)) = timeout(limit, connection.identity()).await {
+                    link.begin_wait(&connection).answered();
+                } else {
+                    tokio::time::sleep(REOPEN_PAUSE).await;
+                    link.discard(&connection);
+                }
+            });
+        }
+        false
     }
 
     /// Sends a request. The extensions of the response have the [`Identity`] of its server, if it is known.
@@ -208,7 +232,8 @@ fn not_identified(status: Status) -> StdError {
 
 fn is_of_other_instance(response: &Response<Body>) -> bool {
     let status = Status::from_header_map(response.headers()).filter(|it| it.code() == Code::Unavailable);
-    matches!(status.as_ref().map(verdict_of), Some(Verdict::Refused(it)) if it.reason == Reason::SessionExpired)
+    let verdict = status.as_ref().map(verdict_of);
+    matches!(verdict, Some(Verdict::Refused(it)) if it.reason == Reason::SessionExpired)
 }
 
 fn session_expired() -> Status {

@@ -3,7 +3,7 @@
 //! A channel of tonic reconnects without notice, possibly to another server. Here each channel connects only
 //! once, so an identity holds for every request of its channel.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ pub(crate) struct Link {
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
     responses: AtomicU64,
+    is_opening: AtomicBool,
     /// The latest answer and its time. Concurrent calls wait for the lock, and share one question.
     answer: tokio::sync::Mutex<Option<(Option<Identity>, Instant)>>,
 }
@@ -72,6 +73,11 @@ impl Link {
         Self { origin, endpoint, connector, current: Mutex::default(), silent: AtomicU32::new(0) }
     }
 
+    /// Another link to the same address, with a connection of its own.
+    pub(crate) fn sibling(&self) -> Self {
+        Self::new(self.origin, self.endpoint.clone(), self.connector.clone())
+    }
+
     /// The current connection. Its first request connects.
     pub(crate) fn connection(&self) -> Arc<Connection> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,6 +86,7 @@ impl Link {
             Arc::new(Connection {
                 channel,
                 responses: AtomicU64::new(0),
+                is_opening: AtomicBool::new(false),
                 answer: tokio::sync::Mutex::default(),
             })
         }))
@@ -94,7 +101,8 @@ impl Link {
         }
     }
 
-    /// Makes later calls use a new connection. The calls on this one continue. Returns whether it was current.
+    /// Makes later calls use a new connection. The calls on this one continue. Returns whether it was
+    /// current.
     pub(crate) fn discard(&self, connection: &Arc<Connection>) -> bool {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         current.take_if(|current| Arc::ptr_eq(current, connection)).is_some()
@@ -116,6 +124,15 @@ impl Link {
 }
 
 impl Connection {
+    pub(crate) fn has_responded(&self) -> bool {
+        self.responses.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns true only to the first caller.
+    pub(crate) fn begin_opening(&self) -> bool {
+        !self.is_opening.swap(true, Ordering::Relaxed)
+    }
+
     /// The identity of the server. It is asked until its answer is final.
     pub(crate) async fn identity(&self) -> Result<Option<Identity>, Status> {
         let needed_at = Instant::now();

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::batch::Batch;
-use crate::error::Error;
+use crate::error::{Error, FailedAttempt};
+use crate::wire::batch::SHARD_BYTES_MAX;
 
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 const WINDOW_BYTES_MAX: usize = 16 << 20;
@@ -15,6 +16,8 @@ const WINDOW_BYTES_MAX: usize = 16 << 20;
 const OPERATIONS_MAX: usize = 2048;
 /// The calls in flight from which operations gather.
 const CALLS_MIN: usize = 2;
+/// The operations in flight from which a lane is busy. Fewer are cheaper if they share system calls.
+const BUSY_OPERATIONS_MIN: usize = 32;
 /// A node stops a batch at about this size of its answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
@@ -22,7 +25,6 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Lane {
     /// In the order of their deadlines.
     queue: VecDeque<Batch>,
-
     calls: usize,
     operations: usize,
     bytes: usize,
@@ -30,12 +32,18 @@ pub(super) struct Lane {
     growth: usize,
     /// The mean size of the latest results.
     result_bytes: usize,
+    /// Why the latest call has timed out.
+    last: Option<FailedAttempt>,
 }
 
 impl Lane {
     /// Whether a batch should leave without waiting for more operations.
     pub(super) fn is_idle(&self) -> bool {
         self.calls < CALLS_MIN && self.queue.is_empty()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.operations >= BUSY_OPERATIONS_MIN || (self.calls > 1 && self.bytes >= WINDOW_BYTES_MIN / 2)
     }
 
     pub(super) fn has_calls(&self) -> bool {
@@ -61,15 +69,21 @@ impl Lane {
         while self.expires_at().is_some_and(|at| at <= now)
             && let Some(batch) = self.queue.pop_front()
         {
-            batch.fail(&Error::TryAgain { last: None });
+            self.give_up(batch);
         }
     }
 
-    /// The next batch, if the window has room for it.
+    /// Ends a batch that has waited for others until its deadline.
+    pub(super) fn give_up(&self, batch: Batch) {
+        batch.fail(&Error::TryAgain { last: self.last.clone() });
+    }
+
+    /// The next batch, if the window has room for it. One large call does not delay a small one.
     pub(super) fn pop(&mut self) -> Option<Batch> {
-        let bytes = self.bytes + self.bytes_of(self.queue.front()?);
-        let fits = bytes <= WINDOW_BYTES_MIN + self.growth && self.operations < OPERATIONS_MAX;
-        if fits || self.calls == 0 { self.queue.pop_front() } else { None }
+        let bytes = self.bytes_of(self.queue.front()?);
+        let fits = self.bytes + bytes <= WINDOW_BYTES_MIN + self.growth && self.operations < OPERATIONS_MAX;
+        let calls_min = if bytes <= SHARD_BYTES_MAX { CALLS_MIN } else { 1 };
+        if fits || self.calls < calls_min { self.queue.pop_front() } else { None }
     }
 
     fn bytes_of(&self, batch: &Batch) -> usize {
@@ -85,7 +99,9 @@ impl Lane {
         bytes
     }
 
-    pub(super) fn end(&mut self, batch: &Batch, bytes: usize) {
+    pub(super) fn end(&mut self, batch: &Batch, bytes: usize, error: Option<&Error>) {
+        self.last =
+            error.filter(|it| !matches!(it, Error::ChangeRequest { .. })).and_then(Error::last).cloned();
         self.calls -= 1;
         self.operations -= batch.len();
         self.bytes -= bytes;

@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use crate::combiner::Outgoing;
@@ -129,6 +130,11 @@ impl Tracker {
             if self.policy.follows_lost_attempt(attempt) { Reason::Unavailable } else { Reason::Invalid };
         let refusal = Refusal { detail: "it does not serve ShardBatch".to_owned(), ..Refusal::of(reason) };
         self.policy.event(now, random, Event::Refused { attempt, refusal });
+    }
+
+    /// Whether the calls of a lane are worth a connection of their own.
+    pub(crate) fn is_busy(&self, shard: ShardId, kind: Kind) -> bool {
+        self.lanes.get(&LaneId { shard: Some(shard), kind }).is_some_and(Lane::is_busy)
     }
 
     /// Whether all calls that it has taken from the intake have ended.
