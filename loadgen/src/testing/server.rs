@@ -177,6 +177,7 @@ async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, stat
     }
     let (reply, stalled_until) = match head.uri.path() {
         "/distribkv.v1.KV/Batch" => batch(message, &state),
+        "/distribkv.v1.KV/ShardBatch" => (Err((12, v1::Reason::Unspecified)), None),
         path => reply(path, message, &state),
     };
     if let Some(stalled_until) = stalled_until {
