@@ -102,7 +102,9 @@ pub fn sides(args: &Args, against: &CompareTarget) -> Result<(Args, Args), clap:
 /// Removes from a side the options that only the opposite target has. An option that neither target has
 /// stays, and is refused.
 fn drop_options_of(opposite: Target, side: &mut Args) {
-    if opposite == Target::Batch && side.target != Target::Batch {
+    // Against Batches, the Clerk makes single calls.
+    if matches!(opposite, Target::Batch | Target::Clerk) && ![Target::Batch, opposite].contains(&side.target)
+    {
         side.batch_size = None;
     }
     if opposite != Target::Clerk && side.target == Target::Clerk {

@@ -107,6 +107,9 @@ pub struct Args {
     /// The operations of one shard that are ready together share a call, and none waits for more. So
     /// --in-flight, which counts operations, must be about this number times the shards to fill the calls. A
     /// call also ends before its request, or an answer with the largest --value-size, would exceed 4 MiB.
+    ///
+    /// With --target clerk, the default is 1. A larger number calls `get_many` and `put_many`, with keys of
+    /// any shards. In a comparison of clerk with batch, the option applies only to batch.
     #[arg(long, value_name = "N", help_heading = "Connection")]
     pub batch_size: Option<usize>,
 

@@ -77,7 +77,7 @@ pub struct Settings {
     pub trace: Option<TraceSettings>,
     /// Connections to each node.
     pub connections: usize,
-    /// Maximum number of operations in a call of [`Target::Batch`].
+    /// Maximum number of operations in a call of [`Target::Batch`] or [`Target::Clerk`].
     pub batch_size: usize,
     /// Number of concurrent calls in a closed loop; maximum number of outstanding calls in an open loop.
     pub in_flight: usize,
@@ -153,6 +153,11 @@ pub struct TraceSettings {
 }
 
 impl Settings {
+    /// Whether `--batch-size` has an effect.
+    pub fn has_batches(&self) -> bool {
+        self.target == Target::Batch || (self.target == Target::Clerk && self.batch_size > 1)
+    }
+
     /// Validates the options. The error prints a message and sets the exit status.
     pub fn check(args: Args) -> Result<Self, clap::Error> {
         let kubernetes = kubernetes::checked(&args).map_err(|text| usage_error(&text))?;
@@ -191,7 +196,7 @@ impl Settings {
             route: args.route,
             trace,
             connections: args.connections.unwrap_or(args.threads),
-            batch_size: args.batch_size.unwrap_or(BATCH_SIZE),
+            batch_size: args.batch_size.unwrap_or(if args.target == Target::Clerk { 1 } else { BATCH_SIZE }),
             in_flight,
             rate: args.rate,
             arrivals: args.arrivals,
@@ -296,8 +301,8 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
 
 /// Refuses the options that have no effect on the target.
 fn check_target(args: &Args) -> Result<(), clap::Error> {
-    if args.target != Target::Batch && args.batch_size.is_some() {
-        return Err(usage_error("--batch-size needs --target batch"));
+    if !matches!(args.target, Target::Batch | Target::Clerk) && args.batch_size.is_some() {
+        return Err(usage_error("--batch-size needs --target batch or clerk"));
     }
     if args.target == Target::Clerk && (args.connections.is_some() || args.route == RouteTo::Any) {
         return Err(usage_error(
@@ -478,7 +483,6 @@ mod tests {
             ("--target batch --batch-size 1025", "outside the range 1 to 1024"),
             ("--target batch --workload scan", "--target batch does not support scans"),
             ("--target batch --keyspace other", "a keyspace needs --target etcd"),
-            ("--target clerk --batch-size 10", "--batch-size needs --target batch"),
             ("--target clerk --connections 2", "cannot be combined with --connections"),
             ("--target clerk --route any", "--route any"),
             ("--target clerk --keyspace other", "a keyspace needs --target etcd"),

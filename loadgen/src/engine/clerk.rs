@@ -1,4 +1,5 @@
-//! The transport of `--target clerk`: each operation is one call of the client library.
+//! The transport of `--target clerk`: each operation is one call of the client library, unless
+//! [`ClerkBatches`] takes it.
 //!
 //! The Clerk runs on the engine's thread, so its CPU time counts as loadgen's own. The engine polls the
 //! future of each call itself, with the waker of the call's entry. This costs one allocation and no task.
@@ -18,7 +19,8 @@ use distribkv_client::wire::v1::operation_result::Result as Response;
 use distribkv_client::{Clerk, Error, Options};
 
 use crate::args::Settings;
-use crate::engine::call::{Route, Sending};
+use crate::engine::call::{Call, Route, Sending};
+use crate::engine::clerk_batches::ClerkBatches;
 use crate::engine::completions::Completions;
 use crate::engine::ready::ReadyList;
 use crate::engine::transport::{ConnectionCount, Transport};
@@ -37,10 +39,22 @@ const CONTACT_WAKER: u32 = u32::MAX;
 type Calling<T> = Pin<Box<dyn Future<Output = Result<T, Error>>>>;
 
 /// The result of a successful call.
-struct Answer {
+pub struct Answer {
     reply: Reply,
     /// For the audit; a scan has none.
     response: Option<Response>,
+}
+
+impl From<v1::GetResponse> for Answer {
+    fn from(got: v1::GetResponse) -> Self {
+        Self { reply: done_if(got.kv.is_some()), response: Some(Response::Get(got)) }
+    }
+}
+
+impl From<v1::PutResponse> for Answer {
+    fn from(put: v1::PutResponse) -> Self {
+        Self { reply: Reply::Done, response: Some(Response::Put(put)) }
+    }
 }
 
 /// The Clerk of one thread, and its calls.
@@ -49,6 +63,7 @@ pub struct ClerkCalls {
     contact: Contact,
     /// By the index of the call.
     entries: Vec<Entry>,
+    batches: ClerkBatches,
     /// The kinds of errors that were logged. The report has only their counts, without the cause.
     logged: Vec<ClerkError>,
 }
@@ -74,8 +89,10 @@ impl ClerkCalls {
             Clerk::connect_secure(&settings.endpoints, options, security).map_err(io::Error::other)?;
         let (asking, waker) = (clerk.with_timeout(CONTACT_TIME_MAX), ready.waker(CONTACT_WAKER));
         waker.wake_by_ref();
+        let clerk = Rc::new(clerk);
         Ok(Self {
-            clerk: Rc::new(clerk),
+            batches: ClerkBatches::new(Rc::clone(&clerk), settings.batch_size, Arc::clone(ready), calls_max),
+            clerk,
             contact: Contact::Asking(Box::pin(async move { asking.shards().await }), waker),
             entries: (0..calls_max).map(|index| Entry { waker: ready.waker(index), call: None }).collect(),
             logged: Vec::new(),
@@ -90,6 +107,32 @@ impl ClerkCalls {
             Poll::Ready(Err(error)) => {
                 output::log(format!("the Clerk cannot read the routing table: {error}"));
                 self.contact = Contact::Failed;
+            }
+        }
+    }
+
+    fn end(&mut self, index: u32, result: Result<Answer, Error>, completions: &mut Completions<'_>) {
+        let outcome = match result {
+            Ok(Answer { reply, response }) => {
+                if let (Some(kept), Some(response)) = (completions.calls[index as usize].kept_mut(), response)
+                {
+                    response.encode(kept);
+                }
+                Ok(reply)
+            }
+            Err(error) => Err(self.failure_of(&error)),
+        };
+        completions.end(index, outcome);
+    }
+
+    fn poll_batch(&mut self, number: u32, completions: &mut Completions<'_>) {
+        let Some(results) = self.batches.poll(number) else { return };
+        completions.bytes_arrived();
+        for (tag, result) in results {
+            let index = Call::index_of(tag);
+            let call = &completions.calls[index as usize];
+            if call.tag() == tag && call.route().is_some() {
+                self.end(index, result, completions);
             }
         }
     }
@@ -116,6 +159,10 @@ impl Transport for ClerkCalls {
     }
 
     fn send(&mut self, _shard: usize, sending: &Sending<'_>) -> Option<Route> {
+        let route = Route { link: 0, stream: sending.index };
+        if self.batches.add(sending) {
+            return Some(route);
+        }
         let entry = &mut self.entries[sending.index as usize];
         let mut call = start(Rc::clone(&self.clerk), &sending.message);
         if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) {
@@ -124,7 +171,11 @@ impl Transport for ClerkCalls {
             entry.waker.wake_by_ref();
         }
         entry.call = Some(call);
-        Some(Route { link: 0, stream: sending.index })
+        Some(route)
+    }
+
+    fn flush(&mut self) {
+        self.batches.start_with(1);
     }
 
     fn cancel(&mut self, route: Route) {
@@ -135,23 +186,14 @@ impl Transport for ClerkCalls {
         if number == CONTACT_WAKER {
             return self.poll_contact();
         }
-        let entry = &mut self.entries[number as usize];
+        let Some(entry) = self.entries.get_mut(number as usize) else {
+            return self.poll_batch(number, completions);
+        };
         let Some(call) = &mut entry.call else { return };
         let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) else { return };
         entry.call = None;
         completions.bytes_arrived();
-        let outcome = match result {
-            Ok(Answer { reply, response }) => {
-                if let (Some(kept), Some(response)) =
-                    (completions.calls[number as usize].kept_mut(), response)
-                {
-                    response.encode(kept);
-                }
-                Ok(reply)
-            }
-            Err(error) => Err(self.failure_of(&error)),
-        };
-        completions.end(number, outcome);
+        self.end(number, result, completions);
     }
 
     fn close(&mut self) -> Pin<Box<dyn Future<Output = ()>>> {
@@ -163,15 +205,11 @@ impl Transport for ClerkCalls {
 fn start(clerk: Rc<Clerk>, message: &Message<'_>) -> Calling<Answer> {
     let (key, number) = (message.key.to_vec(), message.number);
     let answer = |reply, response| Answer { reply, response: Some(response) };
-    let done_if = |exists| if exists { Reply::Done } else { Reply::Absent };
     match message.method {
-        Method::Get => Box::pin(async move {
-            let got = clerk.get(key).await?;
-            Ok(answer(done_if(got.kv.is_some()), Response::Get(got)))
-        }),
+        Method::Get => Box::pin(async move { Ok(clerk.get(key).await?.into()) }),
         Method::Put => {
             let value = message.value.to_vec();
-            Box::pin(async move { Ok(answer(Reply::Done, Response::Put(clerk.put(key, value).await?))) })
+            Box::pin(async move { Ok(clerk.put(key, value).await?.into()) })
         }
         Method::Append => {
             let value = message.value.to_vec();
@@ -201,6 +239,10 @@ fn start(clerk: Rc<Clerk>, message: &Message<'_>) -> Calling<Answer> {
         }),
         method => panic!("{method:?} is not a call of the Clerk"),
     }
+}
+
+fn done_if(exists: bool) -> Reply {
+    if exists { Reply::Done } else { Reply::Absent }
 }
 
 fn reply_of_swap(put: &v1::PutResponse) -> Reply {

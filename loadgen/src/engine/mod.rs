@@ -22,6 +22,7 @@
 pub mod batches;
 pub mod call;
 pub mod clerk;
+pub mod clerk_batches;
 pub mod completions;
 pub mod connection;
 pub mod links;

@@ -72,6 +72,9 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
 fn target(settings: &Settings) -> String {
     match (settings.target, settings.security.keyspace()) {
         (Target::Batch, _) => format!("batch, up to {} operations a call", settings.batch_size),
+        (Target::Clerk, _) if settings.has_batches() => {
+            format!("clerk, up to {} keys a call", settings.batch_size)
+        }
         (target, Some(name)) => format!("{target}, keyspace {name}"),
         (target, None) => target.to_string(),
     }

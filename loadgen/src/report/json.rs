@@ -42,7 +42,7 @@
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use crate::args::{Arrivals, Settings, Target};
+use crate::args::{Arrivals, Settings};
 use crate::audit::Verdict;
 use crate::output::ReportFile;
 use crate::protocol::control::ServerInfo;
@@ -120,7 +120,7 @@ pub fn settings(settings: &Settings) -> Vec<(&'static str, Value)> {
         ("gather_us", settings.rate.map(|_| settings.gather.as_secs_f64() * 1e6).into()),
         ("in_flight", settings.in_flight.into()),
         ("connections", settings.connections.into()),
-        ("batch_size", (settings.target == Target::Batch).then_some(settings.batch_size).into()),
+        ("batch_size", settings.has_batches().then_some(settings.batch_size).into()),
         ("threads", settings.threads.into()),
         ("duration_s", settings.duration.as_secs_f64().into()),
         ("warmup_s", settings.warmup.as_secs_f64().into()),

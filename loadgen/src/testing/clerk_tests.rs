@@ -37,6 +37,16 @@ async fn the_clerk_hides_refusals_and_lost_answers() {
 }
 
 #[tokio::test]
+async fn calls_with_many_keys_pass_the_audit() {
+    let server = TestServer::faulty(Fault::UnknownEvery(9)).await;
+    let trace = "put a 20\nget a\nput b 20\nget b\nget missing\nappend c 20\n".repeat(25);
+    let total = replay(&server, &trace, "--batch-size 4 --in-flight 21 --timeout 60s").await;
+    assert_eq!((total.operations(), total.failures()), (150, 0), "{:?}", total.errors);
+    assert_eq!(server.inspect(|inner| inner.revision), 75, "each write is executed once");
+    assert_audit_passes(&total);
+}
+
+#[tokio::test]
 async fn an_error_of_the_clerk_is_counted_by_its_name() {
     let server = TestServer::start().await;
     let total = replay(&server, &"append a 600000\n".repeat(3), "--in-flight 1 --timeout 60s").await;
