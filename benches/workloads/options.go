@@ -73,7 +73,8 @@ func parseOptions() (*options, error) {
 		"run the rows of the README's chart, and draw it in this SVG `file`")
 	flag.StringVar(&o.during, "during", "",
 		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
-	flag.DurationVar(&o.duration, "duration", time.Second, "a row runs for a fixed multiple of this time")
+	flag.DurationVar(&o.duration, "duration", 0,
+		"a row runs for a fixed multiple of this time (default 1s, and 2.5s with --chart)")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
 		"time limit of a row, 15 times it in large, archive and mirror; loading may take 5 times that")
@@ -101,7 +102,7 @@ func parseOptions() (*options, error) {
 	if !slices.Contains([]string{"small", "large", "both"}, o.size) {
 		return nil, fmt.Errorf("--size is %q, expected small, large or both", o.size)
 	}
-	if o.snapshotKeys < 10 || o.snapshotValueBytes < 1 || o.snapshotMemoryMiB < 1 || o.duration <= 0 {
+	if o.snapshotKeys < 10 || o.snapshotValueBytes < 1 || o.snapshotMemoryMiB < 1 || o.duration < 0 {
 		return nil, errors.New("--duration and --snapshot-* must be positive, with at least 10 keys")
 	}
 	if o.pairs < 1 || !(o.scale > 0 && o.scale <= 1) {
@@ -115,7 +116,10 @@ func parseOptions() (*options, error) {
 			return nil, errors.New("--chart shows ranges, so it needs --pairs 2 or more")
 		}
 		o.rows, o.size = chartRowNames(), "large"
+		// The shortest runs then last 10 s, and include flushes and merges.
+		o.duration = cmp.Or(o.duration, 10*time.Second/batchSpans)
 	}
+	o.duration = cmp.Or(o.duration, time.Second)
 	if o.soak < 0 || o.soakRate < 1 || o.soakKillInterval < 10*time.Second || o.soak > 0 && *kvserver == "" {
 		return nil, errors.New("--soak needs --kvserver, a positive time and rate, and 10s between kills")
 	}
