@@ -43,6 +43,8 @@ var batchScenarios = []scenario{
 		putsAndGets("txn-%s", "%ss of the etcd API in Txns of 100", runTxns)),
 	batchScenario(scenario{load: loadOwnAPI, hasPeers: true},
 		putsAndGets("program-%s", "%ss of the Clerk, 4,096 in flight", againstPeers(deepClerk)),
+		[]row{{name: "program-get-many", title: "get_many of 128 keys, 4,096 keys in flight, # keys",
+			cost: costRate, moreCosts: []cost{costCPU, costClient}, oursOnly: true, run: getMany}},
 		putsAndGets("peers-%s", "%ss in Pipelines, 4,096 in flight", againstPeers(deepPipeline))),
 	batchScenario(scenario{load: loadNative}, []row{
 		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
@@ -99,6 +101,11 @@ func againstPipeline(target string) func(*trial, string) (sample, error) {
 		}
 		return t.runNative("--in-flight 1024 --target "+target, verb, batchSpans)
 	}
+}
+
+// getMany fails on a baseline whose Clerk lacks that method.
+func getMany(t *trial) (sample, error) {
+	return againstPeers(deepClerk+" --batch-size 128")(t, "get")
 }
 
 func lonePuts(t *trial) (sample, error) {
