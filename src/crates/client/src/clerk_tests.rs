@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::clerk::{Clerk, Options, Writes};
-use crate::error::{Cause, Error, Reason};
+use crate::error::{Cause, Error, ErrorKind, Reason};
 use crate::status::TRAILER;
 use crate::wire::health::HealthCheckResponse;
 use crate::wire::health::health_check_response::ServingStatus;
@@ -38,6 +38,7 @@ struct Node {
     is_finalized: bool,
     values: BTreeMap<Bytes, Vec<u8>>,
     answers: BTreeMap<(u64, u64), u64>,
+    batch_answers: BTreeMap<(u64, u64), v1::ShardBatchResponse>,
     twists: BTreeMap<&'static str, VecDeque<Twist>>,
     seen: Vec<String>,
     /// `if_mod_revision` of each Put.
@@ -174,6 +175,7 @@ impl Node {
                 frame(&v1::TxnResponse { header, succeeded: true, results })
             }
             "Batch" => frame(&self.batch(decode(bytes))),
+            "ShardBatch" => frame(&self.shard_batch(decode(bytes))),
             "Scan" => return self.scan(&decode(bytes)),
             other => panic!("the fake node has no method {other}"),
         }]
@@ -199,6 +201,32 @@ impl Node {
             outcomes.push(v1::BatchOutcome { outcome: Some(Outcome::Result(result)), too_long: false });
         }
         v1::BatchResponse { outcomes }
+    }
+
+    /// Serves gets, puts and appends.
+    fn shard_batch(&mut self, request: v1::ShardBatchRequest) -> v1::ShardBatchResponse {
+        use v1::shard_operation::Operation;
+        use v1::shard_outcome::Outcome;
+        let id = request.id.map(|id| (id.session, id.sequence));
+        if let Some(stored) = id.and_then(|id| self.batch_answers.get(&id)) {
+            return stored.clone();
+        }
+        let mut response = v1::ShardBatchResponse::default();
+        for operation in request.operations {
+            let outcome = match operation.operation {
+                Some(Operation::Get(it)) => Outcome::Get(self.unary("Get", &it)),
+                Some(Operation::Put(it)) => Outcome::Put(self.unary("Put", &it)),
+                Some(Operation::Append(it)) => Outcome::Append(self.unary("Append", &it)),
+                other => panic!("the fake node cannot batch {other:?}"),
+            };
+            response.outcomes.push(v1::ShardOutcome { outcome: Some(outcome), revision: 1 });
+        }
+        self.batch_answers.extend(id.map(|id| (id, response.clone())));
+        response
+    }
+
+    fn unary<M: Message + Default>(&mut self, method: &str, request: &impl Message) -> M {
+        decode(self.serve(method, request.encode_to_vec().into())[0].slice(5..))
     }
 
     fn append(&mut self, request: v1::AppendRequest) -> u64 {
@@ -552,5 +580,94 @@ fn a_watch_reports_only_changes_and_reconnects() {
         let again = watch.next().await.map(|change| change.health);
         assert_eq!(again, Some(Ok(ServingStatus::Serving)));
         assert!(seen(&node, "Watch") >= 2);
+    });
+}
+
+/// A finalized node, and a Clerk that has its routing table and a session.
+async fn finalized() -> (Shared, Clerk) {
+    let node = start_node().await;
+    with(&node, |node| node.is_finalized = true);
+    let clerk = connect(&[&address(&node)]);
+    assert!(clerk.put("session", "").await.is_ok());
+    (node, clerk)
+}
+
+#[test]
+fn a_shard_batch_whose_answer_is_lost_is_executed_once() {
+    block_on(async {
+        let (node, clerk) = finalized().await;
+        assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
+        assert_eq!(seen(&node, "ShardBatch"), 2, "the first one is empty");
+        twist(&node, "ShardBatch", Twist::ServeAndReset);
+        let unstamped = clerk.with_writes(Writes::Unstamped);
+        let results = twenty(&unstamped, async |clerk| clerk.append("k", "x").await).await;
+        assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
+        assert!(append_twenty(&clerk).await.into_iter().eq(41..=60));
+        for fault in [Twist::ServeAndReset, Twist::Proxy(12), Twist::Proxy(7)] {
+            twist(&node, "ShardBatch", fault);
+        }
+        assert!(append_twenty(&clerk).await.into_iter().eq(61..=80));
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (0, 0));
+    });
+}
+
+#[test]
+fn a_proxy_that_refuses_shard_batch_fails_no_write() {
+    for (code, writes) in
+        [7, 12, 14].into_iter().flat_map(|it| [(it, Writes::ExactlyOnce), (it, Writes::Unstamped)])
+    {
+        block_on(async {
+            let (node, clerk) = finalized().await;
+            twist(&node, "ShardBatch", Twist::Proxy(code));
+            assert!(append_twenty(&clerk.with_writes(writes)).await.into_iter().eq(1..=20));
+            assert_eq!(seen(&node, "ShardBatch"), 1, "code {code}, {writes:?}");
+        });
+    }
+}
+
+#[test]
+fn a_proxy_that_begins_to_refuse_shard_batch_fails_at_most_one_batch() {
+    block_on(async {
+        let (node, clerk) = finalized().await;
+        let clerk = clerk.with_writes(Writes::Unstamped);
+        append_twenty(&clerk).await;
+        for _ in 0..10 {
+            twist(&node, "ShardBatch", Twist::Proxy(7));
+        }
+        twenty(&clerk, async |clerk| clerk.append("other", "x").await).await;
+        assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
+    });
+}
+
+#[test]
+fn put_many_and_get_many_keep_their_order() {
+    block_on(async {
+        let (_node, clerk) = finalized().await;
+        let written = clerk.put_many([("a", "1"), ("a", "2"), ("b", "3")]).await;
+        assert!(matches!(written[..], [Ok(_), Ok(_), Ok(_)]), "{written:?}");
+        let read = clerk.get_many(["b", "c", "a"]).await;
+        let values: Vec<_> =
+            read.into_iter().map(|it| it.expect("it succeeds").kv.map(|kv| kv.value)).collect();
+        assert_eq!(values, [Some("3".into()), None, Some("2".into())]);
+    });
+}
+
+#[test]
+fn the_kind_of_an_error_follows_from_the_code_and_the_reason() {
+    let cases = [
+        (3, v1::Reason::Unspecified, ErrorKind::InvalidRequest),
+        (7, v1::Reason::Unspecified, ErrorKind::PermissionDenied),
+        (16, v1::Reason::Unspecified, ErrorKind::Unauthenticated),
+        (3, v1::Reason::Limit, ErrorKind::LimitExceeded),
+        (3, v1::Reason::CrossShard, ErrorKind::CrossShard),
+        (8, v1::Reason::DiskFull, ErrorKind::NoSpace),
+        (9, v1::Reason::SequenceForgotten, ErrorKind::OutcomeUnknown),
+    ];
+    block_on(async {
+        let (node, clerk) = finalized().await;
+        for (code, reason, kind) in cases {
+            twist(&node, "Put", Twist::Refuse(code, reason));
+            assert_eq!(clerk.put("k", "v").await.map_err(|error| error.kind()), Err(kind));
+        }
     });
 }

@@ -705,3 +705,58 @@ fn a_write_follows_its_key_to_another_shard() {
     rig.answer(&open, opened(9));
     assert_eq!(rig.one().stamp().session, SessionId(9));
 }
+
+#[test]
+fn a_write_waits_until_a_stale_session_is_renewed_or_replaced() {
+    for (refusal, session) in [(None, 7), (Some(Reason::SessionExpired), 8), (Some(Reason::Invalid), 8)] {
+        let mut rig = Rig::opened(Config::default());
+        rig.now = 90 * SECOND;
+        rig.start(Kind::Write);
+        assert_eq!(rig.one().request, Request::Shards, "the table is old too");
+        rig.wait(SECOND);
+        let kept = rig.take(|request| matches!(request, Request::KeepAlive { .. }));
+        if let Some(reason) = refusal {
+            rig.refuse(&kept, reason);
+            rig.open(session);
+        } else {
+            rig.answer(&kept, Answer::KeptAlive { ttl: 60 * SECOND });
+        }
+        assert_eq!(rig.one().stamp().session, SessionId(session), "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_write_waits_until_it_can_acknowledge_one_with_an_unknown_outcome() {
+    let mut rig = Rig::opened(Config::default());
+    rig.start(Kind::Write);
+    let earlier = rig.one();
+    rig.start_for(Kind::Write, SECOND);
+    let unknown = rig.one();
+    rig.wait(SECOND);
+    assert!(matches!(rig.end(), Err(Error::CheckOutcome { .. })));
+    rig.start(Kind::Write);
+    assert!(rig.sent.iter().all(|sent| sent.request == Request::Shards), "{:?}", rig.sent);
+    rig.answer_call(&earlier, 1);
+    let next = rig.take(|request| matches!(request, Request::Call { .. }));
+    assert_eq!(next.stamp().acknowledged, unknown.stamp().sequence);
+}
+
+#[test]
+fn a_new_session_with_a_repeated_id_inherits_no_stamps() {
+    let mut rig = Rig::opened(Config::default());
+    let [in_flight, lost, refused, expired] = [(); 4].map(|()| (rig.start(Kind::Write), rig.one()));
+    rig.lose(&lost.1);
+    rig.refuse(&refused.1, Reason::NoLeader);
+    rig.refuse(&expired.1, Reason::SessionExpired);
+    rig.open(7);
+    rig.answer_call(&in_flight.1, 1);
+    assert!(rig.ended.iter().all(|(_, it)| matches!(it, Err(Error::CheckOutcome { .. }))), "{:?}", rig.ended);
+    assert_eq!(rig.ended.drain(..).map(|(id, _)| id).collect::<Vec<_>>(), [in_flight.0, lost.0]);
+    for (call, sequence) in [(expired.0, 1), (refused.0, 2)] {
+        rig.wait(SECOND);
+        let write = rig.one();
+        assert_eq!(write.stamp().sequence, Sequence(sequence));
+        rig.answer_call(&write, 2);
+        assert_eq!(rig.ended.pop(), Some((call, Ok(2))));
+    }
+}

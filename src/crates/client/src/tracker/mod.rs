@@ -10,8 +10,8 @@
 //! with one stamp, one deadline and one answer. A lone operation leaves at once, as its ordinary method.
 //!
 //! Invariants:
-//! - A batch that may have been executed never changes. It is divided only if the policy reports "not executed",
-//!   or after the operations that its answer covers.
+//! - A batch that may have been executed never changes. It is divided only if the policy reports "not
+//!   executed", or after the operations that its answer covers.
 //! - One operation never fails because of another one's key, size or permission, unless an attempt was lost.
 //! - Each queued operation has a waiting caller, except for about `calls_max` dropped ones.
 
@@ -45,6 +45,8 @@ pub use ticket::Pending;
 const OPERATIONS_MAX: usize = 16 << 10;
 /// How long operations are single calls after a node has lacked ShardBatch. It may be finalized meanwhile.
 const PAUSE: Duration = Duration::from_secs(5);
+/// The dropped calls for each millisecond between two searches, so that an outage does not fill a core.
+const DROPPED_PER_MILLISECOND: usize = 512;
 
 pub struct Tracker {
     /// The driver reports the ends of attempts to it, and then calls [`Self::advance`].
@@ -63,6 +65,8 @@ pub struct Tracker {
     /// The drops that the last round has seen, and how many of those calls were unfinished.
     drops_seen: u64,
     dropped: usize,
+    /// The earliest time of the next search for them.
+    search_at: Option<Duration>,
     /// When the intake needs the next round.
     intake_due: Option<Duration>,
     paused_until: Duration,
@@ -92,6 +96,7 @@ impl Tracker {
             sends: VecDeque::new(),
             drops_seen: 0,
             dropped: 0,
+            search_at: None,
             intake_due: None,
             paused_until: Duration::ZERO,
         }
@@ -119,7 +124,8 @@ impl Tracker {
     pub fn wake_at(&self) -> Option<Duration> {
         let of_lanes = self.lanes.values().filter_map(Lane::expires_at);
         let of_held = self.held.iter().map(|batch| batch.deadline);
-        of_lanes.chain(of_held).chain(self.intake_due).chain(self.policy.wake_at()).min()
+        let search = self.search_at.filter(|_| !self.held.is_empty());
+        of_lanes.chain(of_held).chain(search).chain(self.intake_due).chain(self.policy.wake_at()).min()
     }
 
     /// Ends the attempt of a batch that was not executed, because the node or a proxy lacks ShardBatch.
@@ -178,6 +184,10 @@ impl Tracker {
         if let Some(shards) = self.policy.routing().shard_count() {
             self.intake.set_shards(shards);
         }
+        self.search_at = self.search_at.filter(|at| *at > now);
+        if self.dropped >= self.calls_max {
+            self.release_held(now);
+        }
         // A dropped write may be in any open batch.
         let drops = self.intake.drops();
         let takes_all = drops != self.drops_seen || now < self.paused_until;
@@ -197,19 +207,24 @@ impl Tracker {
             }
         }
         for batch in self.held.extract_if(.., |batch| batch.deadline <= now) {
-            batch.fail(&Error::TryAgain { last: None });
+            self.lanes.entry(batch.lane).or_default().give_up(batch);
         }
         for lane in self.lanes.values_mut() {
             lane.expire(now);
         }
         if may_wait {
-            self.release_held();
+            self.release_held(now);
         }
     }
 
-    fn release_held(&mut self) {
+    fn release_held(&mut self, now: Duration) {
+        if self.search_at.is_some() {
+            return;
+        }
         let dropped = Dropped::find(self.drops_seen, self.batches());
         self.dropped = dropped.count;
+        let pause = (dropped.count / DROPPED_PER_MILLISECOND) as u64;
+        self.search_at = (pause > 0).then(|| now + Duration::from_millis(pause));
         for batch in std::mem::take(&mut self.held) {
             for (waits, part) in batch.divide(|_, member, operation| dropped.blocks(member, operation)) {
                 if waits { self.held.push(part) } else { self.queue(part) }
@@ -275,7 +290,7 @@ impl Tracker {
         let Some(Call { mut batch, payload, bytes, began }) = self.calls.remove(&id) else { return };
         self.operations -= batch.len();
         let lane = self.lanes.entry(batch.lane).or_default();
-        lane.end(&batch, bytes);
+        lane.end(&batch, bytes, result.as_ref().err());
         let part = now.saturating_sub(began).div_duration_f32(self.attempt_timeout);
         match result {
             Ok(Reply::Batch { outcomes, bytes: answer_bytes, .. }) => {
@@ -331,3 +346,6 @@ impl Tracker {
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests;
