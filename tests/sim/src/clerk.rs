@@ -1,37 +1,32 @@
 //! The product's Clerk in the simulator: the real client policy over simulated calls.
 //!
 //! A [`SimClerk`] runs in a process of its own. A request can be lost before it reaches a node, an answer on
-//! its way back, and the node can crash in between. A [combining](SimClerk::combining) client sends its calls
-//! through the product's combiner to the product's edge.
+//! its way back, and the node can crash in between. `combining_clerk` has a client with concurrent calls.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{NodeId, Sequence, SessionId, ShardId};
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::slot;
-use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
+
 use distribkv_client::{
-    Action, Answer, AttemptId, CallId, Config, Error, Event, Policy, Reason, Refusal, Request, ShardPlace,
-    Spec, Table,
+    Action, Answer, AttemptId, Config, Error, Event, Policy, Reason, Refusal, Request, ShardPlace, Spec,
+    Table,
 };
 use distribkv_env::signal::Signal;
 use distribkv_shard::route::call::{self, Answered, Body, Consistency, Failure, FailureKind};
 use distribkv_state::kv::{Command, Query, RequestId, Write};
 use futures_lite::future::or;
 
-use crate::batches;
 use crate::cluster::{Cluster, EdgeCore};
-use crate::edges::Edges;
+
 use crate::executor::{Process, WorldHandle};
-use crate::marks::Mark;
+
 use crate::random::{Chance, Random};
 use crate::strangers::{Connections, ENDPOINT};
-
-/// The size that the combiner assumes for a payload. It is large, so that some groups fill.
-const PAYLOAD_BYTES: usize = 15_000;
 
 /// The operation of a call.
 #[derive(Clone, Debug)]
@@ -44,31 +39,30 @@ pub enum Payload {
 
 /// A client of the cluster.
 pub struct SimClerk {
-    world: WorldHandle,
-    cluster: Cluster,
-    process: Process,
     policy: Policy<Payload, Answered>,
-    random: Random,
-    events: Rc<Events>,
-    loss: Chance,
+    transport: Transport<Answered>,
+}
+
+/// A client's way to the nodes. `A` is the answer to a call.
+pub(crate) struct Transport<A> {
+    pub(crate) world: WorldHandle,
+    pub(crate) cluster: Cluster,
+    pub(crate) process: Process,
+    pub(crate) random: Random,
+    pub(crate) events: Rc<Events<A>>,
+    pub(crate) loss: Chance,
     /// `None`: every node is an endpoint, and no stranger is reached.
     connections: Option<Connections>,
-    /// `None`: the client combines no calls.
-    edges: Option<Rc<Edges>>,
-    combiner: Combiner<Payload>,
-    sent_stamps: BTreeSet<(SessionId, Sequence)>,
+    convert: fn(Answered) -> A,
 }
 
-#[derive(Default)]
-struct Events {
-    queue: RefCell<VecDeque<Event<Answered>>>,
-    /// The queues of the ended Batch calls, and whether these were answered.
-    ended_groups: RefCell<Vec<(QueueId, bool)>>,
-    signal: Signal,
+pub(crate) struct Events<A> {
+    queue: RefCell<VecDeque<Event<A>>>,
+    pub(crate) signal: Signal,
 }
 
-impl Events {
-    fn push(&self, event: Event<Answered>) {
+impl<A> Events<A> {
+    pub(crate) fn push(&self, event: Event<A>) {
         self.queue.borrow_mut().push_back(event);
         self.signal.raise();
     }
@@ -84,20 +78,8 @@ impl SimClerk {
         config: Config,
         loss: Chance,
     ) -> Self {
-        let endpoints: Vec<String> = cluster.machines().into_iter().map(address).collect();
-        Self {
-            world: world.clone(),
-            cluster: cluster.clone(),
-            process,
-            policy: Policy::new(config, &endpoints),
-            random: world.random(0x636c_6572_6b00_0000 | u64::from(process.node.0)),
-            events: Rc::default(),
-            loss,
-            connections: None,
-            edges: None,
-            combiner: Combiner::default(),
-            sent_stamps: BTreeSet::new(),
-        }
+        let transport = Transport::new(world, cluster, process, loss, |answered| answered);
+        Self { policy: Policy::new(config, &transport.endpoints()), transport }
     }
 
     /// Creates a client that has only the [`ENDPOINT`], and discovers the other nodes.
@@ -109,148 +91,75 @@ impl SimClerk {
         config: Config,
         connections: Connections,
     ) -> Self {
-        let policy = Policy::new(config.clone(), &[address(ENDPOINT)]);
-        Self {
-            policy,
-            connections: Some(connections),
-            ..Self::new(world, cluster, process, config, Chance::NEVER)
-        }
-    }
-
-    /// Lets the client combine concurrent calls, and send them to these edges.
-    #[must_use]
-    pub fn combining(self, edges: Rc<Edges>) -> Self {
-        Self { edges: Some(edges), ..self }
+        let mut transport = Transport::new(world, cluster, process, Chance::NEVER, |answered| answered);
+        transport.connections = Some(connections);
+        Self { policy: Policy::new(config, &[address(ENDPOINT)]), transport }
     }
 
     /// Makes one call and waits for its result.
     pub async fn call(&mut self, spec: Spec<Payload>) -> Result<Answered, Error> {
-        let started = self.start(spec);
-        let (call, result) = self.next_finished().await;
-        assert_eq!(call, started, "another call was in progress");
-        result
-    }
-
-    /// Starts a call. [`Self::next_finished`] sends it.
-    pub fn start(&mut self, spec: Spec<Payload>) -> CallId {
-        let (now, random) = (self.now(), self.random.draw());
-        self.policy.start(now, random, spec)
-    }
-
-    /// Waits until any call has finished.
-    pub async fn next_finished(&mut self) -> (CallId, Result<Answered, Error>) {
+        let Self { policy, transport } = self;
+        policy.start(transport.now(), transport.random.draw(), spec);
         loop {
-            if let Some(finished) = self.act() {
-                return finished;
+            while let Some(action) = policy.next_action() {
+                match action {
+                    Action::Send { attempt, target, request, timeout } => {
+                        transport.send(attempt, node_of(&policy.address(target)), request, timeout)
+                    }
+                    Action::Finish { result, .. } => return result,
+                }
             }
-            for group in self.combiner.take_ready(self.now()) {
-                self.send_group(group);
+            for event in transport.wait(policy.wake_at()).await {
+                policy.event(transport.now(), transport.random.draw(), event);
             }
-            self.wait().await;
+            policy.tick(transport.now(), transport.random.draw());
+        }
+    }
+}
+
+impl<A: 'static> Transport<A> {
+    pub(crate) fn new(
+        world: &WorldHandle,
+        cluster: &Cluster,
+        process: Process,
+        loss: Chance,
+        convert: fn(Answered) -> A,
+    ) -> Self {
+        Self {
+            world: world.clone(),
+            cluster: cluster.clone(),
+            process,
+            random: world.random(0x636c_6572_6b00_0000 | u64::from(process.node.0)),
+            events: Rc::new(Events { queue: RefCell::default(), signal: Signal::default() }),
+            loss,
+            connections: None,
+            convert,
         }
     }
 
-    fn now(&self) -> Duration {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.cluster.machines().into_iter().map(address).collect()
+    }
+
+    pub(crate) fn now(&self) -> Duration {
         Duration::from_micros(self.world.time().0)
     }
 
-    /// Waits for an event or a timer and passes it to the policy.
-    async fn wait(&mut self) {
-        let due = [self.policy.wake_at(), self.combiner.wake_at()].into_iter().flatten().min();
+    /// Waits for events, or until a time.
+    pub(crate) async fn wait(&self, due: Option<Duration>) -> VecDeque<Event<A>> {
         let due = due.map_or(Duration::from_secs(1), |at| at.saturating_sub(self.now()));
         // Simulated time has a resolution of 1 µs; the extra microsecond puts the wake-up past the deadline.
-        let due = due + Duration::from_micros(1);
-        or(self.events.signal.wait(), self.world.sleep(self.process, due)).await;
-        for (queue, is_answered) in self.events.ended_groups.take() {
-            if is_answered {
-                self.combiner.report(self.now(), queue.target, BatchReport::Answered);
-            }
-            self.combiner.ended(queue, 0);
-        }
-        let events = std::mem::take(&mut *self.events.queue.borrow_mut());
-        for event in events {
-            let (now, random) = (self.now(), self.random.draw());
-            self.policy.event(now, random, event);
-        }
-        let (now, random) = (self.now(), self.random.draw());
-        self.policy.tick(now, random);
+        or(self.events.signal.wait(), self.world.sleep(self.process, due + Duration::from_micros(1))).await;
+        self.events.queue.take()
     }
 
-    /// Performs the actions that the policy requests, until a call has finished.
-    fn act(&mut self) -> Option<(CallId, Result<Answered, Error>)> {
-        while let Some(action) = self.policy.next_action() {
-            match action {
-                Action::Send { attempt, target, request, timeout } => {
-                    let now = self.now();
-                    match self.policy.queue_of(attempt) {
-                        Some(queue) if self.edges.is_some() => {
-                            let outgoing = Outgoing { attempt, request, expires_at: now + timeout };
-                            self.combiner.push(now, queue, outgoing, PAYLOAD_BYTES);
-                        }
-                        _ => self.send(attempt, node_of(&self.policy.address(target)), request, timeout),
-                    }
-                }
-                Action::Finish { call, result } => return Some((call, result)),
-            }
-        }
-        None
-    }
-
-    /// Sends a group as a Batch, even if it has only one attempt.
-    fn send_group(&mut self, Group { queue, members, timeout }: Group<Payload>) {
-        let node = node_of(&self.policy.address(queue.target));
-        let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
-        let events = Rc::clone(&self.events);
-        if !self.cluster.is_up(node) {
-            events.ended_groups.borrow_mut().push((queue, false));
-            for attempt in attempts {
-                events.push(Event::Unreached { attempt, detail: "the node is down".into() });
-            }
-            return;
-        }
-        self.mark(&members);
-        let edges = self.edges.as_ref().expect("only a client with edges combines calls");
-        edges.start_missing();
-        let at = EdgeCore { node, core: self.random.index(self.cluster.config().cores as usize) };
-        let (request_lost, answer_lost) = (self.random.happens(self.loss), self.random.happens(self.loss));
-        let call = (!request_lost).then(|| edges.call(at, batches::request(&members)));
-        let expired = self.world.sleep(self.process, timeout);
-        self.world.spawn(self.process, async move {
-            let answered = async {
-                match call {
-                    Some(call) if !answer_lost => call.await.and_then(Result::ok),
-                    _ => std::future::pending().await,
-                }
-            };
-            let answer = or(answered, async {
-                expired.await;
-                None
-            });
-            let answer = answer.await;
-            events.ended_groups.borrow_mut().push((queue, answer.is_some()));
-            for event in batches::events(&attempts, answer) {
-                events.push(event);
-            }
-        });
-    }
-
-    fn mark(&mut self, members: &[Outgoing<Payload>]) {
-        let mut resent = 0;
-        for member in members {
-            if let Request::Call { stamp: Some(stamp), .. } = member.request {
-                resent += usize::from(!self.sent_stamps.insert((stamp.session, stamp.sequence)));
-            }
-        }
-        if members.len() > 1 {
-            self.cluster.marks().set(if resent > 0 {
-                Mark::CombinedWriteResent
-            } else {
-                Mark::CallsCombined
-            });
-        }
-    }
-
-    fn send(&mut self, attempt: AttemptId, node: NodeId, request: Request<Payload>, timeout: Duration) {
+    pub(crate) fn send(
+        &mut self,
+        attempt: AttemptId,
+        node: NodeId,
+        request: Request<Payload>,
+        timeout: Duration,
+    ) {
         let server = match &mut self.connections {
             Some(connections) => connections.admit(node),
             None => Some(self.cluster.clone()),
@@ -269,10 +178,10 @@ impl SimClerk {
         let (shard, call) = self.to_call(request);
         let core = self.random.index(4);
         let answer = server.call(EdgeCore { node, core }, shard, call, timeout);
-        let events = Rc::clone(&self.events);
+        let (events, convert) = (Rc::clone(&self.events), self.convert);
         self.world.spawn(self.process, async move {
             let event = match answer.await {
-                Some(Ok(answered)) => to_answer(attempt, answered),
+                Some(Ok(answered)) => to_answer(attempt, answered, convert),
                 Some(Err(failure)) => to_event(attempt, &failure),
                 None => Event::Lost { attempt, detail: "the node went down".into() },
             };
@@ -337,7 +246,7 @@ fn address(node: NodeId) -> String {
     format!("node-{node}:1")
 }
 
-fn node_of(address: &str) -> NodeId {
+pub(crate) fn node_of(address: &str) -> NodeId {
     let number = address.trim_start_matches("node-").trim_end_matches(":1");
     NodeId(number.parse().expect("an address made by `address`"))
 }
@@ -359,7 +268,7 @@ fn key_of_query(query: &Query) -> Bytes {
     }
 }
 
-fn to_answer(attempt: AttemptId, answered: Answered) -> Event<Answered> {
+fn to_answer<A>(attempt: AttemptId, answered: Answered, convert: fn(Answered) -> A) -> Event<A> {
     use distribkv_state::kv::Answer as Kv;
     let answer = match answered.body {
         Body::Command(Kv::SessionOpened { session, ttl_ms }) => {
@@ -367,13 +276,13 @@ fn to_answer(attempt: AttemptId, answered: Answered) -> Event<Answered> {
         }
         Body::Command(Kv::KeptAlive { ttl_ms }) => Answer::KeptAlive { ttl: Duration::from_millis(ttl_ms) },
         Body::Command(Kv::SessionClosed) => Answer::Closed,
-        _ => Answer::Call { served_by: Some(answered.node), answer: answered },
+        _ => Answer::Call { served_by: Some(answered.node), answer: convert(answered) },
     };
     Event::Answered { attempt, answer }
 }
 
 /// Converts a failure into the event that a client derives from the edge's gRPC status.
-fn to_event(attempt: AttemptId, failure: &Failure) -> Event<Answered> {
+fn to_event<A>(attempt: AttemptId, failure: &Failure) -> Event<A> {
     use distribkv_state::kv::Refusal as Kv;
     let detail = format!("{:?}", failure.kind);
     let reason = match failure.kind {

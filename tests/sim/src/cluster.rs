@@ -11,6 +11,7 @@
 //! - Nodes exchange state only through packets.
 
 mod earlier_version;
+mod finalizing;
 mod instances;
 mod keyspaces;
 mod links;
@@ -43,6 +44,7 @@ use distribkv_shard::members::MemberState;
 use distribkv_shard::route::call::{Answered, Failure, FailureKind, Request};
 use distribkv_shard::{BackupFacts, CoreStatus, Role, Runner, ShardLeader, TableFailure};
 
+use crate::cluster::finalizing::Finalizing;
 use crate::corruption::SilentLoss;
 use crate::disk::{Crash, DiskConfig};
 use crate::env::{Machine, SimEnv};
@@ -170,6 +172,7 @@ struct Inner {
     expects_mistakes: Cell<bool>,
     /// The bits of the disks whose new directories get the layout of earlier versions.
     earlier_layouts: Cell<u64>,
+    finalizing: Cell<Finalizing>,
     short_slice: Cell<Option<Duration>>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
@@ -228,6 +231,7 @@ impl Cluster {
                 site,
                 expects_mistakes: Cell::new(false),
                 earlier_layouts: Cell::new(0),
+                finalizing: Cell::default(),
                 short_slice: Cell::default(),
                 nodes,
                 observer,
@@ -641,7 +645,8 @@ impl Cluster {
         let mut config = self.plan_start(node, &env).await?;
         config.planted = self.inner.config.planted;
         config.asks_for_instance = !self.lacks_instance(node);
-        (config.can_finalize, config.finalizes_new_cluster) = (false, false);
+        config.can_finalize = self.inner.finalizing.get() != Finalizing::Never;
+        config.finalizes_new_cluster = self.inner.finalizing.get() == Finalizing::AtFounding;
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
         let (store, identity) = open_identity(&env, &config).await?;

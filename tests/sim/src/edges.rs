@@ -1,7 +1,9 @@
 //! The product's edge and policy poller on every node, and gRPC calls to them over a pipe in memory.
 
+use std::cell::Cell;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use distribkv::host::PolicyPoller;
 use distribkv::host::store::NodeStore;
 use distribkv_base::ids::NodeId;
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_client::{shard_batch, status};
 use distribkv_edge::access::NodeAccess;
 use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
@@ -40,11 +43,20 @@ pub struct Request {
     pub user: &'static str,
     pub path: &'static str,
     pub message: Vec<u8>,
+    /// Receives the native API's description of a failure.
+    pub error: Rc<Cell<Option<Bytes>>>,
 }
 
 impl Request {
     pub fn new(user: &'static str, path: &'static str, message: &impl prost::Message) -> Self {
-        Self { keyspace: DEFAULT_NAME, token: None, user, path, message: message.encode_to_vec() }
+        Self {
+            keyspace: DEFAULT_NAME,
+            token: None,
+            user,
+            path,
+            message: message.encode_to_vec(),
+            error: Rc::default(),
+        }
     }
 }
 
@@ -179,7 +191,7 @@ async fn exchange(pipe: tokio::io::DuplexStream, request: Request) -> Option<Out
         let (head, mut body) = response.await.ok()?.into_parts();
         if let Some(data) = body.data().await {
             let mut answers = data.ok()?[5..].to_vec();
-            while [SNAPSHOT, BATCH].contains(&request.path)
+            while [SNAPSHOT, BATCH, shard_batch::PATH].contains(&request.path)
                 && let Some(data) = body.data().await
             {
                 answers.extend(data.ok()?);
@@ -189,6 +201,8 @@ async fn exchange(pipe: tokio::io::DuplexStream, request: Request) -> Option<Out
             return Some(Ok(answers.into()));
         }
         let trailers = body.trailers().await.ok()?.unwrap_or(head.headers);
+        let metadata = tonic::metadata::MetadataMap::from_headers(trailers.clone());
+        request.error.set(metadata.get_bin(status::TRAILER).and_then(|value| value.to_bytes().ok()));
         Some(Err(trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?))
     };
     or(read, async { connection.await.ok().and(None) }).await

@@ -42,6 +42,7 @@ pub mod access;
 mod batches;
 pub mod clerk;
 pub mod cluster;
+mod combining_clerk;
 pub mod corruption;
 pub mod disk;
 pub mod edges;

@@ -58,6 +58,14 @@ pub enum Mark {
     CallsCombined,
     /// Such a Batch has a write that was sent before.
     CombinedWriteResent,
+    /// A ShardBatch is answered that was sent before.
+    ShardBatchResent,
+    /// Such a call is denied instead.
+    ResentShardBatchDenied,
+    /// A node learns from a peer that the cluster is finalized.
+    FinalizedByPeer,
+    /// A follower is the witness of its read of the system group.
+    ReadWitnessed,
 
     // --many-shards
     /// A core flushes several groups in one round, because they share its memory or its log.

@@ -20,7 +20,7 @@ pub struct Mode {
     /// Run many concurrent writers, so that the log's batches wait for more records.
     #[arg(long)]
     crowd: bool,
-    /// Run Clerks with concurrent calls, which they combine into Batch calls to the product's edge.
+    /// Run Clerks with concurrent calls, which they combine into batches for the product's edge.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
     batches: bool,
     /// Use more shards and little memory, so that they have to flush for each other.

@@ -148,10 +148,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     config.text = options.text;
     let world = World::new(config);
     let mut random = world.random(0x7275_6e00);
-    // Only a cluster with a spare has a controller.
-    let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
-    let cluster = Cluster::with_spares(&world, draw_cluster(&mut random, options), spares);
-    cluster.set_earlier_layouts(draw_earlier_layouts(&world, options));
+
+    let cluster = new_cluster(&world, &mut random, options);
     let mut of_cores = world.random(0x736c_6963_6500);
     if of_cores.index(2) == 0 {
         cluster.set_short_slice(Duration::from_micros(of_cores.between(1, 8)));
@@ -206,6 +204,17 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     }
     run.verify_data_dirs()?;
     Ok(Report { marks: run.cluster.marks().counts(), ..report })
+}
+
+fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster {
+    // Only a cluster with a spare has a controller.
+    let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
+    let cluster = Cluster::with_spares(world, draw_cluster(random, options), spares);
+    cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
+    if options.has_batches || options.changes_policy {
+        cluster.draw_finalization(world.random(0x6669_6e61_6c00));
+    }
+    cluster
 }
 
 fn start_keyspace(run: &Run, options: &Options) -> Option<KeyspaceWorkload> {

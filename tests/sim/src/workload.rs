@@ -19,8 +19,9 @@ use distribkv_client::{Config, Error, Kind, Route, Spec};
 use distribkv_shard::route::call::{Answered, Body, Consistency, FailureKind, Request};
 use distribkv_state::kv::{self, Command, Query, Write};
 
-use crate::clerk::{Payload, SimClerk};
+use crate::clerk::{Payload, SimClerk, Transport};
 use crate::cluster::{Cluster, EdgeCore};
+use crate::combining_clerk::CombiningClerk;
 use crate::edges::{Edges, Follows};
 use crate::executor::{Process, WorldHandle};
 use crate::history::{Answer, Call, Client, Condition, History, Observed, Outcome, Previous, token};
@@ -96,10 +97,11 @@ impl Workload {
         let edges = Rc::new(Edges::new(world, cluster, Follows { policy: false, keyspaces: false }));
         for number in first_combining..running {
             let process = world.start(NodeId(FIRST_CLIENT + number));
-            let clerk = SimClerk::new(world, cluster, process, policy_of(config), config.loss);
+            let transport =
+                Transport::new(world, cluster, process, config.loss, |_| unreachable!("its calls use edges"));
             let client = CombiningClient {
                 client: Client(number),
-                clerk: clerk.combining(Rc::clone(&edges)),
+                clerk: CombiningClerk::new(transport, Rc::clone(&edges), policy_of(config), config.planted),
                 world: world.clone(),
                 process,
             };
@@ -160,7 +162,8 @@ impl Workload {
                     let call = self.draw_call((client, step), &key, &mut random);
                     let history = &mut self.state.borrow_mut().history;
                     let id = history.invoke(client, key.as_bytes(), call.clone(), world.time().0);
-                    in_flight.insert(clerk.start(spec(kind, &key, &call)), (id, call));
+                    clerk.start(step, spec(kind, &key, &call));
+                    in_flight.insert(step, (id, call));
                     step += 1;
                 }
                 let (finished, result) = clerk.next_finished().await;
@@ -276,7 +279,7 @@ impl Workload {
 /// A client whose Clerk combines its calls.
 struct CombiningClient {
     client: Client,
-    clerk: SimClerk,
+    clerk: CombiningClerk,
     world: WorldHandle,
     process: Process,
 }

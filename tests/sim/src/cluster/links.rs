@@ -7,6 +7,7 @@
 //! - A hello goes to each address of a member in turn, and reaches the process that runs there.
 //!
 //! Unlike real links, one handshake serves all cores, and parcels are lost, duplicated and reordered.
+//! So each packet of a finalized node says so, and its receiver drops it until it is finalized too.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +23,15 @@ use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::RecoveredAt;
+use distribkv_raft::{Body as RaftBody, Message};
 use distribkv_shard::admission::descent::second_hello;
 use distribkv_shard::admission::{
-    Greeting, Hello, Introduction, LinkPlace, Refusal, Rejection, Standing, Verdict,
+    Greeting, Hello, Introduction, LinkPlace, PeerLink, Refusal, Rejection, Standing, Verdict,
 };
 use distribkv_shard::members::Catalog;
-use distribkv_shard::route::call::{Failure, FailureKind};
-use distribkv_shard::route::parcel::{Parcel, Reply};
+use distribkv_shard::route::call::{Failure, FailureKind, Request};
+use distribkv_shard::route::parcel::{Call, Parcel, Reply};
+use distribkv_state::kv::operations_in;
 
 use super::{Cluster, Presence};
 use crate::env::SimEnv;
@@ -47,6 +50,7 @@ pub(super) struct Packet {
     sender: Process,
     /// Parcels and earlier versions have none.
     introduction: Option<Introduction>,
+    is_finalized: bool,
     body: Body,
 }
 
@@ -73,6 +77,7 @@ struct Attempt {
 pub(super) struct OpenLinks {
     outgoing: BTreeMap<NodeId, Process>,
     incoming: BTreeMap<NodeId, Process>,
+    versions: BTreeMap<NodeId, Arc<PeerLink>>,
 }
 
 /// The links of one core.
@@ -170,7 +175,12 @@ impl CoreLinks {
             let to = Endpoint { node: host, ..self.endpoint };
             let is_introduced = !matches!(body, Body::Parcel(_)) && !self.cluster.lacks_instance(self.node);
             let introduction = is_introduced.then(|| self.core.runner.node_instance().introduction());
-            let packet = Packet { sender: self.process, introduction, body };
+            let packet = Packet {
+                sender: self.process,
+                introduction,
+                is_finalized: self.core.runner.is_finalized(),
+                body,
+            };
             self.cluster.inner.site.network.send(self.endpoint, to, packet);
         }
     }
@@ -249,6 +259,15 @@ impl CoreLinks {
 
     fn mark_parcel(&self, parcel: &Parcel) {
         match parcel {
+            Parcel::Call(Call { request: Request::Witnessed(_), .. }) => {
+                self.cluster.marks().set(Mark::ReadWitnessed)
+            }
+            Parcel::Raft { shard, message: Message { body: RaftBody::Append { entries, .. }, .. } }
+                if shard.0 < self.cluster.config().shards && !self.core.runner.is_finalized() =>
+            {
+                let has_batch = entries.iter().any(|entry| operations_in(&entry.data) > 1);
+                assert!(!has_batch, "node {} has a batch, but is not finalized", self.node);
+            }
             Parcel::TablePart(_) => self.cluster.marks().set(Mark::TableSent),
             Parcel::TableAsk(ask)
                 if self.cluster.inner.observer.borrow().is_sole_voter(ask.shard, self.node) =>
@@ -260,12 +279,12 @@ impl CoreLinks {
     }
 
     fn receive(self: &Rc<Self>, packet: Packet) {
-        let Packet { sender, introduction, body } = packet;
+        let Packet { sender, introduction, is_finalized, body } = packet;
         let peer = introduction.filter(|_| !self.cluster.lacks_instance(self.node));
         match body {
             _ if !self.may_meet(sender.node) => {}
             Body::Members(catalog) => self.core.runner.offer_members_of(peer, catalog),
-            Body::Parcel(bytes) => self.receive_parcel(bytes, sender),
+            Body::Parcel(bytes) => self.receive_parcel(bytes, sender, is_finalized),
             Body::Hello(attempt, ..) if !self.is_connected(&attempt) => {}
             Body::Hello(attempt, hello, greeting) => {
                 match self.core.runner.greet_introduced(&hello, greeting, peer) {
@@ -293,11 +312,15 @@ impl CoreLinks {
         site.listener(&attempt.address) == Some(self.process.node) && site.has_address(attempt.by.node)
     }
 
-    fn receive_parcel(&self, bytes: Bytes, sender: Process) {
+    fn receive_parcel(&self, bytes: Bytes, sender: Process, is_finalized: bool) {
         let from = self.cluster.inner.site.node_on(sender.node).expect("parcels stay in their cluster");
         if self.core.runner.members().node(from).is_none() {
             self.send(sender.node, Body::Members(self.core.runner.members()));
         } else if self.open().borrow().incoming.get(&from) == Some(&sender) || self.ignores_admission() {
+            if is_finalized && !self.core.runner.is_finalized() {
+                self.cluster.marks().set(Mark::FinalizedByPeer);
+                return self.core.runner.finalization().request();
+            }
             self.core.runner.deliver(Parcel::decode(bytes).expect("the network does not change payloads"));
         }
     }
@@ -353,6 +376,10 @@ impl CoreLinks {
             self.check_welcome(&hello, sender);
             self.core.runner.node_instance().admitted(peer);
             self.open().borrow_mut().incoming.insert(hello.node, sender);
+            self.open()
+                .borrow_mut()
+                .versions
+                .insert(hello.node, self.core.runner.finalization().add_link(hello));
         }
         self.send_verdict(attempt, verdict);
     }

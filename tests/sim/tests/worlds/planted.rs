@@ -66,7 +66,7 @@ const OF_ACCESS: [(&str, u64); 3] =
     [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 10)];
 
 /// The faults that Clerks with combined calls detect.
-const OF_BATCHES: [(&str, u64); 1] = [("BatchAppliedTwice", 3)];
+const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 20)];
 
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [

@@ -82,7 +82,18 @@ fn runs_with_many_clients_are_correct() {
 
 #[test]
 fn runs_with_combined_calls_are_correct() {
-    run_seeds("--batches", 0..100, &[CallsCombined, CombinedWriteResent, LeaderChanged]);
+    run_seeds(
+        "--batches",
+        0..100,
+        &[
+            CallsCombined,
+            CombinedWriteResent,
+            LeaderChanged,
+            ShardBatchResent,
+            ResentShardBatchDenied,
+            FinalizedByPeer,
+        ],
+    );
     run_seeds("--batches --members --full-disks", 0..4, &[CallsCombined]);
 }
 
@@ -101,7 +112,11 @@ fn runs_of_the_keyspace_are_correct() {
 
 #[test]
 fn runs_with_access_control_are_correct() {
-    run_seeds("--access", 0..20, &[CallDenied, CallPermitted, AccessDisabled, RoleChangeMissed]);
+    run_seeds(
+        "--access",
+        0..20,
+        &[ReadWitnessed, CallDenied, CallPermitted, AccessDisabled, RoleChangeMissed],
+    );
 }
 
 #[test]

@@ -1,0 +1,236 @@
+//! A client with concurrent calls: the product's tracker and combiner, whose messages go to the product's
+//! edge.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribkv_base::ids::{Sequence, SessionId};
+use distribkv_base::planted::Planted;
+use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
+use distribkv_client::shard_batch::{self, ShardBatch};
+use distribkv_client::tracker::{Intake, Operation, Pending, Reply, Tracker};
+use distribkv_client::wire::v1;
+use distribkv_client::{AttemptId, Config, Error, Event, Kind, Request, Spec, Stamp, Target, Writes};
+use distribkv_shard::route::call::Answered;
+use futures_lite::future::{or, poll_once};
+use prost::Message as _;
+
+use crate::batches;
+use crate::clerk::{Payload, Transport, node_of};
+use crate::cluster::EdgeCore;
+use crate::edges::{self, Edges, Outcome};
+use crate::marks::Mark;
+use crate::random::Chance;
+
+/// The size that the combiner assumes for a payload. It is large, so that some groups fill.
+const PAYLOAD_BYTES: usize = 15_000;
+const PERMISSION_DENIED: i32 = 7;
+const UNIMPLEMENTED: i32 = 12;
+
+pub(crate) struct CombiningClerk {
+    transport: Transport<Box<Reply>>,
+    edges: Rc<Edges>,
+    intake: Arc<Intake>,
+    tracker: Tracker,
+    combiner: Combiner<Arc<Operation>>,
+    /// The calls in progress, by their numbers.
+    pending: Vec<(u64, Pending)>,
+    reports: Rc<RefCell<Vec<Report>>>,
+    sent_stamps: BTreeSet<(SessionId, Sequence)>,
+}
+
+/// The end of a call, as far as it is no event of the policy.
+enum Report {
+    GroupEnded { queue: QueueId, is_answered: bool },
+    Unsupported(AttemptId),
+}
+
+impl CombiningClerk {
+    pub(crate) fn new(
+        transport: Transport<Box<Reply>>,
+        edges: Rc<Edges>,
+        config: Config,
+        planted: Planted,
+    ) -> Self {
+        let (intake, combiner, pending, reports, sent_stamps) = Default::default();
+        let mut tracker = Tracker::new(config, &transport.endpoints(), Arc::clone(&intake));
+        tracker.planted = planted;
+        Self { transport, edges, intake, tracker, combiner, pending, reports, sent_stamps }
+    }
+
+    /// Starts a call. [`Self::next_finished`] sends it.
+    pub(crate) fn start(&mut self, number: u64, spec: Spec<Payload>) {
+        let writes = if spec.kind == Kind::WriteOnce { Writes::Unstamped } else { Writes::ExactlyOnce };
+        let (pending, _) =
+            self.intake.push(self.transport.now(), spec.timeout, writes, batches::operation(spec.payload));
+        self.pending.push((number, pending));
+    }
+
+    /// Waits until any call has finished.
+    pub(crate) async fn next_finished(&mut self) -> (u64, Result<Answered, Error>) {
+        if let Some(finished) = self.take_finished().await {
+            return finished;
+        }
+        loop {
+            self.tracker.advance(self.transport.now(), self.transport.random.draw());
+            while let Some((target, outgoing)) = self.tracker.next_send() {
+                self.submit(target, outgoing);
+            }
+            for Group { queue, members, timeout } in self.combiner.take_ready(self.transport.now()) {
+                self.send_group(queue.target, Some(queue), &members, timeout);
+            }
+            if let Some(finished) = self.take_finished().await {
+                return finished;
+            }
+            self.wait().await;
+        }
+    }
+
+    async fn take_finished(&mut self) -> Option<(u64, Result<Answered, Error>)> {
+        for at in 0..self.pending.len() {
+            if let Some(result) = poll_once(&mut self.pending[at].1).await {
+                return Some((self.pending.remove(at).0, result.map(batches::answered)));
+            }
+        }
+        None
+    }
+
+    async fn wait(&mut self) {
+        let due = self.tracker.wake_at().into_iter().chain(self.combiner.wake_at()).min();
+        let events = self.transport.wait(due).await;
+        let (now, random) = (self.transport.now(), self.transport.random.draw());
+        for report in self.reports.take() {
+            match report {
+                Report::GroupEnded { queue, is_answered } => {
+                    if is_answered {
+                        self.combiner.report(now, queue.target, BatchReport::Answered);
+                    }
+                    self.combiner.ended(queue, 0);
+                }
+                Report::Unsupported(attempt) => self.tracker.unsupported(now, random, attempt),
+            }
+        }
+        for event in events {
+            self.tracker.policy.event(now, random, event);
+        }
+    }
+
+    fn submit(&mut self, target: Target, outgoing: Outgoing<Arc<Operation>>) {
+        let (attempt, address) = (outgoing.attempt, self.tracker.policy.address(target));
+        let timeout = outgoing.expires_at.saturating_sub(self.transport.now());
+        if !self.transport.cluster.is_up(node_of(&address)) {
+            return self
+                .transport
+                .events
+                .push(Event::Unreached { attempt, detail: "the node is down".into() });
+        }
+        let request = match outgoing.request.clone() {
+            Request::Call { payload, stamp } if matches!(*payload, Operation::Batch(_)) => {
+                return self.send_batch(target, ShardBatch { attempt, address, payload, stamp }, timeout);
+            }
+            Request::Call { .. } => {
+                return match self.tracker.policy.queue_of(attempt) {
+                    Some(queue) => self.combiner.push(self.transport.now(), queue, outgoing, PAYLOAD_BYTES),
+                    None => self.send_group(target, None, &[outgoing], timeout),
+                };
+            }
+            Request::Open { key, ttl } => Request::Open { key, ttl },
+            Request::KeepAlive { session, acknowledged } => Request::KeepAlive { session, acknowledged },
+            Request::Close { session } => Request::Close { session },
+            Request::Shards => Request::Shards,
+        };
+        self.transport.send(attempt, node_of(&address), request, timeout);
+    }
+
+    fn send_batch(&mut self, target: Target, batch: ShardBatch, timeout: Duration) {
+        let is_resent = self.is_resent(batch.stamp);
+        let (events, reports) = (Rc::clone(&self.transport.events), Rc::clone(&self.reports));
+        let cluster = self.transport.cluster.clone();
+        // A permission may be revoked at any time, also between two attempts.
+        if self.transport.random.happens(Chance::per_mille(if is_resent { 150 } else { 30 })) {
+            cluster.marks().set_if(Mark::ResentShardBatchDenied, is_resent);
+            return events.push(batches::failure(batch.attempt, PERMISSION_DENIED, Some(&[])));
+        }
+        let request = edges::Request {
+            message: batch.encode(),
+            ..edges::Request::new("clerk", shard_batch::PATH, &())
+        };
+        let error = Rc::clone(&request.error);
+        self.call(target, request, timeout, move |outcome| match outcome {
+            Ok(answer) => {
+                cluster.marks().set_if(Mark::ShardBatchResent, is_resent);
+                events.push(
+                    batch.event(v1::ShardBatchResponse::decode(answer).expect("the edge has encoded it")),
+                );
+            }
+            Err(UNIMPLEMENTED) => reports.borrow_mut().push(Report::Unsupported(batch.attempt)),
+            Err(code) => events.push(batches::failure(batch.attempt, code, error.take().as_deref())),
+        });
+    }
+
+    /// Sends attempts as a Batch, even if there is only one.
+    fn send_group(
+        &mut self,
+        target: Target,
+        queue: Option<QueueId>,
+        members: &[Outgoing<Arc<Operation>>],
+        timeout: Duration,
+    ) {
+        let mut has_resent = false;
+        for member in members {
+            if let Request::Call { stamp, .. } = member.request {
+                has_resent |= self.is_resent(stamp);
+            }
+        }
+        let mark = if has_resent { Mark::CombinedWriteResent } else { Mark::CallsCombined };
+        self.transport.cluster.marks().set_if(mark, members.len() > 1);
+        let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
+        let (events, reports) = (Rc::clone(&self.transport.events), Rc::clone(&self.reports));
+        self.call(target, batches::request(members), timeout, move |outcome| {
+            reports
+                .borrow_mut()
+                .extend(queue.map(|queue| Report::GroupEnded { queue, is_answered: outcome.is_ok() }));
+            for event in batches::events(&attempts, outcome.ok()) {
+                events.push(event);
+            }
+        });
+    }
+
+    fn is_resent(&mut self, stamp: Option<Stamp>) -> bool {
+        stamp.is_some_and(|stamp| !self.sent_stamps.insert((stamp.session, stamp.sequence)))
+    }
+
+    /// Calls an edge. The request or its answer may be lost.
+    fn call(
+        &mut self,
+        target: Target,
+        request: edges::Request,
+        timeout: Duration,
+        on_end: impl FnOnce(Outcome) + 'static,
+    ) {
+        let Transport { world, cluster, process, random, loss, events, .. } = &mut self.transport;
+        self.edges.start_missing();
+        let node = node_of(&self.tracker.policy.address(target));
+        let at = EdgeCore { node, core: random.index(cluster.config().cores as usize) };
+        let (request_lost, answer_lost) = (random.happens(*loss), random.happens(*loss));
+        let call = (!request_lost).then(|| self.edges.call(at, request));
+        let (expired, signal) = (world.sleep(*process, timeout), events.signal.clone());
+        world.spawn(*process, async move {
+            let answered = async {
+                match call {
+                    Some(call) if !answer_lost => call.await,
+                    _ => std::future::pending().await,
+                }
+            };
+            let late = async {
+                expired.await;
+                None
+            };
+            on_end(or(answered, late).await.unwrap_or(Err(edges::UNKNOWN)));
+            signal.raise();
+        });
+    }
+}
