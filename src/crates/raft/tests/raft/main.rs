@@ -6,3 +6,4 @@ mod harness;
 #[cfg(debug_assertions)]
 mod planted;
 mod scripts;
+mod witness;

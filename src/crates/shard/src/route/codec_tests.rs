@@ -7,7 +7,7 @@ use distribkv_base::ids::{CoreId, Index, NodeId, Revision, Sequence, SessionId, 
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
-use super::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
+use super::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use super::codec::DecodeError;
 use super::hint::{Hint, HintKind, Round};
 use super::parcel::{
@@ -164,8 +164,28 @@ fn parcels() -> Vec<Parcel> {
     ];
     parcels.extend(kinds().map(failed));
     parcels.extend(etcd_parcels());
-    parcels.extend(hints());
+    parcels.extend(hints().into_iter().chain(finalized_parcels()));
     parcels
+}
+
+/// The calls and replies that only a finalized node sends.
+fn finalized_parcels() -> impl Iterator<Item = Parcel> {
+    let Request::Command(kv::Command::Write { id, write }) = put() else { panic!("it is a write") };
+    let command = kv::Command::Batch { id, writes: kv::Writes([write.clone(), write].into()) };
+    let get = kv::Query::Get { key: "k".into() };
+    let query = kv::Query::Batch(kv::Reads([get.clone(), kv::Query::Txn(kv::ReadTxn::default())].into()));
+    let mut state = kv::KvState::new(kv::Config::new(ShardId(5), kv::Limits::DEFAULT));
+    let unstamped = kv::Command::Batch { id: None, writes: kv::Writes(command.writes().into()) };
+    let written = state.apply(Index(1), &unstamped, &kv::Base::default()).expect("it needs no session");
+    let (_, read) = state.query(&query, &kv::Base::default()).expect("it is small");
+    let requests = [
+        Request::Command(command),
+        Request::Query { query, consistency: Consistency::Linearizable },
+        Request::Witnessed(Witnessed::Term),
+        Request::Witnessed(Witnessed::Read(Term(8), get)),
+    ];
+    let replies = [Body::Command(written.answer), Body::Query(read)].map(answered);
+    requests.into_iter().map(call).map(Parcel::Call).chain(replies)
 }
 
 fn hints() -> Vec<Parcel> {

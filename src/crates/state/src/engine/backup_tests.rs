@@ -211,3 +211,38 @@ fn format_3_has_keyspaces_and_their_list_after_the_groups() {
     let error = read(&repeated, 8).expect_err("a group has two parts");
     assert_eq!(error.kind, BackupErrorKind::Shard { wanted: 5, found: 4 });
 }
+
+#[test]
+fn format_4_has_any_earlier_layout() {
+    for (has_groups, keyspaces, list) in [(false, 0, ""), (true, 0, ""), (true, 2, "list")] {
+        let header = BackupHeader { has_groups, ..header(1) };
+        let (mut writer, mut file) = BackupWriter::with_features(&header, keyspaces, list.into(), true);
+        for shard in 0..1 + 2 * u32::from(has_groups) + keyspaces {
+            file.extend(writer.begin_part(&part(shard, &[7])));
+            file.push(7);
+            file.extend(writer.pass_table(&[7]).expect("the table is complete"));
+        }
+        file.extend(writer.finish());
+        assert_eq!((file[16], file[56]), (4, 2 + u8::from(has_groups)));
+        assert_eq!(read(&file, 8).map(|summary| summary.header), Ok(header));
+        assert!((0..file.len()).all(|length| read(&file[..length], 8).is_err()));
+    }
+}
+
+#[test]
+fn only_format_4_with_known_features_is_finalized() {
+    let is_finalized = |format, features| {
+        let (_, mut record) = BackupWriter::new(&header(1));
+        (record[16], record[56]) = (format, features);
+        let checksum = xxhash_rust::xxh3::xxh3_64(&record[8..]);
+        record[..8].copy_from_slice(&checksum.to_le_bytes());
+        let mut reader = BackupReader::default();
+        reader.feed(&record).map(|()| reader.is_finalized()).map_err(|error| error.kind)
+    };
+    assert_eq!(is_finalized(1, 0), Ok(false));
+    assert_eq!(is_finalized(4, 2), Ok(true));
+    assert_eq!(is_finalized(1, 2), Err(BackupErrorKind::Field));
+    assert_eq!(is_finalized(4, 1), Err(BackupErrorKind::Field));
+    assert_eq!(is_finalized(4, 6), Err(BackupErrorKind::Format { found: 4 }));
+    assert_eq!(is_finalized(5, 2), Err(BackupErrorKind::Format { found: 5 }));
+}

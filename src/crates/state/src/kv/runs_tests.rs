@@ -1,8 +1,9 @@
 //! Compares a state on a stack of runs and value files with one that only has a memtable.
 
 use bytes::Bytes;
-use distribkv_base::ids::{Revision, ShardId, Term};
+use distribkv_base::ids::{Index, Revision, Sequence, ShardId, Term};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::layers_tests::{command, key};
 use super::*;
@@ -11,6 +12,7 @@ use crate::engine::table::BlockHandle;
 use crate::engine::test_files::{Loaded, TestFiles};
 
 struct Shard {
+    config: Config,
     state: KvState,
     plain: KvState,
     files: TestFiles,
@@ -28,15 +30,16 @@ enum Event {
     Scan(Bytes, u32),
 }
 
-fn config() -> Config {
-    Config::new(ShardId(7), Limits::DEFAULT)
-}
-
 impl Shard {
     fn new() -> Self {
+        Self::with(Limits::DEFAULT)
+    }
+
+    fn with(limits: Limits) -> Self {
+        let config = Config::new(ShardId(7), limits);
         let mut files = TestFiles::default();
         files.value_bytes_min = Some(20);
-        Self { state: KvState::new(config()), plain: KvState::new(config()), files, value_loads: 0 }
+        Self { config, state: KvState::new(config), plain: KvState::new(config), files, value_loads: 0 }
     }
 
     /// Like the driver, it keeps what it loads for a point operation, and only the last request of a scan.
@@ -54,17 +57,38 @@ impl Shard {
     }
 
     fn apply(&mut self, command: &Command) {
+        let _ = self.outcome(command);
+    }
+
+    fn outcome(&mut self, command: &Command) -> Result<Applied, Refusal> {
         let (index, base) =
             (self.state.applied().next(), self.resolve(true, |state, source| state.resolve(command, source)));
-        assert_eq!(
-            self.state.apply(index, command, &base),
-            self.plain.apply(index, command, &Base::default())
-        );
+        let outcome = self.state.apply(index, command, &base);
+        assert_eq!(outcome, self.plain.apply(index, command, &Base::default()));
         assert_eq!((self.state.digest(), self.state.bytes()), (self.plain.digest(), self.plain.bytes()));
+        outcome
+    }
+
+    fn write_all(&mut self, id: Option<RequestId>, writes: &[Write]) -> Vec<Result<Applied, Refusal>> {
+        match self.outcome(&Command::Batch { id, writes: Writes(writes.into()) }) {
+            Ok(Applied { answer: Answer::Batch(outcomes), .. }) => outcomes.decode().expect("it is intact"),
+            other => panic!("{other:?} is no answer to a batch"),
+        }
+    }
+
+    /// Compares a batch with its single reads. Returns the number that ran.
+    fn read_all(&mut self, reads: &Reads) -> usize {
+        let batch = Query::Batch(reads.clone());
+        let answer = self.query(&batch);
+        let in_memory = |query| self.plain.query(query, &Base::default()).map(|(_, answer)| answer);
+        assert_eq!(in_memory(&batch).as_ref(), Ok(&answer));
+        let QueryAnswer::Batch(ReadOutcomes(outcomes)) = answer else { panic!("no batch") };
+        assert_eq!(outcomes, Vec::from_iter(reads.0.iter().take(outcomes.len().max(1)).map(in_memory)));
+        outcomes.len()
     }
 
     fn query(&mut self, query: &Query) -> QueryAnswer {
-        let (run, keeps) = (&mut ScanRun::default(), query.key().is_some());
+        let (run, keeps) = (&mut ScanRun::default(), !matches!(query, Query::Scan { .. }));
         let base = self.resolve(keeps, |state, source| state.resolve_query(query, run, source));
         self.state.query(query, &base).expect("it is small").1
     }
@@ -115,7 +139,7 @@ impl Shard {
         self.flush();
         let runs = self.state.runs().iter().rev().map(|run| self.files.open(run.index().salt()));
         let with = |state: KvState, (index, trailer)| state.with_run(index, &trailer).expect("it is intact");
-        self.state = runs.fold(KvState::new(config()), with);
+        self.state = runs.fold(KvState::new(self.config), with);
     }
 }
 
@@ -199,4 +223,69 @@ fn a_transaction_reads_a_new_key_after_deleting_it() {
     ];
     shard.apply(&write(Write::Txn(Txn { conditions: Vec::new(), then, otherwise: Vec::new() })));
     assert_eq!(shard.state.keys(), 1);
+}
+
+fn plain_put(key: Bytes, value: Bytes) -> Write {
+    Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit }
+}
+
+fn writes() -> impl Strategy<Value = Vec<Write>> {
+    let put = (strategies::key(), strategies::value()).prop_map(|(key, value)| plain_put(key, value));
+    prop::collection::vec(prop_oneof![1 => put, 3 => strategies::write()], 1..10)
+}
+
+fn small_limits(answer_bytes_max: usize) -> Limits {
+    Limits { key_bytes_max: 10, value_bytes_max: 60, answer_bytes_max, ..Limits::DEFAULT }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(96) })]
+
+    #[test]
+    fn a_batch_equals_its_single_operations_on_any_replica(
+        answer_bytes_max in prop_oneof![134..300_usize, 300..4000_usize, Just(1 << 20)],
+        steps in prop::collection::vec((writes(), strategies::reads(), 0..6), 1..16),
+    ) {
+        let mut shard = Shard::with(small_limits(answer_bytes_max));
+        let mut single = Shard::with(small_limits(answer_bytes_max));
+        for (writes, reads, event) in steps {
+            let outcomes = shard.write_all(None, &writes);
+            let least = if answer_bytes_max < 1 << 20 { 1 } else { writes.len() };
+            prop_assert!(outcomes.len() >= least);
+            for (write, outcome) in writes.into_iter().zip(outcomes) {
+                prop_assert_eq!(single.outcome(&Command::Write { id: None, write }), outcome);
+            }
+            prop_assert_eq!(shard.state.digest(), single.state.digest());
+            match event {
+                0..3 => shard.flush(),
+                3 => shard.merge(2),
+                4 => shard.reopen(),
+                _ => {}
+            }
+            shard.read_all(&reads);
+        }
+    }
+}
+
+#[test]
+fn a_batch_loads_no_value_after_its_stop_and_a_resend_stops_there_too() {
+    // A quarter of the limit holds two entries of 115 bytes.
+    let mut shard = Shard::with(small_limits(1000));
+    shard.apply(&Command::OpenSession { ttl_ms: 0 });
+    let keys = ["a", "b", "c", "d"].map(Bytes::from);
+    assert_eq!(shard.write_all(None, &keys.clone().map(|key| plain_put(key, vec![7; 50].into()))).len(), 4);
+    shard.flush();
+    let reads = Reads(keys.clone().map(|key| Query::Get { key }).into());
+    assert_eq!((shard.read_all(&reads), shard.value_loads), (2, 2));
+
+    let session = session_id(ShardId(7), Index(1));
+    let id = Some(RequestId { session, sequence: Sequence(1), acknowledged: Sequence(0) });
+    let deletes =
+        keys.map(|key| Write::Delete { key, if_mod_revision: None, return_previous: Previous::Return });
+    let first = shard.write_all(id, &deletes);
+    assert_eq!((first.len(), shard.value_loads), (2, 4));
+    shard.reopen();
+    assert_eq!(shard.write_all(id, &deletes), first);
+    let rest = Command::Batch { id, writes: Writes(deletes[2..].into()) };
+    assert_eq!((shard.outcome(&rest), shard.state.keys()), (Err(Refusal::SequenceReused), 2));
 }

@@ -5,9 +5,11 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId};
 use proptest::prelude::*;
 
+use super::codec::put_outcome;
 use super::{
     Answer, Applied, Command, Comparison, Condition, KeyValue, LimitKind, Malformed, Operation,
-    OperationResult, Previous, Query, QueryAnswer, ReadTxn, Refusal, RequestId, ScanKeys, Target, Txn, Write,
+    OperationResult, Previous, Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, Refusal, RequestId,
+    ScanKeys, Target, Txn, Write, WriteOutcomes, Writes,
 };
 
 pub(super) fn key() -> impl Strategy<Value = Bytes> {
@@ -103,6 +105,8 @@ fn request_id() -> impl Strategy<Value = RequestId> {
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => (prop::option::of(request_id()), write()).prop_map(|(id, write)| Command::Write { id, write }),
+        1 => (prop::option::of(request_id()), prop::collection::vec(write(), 0..4))
+            .prop_map(|(id, writes)| Command::Batch { id, writes: Writes(writes.into()) }),
         1 => any::<u64>().prop_map(|ttl_ms| Command::OpenSession { ttl_ms }),
         1 => Just(Command::OpenSession { ttl_ms: 0 }),
         1 => (session(), sequence())
@@ -222,4 +226,28 @@ pub(super) fn query_answer() -> impl Strategy<Value = QueryAnswer> {
         (any::<bool>(), prop::collection::vec(prop::option::of(kv()), 0..4))
             .prop_map(|(succeeded, results)| QueryAnswer::Txn { succeeded, results }),
     ]
+}
+
+pub(super) fn reads() -> impl Strategy<Value = Reads> {
+    prop::collection::vec(query(), 0..12).prop_map(|queries| {
+        Reads(queries.into_iter().filter(|query| !matches!(query, Query::Scan { .. })).collect())
+    })
+}
+
+pub(super) fn read_outcomes() -> impl Strategy<Value = ReadOutcomes> {
+    prop::collection::vec(prop::result::maybe_ok(query_answer(), refusal()), 0..5).prop_map(|mut outcomes| {
+        outcomes.retain(|outcome| !matches!(outcome, Ok(QueryAnswer::Scan { .. })));
+        ReadOutcomes(outcomes)
+    })
+}
+
+/// Outcomes and their encoding.
+pub(super) fn write_outcomes() -> impl Strategy<Value = (Vec<Result<Applied, Refusal>>, WriteOutcomes)> {
+    prop::collection::vec(prop::result::maybe_ok(applied(), refusal()), 0..5).prop_map(|outcomes| {
+        let mut bytes = Vec::new();
+        for outcome in &outcomes {
+            put_outcome(outcome, &mut bytes);
+        }
+        (outcomes, WriteOutcomes(bytes.into()))
+    })
 }

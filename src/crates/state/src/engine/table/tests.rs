@@ -24,7 +24,10 @@ fn entry<'a>(key: &'a [u8], value: &'a [u8]) -> EntryRef<'a> {
 }
 
 fn write(id: TableId, keys: &Keys, sessions: &[&[u8]]) -> Vec<u8> {
-    let mut writer = TableWriter::new(id, keys.len() as u64);
+    write_with(TableWriter::new(id, keys.len() as u64), keys, sessions)
+}
+
+fn write_with(mut writer: TableWriter, keys: &Keys, sessions: &[&[u8]]) -> Vec<u8> {
     let mut file = Vec::new();
     let mut blocks = 0;
     let mut take = |writer: &mut TableWriter| {
@@ -303,5 +306,29 @@ proptest! {
         let checksum = layout::checksum(ID.salt, Part::Filter, 0, b"");
         footer.filter = Section { offset: 0, length: 0, checksum };
         let _ = TableIndex::open(footer, &index.into(), &Bytes::new());
+    }
+}
+
+#[test]
+fn a_small_block_ends_at_the_first_page_with_little_padding_and_a_small_index() {
+    // With fewer pages, the larger values would pad more than a tenth, and the longer keys enlarge the index.
+    let cases =
+        [(8, 100, 1), (8, 256, 1), (8, 1500, 2), (8, 2900, 3), (80, 100, 2), (150, 9, 3), (900, 9, 4)];
+    for (key_bytes, value_bytes, pages) in cases {
+        let keys: Keys =
+            (0..200).map(|at| (format!("{at:0key_bytes$}").into(), vec![7; value_bytes])).collect();
+        let mut writer = TableWriter::new(ID, 200);
+        writer.use_small_blocks();
+        let opened = open(&write_with(writer, &keys, &[]).into()).expect("the table is valid");
+        assert!(keys.iter().all(|(key, value)| get(&opened, key) == Some(entry(key, value))));
+        assert!(opened.blocks.len() > 2);
+        // The first block has no separator, and the last one is not full.
+        for at in 1..opened.blocks.len() - 1 {
+            let length = opened.index.handle(at).length as usize;
+            assert_eq!(length, pages * PAGE_BYTES, "keys of {key_bytes} bytes, values of {value_bytes}");
+            let used = 16 + opened.blocks[at].rows().map(|row| row.encoded_len()).sum::<usize>();
+            assert!(length - used <= length / 10, "{used} of {length} bytes are used");
+            assert!(pages == 4 || 24 + opened.index.first_key(at).len() <= length / INDEX_SHARE);
+        }
     }
 }

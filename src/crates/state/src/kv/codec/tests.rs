@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::kv::answer::{KeyValue, LimitKind, Malformed, OperationResult};
+use crate::kv::batch::{ReadOutcomes, Reads, WriteOutcomes, Writes};
 use crate::kv::command::{Previous, RequestId, Txn, Write};
 use crate::kv::query::ReadTxn;
 use crate::kv::strategies;
@@ -164,6 +165,55 @@ inverse!(answers_round_trip, Answer, strategies::answer());
 inverse!(refusals_round_trip, Refusal, strategies::refusal());
 inverse!(queries_round_trip, Query, strategies::query());
 inverse!(query_answers_round_trip, QueryAnswer, strategies::query_answer());
+inverse!(reads_round_trip, Query, strategies::reads().prop_map(Query::Batch));
+inverse!(read_outcomes_round_trip, QueryAnswer, strategies::read_outcomes().prop_map(QueryAnswer::Batch));
+inverse!(batch_answers_round_trip, Answer, strategies::write_outcomes().prop_map(|it| Answer::Batch(it.1)));
+
+#[test]
+fn batches_match_their_documented_format() {
+    let delete = Write::Delete { key: "k".into(), if_mod_revision: None, return_previous: Previous::Omit };
+    let command = Command::Batch { id: None, writes: Writes([delete].into()) };
+    assert_eq!(encoded(|out| command.encode(out)), [1, 7, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, b'k', 0]);
+    let query = Query::Batch(Reads([Query::Get { key: "k".into() }].into()));
+    assert_eq!(encoded(|out| query.encode(out)), [1, 4, 1, 0, 0, 0, 1, 1, 0, 0, 0, b'k']);
+    let outcomes = ReadOutcomes(vec![Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
+    let answer = QueryAnswer::Batch(outcomes);
+    assert_eq!(encoded(|out| answer.encode(out)), [1, 4, 2, 0, 0, 0, 1, 0, 2, 1]);
+    assert_eq!(encoded(|out| Answer::Batch(WriteOutcomes(Bytes::new())).encode(out)), [1, 10, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_batch_contains_no_scan_and_no_batch() {
+    let with_member = |tag| Bytes::from(vec![1, 4, 1, 0, 0, 0, tag, 0, 0, 0, 0]);
+    for tag in [2, 4] {
+        let unknown = DecodeError::Unknown { what: "read of a batch", tag };
+        assert_eq!(Query::decode(with_member(tag)), Err(unknown));
+    }
+    let unknown = DecodeError::Unknown { what: "outcome of a read", tag: 4 };
+    assert_eq!(QueryAnswer::decode(with_member(4)), Err(unknown));
+}
+
+proptest! {
+    #![proptest_config(cases(100))]
+
+    #[test]
+    fn operations_are_counted_without_decoding(command in strategies::command()) {
+        let count = if let Command::Batch { writes, .. } = &command { writes.0.len() } else { 1 };
+        prop_assert_eq!(operations_in(&encoded(|out| command.encode(out))), count);
+    }
+
+    #[test]
+    fn only_intact_write_outcomes_round_trip((outcomes, stored) in strategies::write_outcomes()) {
+        for at in 0..stored.0.len() {
+            let cut = WriteOutcomes(stored.0.slice(..at)).decode().unwrap_or_default();
+            prop_assert!(cut.len() < outcomes.len() && outcomes.starts_with(&cut));
+            let mut changed = stored.0.to_vec();
+            changed[at] ^= 1;
+            prop_assert!(!WriteOutcomes(changed.into()).decode().is_ok_and(|it| it == outcomes));
+        }
+        prop_assert_eq!(stored.decode(), Ok(outcomes));
+    }
+}
 
 proptest! {
     #![proptest_config(cases(500))]
