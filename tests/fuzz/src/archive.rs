@@ -1,5 +1,5 @@
 //! An input is events, a record or a marker without its hash, the name of an object, or a time.
-//! Each must round-trip. It is also read as a key file, and as a listing of S3.
+//! Each must round-trip. It is also read as a key file, as a listing of S3, and as a backup.
 
 use distribkv_archive::cluster_objects::RecordName;
 use distribkv_archive::encryption::Key;
@@ -9,8 +9,24 @@ use distribkv_archive::name::Name;
 use distribkv_archive::record::Record;
 use distribkv_archive::store::without_foreign_keys;
 use distribkv_archive::time::Time;
+use distribkv_state::engine::backup::BackupReader;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The input lacks the checksum of the header. The result must not depend on the size of the pieces.
+fn backup(data: &[u8]) {
+    let Some(header) = data.get(..56) else { return };
+    let file = [&xxh3_64(header).to_le_bytes(), data].concat();
+    let read = |size| {
+        let mut reader = BackupReader::default();
+        file.chunks(size).try_for_each(|piece| reader.feed(piece))?;
+        assert_eq!(reader.is_finalized(), file[16] == 4);
+        reader.finish()
+    };
+    assert_eq!(read(7), read(file.len()));
+}
 
 pub fn run(data: &[u8]) {
+    backup(data);
     if let Ok(events) = Events::decode_content(data) {
         assert_eq!(Events::decode(&events.encode()).ok(), Some(events));
     }

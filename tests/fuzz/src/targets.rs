@@ -11,8 +11,8 @@
 //! segment     batches: length u16 | sequence i8 | durable i8 | count u8 | flags u8 | records
 //! table       pages: length u16 | the first bytes of the page; a run, a value file or a listing
 //! manifest    a copy of the file, or the payload of one
-//! peer_frame  a frame, or the payload of one, or one parcel
-//! grpc_frame  method u8 | chunk size u8 | a stream, or one message
+//! peer_frame  a frame, or the payload of one, or one parcel, or a command, a query or an answer
+//! grpc_frame  method u8 | chunk size u8 | a stream, or one message; for ShardBatch also its answer
 //! http1       the client's bytes
 //! http2       chunk size u8 | the client's bytes, with or without the preface
 //! ```
@@ -55,6 +55,7 @@ use distribkv_state::engine::values::{self, ValueTable};
 
 pub mod access;
 pub mod archive;
+mod batch;
 pub mod connection;
 pub mod etcd_request;
 pub mod etcd_snapshot;
@@ -563,6 +564,7 @@ pub fn peer_frame(data: &[u8]) {
         assert_eq!(Verdict::decode(&verdict.encode()), Some(verdict), "a verdict must round-trip");
     }
     read_frames(data);
+    batch::bodies(data);
     let one_parcel = [&(data.len() as u32).to_le_bytes(), data].concat();
     for payload in [data, &one_parcel[..]] {
         let mut framed = (payload.len() as u32).to_le_bytes().to_vec();
@@ -595,9 +597,13 @@ fn read_frames(data: &[u8]) {
 pub fn grpc_frame(data: &[u8]) {
     let [method, cuts, rest @ ..] = data else { return };
     let method = match method {
-        224.. => "Batch",
+        224..240 => "ShardBatch",
+        240.. => "Batch",
         _ => UNARY_METHODS[usize::from(*method) % UNARY_METHODS.len()],
     };
+    if method == "ShardBatch" {
+        batch::response(*cuts, rest);
+    }
     let bounds = RequestBounds {
         limits: Limits::DEFAULT,
         shards: 8,

@@ -1,0 +1,65 @@
+//! The batches of a shard: their encodings in logs and on links, and the answer that a client gets.
+
+use bytes::Bytes;
+use distribkv_base::ids::{Index, ShardId};
+use distribkv_client::message::{self, AttemptId, Event};
+use distribkv_client::shard_batch::ShardBatch;
+use distribkv_client::tracker::{Operation, Reply};
+use distribkv_client::wire::v1;
+use distribkv_state::kv::{self, Answer, Applied, Base, Command, KvState, Limits, Query, QueryAnswer};
+use prost::Message as _;
+
+/// Decodes the input as a command, a query and their answers. A valid batch also runs.
+pub fn bodies(data: &[u8]) {
+    let bytes = Bytes::copy_from_slice(data);
+    let mut state = KvState::new(kv::Config::new(ShardId(0), Limits::DEFAULT));
+    let count = kv::operations_in(data);
+    if let Ok(command @ Command::Batch { .. }) = Command::decode(bytes.clone()) {
+        assert_encoding(data, |out| command.encode(out));
+        assert_eq!(command.writes().len(), count);
+        let apply = |()| state.apply(Index(1), &command, &Base::default());
+        if let Ok(Applied { answer: Answer::Batch(it), .. }) = command.check(&Limits::DEFAULT).and_then(apply)
+        {
+            assert!((count.min(1)..=count).contains(&it.decode().expect("they are intact").len()));
+        }
+    }
+    if let Ok(query @ Query::Batch(_)) = Query::decode(bytes.clone()) {
+        assert_encoding(data, |out| query.encode(out));
+        assert!(query.check(&Limits::DEFAULT).is_err() || state.query(&query, &Base::default()).is_ok());
+    }
+    if let Ok(answer) = QueryAnswer::decode(bytes.clone()) {
+        assert_encoding(data, |out| answer.encode(out));
+    }
+    if let Ok(Answer::Batch(outcomes)) = Answer::decode(bytes) {
+        assert_encoding(data, |out| Answer::Batch(outcomes.clone()).encode(out));
+        let _ = outcomes.decode();
+    }
+}
+
+fn assert_encoding(data: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
+    let mut again = Vec::new();
+    encode(&mut again);
+    assert!(again == data, "a body must have a single encoding");
+}
+
+/// Gives the input to a client as the answer to three operations. Their kinds are digits in base 5.
+pub fn response(kinds: u8, data: &[u8]) {
+    let Ok(response) = v1::ShardBatchResponse::decode(data) else { return };
+    let members = [1, 5, 25].map(|digit| match kinds / digit % 5 {
+        0 => Operation::Get(<_>::default()),
+        1 => Operation::Put(<_>::default()),
+        2 => Operation::Append(<_>::default()),
+        3 => Operation::Delete(<_>::default()),
+        _ => Operation::Txn(<_>::default()),
+    });
+    let payload = Operation::Batch(members.into()).into();
+    let batch = ShardBatch { attempt: AttemptId(1), address: "node".into(), payload, stamp: None };
+    let count = response.outcomes.len();
+    match batch.event(response) {
+        Event::Answered { answer: message::Answer::Call { answer, .. }, .. } => {
+            assert!((1..=3).contains(&count), "{count} outcomes for three operations");
+            assert!(matches!(*answer, Reply::Batch { outcomes, .. } if outcomes.len() == count));
+        }
+        event => assert!(matches!(event, Event::Lost { .. }), "an invalid answer leaves the outcome unknown"),
+    }
+}
