@@ -367,7 +367,7 @@ fn whole_but_wrong(bytes: &[u8]) -> Vec<(Vec<u8>, &'static str)> {
     let changed = |change: &dyn Fn(&mut Parts)| {
         let mut parts = parts.clone();
         change(&mut parts);
-        let (mut writer, mut file) = BackupWriter::new(&summary.header);
+        let (mut writer, mut file) = BackupWriter::with_features(&summary.header, 0, Vec::new(), true);
         for (part, table) in parts {
             file.extend(writer.begin_part(&BackupPart { length: table.len() as u64, ..part }));
             file.extend_from_slice(&table);

@@ -91,14 +91,14 @@ async fn lagging_damaged_and_wiped_replicas_get_history_and_leases() {
 async fn a_backup_includes_the_keyspace_once_it_is_used() {
     let mut cluster = Cluster::with_small_files(3, "", &[]);
     cluster.start_all().await;
-    assert_eq!(cluster.back_up(2).await, 1);
+    assert!(!cluster.backup_has_groups(2).await);
     sample::grant(cluster.node(1), 1).await;
-    assert_eq!(cluster.back_up(2).await, 2, "a lease alone is data");
+    assert!(cluster.backup_has_groups(2).await, "a lease alone is data");
     sample::write(cluster.node(1)).await;
     snapshot(&cluster, 2).await;
     // This lease is newer than the table, although the revision is the same.
     sample::grant(cluster.node(1), 2).await;
-    assert_eq!(cluster.back_up(2).await, 2);
+    assert!(cluster.backup_has_groups(2).await);
     for id in 1..=3 {
         cluster.kill(id);
         cluster.restore_node(id, &cluster.backup_file(), &[]).await.assert_prints(&["etcd group: 2 keys"]);

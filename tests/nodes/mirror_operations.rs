@@ -186,7 +186,7 @@ fn a_directory_with_mirrors_is_inspected_and_restored() {
     let dump = site.runtime.block_on(site.cluster.dump_group(1, "etcd"));
     dump.assert_prints(&["partial"]);
     let identity = dump.output.lines().find(|line| line.starts_with("identity")).expect(&dump.output);
-    assert!(identity.ends_with("format=12") || identity.ends_with("format=15"), "{identity}");
+    assert!(["format=16", "keyspaces", "mirrors"].iter().all(|it| identity.contains(it)), "{identity}");
 
     fs::rename(&site.cluster.node(1).data_dir, site.cluster.dir().join("survivor")).expect("it is stopped");
     let output = site.restore("--from-data-dir survivor");

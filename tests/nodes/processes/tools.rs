@@ -68,6 +68,12 @@ impl Cluster {
         backup_format(&self.backup_file())
     }
 
+    /// Makes a backup of a finalized cluster, and returns whether it has `etcd` and the system group.
+    pub async fn backup_has_groups(&self, id: u32) -> bool {
+        assert_eq!(self.back_up(id).await, 4);
+        std::fs::read(self.backup_file()).expect("the backup exists")[56] & 1 != 0
+    }
+
     /// `kvserver restore` with the flags of a node, and further ones.
     pub fn restore_command(&self, id: u32, flags: &str) -> Command {
         let mut command = self.tool(&self.kvserver);

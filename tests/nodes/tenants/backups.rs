@@ -161,7 +161,7 @@ async fn restore(cluster: &Cluster, id: u32, from: &Path, more: &str) -> Exit {
 async fn back_up(cluster: &Cluster, printed: &[&str]) -> PathBuf {
     cluster.kvctl("backup all.backup").await.assert_prints(printed);
     let file = cluster.dir().join("all.backup");
-    assert_eq!(backup_format(&file), 3);
+    assert_eq!(backup_format(&file), 4);
     file
 }
 
