@@ -157,7 +157,7 @@ fn entries(shard: ShardId, indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry>
 }
 
 /// A table of the state after these commands.
-fn table(shard: ShardId, commands: &[Command]) -> (TableRef, Vec<u8>) {
+pub fn table(shard: ShardId, commands: &[Command]) -> (TableRef, Vec<u8>) {
     let mut state = KvState::new(kv::Config::new(shard, Limits::DEFAULT));
     for (index, command) in (1..).zip(commands) {
         let base = base_of(&state, None, command);
@@ -248,6 +248,34 @@ pub fn spread_directory() -> Directory {
         }
         end(&env, &lane);
     }
+    Directory::of(&env)
+}
+
+/// Opens a session, and sends all writes of [`commands`] as one batch.
+pub fn batch_commands() -> [Command; 2] {
+    let commands = commands();
+    let Command::Write { id, .. } = commands[1] else { unreachable!("the second command is a write") };
+    let writes = kv::Writes(commands.iter().flat_map(Command::writes).cloned().collect());
+    [commands[0].clone(), Command::Batch { id, writes }]
+}
+
+/// A finalized directory with a batch in its log, and the stored answer in a table.
+pub fn finalized_directory() -> Directory {
+    let env = MemEnv::default();
+    let its = env.clone();
+    env.run(async move {
+        let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(3)).await;
+        let (mut store, _) = opened.expect("the directory is new");
+        store.entitle().await.expect("the identity is written");
+        store.finalize().await.expect("the identity is written");
+    });
+    let lane = begin(&env);
+    let entry = |(index, command)| Entry { index: Index(index), term: Term(2), data: encoded(&command) };
+    let entries = (1..).zip(batch_commands()).map(entry).collect();
+    append(&env, &lane, Append { entries, ..of(SHARDS[0], 2) });
+    append(&env, &lane, of(SHARDS[1], 0));
+    switch(&env, &lane, SHARDS[0], &batch_commands());
+    end(&env, &lane);
     Directory::of(&env)
 }
 

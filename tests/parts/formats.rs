@@ -11,9 +11,12 @@
 //! | `directory-4` | the same directory as the current version writes it, of version 4 |
 //! | `directory-5` | the same directory after a change of the members, of version 5 |
 //! | `directory-7` | a spread directory with four lanes for two shards, of version 7 |
+//! | `directory-16` | a finalized directory with a batch and its stored answer, of version 16 |
+//! | `backup-4` | a backup of the first shard of that directory |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
+//! | `link-1.14` | a frame with the parcels that only a finalized node sends |
 //!
-//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-3` are
+//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` are
 //! restored by the tests with processes. `events-1` is read by those of archives.)
 
 use std::collections::BTreeMap;
@@ -23,11 +26,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use distribkv::host::frame;
 use distribkv::inspect::{Selection, dump, verify};
-use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, LaneId, NodeId, ShardId, Term};
+use distribkv::kv::backup::{BackupHeader, BackupPart, BackupReader, BackupWriter};
+use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
 use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
-use distribkv_shard::route::call::{Consistency, Failure, FailureKind, Request};
+use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
+use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
@@ -35,9 +40,10 @@ use distribkv_shard::route::place::Layout;
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
-    Directory, SHARDS, SPREAD_GROUPS, commands, directory_with_members, membership, new_directory,
-    open_identity, open_lane, open_lane_of, open_table, spread_directory,
+    Directory, SHARDS, SPREAD_GROUPS, batch_commands, commands, directory_with_members, finalized_directory,
+    membership, new_directory, open_identity, open_lane, open_lane_of, open_table, spread_directory, table,
 };
+use crate::kv_tables::{base_of, base_of_query};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
@@ -45,6 +51,16 @@ fn fixture(name: &str) -> PathBuf {
 
 fn is_update() -> bool {
     std::env::var_os("UPDATE_FIXTURES").is_some()
+}
+
+/// Reads a fixture, and asserts that it has these bytes.
+fn matching_fixture(name: &str, written: &[u8]) -> Vec<u8> {
+    if is_update() {
+        std::fs::write(fixture(name), written).expect("the fixture can be written");
+    }
+    let kept = std::fs::read(fixture(name)).expect("the fixture exists");
+    assert!(kept == written, "the encoding differs from the fixture {name}");
+    kept
 }
 
 fn dumped(directory: &Directory) -> String {
@@ -64,6 +80,7 @@ fn a_new_directory_equals_the_newest_fixture() {
         (new_directory(3), "directory-4"),
         (directory_with_members(), "directory-5"),
         (spread_directory(), "directory-7"),
+        (finalized_directory(), "directory-16"),
     ] {
         if is_update() {
             created.write(&fixture(name));
@@ -167,6 +184,40 @@ fn a_directory_of_version_1_can_be_opened() {
     assert_eq!(state.table().map(|table| table.meta().sums.keys), Some(3));
 }
 
+#[test]
+fn a_finalized_directory_can_be_verified_and_opened() {
+    let kept = Directory::read(&fixture("directory-16"));
+    let (report, text) = (verify(&kept).expect("the directory can be read"), dumped(&kept));
+    assert!(report.findings.is_empty(), "{report:?}");
+    assert!(text.contains("format=16 features=shard-batches") && text.contains("batch writes=4"), "{text}");
+    let env = kept.env();
+    open_identity(&env, 3).expect("the identity is intact");
+    let (_, recovery) = open_lane(&env).expect("the lane is intact");
+    let table = open_table(&env, SHARDS[0], recovery.tables[&SHARDS[0]]);
+    let config = kv::Config::new(SHARDS[0], Limits::DEFAULT);
+    let state = KvState::from_table(config, table.index, &table.sessions).expect("the table is intact");
+    assert_eq!((state.applied(), state.revision()), (Index(2), Revision(5)));
+}
+
+#[test]
+fn a_backup_of_format_4_can_be_read_and_written() {
+    let (cluster, node, shard) = (ClusterId(77), NodeId(1), SHARDS[0]);
+    let header = BackupHeader { cluster, shards: 1, has_groups: false, nodes: 3, node, made_ms: 1 << 40 };
+    let (named, table) = table(shard, &batch_commands());
+    let sums = open_table(&finalized_directory().env(), shard, named).index.meta().sums;
+    let (index, term, length, bytes) = (named.index, named.term, named.bytes, sums.bytes);
+    let part = BackupPart { shard, revision: Revision(5), index, term, length, keys: 3, bytes };
+    let (mut writer, mut written) = BackupWriter::with_features(&header, 0, Vec::new(), true);
+    written.extend(writer.begin_part(&part));
+    written.extend_from_slice(&table);
+    written.extend(writer.pass_table(&table).expect("the whole table was passed"));
+    written.extend(writer.finish());
+    let mut reader = BackupReader::default();
+    reader.feed(&matching_fixture("backup-4", &written)).expect("the backup is valid");
+    assert!(reader.is_finalized());
+    assert_eq!(reader.finish().expect("the backup is complete").header, header);
+}
+
 // ---- links ----
 
 fn hello() -> Hello {
@@ -247,11 +298,7 @@ fn a_link_of_version_1_can_be_read_and_written() {
     written.extend_from_slice(&Verdict::Welcome(hello()).encode());
     frame::encode(&mut std::iter::empty(), &mut written);
     frame::encode(&mut parcels().into_iter(), &mut written);
-    if is_update() {
-        std::fs::write(fixture("link-1"), &written).expect("the fixture can be written");
-    }
-    let kept = std::fs::read(fixture("link-1")).expect("the fixture exists");
-    assert!(kept == written, "the encoding of the parcels differs from the fixture");
+    let kept = matching_fixture("link-1", &written);
     let mut rest = BytesMut::from(&kept[..]);
     assert_eq!(rest.split_to(8), &b"DKVLINK1"[..]);
     let bytes: [u8; HELLO_BYTES] = rest.split_to(HELLO_BYTES)[..].try_into().expect("the length is correct");
@@ -262,4 +309,39 @@ fn a_link_of_version_1_can_be_read_and_written() {
     assert_eq!(frame::decode(&mut rest), Ok(Some(Vec::new())), "an empty frame is a keepalive");
     assert_eq!(frame::decode(&mut rest), Ok(Some(parcels())));
     assert!(rest.is_empty());
+}
+
+fn finalized_parcels() -> Vec<Parcel> {
+    let (shard, node, term) = (SHARDS[0], NodeId(2), Term(3));
+    let mut state = KvState::new(kv::Config::new(shard, Limits::DEFAULT));
+    let [open, batch] = batch_commands();
+    state.apply(Index(1), &open, &base_of(&state, None, &open)).expect("the session opens");
+    let written = state.apply(Index(2), &batch, &base_of(&state, None, &batch)).expect("the batch is valid");
+    let get = Query::Get { key: "a".into() };
+    let txn = Query::Txn(kv::ReadTxn { then: vec!["log".into(), "none".into()], ..<_>::default() });
+    let query = Query::Batch(kv::Reads([get.clone(), txn].into()));
+    let (revision, read) = state.query(&query, &base_of_query(&state, None, &query)).expect("it is valid");
+
+    let id = CallId { node, incarnation: 4, core: CoreId(1), number: 9 };
+    let remaining = Duration::from_millis(250);
+    let call = |request| Parcel::Call(Call { id, shard, term: Some(term), remaining, order: None, request });
+    let reply =
+        |body| Parcel::Reply(Reply { id, outcome: Ok(Answered { node, shard, term, revision, body }) });
+    vec![
+        Parcel::Hint(Hint { shard, from: node, kind: HintKind::Finalized }),
+        call(Request::Command(batch)),
+        reply(Body::Command(written.answer)),
+        call(Request::Query { query, consistency: Consistency::Linearizable }),
+        reply(Body::Query(read)),
+        call(Request::Witnessed(Witnessed::Term)),
+        call(Request::Witnessed(Witnessed::Read(term, get))),
+    ]
+}
+
+#[test]
+fn the_parcels_of_a_finalized_node_can_be_read_and_written() {
+    let mut written = Vec::new();
+    frame::encode(&mut finalized_parcels().into_iter(), &mut written);
+    let mut kept = BytesMut::from(&matching_fixture("link-1.14", &written)[..]);
+    assert_eq!(frame::decode(&mut kept), Ok(Some(finalized_parcels())));
 }
