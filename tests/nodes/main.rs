@@ -64,6 +64,7 @@ mod power_failure;
 mod redistribution;
 mod restore_cli;
 mod session_limit;
+mod shard_batch;
 mod silent_links;
 mod start_failures;
 mod start_plans;

@@ -18,12 +18,13 @@ use crate::processes::{Cluster, KVSERVER, Node, Process, free_port, get, put, wi
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Writes, linearizable reads and administrative calls that never use the node's own policy.
-const GUARDED: [&str; 15] = [
+const GUARDED: [&str; 16] = [
     GET,
     PIPELINE,
     "/distribkv.v1.KV/Put",
     "/distribkv.v1.KV/Txn",
     "/distribkv.v1.KV/Scan",
+    "/distribkv.v1.KV/ShardBatch",
     "/distribkv.v1.Maintenance/Backup",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Range",

@@ -8,10 +8,12 @@ use tonic::{Code, Status};
 
 use super::support::{Stream, add_users, as_root, code_of, token_of};
 use crate::processes::{Cluster, Node, get, put};
+use crate::shard_batch::shard_batch;
 
 /// The methods that any user may call. An empty Alarm request lists the alarms.
-const FOR_USERS: [&str; 9] = [
+const FOR_USERS: [&str; 10] = [
     "Cluster/Archivers",
+    "Cluster/Features",
     "Cluster/Members",
     "Cluster/Problems",
     "Cluster/Status",
@@ -53,6 +55,9 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
         (true, "Scan") => v1::ScanRequest { start: key, end, ..Default::default() }.encode_to_vec(),
         (true, "Pipeline") => v1::PipelineRequest { tag: 1, operation: Some(operation) }.encode_to_vec(),
         (true, "Batch") => v1::BatchRequest { operations: vec![operation], unordered: false }.encode_to_vec(),
+        (true, "ShardBatch") => {
+            shard_batch(None, [v1::shard_operation::Operation::Get(get(text))]).encode_to_vec()
+        }
         (_, "Range" | "RangeStream") => range.encode_to_vec(),
         (_, "Put") => etcd::PutRequest { key, ..Default::default() }.encode_to_vec(),
         (_, "DeleteRange") => etcd::DeleteRangeRequest { key, ..Default::default() }.encode_to_vec(),
