@@ -13,6 +13,7 @@ mod backup;
 mod batch;
 mod batch_faults;
 mod chaos;
+mod clerk_calls;
 mod client_memory;
 mod cluster;
 mod cluster_calls;
