@@ -34,6 +34,7 @@ mod etcd_settings;
 mod etcd_snapshots;
 mod etcd_watches;
 mod failure_calls;
+mod finalization;
 mod footprint;
 mod health_tools;
 mod help;

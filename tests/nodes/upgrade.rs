@@ -18,6 +18,7 @@ use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use tokio::task::LocalSet;
 
 use crate::access::support::{add_users, as_root};
+use crate::finalization::assert_finalized;
 use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::stored::noise;
@@ -60,6 +61,7 @@ async fn directories_of_version_1_get_the_keyspace() {
     let status = cluster.node(3).cluster().status(v1::StatusRequest {}).await.expect("the node answers");
     let keys: Vec<u64> = status.into_inner().replicas.iter().map(|replica| replica.keys).collect();
     assert_eq!(keys, [3, 1], "the keys of the fixture");
+    assert_finalized(&cluster, false).await;
     cluster.kill(3);
     cluster.verify(3).assert_prints(&["clean: 0 damaged"]);
     cluster.dump_group(3, 2).await.assert_prints(&["format=4", "standing shard=2 standing=whole"]);

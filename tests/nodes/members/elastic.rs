@@ -26,13 +26,18 @@ impl Cluster {
     /// Running founders with TLS, access control and these flags.
     pub async fn elastic_with_tls(founders: u32, flags: &[&str]) -> Self {
         let mut cluster = Self::new_elastic(0, flags);
-        cluster.ca = Some(Authority::new("ca").expect("a CA"));
-        cluster.kvctl_flags += " --cacert ca.crt --user root:secret";
-        cluster.found(founders);
-        cluster.start_all().await;
-        cluster.kvctl("user add root:secret").await.assert_prints(&[]);
-        cluster.kvctl("auth enable").await.assert_prints(&[]);
+        cluster.found_with_tls(founders).await;
         cluster
+    }
+
+    /// Gives a cluster without nodes running founders with TLS and access control.
+    pub async fn found_with_tls(&mut self, founders: u32) {
+        self.ca = Some(Authority::new("ca").expect("a CA"));
+        self.kvctl_flags += " --cacert ca.crt --user root:secret";
+        self.found(founders);
+        self.start_all().await;
+        self.kvctl("user add root:secret").await.assert_prints(&[]);
+        self.kvctl("auth enable").await.assert_prints(&[]);
     }
 
     /// Replaces all nodes by stopped founders.
