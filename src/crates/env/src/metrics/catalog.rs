@@ -113,7 +113,7 @@ catalog! {
     Refusals: Counter distribkv_network_client_refusals_total();
     /// Times that a connection reached its limit of concurrent calls.
     FullConnections: Counter distribkv_network_client_call_limit_reached_total();
-    /// Connections of etcd clients that have moved to the core of their keyspace.
+    /// Connections of clients that have moved to the core of their keyspace or shard.
     MovedConnections: Gauge distribkv_network_client_connections_moved();
     /// Times that such a connection left that core, because it was busy.
     ReturnedConnections: Counter distribkv_network_client_connections_returned_total();

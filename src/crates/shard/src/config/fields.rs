@@ -88,7 +88,8 @@ table! {
 ///   `block_cache_bytes` for each core.
 /// - Filters and indexes of tables: 10 bits for each key, and for each block of 16 KiB its first key and 24
 ///   bytes. With keys of 16 bytes and values of 256 bytes this is 2 bytes for each key, less than 1 % of the
-///   data. It triples during a full merge.
+///   data. While memory allows it, small rows get blocks of 4 KiB, which doubles that. It triples during a
+///   full merge.
 /// - Data in transit: 8 MiB of recent entries for each shard (for a core, at most an eighth of its part of
 ///   `memory_bytes` or 16 MiB), 16 MiB of read batches for each lane, and the requests that `calls_max` and
 ///   the queue of the log admit.
