@@ -82,9 +82,11 @@
 //! | leader, follower, candidate, term | as in the Raft paper |
 //! | T | the election timeout |
 //! | entry | one command in a shard's log, identified by index and term |
+//! | shard batch | native writes of one shard in one entry, or its reads in one query |
 //! | hard state | term, vote and commit index, which Raft must persist |
 //! | committed, applied | stored by a quorum; executed by the state machine |
 //! | read index | the commit index that a linearizable read must wait for |
+//! | witness | a follower whose term confirms the leader for its own read, in place of heartbeats |
 //! | lease | of a leader: the time in which it answers reads alone; of keys: their time to live |
 //! | compaction | discarding the history of an etcd keyspace below a revision |
 //! | lane | one append-only log on disk, owned by one core and shared by several groups |
@@ -101,6 +103,8 @@
 //! | manifest | the file that names the segments and tables in use |
 //! | instance | the random id of one founded or restored cluster |
 //! | identity | the file that binds a data directory to a node and a cluster |
+//! | finalized | a node that may write the formats of this version, and cannot return to the last one |
+//! | feature | a capability that a program needs to open a finalized directory or backup |
 //! | recovery | reading a lane at the start of a process |
 //! | repair | replacing damaged data of a replica by a peer's |
 //! | standing | what a replica may do after a loss: whole, damaged or forgetful (see `raft`) |
@@ -142,6 +146,7 @@
 //! | mirror, base | a keyspace that follows a source with identical revisions; the revision of its load |
 //! | fence, seal | what makes a source refuse writes; the record that its mirror has the final revision |
 //! | Clerk | the client library |
+//! | tracker | the part of the Clerk that gathers calls into shard batches, and tracks those |
 //!
 //! # Crates
 //!
