@@ -12,11 +12,9 @@ use distribkv_base::planted::Planted;
 use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
 use distribkv_client::shard_batch::{self, ShardBatch};
 use distribkv_client::tracker::{Intake, Operation, Pending, Reply, Tracker};
-use distribkv_client::wire::v1;
 use distribkv_client::{AttemptId, Config, Error, Event, Kind, Request, Spec, Stamp, Target, Writes};
 use distribkv_shard::route::call::Answered;
 use futures_lite::future::{or, poll_once};
-use prost::Message as _;
 
 use crate::batches;
 use crate::clerk::{Payload, Transport, node_of};
@@ -162,9 +160,7 @@ impl CombiningClerk {
         self.call(target, request, timeout, move |outcome| match outcome {
             Ok(answer) => {
                 cluster.marks().set_if(Mark::ShardBatchResent, is_resent);
-                events.push(
-                    batch.event(v1::ShardBatchResponse::decode(answer).expect("the edge has encoded it")),
-                );
+                events.push(batch.event(answer));
             }
             Err(UNIMPLEMENTED) => reports.borrow_mut().push(Report::Unsupported(batch.attempt)),
             Err(code) => events.push(batches::failure(batch.attempt, code, error.take().as_deref())),

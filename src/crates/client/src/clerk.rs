@@ -176,7 +176,9 @@ impl Clerk {
     /// # Errors
     /// See [`Error`]; never [`Error::CheckOutcome`].
     pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<v1::GetResponse, Error> {
-        self.get_with(v1::GetRequest { key: key.into().into(), ..Default::default() }).await
+        // A call of `get_with` would keep the request in this future, which then needs more cache lines.
+        let call = self.call(Operation::Get(v1::GetRequest { key: key.into().into(), ..Default::default() }));
+        call.await.map(of_get)
     }
 
     /// Reads a key with the given request, which can choose a weaker consistency.
@@ -184,10 +186,7 @@ impl Clerk {
     /// # Errors
     /// As [`Clerk::get`].
     pub async fn get_with(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
-        match self.call(Operation::Get(request)).await? {
-            Reply::Get(response) => Ok(response),
-            other => mismatch(&other),
-        }
+        self.call(Operation::Get(request)).await.map(of_get)
     }
 
     /// Reads many keys, and returns the result of each, in order. Each read is linearizable, but together
@@ -202,10 +201,7 @@ impl Clerk {
         let calls = self.call_all(self.handle.shared.now(), keys.into_iter().map(get));
         let mut results = Vec::with_capacity(calls.len());
         for call in calls {
-            results.push(call.await.map(|reply| match reply {
-                Reply::Get(response) => response,
-                other => mismatch(&other),
-            }));
+            results.push(call.await.map(of_get));
         }
         results
     }
@@ -221,10 +217,7 @@ impl Clerk {
         let mut results = vec![Err(Error::Reconnect); rounds.iter().map(|(numbers, _)| numbers.len()).sum()];
         for (numbers, puts) in rounds {
             for (number, call) in numbers.into_iter().zip(self.call_all(began, puts.into_iter())) {
-                results[number] = call.await.map(|reply| match reply {
-                    Reply::Put(response) => response,
-                    other => mismatch(&other),
-                });
+                results[number] = call.await.map(of_put);
             }
         }
         results
@@ -240,7 +233,8 @@ impl Clerk {
         value: impl Into<Vec<u8>>,
     ) -> Result<v1::PutResponse, Error> {
         let (key, value) = (key.into().into(), value.into().into());
-        self.put_with(v1::PutRequest { key, value, ..Default::default() }).await
+        let call = self.call(Operation::Put(v1::PutRequest { key, value, ..Default::default() }));
+        call.await.map(of_put)
     }
 
     /// Writes a key if its mod revision equals `mod_revision`; 0 means that the key must not exist.
@@ -268,10 +262,7 @@ impl Clerk {
     /// # Errors
     /// See [`Error`].
     pub async fn put_with(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
-        match self.call(Operation::Put(request)).await? {
-            Reply::Put(response) => Ok(response),
-            other => mismatch(&other),
-        }
+        self.call(Operation::Put(request)).await.map(of_put)
     }
 
     /// Appends to the value of a key. A missing key counts as empty.
@@ -484,6 +475,16 @@ fn rounds_of(pairs: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<usize>, Vec<Operation>)
 /// Panics: the policy matches answers to calls, and `rpc` derives the answer's type from the operation.
 fn mismatch(reply: &Reply) -> ! {
     unreachable!("the answer belongs to another operation: {reply:?}")
+}
+
+#[inline]
+fn of_get(reply: Reply) -> v1::GetResponse {
+    if let Reply::Get(response) = reply { response } else { mismatch(&reply) }
+}
+
+#[inline]
+fn of_put(reply: Reply) -> v1::PutResponse {
+    if let Reply::Put(response) = reply { response } else { mismatch(&reply) }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The operations of the Clerk and their answers, as the policy carries them. Of keys and values, this module
 //! reads only the keys that routing needs.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,8 +9,8 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::slot::is_within_tag;
 use prost::Message as _;
 
-use crate::error::Error;
 use crate::message::{Kind, Route, Stamp};
+use crate::shard_batch::{Operations, Outcomes};
 use crate::wire::v1;
 
 /// The payload and the answer of a call in the policy. They pass many queues, so only pointers are moved.
@@ -26,7 +27,7 @@ pub enum Operation {
     Delete(v1::DeleteRequest),
     Txn(v1::TxnRequest),
     /// Some of the operations above, with one shard and one kind.
-    Batch(Vec<Operation>),
+    Batch(Operations),
     /// One part of a scan: whole pages until `bytes_max` is reached.
     ScanPart {
         request: v1::ScanRequest,
@@ -45,17 +46,8 @@ pub enum Reply {
     Append(v1::AppendResponse),
     Delete(v1::DeleteResponse),
     Txn(v1::TxnResponse),
-    /// The outcomes of the first operations, and the bytes of their keys and values. The others were not
-    /// executed.
-    Batch {
-        outcomes: Vec<Result<Reply, Error>>,
-        header: Option<v1::ResponseHeader>,
-        bytes: usize,
-    },
-    ScanPart {
-        kvs: Vec<v1::KeyValue>,
-        ended: StreamEnd,
-    },
+    Batch(Arc<Outcomes>),
+    ScanPart { kvs: Vec<v1::KeyValue>, ended: StreamEnd },
     Shards(v1::ShardsResponse),
     Transfer(v1::TransferLeadershipResponse),
 }
@@ -86,7 +78,7 @@ impl Operation {
         match self {
             Self::Get(request) if stale(request.consistency) => Kind::ReadAnywhere,
             Self::Get(_) | Self::ScanPart { .. } | Self::Shards => Kind::Read,
-            Self::Batch(members) => members[0].kind(writes),
+            Self::Batch(_) => unreachable!("a batch has the kind of its lane"),
             Self::Txn(request) if only_reads(request) => Kind::Read,
             Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Txn(_) => match writes {
                 Writes::ExactlyOnce => Kind::Write,
@@ -121,7 +113,7 @@ impl Operation {
             Self::Append(request) => Some(&request.key),
             Self::Delete(request) => Some(&request.key),
             Self::Txn(request) => keys_of_txn(request).next(),
-            Self::Batch(members) => members[0].key(),
+            Self::Batch(members) => members.first_key.as_ref(),
             Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => None,
         }
     }
@@ -133,8 +125,18 @@ impl Operation {
     }
 
     /// The operations of a batch, or else itself.
-    pub(super) fn members(&self) -> &[Self] {
-        if let Self::Batch(members) = self { members } else { std::slice::from_ref(self) }
+    pub(super) fn members(&self) -> Cow<'_, [Self]> {
+        if let Self::Batch(members) = self {
+            members.decode().into()
+        } else {
+            std::slice::from_ref(self).into()
+        }
+    }
+
+    /// Whether it is a Txn within a Txn. A node refuses that, and it may be too deep to decode.
+    pub(super) fn is_nested(&self) -> bool {
+        let is_txn = |it: &v1::Operation| matches!(it.operation, Some(v1::operation::Operation::Txn(_)));
+        matches!(self, Self::Txn(txn) if txn.then.iter().chain(&txn.otherwise).any(is_txn))
     }
 
     /// The bytes of its keys and values.
@@ -143,7 +145,7 @@ impl Operation {
             Self::Put(it) => it.key.len() + it.value.len(),
             Self::Append(it) => it.key.len() + it.value.len(),
             Self::Txn(it) => it.encoded_len(),
-            Self::Batch(members) => members.iter().map(Self::bytes).sum(),
+            Self::Batch(members) => members.bytes.len(),
             _ => self.key().map_or(0, Bytes::len),
         }
     }
@@ -182,7 +184,7 @@ impl Reply {
             Self::Get(response) => &response.kv,
             Self::Put(response) => &response.previous,
             Self::Delete(response) => &response.previous,
-            Self::Batch { bytes, .. } => return *bytes,
+            Self::Batch(outcomes) => return outcomes.bytes.len(),
             Self::Txn(response) => return response.encoded_len(),
             Self::Append(_) | Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => &None,
         };
@@ -197,7 +199,7 @@ impl Reply {
             Self::Append(response) => response.header.as_ref(),
             Self::Delete(response) => response.header.as_ref(),
             Self::Txn(response) => response.header.as_ref(),
-            Self::Batch { header, .. } => header.as_ref(),
+            Self::Batch(outcomes) => outcomes.header.as_ref(),
             Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => None,
         };
         header.map(|header| NodeId(header.node_id)).filter(|node| node.0 != 0)

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use distribkv_base::ids::{ShardId, Slot};
 
-use super::ticket::Ticket;
+use super::ticket::{Settled, Ticket};
 use crate::error::Error;
 use crate::message::Kind;
-use crate::operation::{Operation, Reply};
+use crate::operation::Operation;
 
 /// What the operations of a batch have in common. So a slow shard delays no other, and a read waits for no
 /// disk.
@@ -33,8 +33,8 @@ pub(super) struct Member {
 
 pub(super) struct Batch {
     pub(super) lane: LaneId,
-    /// Empty while the policy has them.
-    pub(super) operations: Vec<Operation>,
+    /// The only operation, or all of them as a batch. `None` while the policy has it.
+pub(super) payload: Option<Operation>,
     pub(super) members: Vec<Member>,
     pub(super) bytes: usize,
     /// The earliest one of the members.
@@ -48,7 +48,7 @@ impl Batch {
     pub(super) fn new(lane: LaneId, deadline: Duration, ticket: Arc<Ticket>) -> Self {
         Self {
             lane,
-            operations: Vec::new(),
+            payload: None,
             members: Vec::new(),
             bytes: 0,
             deadline,
@@ -64,7 +64,9 @@ impl Batch {
     pub(super) fn push(&mut self, member: Member, operation: Operation) {
         self.bytes += member.bytes;
         self.members.push(member);
-        self.operations.push(operation);
+        match &mut self.payload { None => self.payload = Some(operation),
+Some(Operation::Batch(operations)) => operations.push(&operation),
+Some(first) => *first = Operation::Batch([first.clone(), operation][..].into()), }
     }
 
     /// The lowest and the highest slot, if it has several operations.
@@ -78,9 +80,9 @@ impl Batch {
         self,
         part_of: impl Fn(usize, &Member, &Operation) -> K,
     ) -> BTreeMap<K, Self> {
-        let Self { lane, operations, members, deadline, is_split, ticket, .. } = self;
+        let Self { lane, payload, members, deadline, is_split, ticket, .. } = self;
         let mut parts = BTreeMap::new();
-        for (at, (member, operation)) in members.into_iter().zip(operations).enumerate() {
+        for (at, (member, operation)) in members.into_iter().zip(operations_of(payload)).enumerate() {
             let empty = || Self { is_split, ..Self::new(lane, deadline, Arc::clone(&ticket)) };
             parts.entry(part_of(at, &member, &operation)).or_insert_with(empty).push(member, operation);
         }
@@ -89,9 +91,9 @@ impl Batch {
 
     /// One batch for each operation.
     pub(super) fn singles(self) -> impl Iterator<Item = Self> {
-        let Self { lane, operations, members, deadline, ticket, .. } = self;
-        members.into_iter().zip(operations).map(move |(member, operation)| Self {
-            operations: vec![operation],
+        let Self { lane, payload, members, deadline, ticket, .. } = self;
+        members.into_iter().zip(operations_of(payload)).map(move |(member, operation)| Self {
+            payload: Some(operation),
             members: vec![member],
             bytes: member.bytes,
             ..Self::new(lane, deadline, Arc::clone(&ticket))
@@ -99,11 +101,13 @@ impl Batch {
     }
 
     /// Gives the first callers their results.
-    pub(super) fn settle(&self, results: impl ExactSizeIterator<Item = Result<Reply, Error>>) {
+    pub(super) fn settle(&self, results: impl ExactSizeIterator<Item = Settled>) {
         self.ticket.settle(self.members.iter().map(|member| member.place).zip(results));
     }
 
     pub(super) fn fail(self, error: &Error) {
-        self.settle(std::iter::repeat_n(Err(error.clone()), self.len()));
+        self.settle(std::iter::repeat_n(Settled::Whole(Box::new(Err(error.clone()))), self.len()));
     }
 }
+
+fn operations_of(payload: Option<Operation>) -> Vec<Operation> { match payload { Some(Operation::Batch(operations)) => operations.decode(), only => only.into_iter().collect() } }

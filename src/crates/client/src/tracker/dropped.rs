@@ -21,10 +21,10 @@ pub(super) struct Dropped {
 
 impl Dropped {
     /// Searches all unfinished batches, each with its operations.
-    pub(super) fn find<'a>(seen: u64, batches: impl Iterator<Item = (&'a Batch, &'a [Operation])>) -> Self {
+    pub(super) fn find<'a>(seen: u64, batches: impl Iterator<Item = (&'a Batch, &'a Operation)>) -> Self {
         let mut dropped = Self { seen, count: 0, keys: BTreeMap::new() };
         for (batch, operations) in batches.filter(|(batch, _)| batch.ticket.has_dropped()) {
-            for (member, operation) in batch.members.iter().zip(operations) {
+            for (member, operation) in batch.members.iter().zip(&*operations.members()) {
                 if let Some(number) = batch.ticket.dropped_after(member.place) {
                     dropped.add(number, batch.lane.kind, operation);
                 }

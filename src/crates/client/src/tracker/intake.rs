@@ -79,7 +79,7 @@ impl Intake {
         let operation = operation.stamped(None);
         let timeout = timeout.min(TIMEOUT_MAX);
         let (deadline, slack) = (now + timeout, timeout / TIMEOUT_PARTS);
-        let is_alone = shard.is_none() || bytes > SHARD_BYTES_MAX / 2;
+        let is_alone = shard.is_none() || bytes > SHARD_BYTES_MAX / 2 || operation.is_nested();
 
         let mut gathered = lock(&self.stripes[shard.unwrap_or_default().0 as usize % STRIPES].0);
         let fits = |it: &OpenBatch| {

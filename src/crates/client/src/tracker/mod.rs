@@ -36,6 +36,7 @@ use crate::policy::{Config, Extent, Policy};
 use batch::{Batch, LaneId};
 use dropped::Dropped;
 use lane::Lane;
+use ticket::Settled;
 
 pub use crate::operation::{Operation, Reply};
 pub use intake::Intake;
@@ -173,10 +174,10 @@ impl Tracker {
     }
 
     /// The unfinished batches with their operations.
-    fn batches(&self) -> impl Iterator<Item = (&Batch, &[Operation])> {
+    fn batches(&self) -> impl Iterator<Item = (&Batch, &Operation)> {
         let waiting = self.held.iter().chain(self.lanes.values().flat_map(Lane::queued));
-        let started = self.calls.values().map(|call| (&call.batch, call.payload.members()));
-        started.chain(waiting.map(|batch| (batch, &batch.operations[..])))
+        let started = self.calls.values().map(|call| (&call.batch, &*call.payload));
+        started.chain(waiting.filter_map(|batch| Some((batch, batch.payload.as_ref()?))))
     }
 
     /// Moves batches from the intake to their lanes, and ends those that have waited until their deadline.
@@ -261,8 +262,7 @@ impl Tracker {
         if is_over_limit {
             return batch.fail(&Error::SlowDown { last: None });
         }
-        let operation = <[_; 1]>::try_from(std::mem::take(&mut batch.operations));
-        let payload = Arc::new(operation.map_or_else(Operation::Batch, |[only]| only));
+        let payload = Arc::new(batch.payload.take().expect("a queued batch has operations"));
         let bytes = self.lanes.entry(batch.lane).or_default().begin(&batch);
         let timeout = batch.deadline.saturating_sub(now);
         let spec =
@@ -293,13 +293,13 @@ impl Tracker {
         lane.end(&batch, bytes, result.as_ref().err());
         let part = now.saturating_sub(began).div_duration_f32(self.attempt_timeout);
         match result {
-            Ok(Reply::Batch { outcomes, bytes: answer_bytes, .. }) => {
-                let answered = outcomes.len();
-                lane.answered(bytes, answer_bytes / answered, part);
-                batch.settle(outcomes.into_iter());
+            Ok(Reply::Batch(outcomes)) => {
+                let answered = outcomes.count();
+                lane.answered(bytes, outcomes.bytes.len() / answered, part);
+                batch.settle((0..answered).map(|at| Settled::Encoded(Arc::clone(&outcomes), at)));
                 if answered < batch.len() {
                     // The rest is likely to have large values too.
-                    batch.operations = payload.members().to_vec();
+                    batch.payload = Some(Arc::unwrap_or_clone(payload));
                     for rest in batch.divide(|at, _, _| at / answered).into_values().skip(1) {
                         lane.push(rest);
                     }
@@ -307,10 +307,10 @@ impl Tracker {
             }
             Ok(reply) => {
                 lane.answered(bytes, reply.value_bytes(), part);
-                batch.settle(std::iter::once(Ok(reply)));
+                batch.settle(std::iter::once(Settled::Whole(Box::new(Ok(reply)))));
             }
             Err(error) if batch.len() > 1 && self.may_split(&error) => {
-                batch.operations = payload.members().to_vec();
+                batch.payload = Some(Arc::unwrap_or_clone(payload));
                 self.split(batch, &error);
             }
             Err(error) => batch.fail(&error),

@@ -139,9 +139,9 @@ fn keys_of(sent: &ShardBatch) -> String {
     sent.payload.members().iter().filter_map(Operation::key).map(|key| char::from(key[0])).collect()
 }
 
-fn response(outcomes: impl IntoIterator<Item = v1::shard_outcome::Outcome>) -> v1::ShardBatchResponse {
+fn response(outcomes: impl IntoIterator<Item = v1::shard_outcome::Outcome>) -> bytes::Bytes {
     let outcomes = outcomes.into_iter().map(|it| v1::ShardOutcome { outcome: Some(it), revision: 1 });
-    v1::ShardBatchResponse { outcomes: outcomes.collect(), header: None }
+    v1::ShardBatchResponse { outcomes: outcomes.collect(), header: None }.encode_to_vec().into()
 }
 
 /// The results of calls that have ended: the key of an answered put, or the kind of the error.
@@ -186,10 +186,10 @@ fn the_limits_of_a_batch_hold_for_its_encoding() {
         let mut sizes = Vec::new();
         for sent in rig.run() {
             let size = sent.payload.members().len();
-            let encoded = ShardBatch { stamp: Some(LONGEST_STAMP), ..sent }.encode().len();
+            let encoded = (size > 1).then(|| ShardBatch { stamp: Some(LONGEST_STAMP), ..sent }.encode().len());
             assert!(
-                size <= SHARD_OPERATIONS_MAX && (size == 1 || encoded <= SHARD_BYTES_MAX),
-                "{size}, {encoded}"
+                size <= SHARD_OPERATIONS_MAX && encoded <= Some(SHARD_BYTES_MAX),
+                "{size}, {encoded:?}"
             );
             sizes.push(size);
         }
@@ -215,11 +215,10 @@ fn a_batch_is_encoded_like_the_generated_type() {
         pairs.into_iter().map(|(own, wire)| (own, v1::ShardOperation { operation: Some(wire) })).unzip();
     let id = v1::RequestId { session: u64::MAX, sequence: u64::MAX, acknowledged: u64::MAX - 1 };
     for (stamp, id) in [(None, None), (Some(LONGEST_STAMP), Some(id))] {
-        let payload = Arc::new(Operation::Batch(members.clone()));
+        let payload = Arc::new(Operation::Batch(members[..].into()));
         let batch = ShardBatch { attempt: AttemptId(1), address: "n:1".into(), payload, stamp };
         assert_eq!(
-            batch.encode(),
-            v1::ShardBatchRequest { operations: operations.clone(), id }.encode_to_vec()
+            v1::ShardBatchRequest::decode(&batch.encode()[..]), Ok(v1::ShardBatchRequest { operations: operations.clone(), id })
         );
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use crate::shard_batch::Outcomes;
 use super::lock;
 use crate::error::Error;
 use crate::operation::Reply;
@@ -22,10 +23,16 @@ enum Place {
     #[default]
     Empty,
     Waiting(Waker),
-    Done(Result<Reply, Error>),
+    Done(Settled),
     /// Its caller is gone, after this number of others.
     Dropped(u64),
 }
+
+/// The result of one operation.
+#[derive(Clone)]
+pub(super) enum Settled { Whole(Box<Result<Reply, Error>>),
+/// An answer, and the position in it.
+Encoded(Arc<Outcomes>, usize), }
 
 /// The future of one operation's result. Dropping it does not cancel the operation.
 pub struct Pending {
@@ -44,7 +51,7 @@ impl Ticket {
     }
 
     /// Stores results, and wakes their callers.
-    pub(super) fn settle(&self, results: impl ExactSizeIterator<Item = (u16, Result<Reply, Error>)>) {
+    pub(super) fn settle(&self, results: impl ExactSizeIterator<Item = (u16, Settled)>) {
         let mut wakers = Vec::with_capacity(results.len());
         let mut places = lock(&self.places);
         let missing = results.len().saturating_sub(places.len());
@@ -90,7 +97,7 @@ impl Future for Pending {
         };
         drop(places);
         self.ticket = None;
-        Poll::Ready(result)
+        Poll::Ready(match result { Settled::Whole(result) => *result, Settled::Encoded(outcomes, at) => outcomes.decode(at) })
     }
 }
 
