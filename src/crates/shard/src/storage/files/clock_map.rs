@@ -1,22 +1,27 @@
 //! A map of cached blocks that evicts by the clock algorithm: a block that was used since the hand last
 //! passed it is kept for another round. This costs one flag per use, and a single scan does not evict the
-//! blocks that are read repeatedly. The hand moves in the order of the keys, so no second structure is
-//! needed.
+//! blocks that are read repeatedly. The hand moves in the order of the keys. Lookups use hash maps, because
+//! each level of a tree would cost a cache miss.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher as _, Hash};
 use std::ops::{Bound, RangeBounds};
 
 use distribkv_state::engine::table::Block;
+use foldhash::quality::FixedState;
 
-/// The memory of an entry in the tree.
-const ENTRY_BYTES: usize = 64;
+/// The memory of an entry in the tree and the map.
+const ENTRY_BYTES: usize = 112;
+/// The number of hash maps. A single one would block the core while it grows.
+const PARTS: usize = 64;
 /// The most used blocks that the hand passes for one eviction.
 const PASSED_MAX: usize = 64;
 
 /// Blocks by key, with their total size.
 pub(super) struct ClockMap<K> {
     /// Each block, and whether it was used.
-    blocks: BTreeMap<K, (Block, bool)>,
+    parts: Vec<HashMap<K, (Block, bool), FixedState>>,
+    keys: BTreeSet<K>,
     /// The last key that the hand has passed.
     hand: Option<K>,
     bytes: usize,
@@ -24,9 +29,10 @@ pub(super) struct ClockMap<K> {
     pub(super) misses: u64,
 }
 
-impl<K: Ord + Copy> ClockMap<K> {
+impl<K: Ord + Copy + Hash> ClockMap<K> {
     pub(super) fn new() -> Self {
-        Self { blocks: BTreeMap::new(), hand: None, bytes: 0, hits: 0, misses: 0 }
+        let parts = vec![HashMap::default(); PARTS];
+        Self { parts, keys: BTreeSet::new(), hand: None, bytes: 0, hits: 0, misses: 0 }
     }
 
     /// The memory that a block takes in the map.
@@ -40,12 +46,15 @@ impl<K: Ord + Copy> ClockMap<K> {
 
     pub(super) fn insert(&mut self, key: K, block: Block, was_used: bool) {
         self.bytes += Self::cost(&block);
-        self.bytes -= self.blocks.insert(key, (block, was_used)).map_or(0, |(old, _)| Self::cost(&old));
+        self.keys.insert(key);
+        self.bytes -=
+            self.parts[part_of(&key)].insert(key, (block, was_used)).map_or(0, |(old, _)| Self::cost(&old));
     }
 
     /// Returns a block that `is_wanted`, and marks it as used.
     pub(super) fn get(&mut self, key: &K, is_wanted: impl FnOnce(&Block) -> bool) -> Option<Block> {
-        let Some((block, was_used)) = self.blocks.get_mut(key).filter(|(block, _)| is_wanted(block)) else {
+        let found = self.parts[part_of(key)].get_mut(key);
+        let Some((block, was_used)) = found.filter(|(block, _)| is_wanted(block)) else {
             self.misses += 1;
             return None;
         };
@@ -55,11 +64,14 @@ impl<K: Ord + Copy> ClockMap<K> {
 
     /// Returns a block without marking it as used.
     pub(super) fn peek(&self, key: &K) -> Option<&Block> {
-        self.blocks.get(key).map(|(block, _)| block)
+        self.parts[part_of(key)].get(key).map(|(block, _)| block)
     }
 
     pub(super) fn remove(&mut self, key: &K) {
-        self.bytes -= self.blocks.remove(key).map_or(0, |(block, _)| Self::cost(&block));
+        if let Some((block, _)) = self.parts[part_of(key)].remove(key) {
+            self.keys.remove(key);
+            self.bytes -= Self::cost(&block);
+        }
     }
 
     /// Visits up to `count` keys of a range, and removes those that are not kept. Returns the last visited
@@ -70,7 +82,7 @@ impl<K: Ord + Copy> ClockMap<K> {
         count: usize,
         is_kept: impl Fn(&K) -> bool,
     ) -> Option<K> {
-        let visited: Vec<K> = self.blocks.range(keys).take(count).map(|(key, _)| *key).collect();
+        let visited: Vec<K> = self.keys.range(keys).take(count).copied().collect();
         for key in visited.iter().filter(|key| !is_kept(key)) {
             self.remove(key);
         }
@@ -80,11 +92,12 @@ impl<K: Ord + Copy> ClockMap<K> {
     /// Evicts one block. Returns false if there is none.
     pub(super) fn evict(&mut self) -> bool {
         let mut passed = 0;
-        while !self.blocks.is_empty() {
+        while !self.keys.is_empty() {
             let after = (self.hand.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            let unused = self.blocks.range_mut(after).find_map(|(key, (_, was_used))| {
+            let unused = self.keys.range(after).copied().find(|key| {
+                let (_, was_used) = self.parts[part_of(key)].get_mut(key).expect("each key has a block");
                 passed += 1;
-                (!std::mem::take(was_used) || passed > PASSED_MAX).then_some(*key)
+                !std::mem::take(was_used) || passed > PASSED_MAX
             });
             self.hand = unused;
             if let Some(key) = unused {
@@ -94,4 +107,9 @@ impl<K: Ord + Copy> ClockMap<K> {
         }
         false
     }
+}
+
+/// A map uses the lowest and the highest bits of the hash.
+fn part_of(key: &impl Hash) -> usize {
+    (FixedState::default().hash_one(key) >> 32) as usize % PARTS
 }
