@@ -29,6 +29,9 @@ pub fn bodies(data: &[u8]) {
     }
     if let Ok(answer) = QueryAnswer::decode(bytes.clone()) {
         assert_encoding(data, |out| answer.encode(out));
+        if let QueryAnswer::Batch(outcomes) = answer {
+            let _ = outcomes.visit(drop);
+        }
     }
     if let Ok(Answer::Batch(outcomes)) = Answer::decode(bytes) {
         assert_encoding(data, |out| Answer::Batch(outcomes.clone()).encode(out));
@@ -44,7 +47,6 @@ fn assert_encoding(data: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
 
 /// Gives the input to a client as the answer to three operations. Their kinds are digits in base 5.
 pub fn response(kinds: u8, data: &[u8]) {
-    let Ok(response) = v1::ShardBatchResponse::decode(data) else { return };
     let members = [1, 5, 25].map(|digit| match kinds / digit % 5 {
         0 => Operation::Get(<_>::default()),
         1 => Operation::Put(<_>::default()),
@@ -52,13 +54,19 @@ pub fn response(kinds: u8, data: &[u8]) {
         3 => Operation::Delete(<_>::default()),
         _ => Operation::Txn(<_>::default()),
     });
-    let payload = Operation::Batch(members.into()).into();
+    let payload = Operation::Batch(members[..].into()).into();
     let batch = ShardBatch { attempt: AttemptId(1), address: "node".into(), payload, stamp: None };
-    let count = response.outcomes.len();
-    match batch.event(response) {
+    match batch.event(Bytes::copy_from_slice(data)) {
         Event::Answered { answer: message::Answer::Call { answer, .. }, .. } => {
+            let Reply::Batch(outcomes) = *answer else { panic!("the answer of a batch is {answer:?}") };
+            let count = outcomes.count();
             assert!((1..=3).contains(&count), "{count} outcomes for three operations");
-            assert!(matches!(*answer, Reply::Batch { outcomes, .. } if outcomes.len() == count));
+            let results: Vec<_> = (0..count).map(|at| outcomes.decode(at).is_ok()).collect();
+            if let Ok(whole) = v1::ShardBatchResponse::decode(data) {
+                let is_result =
+                    |it: &v1::ShardOutcome| !matches!(it.outcome, Some(v1::shard_outcome::Outcome::Error(_)));
+                assert!(whole.outcomes.iter().map(is_result).eq(results), "prost decodes other outcomes");
+            }
         }
         event => assert!(matches!(event, Event::Lost { .. }), "an invalid answer leaves the outcome unknown"),
     }

@@ -8,8 +8,9 @@ use distribkv_client::wire::batch::{SHARD_BYTES_MAX, SHARD_OPERATIONS_MAX};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::shard_operation::Operation;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::route::call::{Answered, Request};
-use distribkv_state::kv::{BATCH_OPERATIONS_MAX, Query};
+use distribkv_shard::route::call::{Answered, Body, Request};
+use distribkv_state::kv::{BATCH_OPERATIONS_MAX, Query, QueryAnswer};
+use prost::encoding::{self, WireType};
 
 use super::batch::OPERATION_BYTES;
 use super::convert::answer;
@@ -22,6 +23,9 @@ use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::scope::Scope;
 use crate::scope::counters::{Begun, Row};
+
+/// The room for the tags and numbers of an outcome.
+const OUTCOME_BYTES: usize = 16;
 
 const _: () = assert!(SHARD_OPERATIONS_MAX == BATCH_OPERATIONS_MAX);
 
@@ -64,7 +68,6 @@ fn convert(operation: v1::ShardOperation, bounds: &Bounds<'_>) -> Result<ShardRe
         Some(Operation::Append(message)) => request::append(message, bounds),
         Some(Operation::Delete(message)) => request::delete(message, bounds),
         Some(Operation::Txn(message)) => request::txn(message, bounds),
-
         None => Err(Status::invalid("an empty or unknown operation in a ShardBatch")),
     }
 }
@@ -126,22 +129,77 @@ fn encode<E: Env, S: Store>(
     answered: Answered,
     begun: &mut impl ExactSizeIterator<Item = Begun>,
 ) -> Result<Bytes, Status> {
-    let header = Some(answer::header(scope.store().identity().cluster, &answered));
-    let mut outcomes = Vec::with_capacity(begun.len());
+    let header = answer::header(scope.store().identity().cluster, &answered);
+    let mut out = Vec::with_capacity(answered.weight() + OUTCOME_BYTES * (begun.len() + 2));
+    out.resize(frame::PREFIX_BYTES, 0);
     answer::split(answered, |outcome| {
         let Some(begun) = begun.next() else { return };
-        match outcome.map_err(|refusal| Status::of_refusal(&refusal)).and_then(answer::shard_outcome) {
-            Ok(outcome) => {
-                scope.counters().succeed(begun);
-                outcomes.push(outcome);
-            }
+        let outcome = outcome.map_err(|refusal| Status::of_refusal(&refusal));
+        match outcome.and_then(|answered| put_outcome(answered, &mut out)) {
+            Ok(()) => scope.counters().succeed(begun),
             Err(status) => {
                 scope.counters().fail(begun, status.code());
                 let outcome = Some(v1::shard_outcome::Outcome::Error(status.into_error()));
-                outcomes.push(v1::ShardOutcome { outcome, revision: 0 });
+                encoding::message::encode(1, &v1::ShardOutcome { outcome, revision: 0 }, &mut out);
             }
         }
     })?;
+    encoding::message::encode(2, &header, &mut out);
     // The shard enforces the limit. An error at this point would deny the writes.
-    frame::encode(&v1::ShardBatchResponse { outcomes, header }, usize::MAX)
+    let length = (out.len() - frame::PREFIX_BYTES) as u32;
+    out[1..frame::PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    Ok(out.into())
+}
+
+/// Appends an element of `outcomes`. For a found key, the generated code would compute each length four
+/// times.
+fn put_outcome(answered: Answered, out: &mut Vec<u8>) -> Result<(), Status> {
+    let Body::Query(QueryAnswer::Get(Some(kv))) = &answered.body else {
+        return answer::shard_outcome(answered).map(|outcome| encoding::message::encode(1, &outcome, out));
+    };
+    let field_bytes = |length: usize| 1 + prost::length_delimiter_len(length) + length;
+    let numbers =
+        [(3, kv.create_revision.0), (4, kv.mod_revision.0), (5, kv.version), (7, answered.revision.0)];
+    let [create, modified, version, revision] =
+        numbers.map(|(tag, it)| encoding::uint64::encoded_len(tag, &it));
+    let of_kv = field_bytes(kv.key.len()) + field_bytes(kv.value.len()) + create + modified + version;
+    let of_get = field_bytes(of_kv);
+    let mut begin = |tag, length: usize, content: &[u8]| {
+        encoding::encode_key(tag, WireType::LengthDelimited, out);
+        encoding::encode_varint(length as u64, out);
+        out.extend_from_slice(content);
+    };
+    begin(1, field_bytes(of_get) + revision, &[]);
+    begin(1, of_get, &[]);
+    begin(2, of_kv, &[]);
+    begin(1, kv.key.len(), &kv.key);
+    begin(2, kv.value.len(), &kv.value);
+    for (tag, number) in numbers {
+        encoding::uint64::encode(tag, &number, out);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::ids::Revision;
+    use distribkv_state::kv::KeyValue;
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn a_found_key_is_encoded_like_the_generated_type() {
+        for length in (0..300).chain(16_300..16_400) {
+            let [create_revision, mod_revision, revision] = [1, 2, 3].map(|it| Revision(it << (length % 62)));
+            let (key, value) = ("key".into(), vec![7; length].into());
+            let kv = KeyValue { key, value, create_revision, mod_revision, version: length as u64 };
+            let (node, shard, term, mut out) = Default::default();
+            let answered =
+                Answered { node, shard, term, revision, body: Body::Query(QueryAnswer::Get(Some(kv))) };
+            put_outcome(answered.clone(), &mut out).expect("it is a Get");
+            let decoded = v1::ShardBatchResponse::decode(&out[..]).expect("it is valid");
+            assert_eq!(decoded.outcomes, [answer::shard_outcome(answered).expect("it is a Get")]);
+        }
+    }
 }

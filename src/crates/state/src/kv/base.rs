@@ -20,6 +20,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision};
 
+use super::batch::ReadOutcomes;
 use super::layers::LayerItem;
 use crate::engine::memtable::EntryView;
 use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
@@ -33,6 +34,8 @@ pub struct Base {
     /// The resolved keys in order; `None` if the table does not contain the key.
     keys: Vec<(Bytes, Option<TableEntry>)>,
     run: Span,
+    /// For a batch of Gets, its whole answer in place of the entries.
+    pub(super) outcomes: Option<ReadOutcomes>,
 }
 
 /// The entries in a key range of the table that no memtable hides, in order.

@@ -12,9 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use super::answer::Refusal;
 use super::command::{Condition, Operation, Previous, Target, Write};
-use super::query::{Query, QueryAnswer};
+use super::query::Query;
 use super::store::Keys;
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
@@ -35,9 +34,9 @@ pub struct Reads(pub Arc<[Query]>);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteOutcomes(pub(super) Bytes);
 
-/// The outcomes of the reads that ran.
+/// The outcomes of the reads that ran. They stay encoded, so that they need one allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ReadOutcomes(pub Vec<Result<QueryAnswer, Refusal>>);
+pub struct ReadOutcomes(pub(super) Bytes);
 
 /// Whether an operation uses the stored value of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -133,7 +132,7 @@ impl Meter {
 
     /// Counts the next operation, and returns whether it may run.
     pub(super) fn admits(&mut self, keys: Keys<'_>, member: &impl Member) -> bool {
-        let mut used = self.used.unwrap_or(0);
+        let mut used = 0;
         let overhead = ANSWER_ENTRY_OVERHEAD_BYTES + member.own_bytes();
         member.visit(&mut |key, value_use| {
             if value_use != ValueUse::Never {
@@ -141,7 +140,13 @@ impl Meter {
                 used += overhead + key.len() + found.map_or(0, |view| view.value_bytes);
             }
         });
-        let is_first = self.used.replace(used).is_none();
+        self.add(used) }
+
+/// The same for a Get whose value has this length.
+pub(super) fn admits_get(&mut self, key: &[u8], value_bytes: usize) -> bool { self.add(ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + value_bytes) }
+
+fn add(&mut self, bytes: usize) -> bool { let used = self.used.unwrap_or(0) + bytes;
+let is_first = self.used.replace(used).is_none();
         is_first || used <= self.bytes_max
     }
 }

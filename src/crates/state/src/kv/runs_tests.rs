@@ -82,7 +82,9 @@ impl Shard {
         let answer = self.query(&batch);
         let in_memory = |query| self.plain.query(query, &Base::default()).map(|(_, answer)| answer);
         assert_eq!(in_memory(&batch).as_ref(), Ok(&answer));
-        let QueryAnswer::Batch(ReadOutcomes(outcomes)) = answer else { panic!("no batch") };
+        let QueryAnswer::Batch(encoded) = answer else { panic!("no batch") };
+let mut outcomes = Vec::new();
+encoded.visit(|outcome| outcomes.push(outcome)).expect("they are intact");
         assert_eq!(outcomes, Vec::from_iter(reads.0.iter().take(outcomes.len().max(1)).map(in_memory)));
         outcomes.len()
     }

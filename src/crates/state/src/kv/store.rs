@@ -134,8 +134,12 @@ impl Store {
 
     /// Whether a memtable contains a key or its tombstone, which hides the table's entry.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        let frozen = self.layers.frozen.as_ref();
-        self.layers.active.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
+        self.in_memory(key).is_some()
+    }
+
+    /// The newest entry or tombstone of a key in the memtables.
+    pub(super) fn in_memory(&self, key: &[u8]) -> Option<&Record> {
+        self.layers.active.get(key).or_else(|| self.layers.frozen.as_ref()?.get(key))
     }
 
     /// Whether a layer below the active memtable may contain a key, so that a delete needs a tombstone.

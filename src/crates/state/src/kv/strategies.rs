@@ -237,7 +237,7 @@ pub(super) fn reads() -> impl Strategy<Value = Reads> {
 pub(super) fn read_outcomes() -> impl Strategy<Value = ReadOutcomes> {
     prop::collection::vec(prop::result::maybe_ok(query_answer(), refusal()), 0..5).prop_map(|mut outcomes| {
         outcomes.retain(|outcome| !matches!(outcome, Ok(QueryAnswer::Scan { .. })));
-        ReadOutcomes(outcomes)
+        outcomes.into_iter().collect()
     })
 }
 

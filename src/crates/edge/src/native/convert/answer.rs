@@ -119,9 +119,9 @@ pub(crate) fn split(batch: Answered, mut take: impl FnMut(Result<Answered, Refus
     let answered = |revision, body| Answered { node, shard, term, revision, body };
     match body {
         Body::Query(QueryAnswer::Batch(outcomes)) => {
-            for outcome in outcomes.0 {
-                take(outcome.map(|answer| answered(revision, Body::Query(answer))));
-            }
+            let take =
+                |outcome: Result<_, _>| take(outcome.map(|answer| answered(revision, Body::Query(answer))));
+            outcomes.visit(take).map_err(|_| unexpected_answer("a batch"))?;
         }
         Body::Command(Answer::Batch(outcomes)) => {
             for outcome in outcomes.decode().map_err(|_| unexpected_answer("a batch"))? {

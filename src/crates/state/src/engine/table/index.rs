@@ -11,6 +11,7 @@
 //!   are strictly ascending.
 //! - There are no false negatives: a key in the table is in the block that [`TableIndex::locate`] returns.
 
+use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -163,6 +164,26 @@ impl TableIndex {
             }
         }
         low.checked_sub(1)
+    }
+
+    /// Like [`Self::block_for`] for many keys. Their searches advance together, so that cache misses overlap.
+    pub(crate) fn blocks_for<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Place> {
+        let mut searches: Vec<_> = keys.map(|key| (key, 0)).collect();
+        // Each result is among this number of counts of blocks, from that of its search on.
+        let mut size = self.blocks() + 1;
+        while size > 1 {
+            let half = size / 2;
+            for (_, count) in &searches {
+                black_box(self.first_key(count + half - 1).last().copied());
+            }
+            for (key, count) in &mut searches {
+                *count += half * usize::from(self.first_key(*count + half - 1) <= *key);
+            }
+            size -= half;
+        }
+        let place =
+            |count: usize| count.checked_sub(1).map_or(Place::Absent, |at| Place::Block(self.handle(at)));
+        searches.into_iter().map(|(_, count)| place(count)).collect()
     }
 
     /// The lower bound of a block's keys. It is above all keys of the previous block.

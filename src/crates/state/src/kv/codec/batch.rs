@@ -4,13 +4,14 @@
 //! writes           list of writes
 //! reads            list of queries, each a get or a txn
 //! write outcomes   blob: outcome …
-//! read outcomes    list of { 1 │ kv: option   2 │ refusal   3 │ succeeded: flag │ list of option kv }
+//! read outcomes    blob: { 1 │ kv: option   2 │ refusal   3 │ succeeded: flag │ list of option kv } …
 //! ```
 //!
 //! No batch contains another one, so decoding does not recurse.
 
-use distribkv_base::codec::{DecodeError, Reader, Sink};
+use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 
+use crate::engine::table::Row;
 use super::FORMAT;
 use super::answer::take_outcome;
 use crate::body::{Body, put_tagged, struct_body, unknown};
@@ -67,21 +68,55 @@ impl WriteOutcomes {
     }
 }
 
-impl Body for ReadOutcomes {
-    fn put<S: Sink>(&self, sink: &mut S) {
-        sink.list(&self.0, |sink, outcome| match outcome {
-            Ok(answer) => answer.put(sink),
-            Err(refusal) => put_tagged(sink, 2, refusal),
-        });
+struct_body!(ReadOutcomes { 0 });
+
+impl FromIterator<Result<QueryAnswer, Refusal>> for ReadOutcomes {
+    fn from_iter<I: IntoIterator<Item = Result<QueryAnswer, Refusal>>>(outcomes: I) -> Self {
+        let mut out = Vec::new();
+        for outcome in outcomes {
+            match outcome {
+            Ok(answer) => answer.put(&mut out),
+            Err(refusal) => put_tagged(&mut out, 2, &refusal),
+            }
+        }
+        Self(out.into_boxed_slice().into())
+    }
+}
+
+impl ReadOutcomes {
+    /// The outcomes of Gets that have found these rows. `None`: a value is not in its row.
+    pub(in crate::kv) fn of_rows(rows: &[Option<Row<'_>>]) -> Option<Self> {
+        let mut length = Length(0);
+        put_rows(rows, &mut length)?;
+        let mut out = Vec::with_capacity(length.0);
+        put_rows(rows, &mut out).map(|()| Self(out.into()))
     }
 
-    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let outcomes = reader.list(|reader| match reader.u8()? {
-            1 => Ok(Ok(QueryAnswer::Get(Body::take(reader)?))),
-            2 => Ok(Err(Refusal::take(reader)?)),
-            3 => Ok(Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? })),
-            tag => unknown("outcome of a read", tag),
-        });
-        outcomes.map(Self)
+    /// Decodes the outcomes in the order of their reads.
+    pub fn visit(self, mut visit: impl FnMut(Result<QueryAnswer, Refusal>)) -> Result<(), DecodeError> {
+        let reader: &mut Reader = &mut Reader::new(self.0);
+        while reader.remaining() > 0 {
+            visit(match reader.u8()? {
+            1 => Ok(QueryAnswer::Get(Body::take(reader)?)),
+            2 => Err(Refusal::take(reader)?),
+            3 => Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? }),
+            tag => return unknown("outcome of a read", tag),
+            });
+        }
+        Ok(())
     }
+}
+
+fn put_rows(rows: &[Option<Row<'_>>], sink: &mut impl Sink) -> Option<()> {
+    for row in rows {
+        sink.put(&[1, u8::from(row.is_some())]);
+        if let Some(row) = row {
+            sink.u64(row.create_revision.0);
+            sink.u64(row.mod_revision.0);
+            sink.u64(row.version);
+            sink.blob(row.key);
+            sink.blob(row.value.inline()?);
+        }
+    }
+    Some(())
 }

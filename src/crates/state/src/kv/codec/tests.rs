@@ -176,9 +176,9 @@ fn batches_match_their_documented_format() {
     assert_eq!(encoded(|out| command.encode(out)), [1, 7, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, b'k', 0]);
     let query = Query::Batch(Reads([Query::Get { key: "k".into() }].into()));
     assert_eq!(encoded(|out| query.encode(out)), [1, 4, 1, 0, 0, 0, 1, 1, 0, 0, 0, b'k']);
-    let outcomes = ReadOutcomes(vec![Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
+    let outcomes = ReadOutcomes::from_iter([Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
     let answer = QueryAnswer::Batch(outcomes);
-    assert_eq!(encoded(|out| answer.encode(out)), [1, 4, 2, 0, 0, 0, 1, 0, 2, 1]);
+    assert_eq!(encoded(|out| answer.encode(out)), [1, 4, 4, 0, 0, 0, 1, 0, 2, 1]);
     assert_eq!(encoded(|out| Answer::Batch(WriteOutcomes(Bytes::new())).encode(out)), [1, 10, 0, 0, 0, 0]);
 }
 
@@ -190,7 +190,7 @@ fn a_batch_contains_no_scan_and_no_batch() {
         assert_eq!(Query::decode(with_member(tag)), Err(unknown));
     }
     let unknown = DecodeError::Unknown { what: "outcome of a read", tag: 4 };
-    assert_eq!(QueryAnswer::decode(with_member(4)), Err(unknown));
+    assert_eq!(ReadOutcomes(vec![4].into()).visit(drop), Err(unknown));
 }
 
 proptest! {
