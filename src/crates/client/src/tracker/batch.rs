@@ -34,7 +34,7 @@ pub(super) struct Member {
 pub(super) struct Batch {
     pub(super) lane: LaneId,
     /// The only operation, or all of them as a batch. `None` while the policy has it.
-pub(super) payload: Option<Operation>,
+    pub(super) payload: Option<Operation>,
     pub(super) members: Vec<Member>,
     pub(super) bytes: usize,
     /// The earliest one of the members.
@@ -46,15 +46,7 @@ pub(super) payload: Option<Operation>,
 
 impl Batch {
     pub(super) fn new(lane: LaneId, deadline: Duration, ticket: Arc<Ticket>) -> Self {
-        Self {
-            lane,
-            payload: None,
-            members: Vec::new(),
-            bytes: 0,
-            deadline,
-            is_split: false,
-            ticket,
-        }
+        Self { lane, payload: None, members: Vec::new(), bytes: 0, deadline, is_split: false, ticket }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -64,9 +56,11 @@ impl Batch {
     pub(super) fn push(&mut self, member: Member, operation: Operation) {
         self.bytes += member.bytes;
         self.members.push(member);
-        match &mut self.payload { None => self.payload = Some(operation),
-Some(Operation::Batch(operations)) => operations.push(&operation),
-Some(first) => *first = Operation::Batch([first.clone(), operation][..].into()), }
+        match &mut self.payload {
+            None => self.payload = Some(operation),
+            Some(Operation::Batch(operations)) => operations.push(&operation),
+            Some(first) => *first = Operation::Batch([first.clone(), operation][..].into()),
+        }
     }
 
     /// The lowest and the highest slot, if it has several operations.
@@ -110,4 +104,9 @@ Some(first) => *first = Operation::Batch([first.clone(), operation][..].into()),
     }
 }
 
-fn operations_of(payload: Option<Operation>) -> Vec<Operation> { match payload { Some(Operation::Batch(operations)) => operations.decode(), only => only.into_iter().collect() } }
+fn operations_of(payload: Option<Operation>) -> Vec<Operation> {
+    match payload {
+        Some(Operation::Batch(operations)) => operations.decode(),
+        only => only.into_iter().collect(),
+    }
+}

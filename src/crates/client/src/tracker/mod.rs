@@ -225,7 +225,7 @@ impl Tracker {
         let dropped = Dropped::find(self.drops_seen, self.batches());
         self.dropped = dropped.count;
         let pause = (dropped.count / DROPPED_PER_MILLISECOND) as u64;
-        self.search_at = (pause > 0).then(|| now + Duration::from_millis(pause));
+        self.search_at = (pause > 0).then(|| now.saturating_add(Duration::from_millis(pause)));
         for batch in std::mem::take(&mut self.held) {
             for (waits, part) in batch.divide(|_, member, operation| dropped.blocks(member, operation)) {
                 if waits { self.held.push(part) } else { self.queue(part) }

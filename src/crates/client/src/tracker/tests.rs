@@ -186,11 +186,9 @@ fn the_limits_of_a_batch_hold_for_its_encoding() {
         let mut sizes = Vec::new();
         for sent in rig.run() {
             let size = sent.payload.members().len();
-            let encoded = (size > 1).then(|| ShardBatch { stamp: Some(LONGEST_STAMP), ..sent }.encode().len());
-            assert!(
-                size <= SHARD_OPERATIONS_MAX && encoded <= Some(SHARD_BYTES_MAX),
-                "{size}, {encoded:?}"
-            );
+            let encoded =
+                (size > 1).then(|| ShardBatch { stamp: Some(LONGEST_STAMP), ..sent }.encode().len());
+            assert!(size <= SHARD_OPERATIONS_MAX && encoded <= Some(SHARD_BYTES_MAX), "{size}, {encoded:?}");
             sizes.push(size);
         }
         assert_eq!((sizes.iter().sum::<usize>(), sizes[0] > 1), (count, bytes <= 32_703), "{bytes} bytes");
@@ -218,7 +216,8 @@ fn a_batch_is_encoded_like_the_generated_type() {
         let payload = Arc::new(Operation::Batch(members[..].into()));
         let batch = ShardBatch { attempt: AttemptId(1), address: "n:1".into(), payload, stamp };
         assert_eq!(
-            v1::ShardBatchRequest::decode(&batch.encode()[..]), Ok(v1::ShardBatchRequest { operations: operations.clone(), id })
+            v1::ShardBatchRequest::decode(&batch.encode()[..]),
+            Ok(v1::ShardBatchRequest { operations: operations.clone(), id })
         );
     }
 }
@@ -434,4 +433,13 @@ fn without_a_driver_calls_end_and_only_sent_writes_have_an_unknown_outcome() {
         assert_eq!(results(calls), [Err(ErrorKind::Unavailable); 3]);
         assert!(rig.tracker.is_idle() && rig.tracker.next_send().is_none());
     }
+}
+
+#[test]
+fn many_dropped_writes_end_with_the_driver() {
+    let mut rig = Rig::with(Config { calls_max: 4096, ..Config::default() });
+    drop(rig.puts(&"a".repeat(9000)));
+    rig.run();
+    rig.tracker.abort();
+    assert!(rig.tracker.is_idle());
 }

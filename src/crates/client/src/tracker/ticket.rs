@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use crate::shard_batch::Outcomes;
 use super::lock;
 use crate::error::Error;
 use crate::operation::Reply;
+use crate::shard_batch::Outcomes;
 
 /// The results of a batch, by the place of each caller. The parts of a split batch share it.
 pub(super) struct Ticket {
@@ -30,9 +30,11 @@ enum Place {
 
 /// The result of one operation.
 #[derive(Clone)]
-pub(super) enum Settled { Whole(Box<Result<Reply, Error>>),
-/// An answer, and the position in it.
-Encoded(Arc<Outcomes>, usize), }
+pub(super) enum Settled {
+    Whole(Box<Result<Reply, Error>>),
+    /// An answer, and the position in it.
+    Encoded(Arc<Outcomes>, usize),
+}
 
 /// The future of one operation's result. Dropping it does not cancel the operation.
 pub struct Pending {
@@ -97,7 +99,10 @@ impl Future for Pending {
         };
         drop(places);
         self.ticket = None;
-        Poll::Ready(match result { Settled::Whole(result) => *result, Settled::Encoded(outcomes, at) => outcomes.decode(at) })
+        Poll::Ready(match result {
+            Settled::Whole(result) => *result,
+            Settled::Encoded(outcomes, at) => outcomes.decode(at),
+        })
     }
 }
 
