@@ -12,8 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::answer::Refusal;
 use super::command::{Condition, Operation, Previous, Target, Write};
-use super::query::Query;
+use super::query::{Query, QueryAnswer};
 use super::store::Keys;
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
@@ -34,9 +35,14 @@ pub struct Reads(pub Arc<[Query]>);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteOutcomes(pub(super) Bytes);
 
-/// The outcomes of the reads that ran. They stay encoded, so that they need one allocation.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ReadOutcomes(pub(super) Bytes);
+/// The outcomes of the reads that ran.
+#[derive(Clone, Debug, Eq)]
+pub enum ReadOutcomes {
+    /// From a link, or with short values: one allocation is cheaper than one for each.
+    Encoded(Bytes),
+    /// With references to the values. No budget would cover copies of long ones.
+    Shared(Vec<Result<QueryAnswer, Refusal>>),
+}
 
 /// Whether an operation uses the stored value of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -140,13 +146,17 @@ impl Meter {
                 used += overhead + key.len() + found.map_or(0, |view| view.value_bytes);
             }
         });
-        self.add(used) }
+        self.add(used)
+    }
 
-/// The same for a Get whose value has this length.
-pub(super) fn admits_get(&mut self, key: &[u8], value_bytes: usize) -> bool { self.add(ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + value_bytes) }
+    /// The same for a Get whose value has this length.
+    pub(super) fn admits_get(&mut self, key: &[u8], value_bytes: usize) -> bool {
+        self.add(ANSWER_ENTRY_OVERHEAD_BYTES + key.len() + value_bytes)
+    }
 
-fn add(&mut self, bytes: usize) -> bool { let used = self.used.unwrap_or(0) + bytes;
-let is_first = self.used.replace(used).is_none();
+    fn add(&mut self, bytes: usize) -> bool {
+        let used = self.used.unwrap_or(0) + bytes;
+        let is_first = self.used.replace(used).is_none();
         is_first || used <= self.bytes_max
     }
 }

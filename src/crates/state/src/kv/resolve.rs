@@ -128,26 +128,40 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             Query::Txn(ReadTxn { conditions, then, otherwise }) => {
                 self.txn(conditions, [then, otherwise], txn::plan_reads, |key| (key, true))
             }
-            Query::Batch(reads) => self.gets(&reads.0).unwrap_or_else(|| self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))), } }
+            Query::Batch(reads) => self
+                .gets(&reads.0)
+                .unwrap_or_else(|| self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))),
+        }
+    }
 
-/// Copies the rows of Gets straight into their answer. `None`: there is a Txn, or a separate value.
-fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
-let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
-for read in reads { keys.push(&read.key()?[..]); }
-store.warm(keys.iter().copied());
-let records: Vec<_> = keys.iter().map(|key| store.in_memory(key)).collect();
-let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
-let found = match self.find_all(&keys, open) { Ok(found) => found, Err(missing) => return Some(Resolved::Missing(missing)) };
-let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
-for ((key, record), found) in keys.iter().zip(records).zip(&found) {
-let row = match record { Some(record) => record.view().map(|_| record.row(key)), None => found.as_ref().map(|(block, at)| block.row(*at)) };
-if !meter.admits_get(key, row.map_or(0, |row| row.value.length())) { break; }
-rows.push(row);
-}
-let mut base = self.base();
-base.outcomes = Some(ReadOutcomes::of_rows(&rows)?);
-Some(Resolved::Done(base))
-}
+    /// Copies the rows of Gets straight into their answer. `None`: there is a Txn, or the values are long.
+    fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
+        let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
+        for read in reads {
+            keys.push(&read.key()?[..]);
+        }
+        store.warm(keys.iter().copied());
+        let records: Vec<_> = keys.iter().map(|key| store.in_memory(key)).collect();
+        let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
+        let found = match self.find_all(&keys, open) {
+            Ok(found) => found,
+            Err(missing) => return Some(Resolved::Missing(missing)),
+        };
+        let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
+        for ((key, record), found) in keys.iter().zip(records).zip(&found) {
+            let row = match record {
+                Some(record) => record.view().map(|_| record.row(key)),
+                None => found.as_ref().map(|(block, at)| block.row(*at)),
+            };
+            if !meter.admits_get(key, row.map_or(0, |row| row.value.length())) {
+                break;
+            }
+            rows.push(row);
+        }
+        let mut base = self.base();
+        base.outcomes = Some(ReadOutcomes::of_rows(&rows)?);
+        Some(Resolved::Done(base))
+    }
 
     /// An empty base for the current state.
     fn base(&self) -> Base {
@@ -238,38 +252,48 @@ Some(Resolved::Done(base))
         keys.sort_unstable_by_key(|(key, uses_value)| (*key, !uses_value));
         keys.dedup_by_key(|(key, _)| *key);
         let slices: Vec<_> = keys.iter().map(|(key, _)| &key[..]).collect();
-let found = self.find_all(&slices, (0..keys.len()).collect())?;
-let entries = keys.into_iter().zip(found).map(|((key, uses_value), found)| {
-let needed = if uses_value { Needed::Whole } else { Needed::Length };
-(key.clone(), found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed)))
-});
-Ok(self.base().with_keys(entries.collect()))
-}
+        let found = self.find_all(&slices, (0..keys.len()).collect())?;
+        let entries = keys.into_iter().zip(found).map(|((key, uses_value), found)| {
+            let needed = if uses_value { Needed::Whole } else { Needed::Length };
+            (
+                key.clone(),
+                found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed)),
+            )
+        });
+        Ok(self.base().with_keys(entries.collect()))
+    }
 
-/// Like [`Self::find`], for the keys with the numbers in `open`. Each step runs for all of them, so that
-/// cache misses overlap.
-fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Vec<Found>, Vec<BlockHandle>> {
-let (mut found, mut missing) = (vec![None; keys.len()], Vec::new());
-for run in self.store.runs() {
-run.index.warm(open.iter().map(|number| keys[*number]));
-let passed: Vec<_> = open.extract_if(.., |number| run.index.may_contain(keys[*number])).collect();
-let places = run.index.blocks_for(passed.iter().map(|number| keys[*number]));
-let mut blocks = Vec::with_capacity(passed.len());
-for (number, place) in passed.into_iter().zip(places) {
-match place {
-Place::Absent => open.push(number),
-Place::Block(handle) => match self.source.block(&handle) { Some(block) => blocks.push((number, block)), None => missing.push(handle), },
-} }
-Block::warm(blocks.iter().map(|(number, block)| (block, keys[*number])));
-for (number, block) in blocks {
-match block.position(keys[number]) {
-Some(at) => found[number] = (!block.row(at).is_tombstone()).then_some((block, at)),
-None => open.push(number),
-} } }
-none_of(missing).map(|()| found)
-}
+    /// Like [`Self::find`], for the keys with the numbers in `open`. Each step runs for all of them, so that
+    /// cache misses overlap.
+    fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Vec<Found>, Vec<BlockHandle>> {
+        let (mut found, mut missing) = (vec![None; keys.len()], Vec::new());
+        for run in self.store.runs() {
+            run.index.warm(open.iter().map(|number| keys[*number]));
+            let passed: Vec<_> = open.extract_if(.., |number| run.index.may_contain(keys[*number])).collect();
+            let places = run.index.blocks_for(passed.iter().map(|number| keys[*number]));
+            let mut blocks = Vec::with_capacity(passed.len());
+            for (number, place) in passed.into_iter().zip(places) {
+                let Place::Block(handle) = place else {
+                    open.push(number);
+                    continue;
+                };
+                match self.source.block(&handle) {
+                    Some(block) => blocks.push((number, block)),
+                    None => missing.push(handle),
+                }
+            }
+            Block::warm(blocks.iter().map(|(number, block)| (block, keys[*number])));
+            for (number, block) in blocks {
+                match block.position(keys[number]) {
+                    Some(at) => found[number] = (!block.row(at).is_tombstone()).then_some((block, at)),
+                    None => open.push(number),
+                }
+            }
+        }
+        none_of(missing).map(|()| found)
+    }
 
-/// Loads the separate values that are used.
+    /// Loads the separate values that are used.
     fn load<'k, T>(
         &mut self,
         base: &mut Base,

@@ -81,10 +81,13 @@ impl Shard {
         let batch = Query::Batch(reads.clone());
         let answer = self.query(&batch);
         let in_memory = |query| self.plain.query(query, &Base::default()).map(|(_, answer)| answer);
-        assert_eq!(in_memory(&batch).as_ref(), Ok(&answer));
         let QueryAnswer::Batch(encoded) = answer else { panic!("no batch") };
-let mut outcomes = Vec::new();
-encoded.visit(|outcome| outcomes.push(outcome)).expect("they are intact");
+        let mut outcomes = Vec::new();
+        if let ReadOutcomes::Encoded(copies) = &encoded {
+            assert!(copies.len() <= 1024 * reads.0.len(), "long values are shared");
+        }
+        encoded.visit(|outcome| outcomes.push(outcome)).expect("they are intact");
+        assert_eq!(in_memory(&batch), Ok(QueryAnswer::Batch(ReadOutcomes::Shared(outcomes.clone()))));
         assert_eq!(outcomes, Vec::from_iter(reads.0.iter().take(outcomes.len().max(1)).map(in_memory)));
         outcomes.len()
     }

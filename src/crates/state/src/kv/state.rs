@@ -460,9 +460,12 @@ impl KvState {
     }
 
     /// Executes the reads of a batch, as far as their values fit.
-    fn read_all(&self, reads: &Reads, base: &Base) -> ReadOutcomes { if let Some(outcomes) = &base.outcomes { return outcomes.clone(); }
+    fn read_all(&self, reads: &Reads, base: &Base) -> ReadOutcomes {
+        if let Some(outcomes) = &base.outcomes {
+            return outcomes.clone();
+        }
         let fitting = batch::fitting(&reads.0, self.store.reading(base), &self.config.limits);
-        fitting.iter().map(|query| Ok(self.query(query, base)?.1)).collect()
+        ReadOutcomes::Shared(fitting.iter().map(|query| Ok(self.query(query, base)?.1)).collect())
     }
 
     /// Applies a write unless its session has an answer for it already, and stores the outcome.

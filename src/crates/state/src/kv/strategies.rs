@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use super::codec::put_outcome;
 use super::{
     Answer, Applied, Command, Comparison, Condition, KeyValue, LimitKind, Malformed, Operation,
-    OperationResult, Previous, Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, Refusal, RequestId,
-    ScanKeys, Target, Txn, Write, WriteOutcomes, Writes,
+    OperationResult, Previous, Query, QueryAnswer, ReadTxn, Reads, Refusal, RequestId, ScanKeys, Target, Txn,
+    Write, WriteOutcomes, Writes,
 };
 
 pub(super) fn key() -> impl Strategy<Value = Bytes> {
@@ -234,10 +234,10 @@ pub(super) fn reads() -> impl Strategy<Value = Reads> {
     })
 }
 
-pub(super) fn read_outcomes() -> impl Strategy<Value = ReadOutcomes> {
+pub(super) fn read_outcomes() -> impl Strategy<Value = Vec<Result<QueryAnswer, Refusal>>> {
     prop::collection::vec(prop::result::maybe_ok(query_answer(), refusal()), 0..5).prop_map(|mut outcomes| {
         outcomes.retain(|outcome| !matches!(outcome, Ok(QueryAnswer::Scan { .. })));
-        outcomes.into_iter().collect()
+        outcomes
     })
 }
 

@@ -9,18 +9,22 @@
 //!
 //! No batch contains another one, so decoding does not recurse.
 
+use std::hash::{Hash, Hasher};
+
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 
-use crate::engine::table::Row;
 use super::FORMAT;
 use super::answer::take_outcome;
 use crate::body::{Body, put_tagged, struct_body, unknown};
+use crate::engine::table::Row;
 use crate::kv::answer::{Applied, Refusal};
 use crate::kv::batch::{ReadOutcomes, Reads, WriteOutcomes, Writes};
 use crate::kv::query::{Query, QueryAnswer};
 
 /// The tag of the command.
 pub(super) const BATCH: u8 = 7;
+/// The highest mean length of outcomes that are copied.
+const COPIED_BYTES_MAX: usize = 1024;
 
 /// The number of operations of an encoded command, without decoding it.
 #[must_use]
@@ -68,39 +72,76 @@ impl WriteOutcomes {
     }
 }
 
-struct_body!(ReadOutcomes { 0 });
-
-impl FromIterator<Result<QueryAnswer, Refusal>> for ReadOutcomes {
-    fn from_iter<I: IntoIterator<Item = Result<QueryAnswer, Refusal>>>(outcomes: I) -> Self {
-        let mut out = Vec::new();
-        for outcome in outcomes {
-            match outcome {
-            Ok(answer) => answer.put(&mut out),
-            Err(refusal) => put_tagged(&mut out, 2, &refusal),
+impl Body for ReadOutcomes {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        match self {
+            Self::Encoded(bytes) => sink.blob(bytes),
+            Self::Shared(outcomes) => {
+                let mut length = Length(0);
+                put_reads(outcomes, &mut length);
+                sink.count(length.0);
+                put_reads(outcomes, sink);
             }
         }
-        Self(out.into_boxed_slice().into())
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.blob().map(Self::Encoded)
+    }
+}
+
+/// Both forms of the same outcomes are equal.
+impl PartialEq for ReadOutcomes {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_vec() == other.to_vec()
+    }
+}
+
+impl Hash for ReadOutcomes {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.to_vec().hash(hasher);
+    }
+}
+
+fn put_reads(outcomes: &[Result<QueryAnswer, Refusal>], sink: &mut impl Sink) {
+    for outcome in outcomes {
+        match outcome {
+            Ok(answer) => answer.put(sink),
+            Err(refusal) => put_tagged(sink, 2, refusal),
+        }
     }
 }
 
 impl ReadOutcomes {
-    /// The outcomes of Gets that have found these rows. `None`: a value is not in its row.
+    fn to_vec(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// The outcomes of Gets that have found these rows. `None`: a value is not in its row, or they are long.
     pub(in crate::kv) fn of_rows(rows: &[Option<Row<'_>>]) -> Option<Self> {
         let mut length = Length(0);
-        put_rows(rows, &mut length)?;
+        put_rows(rows, &mut length).filter(|()| length.0 <= rows.len() * COPIED_BYTES_MAX)?;
         let mut out = Vec::with_capacity(length.0);
-        put_rows(rows, &mut out).map(|()| Self(out.into()))
+        put_rows(rows, &mut out).map(|()| Self::Encoded(out.into()))
     }
 
     /// Decodes the outcomes in the order of their reads.
     pub fn visit(self, mut visit: impl FnMut(Result<QueryAnswer, Refusal>)) -> Result<(), DecodeError> {
-        let reader: &mut Reader = &mut Reader::new(self.0);
+        let reader: &mut Reader = match self {
+            Self::Encoded(bytes) => &mut Reader::new(bytes),
+            Self::Shared(outcomes) => {
+                outcomes.into_iter().for_each(visit);
+                return Ok(());
+            }
+        };
         while reader.remaining() > 0 {
             visit(match reader.u8()? {
-            1 => Ok(QueryAnswer::Get(Body::take(reader)?)),
-            2 => Err(Refusal::take(reader)?),
-            3 => Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? }),
-            tag => return unknown("outcome of a read", tag),
+                1 => Ok(QueryAnswer::Get(Body::take(reader)?)),
+                2 => Err(Refusal::take(reader)?),
+                3 => Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? }),
+                tag => return unknown("outcome of a read", tag),
             });
         }
         Ok(())

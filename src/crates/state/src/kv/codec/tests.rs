@@ -166,7 +166,6 @@ inverse!(refusals_round_trip, Refusal, strategies::refusal());
 inverse!(queries_round_trip, Query, strategies::query());
 inverse!(query_answers_round_trip, QueryAnswer, strategies::query_answer());
 inverse!(reads_round_trip, Query, strategies::reads().prop_map(Query::Batch));
-inverse!(read_outcomes_round_trip, QueryAnswer, strategies::read_outcomes().prop_map(QueryAnswer::Batch));
 inverse!(batch_answers_round_trip, Answer, strategies::write_outcomes().prop_map(|it| Answer::Batch(it.1)));
 
 #[test]
@@ -176,7 +175,7 @@ fn batches_match_their_documented_format() {
     assert_eq!(encoded(|out| command.encode(out)), [1, 7, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, b'k', 0]);
     let query = Query::Batch(Reads([Query::Get { key: "k".into() }].into()));
     assert_eq!(encoded(|out| query.encode(out)), [1, 4, 1, 0, 0, 0, 1, 1, 0, 0, 0, b'k']);
-    let outcomes = ReadOutcomes::from_iter([Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
+    let outcomes = ReadOutcomes::Shared(vec![Ok(QueryAnswer::Get(None)), Err(Refusal::SessionExpired)]);
     let answer = QueryAnswer::Batch(outcomes);
     assert_eq!(encoded(|out| answer.encode(out)), [1, 4, 4, 0, 0, 0, 1, 0, 2, 1]);
     assert_eq!(encoded(|out| Answer::Batch(WriteOutcomes(Bytes::new())).encode(out)), [1, 10, 0, 0, 0, 0]);
@@ -190,11 +189,20 @@ fn a_batch_contains_no_scan_and_no_batch() {
         assert_eq!(Query::decode(with_member(tag)), Err(unknown));
     }
     let unknown = DecodeError::Unknown { what: "outcome of a read", tag: 4 };
-    assert_eq!(ReadOutcomes(vec![4].into()).visit(drop), Err(unknown));
+    assert_eq!(ReadOutcomes::Encoded(vec![4].into()).visit(drop), Err(unknown));
 }
 
 proptest! {
     #![proptest_config(cases(100))]
+
+    #[test]
+    fn read_outcomes_round_trip(outcomes in strategies::read_outcomes()) {
+        let bytes = encoded(|out| QueryAnswer::Batch(ReadOutcomes::Shared(outcomes.clone())).encode(out));
+        let Ok(QueryAnswer::Batch(batch)) = QueryAnswer::decode(bytes.into()) else { panic!("no batch") };
+        let mut decoded = Vec::new();
+        prop_assert_eq!(batch.visit(|outcome| decoded.push(outcome)), Ok(()));
+        prop_assert_eq!(decoded, outcomes);
+    }
 
     #[test]
     fn operations_are_counted_without_decoding(command in strategies::command()) {
