@@ -11,11 +11,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
 
 use distribkv_base::ids::ShardId;
+use distribkv_state::kv::{Answer, BATCH_OPERATIONS_MAX};
 
-use crate::route::parcel::Parcel;
+use crate::route::call::{Answered, Body};
+use crate::route::parcel::{Parcel, Reply};
 
 /// Replies up to this size are always accepted.
 const SHORT_REPLY_BYTES: usize = 1024;
+/// The same for a batch of writes. It covers all outcomes without values, so that none of them is lost.
+const SHORT_BATCH_BYTES: usize = 32 * BATCH_OPERATIONS_MAX;
 
 /// The maximum initial capacity of a queue, in parcels.
 const ROOM_AHEAD_MAX: usize = 1024;
@@ -48,6 +52,13 @@ impl Queue {
     }
 }
 
+fn short_bytes(reply: &Reply) -> usize {
+    match reply.outcome {
+        Ok(Answered { body: Body::Command(Answer::Batch(_)), .. }) => SHORT_BATCH_BYTES,
+        _ => SHORT_REPLY_BYTES,
+    }
+}
+
 fn owner_of(parcel: &Parcel) -> Option<ShardId> {
     match parcel {
         Parcel::Reply(reply) => reply.outcome.as_ref().ok().map(|answered| answered.shard),
@@ -68,7 +79,7 @@ impl<P: Ord + Copy> Outbox<P> {
     pub fn push(&mut self, to: P, parcel: Parcel) -> Result<(), Parcel> {
         let queue = self.queues.entry(to).or_default();
         let weight = parcel.weight();
-        let is_short_reply = matches!(parcel, Parcel::Reply(_)) && weight <= SHORT_REPLY_BYTES;
+        let is_short_reply = matches!(&parcel, Parcel::Reply(reply) if weight <= short_bytes(reply));
         let excess = (queue.bytes + weight).saturating_sub(self.bytes_max);
         let fits = excess == 0
             || is_short_reply
@@ -116,12 +127,12 @@ impl<P: Ord + Copy> Outbox<P> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use distribkv_base::ids::{CoreId, NodeId, Revision, ShardId, Term};
-    use distribkv_state::kv::{KeyValue, QueryAnswer};
+    use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
+    use distribkv_state::kv::{self, KeyValue, QueryAnswer};
 
     use super::*;
-    use crate::route::call::{Answered, Body, Failure, FailureKind};
-    use crate::route::parcel::{CallId, Reply};
+    use crate::route::call::{Failure, FailureKind};
+    use crate::route::parcel::CallId;
 
     fn reply(bytes: usize) -> Reply {
         let found = KeyValue {
@@ -135,6 +146,20 @@ mod tests {
         let body = Body::Query(QueryAnswer::Get(Some(found)));
         let id = CallId { node, incarnation: 1, core: CoreId(0), number: 1 };
         Reply { id, outcome: Ok(Answered { node, shard, term, revision: Revision(2), body }) }
+    }
+
+    #[test]
+    fn a_full_queue_takes_the_outcomes_of_a_batch_of_writes() {
+        let append = kv::Write::Append { key: "k".into(), value: "v".into(), if_mod_revision: None };
+        let batch =
+            kv::Command::Batch { id: None, writes: kv::Writes(vec![append; BATCH_OPERATIONS_MAX].into()) };
+        let mut state = kv::KvState::new(kv::Config::new(ShardId(0), kv::Limits::DEFAULT));
+        let applied = state.apply(Index(1), &batch, &kv::Base::default()).expect("it is valid");
+        let (mut outbox, mut outcomes) = (Outbox::new(1), reply(0));
+        outcomes.outcome.as_mut().expect("an answer").body = Body::Command(applied.answer);
+        let accepted =
+            [reply(2000), reply(2000), outcomes].map(|it| outbox.push(2, Parcel::Reply(it)).is_ok());
+        assert_eq!(accepted, [true, false, true]);
     }
 
     #[test]
