@@ -412,6 +412,7 @@ pub async fn serve_incoming<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     if let Verdict::Rejected(refusal) = verdict {
         return Err(LinkEnd::PeerRefused(refusal.rejection));
     }
+    links.runner.link_up(hello.node);
     let ended = or(receive_parcels(links, &hello, introduction, &mut stream), async {
         closed.wait().await;
         Ok(())

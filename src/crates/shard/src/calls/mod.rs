@@ -365,6 +365,16 @@ impl Calls {
         }
     }
 
+    /// Handles a new link from a node. That node has dropped its replies while it had none, so the calls that
+    /// it has got meanwhile must not wait until their deadlines.
+    pub(crate) fn link_up(&mut self, node: NodeId, now: Instant) {
+        for number in self.sent_where(|pending| pending.to == node && !self.may_resend(pending)) {
+            let Some(pending) = self.sent.get_mut(&number) else { continue };
+            pending.lost_at = pending.lost_at.min(now + 3 * self.config.times.election());
+            self.attention_at = self.attention_at.min(pending.lost_at);
+        }
+    }
+
     /// Handles a change of a shard's leader: sends the parked calls, and resends the calls of the old leader
     /// for which that is safe.
     pub(crate) fn leader_changed(&mut self, shard: ShardId, moment: &Moment<'_>, out: &mut Vec<Sending>) {

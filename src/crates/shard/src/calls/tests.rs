@@ -157,6 +157,17 @@ fn a_change_on_a_failed_link_waits_for_a_long_election_until_its_deadline() {
 }
 
 #[test]
+fn a_change_whose_reply_had_no_link_ends_before_its_deadline() {
+    let mut bench = Bench::new(Planted::NONE);
+    let election = bench.calls.config.times.election();
+    let mut answer = bench.start_within(100 * election, change(None), None);
+    bench.sent();
+    bench.calls.link_up(OTHER, bench.now);
+    bench.pass(3 * election);
+    assert_eq!(ended(&mut answer), Some(Err(FailureKind::OutcomeUnknown)));
+}
+
+#[test]
 fn the_planted_resend_is_detected() {
     let mut bench = Bench::new(Planted::bug(PlantedBug::ResentWithoutAnswer));
     let _answer = bench.start(change(None), None);

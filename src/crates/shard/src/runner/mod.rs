@@ -207,6 +207,13 @@ impl<E: Env> Runner<E> {
         }
     }
 
+    /// A node has opened a link to this core.
+    #[doc(hidden)]
+    pub fn link_up(&self, node: NodeId) {
+        let now = self.env.now();
+        self.core.borrow_mut().routes.with_calls(now, |calls, _, _| calls.link_up(node, now));
+    }
+
     /// The link to a node went down.
     pub fn link_down(&self, node: NodeId) {
         self.core.borrow_mut().enter(Event::LinkDown(node));
