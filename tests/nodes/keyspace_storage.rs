@@ -44,8 +44,8 @@ async fn history_and_leases_are_kept_in_the_log_and_in_tables() {
     sample::check(cluster.node(1)).await;
     snapshot(&cluster, 1).await;
     cluster.kill(1);
-    // One key is the instance.
-    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 3 keys"]);
+    // Two keys are the instance and the record of the finalization.
+    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 4 keys"]);
     let kinds = ["kind=current key=\"a\"", "kind=history key=\"gone\"", "kind=attachment key=\"leased\""];
     cluster.dump_group(1, SHARDS).await.assert_prints(&kinds);
     cluster.start_all().await;
