@@ -113,6 +113,7 @@ mod auth;
 mod batch;
 mod channels;
 mod driver;
+mod encoded;
 mod gate;
 mod link;
 mod login;

@@ -9,8 +9,8 @@ use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::slot::is_within_tag;
 use prost::Message as _;
 
+use crate::encoded::{Operations, Outcomes};
 use crate::message::{Kind, Route, Stamp};
-use crate::shard_batch::{Operations, Outcomes};
 use crate::wire::v1;
 
 /// The payload and the answer of a call in the policy. They pass many queues, so only pointers are moved.

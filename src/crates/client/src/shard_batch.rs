@@ -3,8 +3,6 @@
 //! Invariant: an address gets a batch only after it has answered an empty one. A proxy that refuses the
 //! method would otherwise leave the outcome unknown.
 
-mod encoded;
-
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut, Bytes};
@@ -15,14 +13,13 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status};
 
+use crate::encoded::{Operations, Outcomes};
 use crate::gate::Probe;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Stamp};
 use crate::operation::{BoxedReply, Operation, Payload, Reply, request_id};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
 use crate::status::Verdict;
-
-pub use encoded::{Operations, Outcomes};
 
 pub const PATH: &str = "/distribkv.v1.KV/ShardBatch";
 

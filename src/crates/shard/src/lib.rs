@@ -73,6 +73,8 @@ mod calls;
 mod status;
 mod counters;
 
+#[doc(hidden)]
+pub use admission::{Finalization, MemberVersion};
 pub use calls::Answering;
 pub use calls::directory::{Directory, LeaderUpdate, ShardLeader};
 pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable, initial_standing};

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use super::lock;
+use crate::encoded::Outcomes;
 use crate::error::Error;
 use crate::operation::Reply;
-use crate::shard_batch::Outcomes;
 
 /// The results of a batch, by the place of each caller. The parts of a split batch share it.
 pub(super) struct Ticket {

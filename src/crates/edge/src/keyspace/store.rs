@@ -20,13 +20,12 @@ use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
-use distribkv_shard::admission::Finalization;
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
-use distribkv_shard::{LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
+use distribkv_shard::{Finalization, LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
 use super::published::Members;
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use distribkv_base::ids::NodeId;
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::admission::{Finalization, MemberVersion};
 use distribkv_shard::route::call::Request;
+use distribkv_shard::{Finalization, MemberVersion};
 use distribkv_state::kv::{Command, Previous, Write};
 
 use super::UnaryCall;
