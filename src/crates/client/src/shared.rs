@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use nix::sys::signal::{SigSet, SigmaskHow};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -40,8 +41,8 @@ impl Shared {
         let (clerks, process) = &mut *lock(&WATCHED);
         if *process != Some(std::process::id()) {
             clerks.clear();
-            match std::thread::Builder::new().name("clerk-deadlines".into()).spawn(watch) {
-                Ok(_) => *process = Some(std::process::id()),
+            match start_thread() {
+                Ok(()) => *process = Some(std::process::id()),
                 Err(error) => {
                     tracing::warn!(target: LOG_TARGET, %error, "cannot start a thread for deadlines")
                 }
@@ -75,6 +76,14 @@ impl Shared {
             self.wake.notify_one();
         }
     }
+}
+
+/// The thread blocks all signals. It would otherwise get those that the program later blocks and waits for.
+fn start_thread() -> std::io::Result<()> {
+    let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let started = std::thread::Builder::new().name("clerk-deadlines".into()).spawn(watch);
+    before.thread_set_mask()?;
+    started.map(drop)
 }
 
 /// Runs as long as the process has a Clerk.
