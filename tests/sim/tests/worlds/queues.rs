@@ -46,7 +46,8 @@ fn scans_that_keep_skipping_deleted_keys_cause_a_merge() {
     });
     story.cluster.boot(NODE);
     story.wait(|story| story.leader().is_some());
-    change(&story, 0..100_000, |key| Operation::Put {
+    // With this number, the next flush does not make the newer runs three times as large as the full one.
+    change(&story, 0..120_000, |key| Operation::Put {
         key,
         value: "v".into(),
         return_previous: Previous::Omit,
