@@ -10,8 +10,6 @@ use std::fmt;
 use bytes::Bytes;
 use distribkv_base::ids::{Revision, SessionId};
 
-use super::batch::WriteOutcomes;
-
 /// A key with its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyValue {
@@ -258,3 +256,7 @@ impl LimitKind {
         }
     }
 }
+
+/// The outcomes of the writes that ran. They stay encoded, because a session stores them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WriteOutcomes(pub(super) Bytes);

@@ -20,8 +20,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision};
 
-use super::batch::ReadOutcomes;
 use super::layers::LayerItem;
+use super::query::ReadOutcomes;
 use crate::engine::memtable::EntryView;
 use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
 

@@ -7,14 +7,11 @@
 //! - The first operation always runs.
 //! - The stop depends only on lengths, so it is the same on every replica, whatever is in memory.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use super::answer::Refusal;
 use super::command::{Condition, Operation, Previous, Target, Write};
-use super::query::{Query, QueryAnswer};
+use super::query::Query;
 use super::store::Keys;
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
@@ -22,27 +19,6 @@ use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 pub const BATCH_OPERATIONS_MAX: usize = 512;
 /// The most keys that the operations of a batch name together. Each may need a block.
 const KEYS_MAX: usize = 2 * BATCH_OPERATIONS_MAX;
-
-/// The writes of a batch. Cloning is cheap.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Writes(pub Arc<[Write]>);
-
-/// The Gets and Txns of a batch. Cloning is cheap.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Reads(pub Arc<[Query]>);
-
-/// The outcomes of the writes that ran. They stay encoded, because a session stores them.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriteOutcomes(pub(super) Bytes);
-
-/// The outcomes of the reads that ran.
-#[derive(Clone, Debug, Eq)]
-pub enum ReadOutcomes {
-    /// From a link, or with short values: one allocation is cheaper than one for each.
-    Encoded(Bytes),
-    /// With references to the values. No budget would cover copies of long ones.
-    Shared(Vec<Result<QueryAnswer, Refusal>>),
-}
 
 /// Whether an operation uses the stored value of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -7,10 +7,10 @@
 //!
 //! Commands do not know which shard a key belongs to: they are created after routing.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId, ShardId};
-
-use super::batch::Writes;
 
 /// The low bits of a [`SessionId`], which contain the log index of its Open entry. The high bits are the
 /// shard.
@@ -279,6 +279,10 @@ pub enum Target {
     /// The value, compared byte by byte.
     Value(Bytes),
 }
+
+/// The writes of a batch. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Writes(pub Arc<[Write]>);
 
 #[cfg(test)]
 mod tests {

@@ -61,15 +61,15 @@ mod strategies;
 
 pub use crate::config::Config;
 pub use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
-pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal};
+pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal, WriteOutcomes};
 pub use base::Base;
-pub use batch::{BATCH_OPERATIONS_MAX, ReadOutcomes, Reads, WriteOutcomes, Writes};
+pub use batch::BATCH_OPERATIONS_MAX;
 pub use codec::{Peek, operations_in};
 pub use command::{
     Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS, SESSION_SHARDS_MAX,
-    Target, Txn, Write, session_id, session_shard,
+    Target, Txn, Write, Writes, session_id, session_shard,
 };
 pub use distribkv_base::codec::DecodeError;
-pub use query::{Query, QueryAnswer, ReadTxn, ScanKeys};
+pub use query::{Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, ScanKeys};
 pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
 pub use state::KvState;

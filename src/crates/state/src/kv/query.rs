@@ -9,10 +9,11 @@
 //!
 //! The caller ensures that the state is fresh enough for the read.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::answer::KeyValue;
-use super::batch::{ReadOutcomes, Reads};
+use super::answer::{KeyValue, Refusal};
 use super::command::{Condition, Operation, Txn};
 
 /// A read request.
@@ -121,4 +122,17 @@ impl QueryAnswer {
     pub fn weight(&self) -> usize {
         self.encoded_len()
     }
+}
+
+/// The Gets and Txns of a batch. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Reads(pub Arc<[Query]>);
+
+/// The outcomes of the reads that ran.
+#[derive(Clone, Debug, Eq)]
+pub enum ReadOutcomes {
+    /// From a link, or with short values: one allocation is cheaper than one for each.
+    Encoded(Bytes),
+    /// With references to the values. No budget would cover copies of long ones.
+    Shared(Vec<Result<QueryAnswer, Refusal>>),
 }

@@ -24,9 +24,9 @@ use distribkv_base::ids::Index;
 
 use super::answer::Refusal;
 use super::base::{Base, Needed, Span, TableEntry};
-use super::batch::{self, Member, Meter, ReadOutcomes, ValueUse};
+use super::batch::{self, Member, Meter, ValueUse};
 use super::command::{Command, Condition, Previous, Write};
-use super::query::{Query, ReadTxn, ScanKeys};
+use super::query::{Query, ReadOutcomes, ReadTxn, ScanKeys};
 use super::store::{Keys, Store};
 use super::txn;
 use crate::engine::BlockSource;

@@ -36,10 +36,9 @@ use distribkv_base::ids::{Index, Sequence, SessionId};
 use distribkv_base::planted::PlantedBug;
 
 use super::answer::{Answer, Applied, Refusal};
-use super::batch::Writes;
 use super::check;
 use super::codec::{SessionAnswer, SessionImage, outcome_len, put_outcome, take_sessions};
-use super::command::{RequestId, Write, session_id};
+use super::command::{RequestId, Write, Writes, session_id};
 use crate::body::Body;
 use crate::config::Config;
 use crate::engine::digest::{self, Hasher, Kind};

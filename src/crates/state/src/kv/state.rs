@@ -20,13 +20,13 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, SessionId, Term};
 use distribkv_base::planted::PlantedBug;
 
-use super::answer::{Answer, Applied, Refusal};
+use super::answer::{Answer, Applied, Refusal, WriteOutcomes};
 use super::base::Base;
-use super::batch::{self, BATCH_OPERATIONS_MAX, Meter, ReadOutcomes, Reads, WriteOutcomes, Writes};
+use super::batch::{self, BATCH_OPERATIONS_MAX, Meter};
 use super::codec::put_outcome;
-use super::command::{Command, RequestId, Write};
+use super::command::{Command, RequestId, Write, Writes};
 use super::merge::{Snapshot, StoredSessions};
-use super::query::{Query, QueryAnswer, ScanKeys};
+use super::query::{Query, QueryAnswer, ReadOutcomes, Reads, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
 use super::sessions::{Admission, Sessions};
 use super::store::{Effect, Keys, Store};

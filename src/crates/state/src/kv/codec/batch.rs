@@ -17,9 +17,9 @@ use super::FORMAT;
 use super::answer::take_outcome;
 use crate::body::{Body, put_tagged, struct_body, unknown};
 use crate::engine::table::Row;
-use crate::kv::answer::{Applied, Refusal};
-use crate::kv::batch::{ReadOutcomes, Reads, WriteOutcomes, Writes};
-use crate::kv::query::{Query, QueryAnswer};
+use crate::kv::answer::{Applied, Refusal, WriteOutcomes};
+use crate::kv::command::Writes;
+use crate::kv::query::{Query, QueryAnswer, ReadOutcomes, Reads};
 
 /// The tag of the command.
 pub(super) const BATCH: u8 = 7;

@@ -5,10 +5,9 @@ use distribkv_base::ids::{Index, Revision, Sequence, SessionId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::kv::answer::{KeyValue, LimitKind, Malformed, OperationResult};
-use crate::kv::batch::{ReadOutcomes, Reads, WriteOutcomes, Writes};
-use crate::kv::command::{Previous, RequestId, Txn, Write};
-use crate::kv::query::ReadTxn;
+use crate::kv::answer::{KeyValue, LimitKind, Malformed, OperationResult, WriteOutcomes};
+use crate::kv::command::{Previous, RequestId, Txn, Write, Writes};
+use crate::kv::query::{ReadOutcomes, ReadTxn, Reads};
 use crate::kv::strategies;
 
 fn kv() -> KeyValue {
