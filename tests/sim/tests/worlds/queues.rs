@@ -46,10 +46,10 @@ fn scans_that_keep_skipping_deleted_keys_cause_a_merge() {
     });
     story.cluster.boot(NODE);
     story.wait(|story| story.leader().is_some());
-    // With this number, the next flush does not make the newer runs three times as large as the full one.
-    change(&story, 0..120_000, |key| Operation::Put {
+    // The deleted keys have so few of the bytes that an idle shard does not merge for them.
+    change(&story, 0..100_000, |key| Operation::Put {
+        value: vec![0; if key < self::key(DELETED) { 1 } else { 32 }].into(),
         key,
-        value: "v".into(),
         return_previous: Previous::Omit,
     });
     story.pass(Duration::from_secs(3));
