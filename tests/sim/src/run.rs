@@ -134,6 +134,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
+/// The same with many streams. Unlike a real link, the healed network loses parcels without notice, and a
+/// stream then waits until the deadline of that call.
+const CROWD_CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Election timeouts within which an idle cluster must notice the loss of a node.
 const REST_TIMEOUTS_MAX: u32 = 5;
 /// As in the product: after a batch with this many entries, a lane waits for more records.
@@ -183,7 +186,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.tenants.iter().for_each(TenantWorkload::stop);
     run.access.iter().for_each(AccessWorkload::stop);
     run.operator.iter_mut().for_each(Operator::finish);
-    run.converge(&workload)?;
+    run.converge(&workload, options)?;
     check_history(&workload, run.cluster.marks())?;
     if let Some(keyspace) = &run.keyspace {
         keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
@@ -378,8 +381,9 @@ impl Run {
     }
 
     /// Waits until every client has finished and all replicas are whole and equal.
-    fn converge(&mut self, workload: &Workload) -> Result<(), Failure> {
-        let mut left = CONVERGENCE_TIME_MAX;
+    fn converge(&mut self, workload: &Workload, options: &Options) -> Result<(), Failure> {
+        let time_max = if options.is_crowded { CROWD_CONVERGENCE_TIME_MAX } else { CONVERGENCE_TIME_MAX };
+        let mut left = time_max;
         let step = Duration::from_millis(250);
         while !(workload.is_done()
             && self.access.iter().all(AccessWorkload::is_done)
@@ -392,7 +396,7 @@ impl Run {
             }
             self.run_checked(step)?;
             left -= step;
-            if left == CONVERGENCE_TIME_MAX / 2 {
+            if time_max - left == CONVERGENCE_TIME_MAX / 2 {
                 self.nemesis.restart_second_victim();
             }
             self.nemesis.restart_ended();
