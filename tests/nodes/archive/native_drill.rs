@@ -150,8 +150,9 @@ fn a_restore_with_other_shards_has_the_writes_before_the_last_backup() {
         site.wait_until_archived(&["keyspace blue: 1 keys"]);
         let backups = || site.json("archive list archive --native").len();
         let (time, before) = (Instant::now(), backups());
-        // One backup may have begun before that time.
-        WAIT.block_until("two further backups", || observe(backups(), |count| *count >= before + 2));
+        // One backup may have begun before that time. Each is followed by a pause of nine times its duration.
+        let wait = WAIT.within(Duration::from_secs(120));
+        wait.block_until("two further backups", || observe(backups(), |count| *count >= before + 2));
         time
     });
 }
