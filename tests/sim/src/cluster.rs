@@ -457,6 +457,11 @@ impl Cluster {
         self.inner.site.network.heal();
     }
 
+    /// From now on, an open link loses no packet, like a real one.
+    pub fn end_losses(&self) {
+        self.inner.site.network.configure(|config| config.link.loss = crate::random::Chance::NEVER);
+    }
+
     /// The leader of each shard as a node knows it.
     #[must_use]
     pub fn directory(&self, node: NodeId) -> Vec<(ShardId, ShardLeader)> {

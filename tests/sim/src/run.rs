@@ -134,9 +134,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
-/// The same with many streams. Unlike a real link, the healed network loses parcels without notice, and a
-/// stream then waits until the deadline of that call.
-const CROWD_CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Election timeouts within which an idle cluster must notice the loss of a node.
 const REST_TIMEOUTS_MAX: u32 = 5;
 /// As in the product: after a batch with this many entries, a lane waits for more records.
@@ -181,12 +178,16 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
     run.inject_faults(&workload, options)?;
     run.nemesis.heal();
+    if options.is_crowded {
+        // A stream waits for a silently lost parcel until its deadline, which is too slow for so many calls.
+        run.cluster.end_losses();
+    }
     run.is_healed = true;
     run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
     run.tenants.iter().for_each(TenantWorkload::stop);
     run.access.iter().for_each(AccessWorkload::stop);
     run.operator.iter_mut().for_each(Operator::finish);
-    run.converge(&workload, options)?;
+    run.converge(&workload)?;
     check_history(&workload, run.cluster.marks())?;
     if let Some(keyspace) = &run.keyspace {
         keyspace.check(!run.nemesis.has_clock_jumped()).map_err(Failure::History)?;
@@ -381,9 +382,8 @@ impl Run {
     }
 
     /// Waits until every client has finished and all replicas are whole and equal.
-    fn converge(&mut self, workload: &Workload, options: &Options) -> Result<(), Failure> {
-        let time_max = if options.is_crowded { CROWD_CONVERGENCE_TIME_MAX } else { CONVERGENCE_TIME_MAX };
-        let mut left = time_max;
+    fn converge(&mut self, workload: &Workload) -> Result<(), Failure> {
+        let mut left = CONVERGENCE_TIME_MAX;
         let step = Duration::from_millis(250);
         while !(workload.is_done()
             && self.access.iter().all(AccessWorkload::is_done)
@@ -396,7 +396,7 @@ impl Run {
             }
             self.run_checked(step)?;
             left -= step;
-            if time_max - left == CONVERGENCE_TIME_MAX / 2 {
+            if left == CONVERGENCE_TIME_MAX / 2 {
                 self.nemesis.restart_second_victim();
             }
             self.nemesis.restart_ended();
