@@ -27,6 +27,7 @@ use distribkv_env::BLOCK_BYTES;
 use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::{SEGMENT_DATA_AT, segment_name};
+use distribkv_log::metadata::features::Features;
 use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::instance::InstanceState;
 use distribkv_log::metadata::manifest::{Manifest, SegmentMeta, TableRef, table_name};
@@ -254,7 +255,9 @@ impl<F: Files> Dump<'_, F> {
             .hex("origin", identity.origin.0)
             // Only the payload shows whether the directory has had a mirror.
             .number("format", payload.first().map_or(0, |format| u32::from(*format)));
-        self.emit(fact)?;
+        let features = Features::of(payload);
+        let names = features.names().collect::<Vec<_>>().join(",");
+        self.emit(if features.is_finalized { fact.text("features", names) } else { fact })?;
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;
@@ -363,6 +366,20 @@ impl<F: Files> Dump<'_, F> {
         self.emit(Fact::of("no-batch").text("file", file).number("from", from).number("to", to))
     }
 
+    /// Adds a line for each write of an entry that has several.
+    fn writes_of(&mut self, record: &Record<'_>) -> io::Result<()> {
+        let style = self.style(record.shard());
+        if let Record::Entry { shard, index, term, data } = *record
+            && !style.is_etcd
+            && let Ok(Command::Batch { writes, .. }) = Command::decode(Bytes::copy_from_slice(data))
+        {
+            for write in writes.0.iter().cloned() {
+                self.emit(write_fact(position_fact("write", shard, index, term), write, style.values))?;
+            }
+        }
+        Ok(())
+    }
+
     fn batch(&mut self, file: &str, offset: u64, batch: &Batch<'_>) -> io::Result<()> {
         let fact = Fact::of("batch")
             .text("file", file)
@@ -377,7 +394,10 @@ impl<F: Files> Dump<'_, F> {
         let mut failed = None;
         let read = batch.each_record(|record| {
             if failed.is_none() && self.wants(record.shard()) {
-                failed = self.emit(record_fact(&record, self.style(record.shard()))).err();
+                failed = self
+                    .emit(record_fact(&record, self.style(record.shard())))
+                    .and_then(|()| self.writes_of(&record))
+                    .err();
             }
             Ok::<(), RecordError>(())
         });
@@ -572,6 +592,11 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         Ok(Command::Write { id: Some(id), write }) => {
             (fact.hex("session", id.session.0).number("sequence", id.sequence.0), write)
         }
+        Ok(Command::Batch { id, writes }) => {
+            let fact = fact.text("command", "batch").number("writes", writes.0.len() as u64);
+            let Some(id) = id else { return fact };
+            return fact.hex("session", id.session.0).number("sequence", id.sequence.0);
+        }
         Ok(Command::OpenSession { ttl_ms }) => {
             return fact.text("command", "open-session").number("ttl_ms", ttl_ms);
         }
@@ -587,6 +612,10 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
             return fact.number("last_active_index", last_active_index.0);
         }
     };
+    write_fact(fact, write, values)
+}
+
+fn write_fact(fact: Fact, write: Write, values: bool) -> Fact {
     match write {
         Write::Put { key, value, .. } => {
             value_fact(fact.text("command", "put").bytes("key", &key), &value, values)

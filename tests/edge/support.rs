@@ -218,7 +218,9 @@ impl MapStore {
                 state.apply(shard, command).map_err(|refusal| Failure::of(FailureKind::Refused(refusal)))?,
             ),
             Request::Transfer { to } => Body::Transferred { leader: to.unwrap_or(NodeId(3)) },
-            Request::Ordered(_) | Request::Members => return Err(Failure::of(FailureKind::NoLeader)),
+            Request::Ordered(_) | Request::Members | Request::Witnessed(_) => {
+                return Err(Failure::of(FailureKind::NoLeader));
+            }
         };
         Ok(Answered { node: NodeId(1), shard, term: Term(4), revision: Revision(state.revision), body })
     }
@@ -412,6 +414,7 @@ impl PipelineOrder for MapOrder {
 impl Shard {
     fn read(&self, query: Query) -> QueryAnswer {
         match query {
+            Query::Batch(_) => unreachable!("this store is not finalized"),
             Query::Get { key } => QueryAnswer::Get(self.kvs.get(&key).cloned()),
             Query::Scan { start, end, limit, bytes_max, keys } => {
                 self.scan(&start, &end, limit, bytes_max, keys)
@@ -450,6 +453,7 @@ impl Shard {
 
     fn apply(&mut self, shard: ShardId, command: Command) -> Result<Answer, Refusal> {
         match command {
+            Command::Batch { .. } => unreachable!("this store is not finalized"),
             Command::Write { id: None, write } => Ok(self.write(write)),
             Command::Write { id: Some(id), write } => {
                 if !self.sessions.contains_key(&id.session) {

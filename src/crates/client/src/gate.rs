@@ -13,17 +13,22 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{Service as _, StdError};
 use tonic::metadata::MetadataValue;
-use tonic::{ConnectError, Status};
+use tonic::{Code, ConnectError, Status};
 
-use crate::identity::{Home, Identity, Origin};
+use crate::error::Reason;
+use crate::identity::{Home, Identity, Instance, Origin, Rejection};
 use crate::link::{Connection, Link};
 use crate::replay::Recorder;
-use crate::status::TRAILER;
+use crate::rpc::verdict_of;
+use crate::status::{TRAILER, Verdict};
 use crate::tls_connector::{is_spent, is_tls_required};
 use crate::wire::v1;
 
 /// The time that a server has to report its identity, in addition to the time for connecting.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+/// The pause after a failure to open an additional connection.
+const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+
 /// Parts of the paths that a node answers even if its cluster is lost.
 const LOCAL_METHODS: [&str; 4] = [".Cluster/", "/grpc.", "/Authenticate", "/Status"];
 
@@ -38,6 +43,10 @@ pub(crate) enum Scope {
     /// cluster gives the same session id to another client.
     Session(u64),
 }
+
+/// Marks a request that a node answers even if its cluster is lost.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe;
 
 pub(crate) struct Gate {
     home: Mutex<Home>,
@@ -61,6 +70,27 @@ impl Gate {
 
     pub(crate) fn home(&self) -> MutexGuard<'_, Home> {
         self.home.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether an additional link has an open connection. Otherwise a task opens it, so that no call waits
+    /// for a handshake, or fails at a limit on connections.
+    pub(crate) fn is_ready(&self, link: &Arc<Link>) -> bool {
+        let connection = link.connection();
+        if connection.has_responded() {
+            return true;
+        }
+        if connection.begin_opening() {
+            let (link, limit) = (Arc::clone(link), self.identify_timeout);
+            tokio::spawn(async move {
+                if let Ok(Ok(_)) = timeout(limit, connection.identity()).await {
+                    link.begin_wait(&connection).answered();
+                } else {
+                    tokio::time::sleep(REOPEN_PAUSE).await;
+                    link.discard(&connection);
+                }
+            });
+        }
+        false
     }
 
     /// Sends a request. The extensions of the response have the [`Identity`] of its server, if it is known.
@@ -90,21 +120,36 @@ impl Gate {
         link: &Link,
         connection: &Arc<Connection>,
         scope: Scope,
-        request: Request<Body>,
+        mut request: Request<Body>,
     ) -> Result<Response<Body>, StdError> {
+        let wait = link.begin_wait(connection);
         let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
         if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
             return Err(session_expired().into());
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
         let is_batch = request.uri().path().ends_with("/Batch");
+        let is_probe = request.extensions().get::<Probe>().is_some();
+        let is_of_session =
+            matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
+        if is_of_session
+            && let Some(Instance::Private(id) | Instance::Public(id)) = identity.map(|it| it.instance)
+        {
+            request.headers_mut().insert("distribkv-instance", id.into());
+        }
         let mut channel = connection.channel.clone();
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         let mut response = channel.call(request).await?;
+        wait.answered();
+        if is_of_session && is_of_other_instance(&response) {
+            // A proxy has kept the connection. The next one is identified again.
+            link.discard(connection);
+            return Err(ConnectError(Rejection::Stranger.into()).into());
+        }
         if let Some(identity) = identity {
             response.extensions_mut().insert(identity);
             // Only a failure has its status in the headers. Those of a Batch are in its outcomes.
-            if !is_local && !is_batch && !response.headers().contains_key("grpc-status") {
+            if !is_local && !is_batch && !is_probe && !response.headers().contains_key("grpc-status") {
                 self.home().served(identity);
             }
         }
@@ -183,6 +228,12 @@ fn not_identified(status: Status) -> StdError {
         return status.into();
     }
     ConnectError(Unidentified(status).into()).into()
+}
+
+fn is_of_other_instance(response: &Response<Body>) -> bool {
+    let status = Status::from_header_map(response.headers()).filter(|it| it.code() == Code::Unavailable);
+    let verdict = status.as_ref().map(verdict_of);
+    matches!(verdict, Some(Verdict::Refused(it)) if it.reason == Reason::SessionExpired)
 }
 
 fn session_expired() -> Status {

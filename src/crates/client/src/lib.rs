@@ -5,16 +5,16 @@
 //! same rules as production. [`clerk`] drives it over gRPC on tokio.
 //!
 //! ```text
-//! caller ─► Clerk ─► driver ── start ──► Policy ── Action::Send ──► combiner ─► rpc, batch ─► node
-//!                      ▲                   ▲                                        │
-//!                      └── Action::Finish ─┘ ◄──── Event ◄──────────────────────────┘
+//! caller ─► Clerk ─► tracker ── a batch ──► Policy ── Action::Send ──► driver ─► node
+//!    ▲                │   ▲                  │  ▲                                 │
+//!    └─── a result ───┘   └─ Action::Finish ─┘  └──────────── Event ──────────────┘
 //! ```
 //!
 //! With a cluster on this machine (`cargo run --release -- local`):
 //!
 //! ```no_run
 //! use distribkv_client::{Clerk, range_of_prefix};
-//! use distribkv_client::wire::v1;
+//! use distribkv_client::wire::v1::{self, Condition, Operation};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let clerk = Clerk::connect(["localhost:10001", "localhost:10002", "localhost:10003"])?;
@@ -29,15 +29,9 @@
 //! println!("swapped: {}, made: {}", swapped.succeeded, made.succeeded);
 //!
 //! // One atomic transaction on one shard: the keys have the same {tag}.
-//! let put = |key: &'static str, value: &'static str| v1::Operation {
-//!     operation: Some(v1::operation::Operation::Put(v1::PutRequest {
-//!         key: key.into(),
-//!         value: value.into(),
-//!         ..Default::default()
-//!     })),
-//! };
-//! let then = vec![put("{order-7}state", "paid"), put("{order-7}by", "card")];
-//! clerk.txn(v1::TxnRequest { then, ..Default::default() }).await?;
+//! let pay = v1::TxnRequest::when([Condition::absent("{order-7}state")])
+//!     .then([Operation::put("{order-7}state", "paid"), Operation::put("{order-7}by", "card")]);
+//! clerk.txn(pay).await?;
 //!
 //! let (start, end) = range_of_prefix(b"{order-7}");
 //! let mut scan = clerk.scan(v1::ScanRequest { start, end, ..Default::default() });
@@ -52,8 +46,9 @@
 //! # }
 //! ```
 //!
-//! Concurrent calls to one shard travel together in `KV.Batch`, so one Clerk with many calls in flight is
-//! the fastest way to use a cluster. A lone call is sent at once.
+//! Concurrent calls to one shard travel together in `KV.ShardBatch`, so one Clerk with many calls in flight
+//! is the fastest way to use a cluster. A lone call is sent at once. [`Clerk::get_many`] and
+//! [`Clerk::put_many`] need no task for each key.
 //!
 //! ```no_run
 //! # async fn example(clerk: distribkv_client::Clerk) -> Result<(), distribkv_client::Error> {
@@ -86,7 +81,8 @@
 //!   cluster of the endpoints. The Clerk moves to another cluster only if no endpoint has the old one.
 //!
 //! Non-goals: the Clerk does not cache values, or order concurrent calls (await one before the next).
-//! Dropping the future of a call does not cancel the call, which continues until its deadline.
+//! Dropping the future of a call does not cancel the call, which continues until its deadline. A later
+//! write of the same key waits for it, if both have a session.
 
 #![warn(missing_docs)]
 
@@ -104,8 +100,12 @@ mod keyspace_nodes;
 pub mod message;
 pub mod policy;
 pub mod routing;
+#[doc(hidden)]
+pub mod shard_batch;
 pub mod status;
 pub mod tls;
+#[doc(hidden)]
+pub mod tracker;
 pub mod window;
 pub mod wire;
 
@@ -113,6 +113,7 @@ mod auth;
 mod batch;
 mod channels;
 mod driver;
+mod encoded;
 mod gate;
 mod link;
 mod login;
@@ -123,11 +124,12 @@ mod preamble;
 mod replay;
 mod rpc;
 mod security;
+mod shared;
 mod tls_connector;
 
 pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
-pub use error::{Cause, Error, FailedAttempt, Reason, Setback};
+pub use error::{Cause, Error, ErrorKind, FailedAttempt, Reason, Setback};
 pub use login::{Credentials, UserChannel};
 pub use maintenance::{BackupStream, NodeSnapshot};
 pub use message::{

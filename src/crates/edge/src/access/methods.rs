@@ -36,8 +36,10 @@ impl Requirement {
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
-            | Method::Unary(Unary::ClusterArchivers) => Self::Status,
-            Method::Unary(Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch)
+            | Method::Unary(Unary::ClusterArchivers | Unary::ClusterFeatures) => Self::Status,
+            Method::Unary(
+                Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch | Unary::ShardBatch,
+            )
             | Method::Scan
             | Method::Pipeline => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
@@ -45,7 +47,7 @@ impl Requirement {
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
-            | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver)
+            | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),
@@ -143,7 +145,7 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers)
+            | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers | Unary::ClusterFeatures)
             | Method::HealthWatch
             | Method::Reflection
             | Method::Etcd(EtcdMethod::MemberList | EtcdMethod::Maintenance(Status)) => Self::Local,
@@ -164,7 +166,7 @@ impl Freshness {
 pub(crate) fn may_be_linearizable(method: Method) -> bool {
     matches!(
         method,
-        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch)
+        Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch | Unary::ShardBatch)
             | Method::Scan
             | Method::Pipeline
             | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)

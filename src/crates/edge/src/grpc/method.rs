@@ -95,6 +95,7 @@ methods! {
     /// A method with one request message and one answer.
     Unary { Shard(ShardCall), }
     Batch = "/distribkv.v1.KV/Batch",
+    ShardBatch = "/distribkv.v1.KV/ShardBatch",
     ClusterStatus = "/distribkv.v1.Cluster/Status",
     ClusterShards = "/distribkv.v1.Cluster/Shards",
     ClusterGroups = "/distribkv.v1.Cluster/Groups",
@@ -102,6 +103,8 @@ methods! {
     ClusterProblems = "/distribkv.v1.Cluster/Problems",
     ClusterIdentify = "/distribkv.v1.Cluster/Identify",
     ClusterArchivers = "/distribkv.v1.Cluster/Archivers",
+    ClusterFeatures = "/distribkv.v1.Cluster/Features",
+    Finalize = "/distribkv.v1.Maintenance/Finalize",
     ReportArchiver = "/distribkv.v1.Maintenance/ReportArchiver",
     ForgetArchiver = "/distribkv.v1.Maintenance/ForgetArchiver",
     ChangeMembers = "/distribkv.v1.Maintenance/ChangeMembers",

@@ -41,7 +41,7 @@ use distribkv_state::kv::Command;
 use self::outgoing_streams::{Member, OutgoingStreams};
 use self::term_end::TermEnd;
 use crate::calls::directory::Directory;
-use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request};
+use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd;
 use crate::route::parcel::{Call, CallId, Order, Reply};
 use crate::runner_config::Config;
@@ -136,6 +136,9 @@ pub(crate) struct Calls {
     config: Rc<Config>,
     last_number: u64,
     count: usize,
+    /// The operations of batches beyond their first, by shard and in all. They limit further batches.
+    batched: BTreeMap<ShardId, usize>,
+    batched_total: usize,
     /// The part of `count` that waits for the next revision.
     polls: usize,
     /// The part of `count` that each group of a created keyspace has. Calls to any other such group fail.
@@ -161,6 +164,8 @@ impl Calls {
             last_number: 0,
             created: BTreeMap::new(),
             count: 0,
+            batched: BTreeMap::new(),
+            batched_total: 0,
             polls: 0,
             sent: HashMap::default(),
             attention_at: Instant::MAX,
@@ -222,8 +227,12 @@ impl Calls {
         if stream.is_some() && !has_parking && waits() {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
-        if let Err(kind) = self.take_place(shard) {
+        if let Err(kind) = self.take_place(shard, request.operations()) {
             return sender.send(Err(Failure::of(kind)));
+        }
+        if let more @ 1.. = request.operations() - 1 {
+            *self.batched.entry(shard).or_default() += more;
+            self.batched_total += more;
         }
         self.polls += usize::from(is_poll(&request));
         let member = stream.map(|stream| self.streams.join(stream, shard));
@@ -257,9 +266,12 @@ impl Calls {
     }
 
     /// Counts a new call towards `calls_max`, and towards the share of its created keyspace, or refuses it.
-    fn take_place(&mut self, shard: ShardId) -> Result<(), FailureKind> {
+    fn take_place(&mut self, shard: ShardId, operations: usize) -> Result<(), FailureKind> {
         let free = self.config.limits.calls_max - self.count;
-        if free == 0 {
+        // A shard's batches take as much as they leave, so that one without a leader blocks no other.
+        let is_over_share =
+            operations > 1 && self.batched_total + self.batched.get(&shard).unwrap_or(&0) >= free;
+        if free == 0 || is_over_share {
             return Err(FailureKind::Overloaded);
         }
         if shard.0 >= self.config.layout.groups() {
@@ -350,6 +362,16 @@ impl Calls {
             pending.lost_at = pending.lost_at.min(lost_at);
             self.attention_at = self.attention_at.min(lost_at);
             self.sent.insert(number, pending);
+        }
+    }
+
+    /// Handles a new link from a node. That node has dropped its replies while it had none, so the calls that
+    /// it has got meanwhile must not wait until their deadlines.
+    pub(crate) fn link_up(&mut self, node: NodeId, now: Instant) {
+        for number in self.sent_where(|pending| pending.to == node && !self.may_resend(pending)) {
+            let Some(pending) = self.sent.get_mut(&number) else { continue };
+            pending.lost_at = pending.lost_at.min(now + 3 * self.config.times.election());
+            self.attention_at = self.attention_at.min(pending.lost_at);
         }
     }
 
@@ -487,6 +509,7 @@ impl Calls {
         let known = moment.directory.known(pending.shard);
         let to_leader = known.leader.map(|leader| (leader, Some(known.term)));
         match &pending.request {
+            Request::Witnessed(Witnessed::Term) => Some((self.config.node(), None)),
             Request::Ordered(_) if pending.is_local_read() => Some((self.config.node(), None)),
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
@@ -497,6 +520,7 @@ impl Calls {
             | Request::Command(_)
             | Request::Transfer { .. }
             | Request::Members
+            | Request::Witnessed(_)
             | Request::Ordered(_) => to_leader,
         }
     }
@@ -613,9 +637,9 @@ impl Calls {
                 // The election is still running, and its end may show that the change can be resent.
                 pending.lost_at = moment.now + self.config.times.election();
             }
-            let is_lost = pending.lost_at <= moment.now
-                || pending.may_be_sent_again(&self.config)
-                || (pending.member.is_some() && pending.lost_at == Instant::MAX);
+            // A late call may only wait for its turn. Unless it can be resent, giving it up would lose its
+            // result.
+            let is_lost = pending.lost_at <= moment.now || self.may_resend(&pending);
             if pending.deadline > moment.now && is_lost {
                 self.lost(pending, moment, out);
             } else if pending.deadline > moment.now {
@@ -657,6 +681,10 @@ impl Calls {
     fn finish(&mut self, pending: Held, outcome: Outcome) {
         assert!(self.count > 0, "finished a call that was not counted");
         self.count -= 1;
+        if let more @ 1.. = pending.request.operations() - 1 {
+            *self.batched.entry(pending.shard).or_default() -= more;
+            self.batched_total -= more;
+        }
         self.polls -= usize::from(is_poll(&pending.request));
         if let Some(own) = self.created.get_mut(&pending.shard) {
             *own -= 1;
@@ -683,10 +711,10 @@ impl Pending {
     /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
     fn may_be_sent_again(&self, config: &Config) -> bool {
         match &self.request {
-            Request::Query { .. } | Request::Members => true,
+            Request::Query { .. } | Request::Members | Request::Witnessed(_) => true,
             // A read of the local replica cannot be lost, and may take long.
             Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
-            Request::Command(Command::Write { id, .. }) => {
+            Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {
                 id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
             }
             Request::Command(
@@ -718,12 +746,13 @@ impl Pending {
 }
 
 /// The time at which a call fails with NO_LEADER. It is a tenth of the call's timeout before the deadline, at
-/// most 200 ms, so that the caller still receives the answer. Calls are checked at ticks, up to two ticks
-/// apart, so it is also at least three ticks before the deadline, but never in the first half of the timeout.
+/// most 200 ms or the 4 % by which a client may overstate it, so that the caller still receives the answer.
+/// Calls are checked at ticks, up to two ticks apart, so it is also at least three ticks before the deadline,
+/// but never in the first half of the timeout.
 fn no_leader_at(now: Instant, deadline: Instant, tick: Duration) -> Instant {
     const EARLY_MAX: Duration = Duration::from_millis(200);
     let wait = deadline.since(now);
-    let early = (wait / 10).min(EARLY_MAX).max((3 * tick).min(wait / 2));
+    let early = (wait / 10).min(EARLY_MAX.max(wait / 25)).max((3 * tick).min(wait / 2));
     assert!(early <= wait, "NO_LEADER {early:?} before the end of a timeout of {wait:?}");
     now + (wait - early)
 }

@@ -30,6 +30,19 @@ pub enum Request {
     /// Asks the leader for the state of its members.
     #[doc(hidden)]
     Members,
+    /// A step of a linearizable read that the caller's own replica helps to confirm. It needs a finalized
+    /// node.
+    #[doc(hidden)]
+    Witnessed(Witnessed),
+}
+
+/// The steps of a read with a witness: see [`Raft::witnessed_index`](distribkv_raft::Raft::witnessed_index).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Witnessed {
+    /// Asks the local replica for its term. It fails with `NoLeader` if that cannot be a witness.
+    Term,
+    /// Asks the leader, with that term.
+    Read(Term, Query),
 }
 
 /// The consistency of a read.
@@ -138,11 +151,22 @@ impl Failure {
 }
 
 impl Request {
+    /// The number of its operations, for limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn operations(&self) -> usize {
+        match self {
+            Self::Command(Command::Batch { writes, .. }) => writes.0.len().max(1),
+            Self::Query { query: Query::Batch(reads), .. } => reads.0.len().max(1),
+            _ => 1,
+        }
+    }
+
     /// Whether the request may change the state. If its answer is lost, the outcome is unknown.
     #[must_use]
     pub fn is_change(&self) -> bool {
         match self {
-            Self::Query { .. } | Self::Members => false,
+            Self::Query { .. } | Self::Members | Self::Witnessed(_) => false,
             Self::Command(_) | Self::Transfer { .. } => true,
             Self::Ordered(request) => matches!(**request, etcd::Request::Change(_)),
         }

@@ -87,6 +87,9 @@ pub enum Answer {
     Expired,
     /// The answer to an Expire: the session was used in the meantime and stays open.
     NotExpired,
+    /// The answer to a batch of writes.
+    #[doc(hidden)]
+    Batch(WriteOutcomes),
 }
 
 impl Answer {
@@ -253,3 +256,7 @@ impl LimitKind {
         }
     }
 }
+
+/// The outcomes of the writes that ran. They stay encoded, because a session stores them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WriteOutcomes(pub(super) Bytes);

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision};
 
 use super::layers::LayerItem;
+use super::query::ReadOutcomes;
 use crate::engine::memtable::EntryView;
 use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
 
@@ -33,6 +34,8 @@ pub struct Base {
     /// The resolved keys in order; `None` if the table does not contain the key.
     keys: Vec<(Bytes, Option<TableEntry>)>,
     run: Span,
+    /// For a batch of Gets, its whole answer in place of the entries.
+    pub(super) outcomes: Option<ReadOutcomes>,
 }
 
 /// The entries in a key range of the table that no memtable hides, in order.
@@ -68,6 +71,21 @@ impl Base {
     /// Adds the table's entry for a key, or `None` if the table does not contain it. Keys must ascend.
     pub(super) fn push(&mut self, key: Bytes, found: Option<TableEntry>) {
         self.keys.push((key, found));
+    }
+
+    /// Like [`Self::push`], for all keys at once.
+    pub(super) fn with_keys(self, keys: Vec<(Bytes, Option<TableEntry>)>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Replaces entries by those of another base, which has loaded their values.
+    pub(super) fn with_entries_of(mut self, other: Self) -> Self {
+        for loaded in other.keys.into_iter().filter_map(|(_, found)| found) {
+            if let Some(entry) = self.entry_mut(&loaded.key) {
+                *entry = loaded;
+            }
+        }
+        self
     }
 
     /// Sets the entries for a scan.
@@ -181,6 +199,14 @@ impl TableEntry {
             version: row.version,
             digest: row.digest,
         }
+    }
+
+    pub(super) fn mod_revision(&self) -> Revision {
+        self.mod_revision
+    }
+
+    pub(super) fn value_bytes(&self) -> usize {
+        self.value_bytes
     }
 
     pub(super) fn key(&self) -> &[u8] {

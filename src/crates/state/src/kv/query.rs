@@ -9,9 +9,11 @@
 //!
 //! The caller ensures that the state is fresh enough for the read.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::answer::KeyValue;
+use super::answer::{KeyValue, Refusal};
 use super::command::{Condition, Operation, Txn};
 
 /// A read request.
@@ -35,6 +37,9 @@ pub enum Query {
     },
     /// Several keys that depend on conditions, read atomically.
     Txn(ReadTxn),
+    /// Independent reads at one revision.
+    #[doc(hidden)]
+    Batch(Reads),
 }
 
 impl Query {
@@ -43,7 +48,7 @@ impl Query {
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Self::Get { key } => Some(key),
-            Self::Scan { .. } | Self::Txn(_) => None,
+            Self::Scan { .. } | Self::Txn(_) | Self::Batch(_) => None,
         }
     }
 }
@@ -106,6 +111,9 @@ pub enum QueryAnswer {
         /// The entry of each key in the executed branch.
         results: Vec<Option<KeyValue>>,
     },
+    /// The answer to a batch of reads.
+    #[doc(hidden)]
+    Batch(ReadOutcomes),
 }
 
 impl QueryAnswer {
@@ -114,4 +122,17 @@ impl QueryAnswer {
     pub fn weight(&self) -> usize {
         self.encoded_len()
     }
+}
+
+/// The Gets and Txns of a batch. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Reads(pub Arc<[Query]>);
+
+/// The outcomes of the reads that ran.
+#[derive(Clone, Debug, Eq)]
+pub enum ReadOutcomes {
+    /// From a link, or with short values: one allocation is cheaper than one for each.
+    Encoded(Bytes),
+    /// With references to the values. No budget would cover copies of long ones.
+    Shared(Vec<Result<QueryAnswer, Refusal>>),
 }

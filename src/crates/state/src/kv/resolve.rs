@@ -22,20 +22,23 @@
 use bytes::Bytes;
 use distribkv_base::ids::Index;
 
+use super::answer::Refusal;
 use super::base::{Base, Needed, Span, TableEntry};
-use super::command::{Command, Condition, Operation, Previous, Target, Write};
-use super::query::{Query, ReadTxn, ScanKeys};
-use super::store::Store;
-use super::txn::all_hold;
+use super::batch::{self, Member, Meter, ValueUse};
+use super::command::{Command, Condition, Previous, Write};
+use super::query::{Query, ReadOutcomes, ReadTxn, ScanKeys};
+use super::store::{Keys, Store};
+use super::txn;
 use crate::engine::BlockSource;
+use crate::engine::cursor::Fetched;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
-use crate::engine::table::{Block, BlockHandle, Place, Row};
+use crate::engine::table::{Block, BlockHandle, Place, Row, TableIndex};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
 /// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
 pub const RUN_VISITED_MAX: usize = 8192;
-/// The most blocks of one run that a scan requests at once.
+/// The most bytes of one run that a scan requests at once, in units of 16 KiB.
 pub const RUN_AHEAD_MAX: usize = 8;
 
 /// The result of resolving a command or a query.
@@ -63,6 +66,12 @@ pub struct ScanRun {
     held: Held,
 }
 
+/// The block of a live key, and the number of its row.
+type Found = Option<(Block, usize)>;
+
+/// Checks the limits of a branch.
+type Plan<T> = fn(Keys<'_>, &Limits, &[T]) -> Result<usize, Refusal>;
+
 /// Looks up what an operation needs of the table below a state.
 pub(super) struct Resolver<'a, S> {
     store: &'a Store,
@@ -78,7 +87,14 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
 
     /// Resolves what a command needs.
     pub(super) fn command(&mut self, command: &Command) -> Resolved {
-        let Command::Write { write, .. } = command else { return Resolved::Done(self.base()) };
+        match command.writes() {
+            [] => Resolved::Done(self.base()),
+            [write] => self.write(write),
+            writes => self.batch(writes, Self::write),
+        }
+    }
+
+    fn write(&mut self, write: &Write) -> Resolved {
         match write {
             // A failed condition returns the value as well.
             Write::Put { key, if_mod_revision, return_previous, .. }
@@ -87,9 +103,11 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                     || if_mod_revision.is_some_and(|wanted| wanted != row.mod_revision)
             }),
             Write::Append { key, .. } => self.key(key, |_| true),
-            Write::Txn(txn) => self.txn(&txn.conditions, [&txn.then, &txn.otherwise], |operation| {
-                (operation.key(), uses_value(operation))
-            }),
+            Write::Txn(txn) => {
+                self.txn(&txn.conditions, [&txn.then, &txn.otherwise], txn::plan, |operation| {
+                    (operation.key(), operation.uses_value())
+                })
+            }
         }
     }
 
@@ -108,9 +126,41 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             }
             Query::Get { key } => self.key(key, |_| true),
             Query::Txn(ReadTxn { conditions, then, otherwise }) => {
-                self.txn(conditions, [then, otherwise], |key| (key, true))
+                self.txn(conditions, [then, otherwise], txn::plan_reads, |key| (key, true))
             }
+            Query::Batch(reads) => self
+                .gets(&reads.0)
+                .unwrap_or_else(|| self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))),
         }
+    }
+
+    /// Copies the rows of Gets straight into their answer. `None`: there is a Txn, or the values are long.
+    fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
+        let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
+        for read in reads {
+            keys.push(&read.key()?[..]);
+        }
+        store.warm(keys.iter().copied());
+        let records: Vec<_> = keys.iter().map(|key| store.in_memory(key)).collect();
+        let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
+        let found = match self.find_all(&keys, open) {
+            Ok(found) => found,
+            Err(missing) => return Some(Resolved::Missing(missing)),
+        };
+        let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
+        for ((key, record), found) in keys.iter().zip(records).zip(&found) {
+            let row = match record {
+                Some(record) => record.view().map(|_| record.row(key)),
+                None => found.as_ref().map(|(block, at)| block.row(*at)),
+            };
+            if !meter.admits_get(key, row.map_or(0, |row| row.value.length())) {
+                break;
+            }
+            rows.push(row);
+        }
+        let mut base = self.base();
+        base.outcomes = Some(ReadOutcomes::of_rows(&rows)?);
+        Some(Resolved::Done(base))
     }
 
     /// An empty base for the current state.
@@ -146,52 +196,123 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         &mut self,
         conditions: &[Condition],
         branches: [&[T]; 2],
+        plan: Plan<T>,
         key_of: fn(&T) -> (&Bytes, bool),
     ) -> Resolved {
         if self.store.runs().is_empty() {
             return Resolved::Done(self.base());
         }
-        let of_conditions =
-            conditions.iter().map(|condition| (&condition.key, matches!(condition.target, Target::Value(_))));
-        let all = of_conditions.clone().chain(branches.into_iter().flatten().map(key_of));
-        let resolved = self.keys(all.map(|(key, _)| key)).and_then(|mut base| {
-            self.load(&mut base, of_conditions)?;
-            let branch = branches[usize::from(!all_hold(self.store.reading(&base), conditions))];
-            self.load(&mut base, branch.iter().map(key_of)).map(|()| base)
+        let of_conditions = conditions.iter().map(|condition| (&condition.key, true));
+        let all = of_conditions.chain(branches.into_iter().flatten().map(key_of));
+        let resolved = self.keys(all.collect()).and_then(|mut base| {
+            let compared = conditions.iter().map(|condition| (&condition.key, condition));
+            self.load(&mut base, compared, |condition, entry| {
+                txn::compares_bytes(condition, entry.value_bytes())
+            })?;
+            let keys = self.store.reading(&base);
+            let branch = branches[usize::from(!txn::all_hold(keys, conditions))];
+            // The values of a refused branch may be many times the limit of an answer.
+            if plan(keys, self.store.limits(), branch).is_ok() {
+                self.load(&mut base, branch.iter().map(key_of), |uses_value, _| uses_value)?;
+            }
+            Ok(base)
         });
         resolved.map_or_else(Resolved::Missing, Resolved::Done)
     }
 
-    fn keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Result<Base, Vec<BlockHandle>> {
-        let mut keys: Vec<&Bytes> = keys.filter(|key| !self.store.hides(key)).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let (mut base, mut missing) = (self.base(), Vec::new());
-        for key in keys {
-            let entry = |(block, at): (Block, usize)| {
-                TableEntry::new(key.clone(), &block, &block.row(at), Needed::Whole)
-            };
-            match self.find(key) {
-                Ok(found) => base.push(key.clone(), found.map(entry)),
-                Err(handle) => missing.push(handle),
+    /// Resolves the keys of a batch, then the values of the operations that can run. If that is only the
+    /// first one, `alone` resolves it, because both branches of a Txn together have no limit.
+    fn batch<M: Member>(&mut self, members: &[M], alone: impl FnOnce(&mut Self, &M) -> Resolved) -> Resolved {
+        let uses = uses_of(batch::within_keys(members));
+        self.store.warm(uses.iter().map(|(key, _)| &key[..]));
+        let mut base = match self.keys(uses.iter().map(|(key, it)| (*key, *it != ValueUse::Never)).collect())
+        {
+            Ok(base) => base,
+            Err(missing) => return Resolved::Missing(missing),
+        };
+        if base.entries().all(|entry| entry.handle().is_none()) {
+            return Resolved::Done(base);
+        }
+        match batch::fitting(members, self.store.reading(&base), self.store.limits()) {
+            [only] => match alone(self, only) {
+                Resolved::Done(own) => Resolved::Done(base.with_entries_of(own)),
+                missing @ Resolved::Missing(_) => missing,
+            },
+            fitting => {
+                let is_used = |it: ValueUse, entry: &TableEntry| it.applies_to(entry.mod_revision());
+                let loaded = self.load(&mut base, uses_of(fitting).into_iter(), is_used);
+                loaded.map_or_else(Resolved::Missing, |()| Resolved::Done(base))
             }
         }
-        none_of(missing).map(|()| base)
     }
 
-    /// Loads the separate values of the keys whose flag is set.
-    fn load<'k>(
+    /// Finds the rows of keys. Inline values are copied for the keys whose flag is set.
+    fn keys(&mut self, mut keys: Vec<(&Bytes, bool)>) -> Result<Base, Vec<BlockHandle>> {
+        keys.retain(|(key, _)| !self.store.runs().is_empty() && !self.store.hides(key));
+        keys.sort_unstable_by_key(|(key, uses_value)| (*key, !uses_value));
+        keys.dedup_by_key(|(key, _)| *key);
+        let slices: Vec<_> = keys.iter().map(|(key, _)| &key[..]).collect();
+        let found = self.find_all(&slices, (0..keys.len()).collect())?;
+        let entries = keys.into_iter().zip(found).map(|((key, uses_value), found)| {
+            let needed = if uses_value { Needed::Whole } else { Needed::Length };
+            (
+                key.clone(),
+                found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed)),
+            )
+        });
+        Ok(self.base().with_keys(entries.collect()))
+    }
+
+    /// Like [`Self::find`], for the keys with the numbers in `open`. Each step runs for all of them, so that
+    /// cache misses overlap.
+    fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Vec<Found>, Vec<BlockHandle>> {
+        let (mut found, mut missing) = (vec![None; keys.len()], Vec::new());
+        for run in self.store.runs() {
+            run.index.warm(open.iter().map(|number| keys[*number]));
+            let passed: Vec<_> = open.extract_if(.., |number| run.index.may_contain(keys[*number])).collect();
+            let places = run.index.blocks_for(passed.iter().map(|number| keys[*number]));
+            let mut blocks = Vec::with_capacity(passed.len());
+            for (number, place) in passed.into_iter().zip(places) {
+                let Place::Block(handle) = place else {
+                    open.push(number);
+                    continue;
+                };
+                match self.source.block(&handle) {
+                    Some(block) => blocks.push((number, block)),
+                    None => missing.push(handle),
+                }
+            }
+            Block::warm(blocks.iter().map(|(number, block)| (block, keys[*number])));
+            for (number, block) in blocks {
+                match block.position(keys[number]) {
+                    Some(at) => found[number] = (!block.row(at).is_tombstone()).then_some((block, at)),
+                    None => open.push(number),
+                }
+            }
+        }
+        none_of(missing).map(|()| found)
+    }
+
+    /// Loads the separate values that are used.
+    fn load<'k, T>(
         &mut self,
         base: &mut Base,
-        keys: impl Iterator<Item = (&'k Bytes, bool)>,
+        keys: impl Iterator<Item = (&'k Bytes, T)>,
+        is_used: impl Fn(T, &TableEntry) -> bool,
     ) -> Result<(), Vec<BlockHandle>> {
-        let load =
-            |(key, _): (&Bytes, bool)| base.entry_mut(key)?.load(|handle| self.source.block(&handle)).err();
-        none_of(keys.filter(|(_, uses_value)| *uses_value).filter_map(load).collect())
+        let mut missing = Vec::new();
+        for (key, purpose) in keys {
+            if let Some(entry) = base.entry_mut(key)
+                && is_used(purpose, entry)
+            {
+                missing.extend(entry.load(|handle| self.source.block(&handle)).err());
+            }
+        }
+        none_of(missing)
     }
 
     /// Finds a key in the newest run that has it. The error is a block that is not cached.
-    fn find(&mut self, key: &[u8]) -> Result<Option<(Block, usize)>, BlockHandle> {
+    fn find(&mut self, key: &[u8]) -> Result<Found, BlockHandle> {
         for run in self.store.runs() {
             let Place::Block(handle) = run.index.locate(key) else { continue };
             let block = self.source.block(&handle).ok_or(handle)?;
@@ -210,13 +331,12 @@ fn none_of(mut missing: Vec<BlockHandle>) -> Result<(), Vec<BlockHandle>> {
     if missing.is_empty() { Ok(()) } else { Err(missing) }
 }
 
-fn uses_value(operation: &Operation) -> bool {
-    match operation {
-        Operation::Get { .. } | Operation::Append { .. } => true,
-        Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => {
-            *return_previous == Previous::Return
-        }
+fn uses_of(members: &[impl Member]) -> Vec<(&Bytes, ValueUse)> {
+    let mut uses = Vec::with_capacity(members.len());
+    for member in members {
+        member.visit(&mut |key, value_use| uses.push((key, value_use)));
     }
+    uses
 }
 
 /// The range and the limits of one page of a scan.
@@ -258,8 +378,7 @@ impl ScanRun {
     ) -> Option<Vec<u8>> {
         let (mut cursor, mut next) = (RunCursor::new(store.runs().iter(), &start), start.clone());
         let end = Some(&page.end[..]).filter(|end| !end.is_empty());
-        while cursor.fill(&start, end, |index, number| self.held.fetch(index, number, Some(page.end), source))
-        {
+        while cursor.fill(&start, end, |index, number| self.fetch(index, number, page, store, source)) {
             let (block, at) = cursor.head()?;
             let row = block.row(at);
             if self.take(&row, page, store, block) {
@@ -270,6 +389,23 @@ impl ScanRun {
             cursor.advance();
         }
         Some(next)
+    }
+
+    /// Provides a block. A miss also reads the blocks that this run is likely to add to the page.
+    fn fetch(
+        &mut self,
+        index: &TableIndex,
+        number: usize,
+        page: &Page<'_>,
+        store: &Store,
+        source: &mut dyn BlockSource,
+    ) -> Fetched {
+        // Deleted keys are not in the page, so the estimate grows with their number.
+        let entries = (page.keys_max - self.span.len()).max(self.visited - self.span.len());
+        let likely = (entries * index.blocks()).div_ceil(store.sums().keys.max(1) as usize);
+        let most = (RUN_AHEAD_MAX << 14) / (index.handle(number).length as usize).clamp(1, 1 << 14);
+        self.held.read_ahead = Some(likely.min(most - 1));
+        self.held.fetch(index, number, Some(page.end), source)
     }
 
     /// Returns whether all entries have their values.

@@ -38,7 +38,7 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::{Answer, Applied, Refusal};
 use super::check;
 use super::codec::{SessionAnswer, SessionImage, outcome_len, put_outcome, take_sessions};
-use super::command::{RequestId, Write, session_id};
+use super::command::{RequestId, Write, Writes, session_id};
 use crate::body::Body;
 use crate::config::Config;
 use crate::engine::digest::{self, Hasher, Kind};
@@ -342,6 +342,15 @@ impl Write {
     /// The hash of a request without its id. It distinguishes a resend from a reused sequence.
     pub(super) fn request_hash(&self) -> u64 {
         let mut hasher = Hasher::new(Kind::Request);
+        self.put(&mut hasher);
+        hasher.digest()
+    }
+}
+
+impl Writes {
+    /// Like [`Write::request_hash`].
+    pub(super) fn request_hash(&self) -> u64 {
+        let mut hasher = Hasher::new(Kind::Batch);
         self.put(&mut hasher);
         hasher.digest()
     }

@@ -30,6 +30,7 @@ use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
 use crate::engine::sums::{Summand, Sums};
 use crate::engine::table::TableIndex;
 use crate::engine::{Retired, Run};
+use crate::limits::Limits;
 
 impl MemoryLayer for Memtable {
     fn retire(self, retired: &mut Retired) {
@@ -85,6 +86,10 @@ impl Store {
         KeysMut { store: self, base }
     }
 
+    pub(super) fn limits(&self) -> &Limits {
+        &self.config.limits
+    }
+
     /// The totals over the live keys.
     pub(super) fn sums(&self) -> Sums {
         self.sums
@@ -129,8 +134,12 @@ impl Store {
 
     /// Whether a memtable contains a key or its tombstone, which hides the table's entry.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
-        let frozen = self.layers.frozen.as_ref();
-        self.layers.active.get(key).is_some() || frozen.is_some_and(|frozen| frozen.get(key).is_some())
+        self.in_memory(key).is_some()
+    }
+
+    /// The newest entry or tombstone of a key in the memtables.
+    pub(super) fn in_memory(&self, key: &[u8]) -> Option<&Record> {
+        self.layers.active.get(key).or_else(|| self.layers.frozen.as_ref()?.get(key))
     }
 
     /// Whether a layer below the active memtable may contain a key, so that a delete needs a tombstone.

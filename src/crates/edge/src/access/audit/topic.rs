@@ -40,14 +40,15 @@ impl Topic {
         use ShardCall::*;
         use Unary::*;
         match method {
-            ChangeMembers | Shard(TransferLeadership) => Some(Self::Members),
+            ChangeMembers | Finalize | Shard(TransferLeadership) => Some(Self::Members),
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
-            ClusterArchivers | ReportArchiver => None,
-            Batch | ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
+            ClusterArchivers | ClusterFeatures | ReportArchiver => None,
+            Batch | ShardBatch => None,
+            ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
     }
 

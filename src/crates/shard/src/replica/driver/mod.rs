@@ -75,6 +75,9 @@ const LOG_TARGET: &str = "distribkv::shard::replica";
 /// The longest time for which only Raft counts the ticks of a replica.
 const QUIET_MAX: Duration = Duration::from_millis(100);
 
+/// With access control, each call waits for a read of the system group. The edges limit their rate.
+const SYSTEM_READ_ROUNDS_MAX: usize = 256;
+
 /// One replica of one shard.
 pub(crate) struct Replica<E: Env> {
     shard: ShardId,
@@ -128,7 +131,10 @@ impl<E: Env> Replica<E> {
     ) -> Result<Self, Unreadable> {
         let shard = start.shard;
         let lane = &resources.lanes[&group.lane];
-        let Recovered { raft, state, files, lost } = start.recover(config, group, random)?;
+        let Recovered { mut raft, state, files, lost } = start.recover(config, group, random)?;
+        if group.kind == GroupKind::System {
+            raft.set_read_rounds_max(SYSTEM_READ_ROUNDS_MAX);
+        }
         let flushes = FlushSchedule::at_start(config, shard, now);
         let mut replica = Self {
             shard,
@@ -413,10 +419,10 @@ impl<E: Env> Replica<E> {
             && !self.service.state().is_applying()
             && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
 
-        for _ in 0..if self.is_paced { 0 } else { turn.config.limits.apply_entries_max } {
-            if self.cost >= cost_max || !self.can_apply(turn.config) || !self.apply_next(turn) {
-                break;
-            }
+        let mut left = if self.is_paced { 0 } else { turn.config.limits.apply_entries_max };
+        while left > 0 && self.cost < cost_max && self.can_apply(turn.config) {
+            let Some(operations) = self.apply_next(turn) else { break };
+            left = left.saturating_sub(operations);
         }
         let applied = self.applied();
         if let Some((watch, began)) = watch.zip(began)
@@ -430,33 +436,36 @@ impl<E: Env> Replica<E> {
         self.raft.applied(applied);
     }
 
-    /// Applies the next entry. Returns false if it has to wait.
-    fn apply_next(&mut self, turn: &mut Turn<'_>) -> bool {
+    /// Applies the next entry. Returns the number of its operations, or `None` if it has to wait.
+    fn apply_next(&mut self, turn: &mut Turn<'_>) -> Option<usize> {
         let index = self.applied().next();
         let ReplicaCalls { mut cx, service, proposals, applying, .. } = self.calls(turn);
-        match applying.apply_next(service, proposals.has_caller(index), &mut cx) {
-            Some(AppliedEntry::Command { term, bytes, result }) => {
+        let operations = match applying.apply_next(service, proposals.has_caller(index), &mut cx) {
+            Some(AppliedEntry::Command { term, bytes, operations, result }) => {
                 proposals.applied(index, term, result, &mut cx);
                 self.storage.flushes.add(bytes);
                 self.cost += Cost::of_entry(bytes);
+                self.cost += Cost::of_reads(operations.saturating_sub(1));
+                operations
             }
             // It begins a term.
             Some(AppliedEntry::Noop { term }) => {
                 proposals.applied(index, term, None, &mut cx);
                 proposals.refuse_older(term, &mut cx);
+                1
             }
             None => {
                 if self.service.state().is_applying() {
                     self.cost += Cost::STEP;
                 }
-                return false;
+                return None;
             }
-        }
+        };
         self.digests.record(self.service.state());
         if self.applied() == self.recovered_last {
             self.service.restarted();
         }
-        true
+        Some(operations)
     }
 
     /// Whether the next entry can be applied. Even a committed entry has to wait while:
@@ -606,6 +615,7 @@ impl<E: Env> Replica<E> {
         // The edge charges the calls of etcd's API.
         if self.service.kind() == GroupKind::Hashed {
             self.cost += Cost::of_call(0);
+            self.cost += Cost::of_reads(call.request.operations() - 1);
         }
         self.calls(turn).accept(call);
     }

@@ -1,0 +1,153 @@
+//! One ShardBatch call: its messages, which the simulator uses too, and its way through tonic.
+//!
+//! Invariant: an address gets a batch only after it has answered an empty one. A proxy that refuses the
+//! method would otherwise leave the outcome unknown.
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut, Bytes};
+use prost::encoding;
+use tokio::time::{Instant, timeout_at};
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Code, Status};
+
+use crate::encoded::{Operations, Outcomes};
+use crate::gate::Probe;
+use crate::login::UserChannel;
+use crate::message::{Answer, AttemptId, Event, Stamp};
+use crate::operation::{BoxedReply, Operation, Payload, Reply, request_id};
+use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
+use crate::status::Verdict;
+
+pub const PATH: &str = "/distribkv.v1.KV/ShardBatch";
+
+/// One attempt of a batch.
+#[derive(Clone)]
+pub struct ShardBatch {
+    pub attempt: AttemptId,
+    pub address: Arc<str>,
+    pub payload: Payload,
+    pub stamp: Option<Stamp>,
+}
+
+impl ShardBatch {
+    fn operations(&self) -> &Operations {
+        let Operation::Batch(operations) = &*self.payload else { unreachable!("its payload is a batch") };
+        operations
+    }
+
+    /// Encodes its `ShardBatchRequest`.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    fn put(&self, out: &mut impl BufMut) {
+        // The id comes first, so that a buffer grows only once.
+        if let Some(stamp) = self.stamp {
+            encoding::message::encode(2, &request_id(stamp), out);
+        }
+        out.put_slice(&self.operations().bytes);
+    }
+
+    /// The end of the attempt with this answer.
+    #[must_use]
+    pub fn event(&self, response: Bytes) -> Event<BoxedReply> {
+        let attempt = self.attempt;
+        let outcomes = Outcomes::parse(response, self.operations(), Arc::clone(&self.address));
+        match outcomes.map(|outcomes| Reply::Batch(Arc::new(outcomes))) {
+            Some(reply) => Event::Answered {
+                attempt,
+                answer: Answer::Call { served_by: reply.served_by(), answer: Box::new(reply) },
+            },
+            None => Event::Lost { attempt, detail: "the answer belongs to another request".to_owned() },
+        }
+    }
+
+    /// Sends it. `is_proven`: the address has answered a ShardBatch before.
+    pub(crate) async fn send(self, channel: UserChannel, expires_at: Instant, is_proven: bool) -> Ended {
+        let attempts = [self.attempt];
+        let unsupported = || Ended::of(vec![End::Unsupported(self.attempt)]);
+        if !is_proven {
+            // A proxy may swallow the call, and the operations then need the rest of the time.
+            let due = expires_at - expires_at.saturating_duration_since(Instant::now()) / 2;
+            match call(channel.clone(), None, due).await {
+                Some(Ok(_)) => {}
+                Some(Err(status)) if is_refusal(&status) => return Ended::failed(&attempts, &status),
+                _ => return unsupported(),
+            }
+        }
+        match call(channel, Some(self.clone()), expires_at).await {
+            Some(Ok(response)) => {
+                Ended { is_proof: Some(true), ..Ended::of(vec![End::Event(self.event(response))]) }
+            }
+            Some(Err(status)) if status.code() == Code::Unimplemented => unsupported(),
+            Some(Err(status)) if is_refusal(&status) => Ended::failed(&attempts, &status),
+            Some(Err(status)) => Ended { is_proof: Some(false), ..Ended::failed(&attempts, &status) },
+            None => Ended::lost(&attempts, "no answer in time"),
+        }
+    }
+}
+
+/// Whether a status shows that nothing was executed, but not whether the method exists.
+fn is_refusal(status: &Status) -> bool {
+    rpc::is_connect_error(status) || matches!(rpc::verdict_of(status), Verdict::Refused(_))
+}
+
+/// Sends a batch, or else an empty call. `None`: there was no answer in time.
+async fn call(
+    channel: UserChannel,
+    message: Option<ShardBatch>,
+    expires_at: Instant,
+) -> Option<Result<Bytes, Status>> {
+    let mut request = rpc::with_deadline(message, expires_at.checked_duration_since(Instant::now())?);
+    if request.get_ref().is_none() {
+        request.extensions_mut().insert(Probe);
+    }
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let answer = timeout_at(expires_at, grpc.unary(request, PathAndQuery::from_static(PATH), Encoded)).await;
+    Some(answer.ok()?.map(tonic::Response::into_inner))
+}
+
+/// The codec for messages that stay encoded.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Option<ShardBatch>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Option<ShardBatch>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Option<ShardBatch>, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        if let Some(batch) = message {
+            batch.put(out);
+        }
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
+    }
+}

@@ -1,0 +1,163 @@
+//! The encoding of batches. Only a finalized cluster has them.
+//!
+//! ```text
+//! writes           list of writes
+//! reads            list of queries, each a get or a txn
+//! write outcomes   blob: outcome …
+//! read outcomes    blob: { 1 │ kv: option   2 │ refusal   3 │ succeeded: flag │ list of option kv } …
+//! ```
+//!
+//! No batch contains another one, so decoding does not recurse.
+
+use std::hash::{Hash, Hasher};
+
+use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
+
+use super::FORMAT;
+use super::answer::take_outcome;
+use crate::body::{Body, put_tagged, struct_body, unknown};
+use crate::engine::table::Row;
+use crate::kv::answer::{Applied, Refusal, WriteOutcomes};
+use crate::kv::command::Writes;
+use crate::kv::query::{Query, QueryAnswer, ReadOutcomes, Reads};
+
+/// The tag of the command.
+pub(super) const BATCH: u8 = 7;
+/// The highest mean length of outcomes that are copied.
+const COPIED_BYTES_MAX: usize = 1024;
+
+/// The number of operations of an encoded command, without decoding it.
+#[must_use]
+pub fn operations_in(command: &[u8]) -> usize {
+    let count = command.strip_prefix(&[FORMAT, BATCH]).and_then(<[u8]>::first_chunk);
+    count.map_or(1, |count| u32::from_le_bytes(*count) as usize)
+}
+
+impl Body for Writes {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        sink.list(&self.0, |sink, write| write.put(sink));
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self(Vec::take(reader)?.into()))
+    }
+}
+
+impl Body for Reads {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        sink.list(&self.0, |sink, query| query.put(sink));
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let queries = reader.list(|reader| match reader.u8()? {
+            1 => Ok(Query::Get { key: reader.blob()? }),
+            3 => Body::take(reader).map(Query::Txn),
+            tag => unknown("read of a batch", tag),
+        });
+        Ok(Self(queries?.into()))
+    }
+}
+
+struct_body!(WriteOutcomes { 0 });
+
+impl WriteOutcomes {
+    /// The outcomes in the order of their writes.
+    pub fn decode(self) -> Result<Vec<Result<Applied, Refusal>>, DecodeError> {
+        let mut outcomes = Vec::new();
+        let mut reader = Reader::new(self.0);
+        while reader.remaining() > 0 {
+            outcomes.push(take_outcome(&mut reader)?);
+        }
+        Ok(outcomes)
+    }
+}
+
+impl Body for ReadOutcomes {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        match self {
+            Self::Encoded(bytes) => sink.blob(bytes),
+            Self::Shared(outcomes) => {
+                let mut length = Length(0);
+                put_reads(outcomes, &mut length);
+                sink.count(length.0);
+                put_reads(outcomes, sink);
+            }
+        }
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.blob().map(Self::Encoded)
+    }
+}
+
+/// Both forms of the same outcomes are equal.
+impl PartialEq for ReadOutcomes {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_vec() == other.to_vec()
+    }
+}
+
+impl Hash for ReadOutcomes {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.to_vec().hash(hasher);
+    }
+}
+
+fn put_reads(outcomes: &[Result<QueryAnswer, Refusal>], sink: &mut impl Sink) {
+    for outcome in outcomes {
+        match outcome {
+            Ok(answer) => answer.put(sink),
+            Err(refusal) => put_tagged(sink, 2, refusal),
+        }
+    }
+}
+
+impl ReadOutcomes {
+    fn to_vec(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// The outcomes of Gets that have found these rows. `None`: a value is not in its row, or they are long.
+    pub(in crate::kv) fn of_rows(rows: &[Option<Row<'_>>]) -> Option<Self> {
+        let mut length = Length(0);
+        put_rows(rows, &mut length).filter(|()| length.0 <= rows.len() * COPIED_BYTES_MAX)?;
+        let mut out = Vec::with_capacity(length.0);
+        put_rows(rows, &mut out).map(|()| Self::Encoded(out.into()))
+    }
+
+    /// Decodes the outcomes in the order of their reads.
+    pub fn visit(self, mut visit: impl FnMut(Result<QueryAnswer, Refusal>)) -> Result<(), DecodeError> {
+        let reader: &mut Reader = match self {
+            Self::Encoded(bytes) => &mut Reader::new(bytes),
+            Self::Shared(outcomes) => {
+                outcomes.into_iter().for_each(visit);
+                return Ok(());
+            }
+        };
+        while reader.remaining() > 0 {
+            visit(match reader.u8()? {
+                1 => Ok(QueryAnswer::Get(Body::take(reader)?)),
+                2 => Err(Refusal::take(reader)?),
+                3 => Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? }),
+                tag => return unknown("outcome of a read", tag),
+            });
+        }
+        Ok(())
+    }
+}
+
+fn put_rows(rows: &[Option<Row<'_>>], sink: &mut impl Sink) -> Option<()> {
+    for row in rows {
+        sink.put(&[1, u8::from(row.is_some())]);
+        if let Some(row) = row {
+            sink.u64(row.create_revision.0);
+            sink.u64(row.mod_revision.0);
+            sink.u64(row.version);
+            sink.blob(row.key);
+            sink.blob(row.value.inline()?);
+        }
+    }
+    Some(())
+}
