@@ -117,6 +117,10 @@ pub trait Env: Clone + 'static {
 
     /// The monotonic clock, which includes the time in which the host was suspended.
     fn now(&self) -> Instant;
+    /// A monotonic clock whose rate no time service adjusts. It has an origin of its own.
+    fn raw_now(&self) -> Instant {
+        self.now()
+    }
     /// The CPU time that this core has used, if it is measured.
     fn cpu_time(&self) -> Option<Duration> {
         None

@@ -54,6 +54,11 @@ impl Env for RingEnv {
         sleeps::now()
     }
 
+    fn raw_now(&self) -> Instant {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicRaw);
+        Instant(0) + Duration::try_from(time).expect("a monotonic time is not negative")
+    }
+
     fn cpu_time(&self) -> Option<Duration> {
         rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok()
     }
