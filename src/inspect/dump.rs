@@ -35,6 +35,7 @@ use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::recovery::scan::NoBatch;
 use distribkv_raft::{Membership, Standing};
 use distribkv_shard::route::place::GroupKind;
+use distribkv_state::engine::NEVER;
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;
 use distribkv_state::kv::{Command, Write};
@@ -486,7 +487,11 @@ impl<F: Files> Dump<'_, F> {
 
     fn row(&mut self, file: &str, footer: &Footer, row: &Row<'_>, values: &Values<'_, F>) -> io::Result<()> {
         let style = self.style(footer.header.shard);
-        let fact_of = if style.is_etcd { keyspace::key_fact } else { key_fact };
+        let fact_of = |entry: &EntryRef<'_>, values| match row.deadline {
+            _ if style.is_etcd => keyspace::key_fact(entry, values),
+            NEVER => key_fact(entry, values),
+            deadline => key_fact(entry, values).number("deadline_ms", deadline),
+        };
         let reference = match row.value {
             RowValue::Inline(stored) if footer.is_packed() => {
                 return self.emit(stored_value_fact(&row.with_value(stored)));

@@ -16,6 +16,8 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId};
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
+use super::deadlines::NEVER;
+
 /// The seed of a hash, which separates different kinds of data.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
@@ -30,6 +32,8 @@ pub(crate) enum Kind {
     Request = 5,
     Revision = 6,
     Batch = 7,
+    Deadline = 8,
+    Clock = 9,
 }
 
 /// An incremental hash.
@@ -77,6 +81,17 @@ pub(crate) fn of_entry(
 ) -> u64 {
     let numbers = [value_hash, create_revision.0, mod_revision.0, version];
     of_numbers(numbers, xxh64(key, Kind::Entry as u64))
+}
+
+/// What a deadline adds to the hash of its entry.
+#[inline]
+pub(crate) fn of_deadline(key: &[u8], deadline: u64) -> u64 {
+    if deadline == NEVER { 0 } else { xxh64(&deadline.to_le_bytes(), xxh64(key, Kind::Deadline as u64)) }
+}
+
+/// What a shard's clock adds to the digest of its state.
+pub(crate) fn of_clock(clock_ms: u64) -> u64 {
+    if clock_ms == 0 { 0 } else { xxh64(&clock_ms.to_le_bytes(), Kind::Clock as u64) }
 }
 
 /// The hash of a session without its answers.

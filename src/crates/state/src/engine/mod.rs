@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `layers`, `pins` | the memtables and runs of a state; earlier ones that readers still need |
 //! | `memtable` | the sorted changes since the last flush |
-//! | [`table`], `run`, `counts`, [`values`] | the format of all files; runs; value files |
+//! | [`table`], `run`, `counts`, `deadlines`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
 //! | `frozen`, `merge`, `run_merge` | the input of a merge, its steps, and its loop |
 //! | `prefetch` | loading memory into the CPU's cache for several keys at a time |
@@ -28,6 +28,7 @@ pub mod backup;
 mod block_source;
 pub(crate) mod counts;
 pub(crate) mod cursor;
+pub(crate) mod deadlines;
 pub(crate) mod digest;
 mod frozen;
 pub(crate) mod held;
@@ -50,6 +51,7 @@ pub(crate) mod test_files;
 
 pub(crate) use block_source::Released;
 pub use block_source::{BlockSource, NoBlocks};
+pub use deadlines::NEVER;
 pub(crate) use frozen::FrozenContent;
 pub use frozen::{Frozen, RestoredAt, Retired};
 pub use merge::{FileChunk, Merge};

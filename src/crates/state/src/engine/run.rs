@@ -12,6 +12,9 @@
 //! totals of the state: keys, bytes, digest, each a u64
 //! ```
 //!
+//! If the state has had keys that expire, the prefix is always there. It begins with 131, and ends with the
+//! [`Deadlines`].
+//!
 //! A merged run has the index of its newest input, so merges do not invalidate the runs above them.
 
 use std::rc::Rc;
@@ -21,13 +24,16 @@ use distribkv_base::codec::{DecodeError, Reader, Sink};
 use distribkv_base::ids::{Index, ShardId};
 
 use super::counts::Counts;
+use super::deadlines::Deadlines;
 use super::sums::Sums;
 use super::table::{Footer, Part, TableError, TableErrorKind, TableIndex};
+use crate::body::Body;
 
 /// The most runs of a group.
 pub const RUNS_MAX: usize = 32;
 /// The first byte of a trailer with a prefix.
 const PREFIX_FORMAT: u8 = 130;
+const PREFIX_WITH_DEADLINES: u8 = 131;
 /// The approximate space of an entry in a file beside its key and its inline value.
 const ENTRY_BYTES: u64 = 48;
 
@@ -45,6 +51,7 @@ pub(crate) struct RunFacts {
     /// The totals of the state at the run's index.
     pub(crate) state: Sums,
     pub(crate) counts: Counts,
+    pub(crate) deadlines: Deadlines,
 }
 
 /// Identifies the run below another one.
@@ -61,19 +68,25 @@ impl RunFacts {
     /// The start of the trailer.
     pub(crate) fn prefix(&self) -> Vec<u8> {
         let below = if let Below::Index(index) = self.below { index.0 + 1 } else { 0 };
-        if below == 0 && self.referenced_bytes == 0 {
+        let has_deadlines = self.deadlines != Deadlines::default();
+        if below == 0 && self.referenced_bytes == 0 && !has_deadlines {
             return Vec::new();
         }
         let (mut out, Sums { keys, bytes, digest }) = (vec![PREFIX_FORMAT], self.state);
         [below, self.referenced_bytes, keys, bytes, digest].into_iter().for_each(|number| out.u64(number));
+        if has_deadlines {
+            out[0] = PREFIX_WITH_DEADLINES;
+            self.deadlines.put(&mut out);
+        }
         out
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (_, below, referenced_bytes) = (reader.u8()?, reader.u64()?, reader.u64()?);
+        let (format, below, referenced_bytes) = (reader.u8()?, reader.u64()?, reader.u64()?);
         let state = Sums { keys: reader.u64()?, bytes: reader.u64()?, digest: reader.u64()? };
         let below = below.checked_sub(1).map_or(Below::Nothing, |index| Below::Index(Index(index)));
-        Ok(Self { below, referenced_bytes, state, counts: Counts::default() })
+        let deadlines = if format == PREFIX_FORMAT { Deadlines::default() } else { Body::take(reader)? };
+        Ok(Self { below, referenced_bytes, state, deadlines, counts: Counts::default() })
     }
 }
 
@@ -123,7 +136,7 @@ impl Run {
     /// The approximate memory use.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.index.memory_bytes() + self.facts.counts.memory_bytes()
+        self.index.memory_bytes() + self.facts.counts.memory_bytes() + self.facts.deadlines.memory_bytes()
     }
 
     /// Fails unless it belongs directly above this run.
@@ -150,7 +163,7 @@ impl Run {
 /// Verifies the pages of a trailer, and splits it into its prefix and the state machine's part.
 pub(crate) fn split_trailer(index: &TableIndex, pages: &Bytes) -> Result<(RunFacts, Bytes), TableError> {
     let trailer = index.verify_sessions(pages)?;
-    if trailer.first() != Some(&PREFIX_FORMAT) {
+    if !matches!(trailer.first(), Some(&(PREFIX_FORMAT | PREFIX_WITH_DEADLINES))) {
         return Ok((RunFacts { state: index.meta().sums, ..RunFacts::default() }, trailer));
     }
     let mut reader = Reader::new(trailer);

@@ -14,6 +14,7 @@ use distribkv_base::planted::PlantedBug;
 
 use super::counts::Counts;
 use super::cursor::{Fetched, RunCursor};
+use super::deadlines::Expiry;
 use super::frozen::Frozen;
 use super::memtable::{Record, WARM_KEYS, warm_records};
 use super::run::RunFacts;
@@ -32,6 +33,11 @@ pub(crate) trait Merger {
 
     /// Ends the entries. Returns the metadata of the state, and the pieces of its part of the trailer.
     fn finish(&mut self, writer: &mut TableWriter, counts: &Counts) -> Result<Ending, MergeError>;
+
+    /// The time of the state, if its keys can expire.
+    fn expiry(&self) -> Expiry {
+        Expiry::default()
+    }
 }
 
 /// The metadata of a state, and the pieces of its part of a trailer.
@@ -276,7 +282,13 @@ impl Output {
         if let Some(separator) = &mut self.separator {
             separator.finish_file();
         }
+        let mut deadlines = self.writer.take_deadlines();
+        let Expiry { clock_ms, keys } = self.merger.expiry();
+        // A full merge has counted the keys itself. There are fewer if it has skipped damaged blocks.
+        deadlines.state =
+            Expiry { clock_ms, keys: if self.frozen.is_full() { deadlines.state.keys } else { keys } };
         let facts = RunFacts {
+            deadlines,
             below: self.frozen.below(),
             referenced_bytes: self.writer.referenced_bytes(),
             state: meta.sums,

@@ -60,6 +60,7 @@ pub(super) struct TableEntry {
     mod_revision: Revision,
     version: u64,
     digest: u64,
+    pub(super) deadline: u64,
 }
 
 impl Base {
@@ -198,6 +199,7 @@ impl TableEntry {
             mod_revision: row.mod_revision,
             version: row.version,
             digest: row.digest,
+            deadline: row.deadline,
         }
     }
 
@@ -236,6 +238,7 @@ impl TableEntry {
             mod_revision: self.mod_revision,
             version: self.version,
             digest: self.digest,
+            deadline: self.deadline,
         }
     }
 }

@@ -20,6 +20,7 @@ use distribkv_base::ids::Revision;
 
 use super::answer::KeyValue;
 use super::request::{LeaseId, Position};
+use crate::engine::NEVER;
 use crate::engine::Sums;
 use crate::engine::table::{Data, EntryRef, Row, RowValue, ValueRef};
 
@@ -148,8 +149,16 @@ impl Version {
     /// Its entry under an internal key, with the digest. `hash` is that of its value.
     pub(super) fn row<'a>(&'a self, key: &'a [u8], hash: u64) -> Row<'a> {
         let Self { create_revision, mod_revision, version, .. } = *self;
-        Row { key, value: self.data.view(), create_revision, mod_revision, version, digest: 0 }
-            .with_digest_of(hash)
+        Row {
+            key,
+            value: self.data.view(),
+            create_revision,
+            mod_revision,
+            version,
+            digest: 0,
+            deadline: NEVER,
+        }
+        .with_digest_of(hash)
     }
 
     pub(super) fn hash(&self) -> u64 {

@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use distribkv_base::codec::Sink;
 use distribkv_base::ids::Revision;
 
+use crate::engine::deadlines::NEVER;
 use crate::engine::digest::{self, Hasher, Kind};
 use crate::engine::table::{Data, Row, RowValue, ValueRef};
 
@@ -42,6 +43,8 @@ enum Boxed {
     Grown(Box<Grown>),
     /// In a value file. Only the history of the etcd keyspace has such entries, and they never change.
     Separate(Box<ValueRef>),
+    /// A value of another kind, and its deadline. Entries that do not expire need no room for one.
+    Expiring(Box<Value>, u64),
 }
 
 struct Grown {
@@ -62,6 +65,7 @@ pub(crate) struct EntryView<'a> {
     pub(crate) mod_revision: Revision,
     pub(crate) version: u64,
     pub(crate) digest: u64,
+    pub(crate) deadline: u64,
 }
 
 impl Entry {
@@ -75,7 +79,18 @@ impl Entry {
     pub(crate) fn appended(key: &[u8], before: EntryView<'_>, piece: &[u8], at: Revision) -> Self {
         let mut value = Value::Put(before.value().clone());
         let value_hash = value.grow(piece);
-        Self::new(key, value, value_hash, Some(before), at)
+        let mut entry = Self::new(key, value, value_hash, Some(before), at);
+        entry.set_deadline(key, before.deadline);
+        entry
+    }
+
+    /// Copies the entry of a lower layer.
+    pub(crate) fn copied(view: EntryView<'_>) -> Self {
+        let EntryView { create_revision, mod_revision, digest, deadline, .. } = view;
+        let version = NonZeroU64::new(view.version).expect("versions start at 1");
+        let mut value = Value::Put(Bytes::copy_from_slice(view.value()));
+        value.set_deadline(deadline);
+        Self { value, create_revision, mod_revision, version, digest }
     }
 
     /// Creates an entry with the numbers and the digest of `row`. It shares `data` instead of copying it.
@@ -98,7 +113,21 @@ impl Entry {
         Self { value, create_revision, mod_revision: at, version, digest }
     }
 
-    /// Sets the value.
+    #[inline]
+    pub(crate) fn deadline(&self) -> u64 {
+        if let Value::Boxed(Boxed::Expiring(_, deadline)) = self.value { deadline } else { NEVER }
+    }
+
+    /// Sets the deadline, and keeps the revisions and the version.
+    #[inline]
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: u64) {
+        if deadline != self.deadline() {
+            self.digest = self.row(key).with_deadline(deadline).digest;
+            self.value.set_deadline(deadline);
+        }
+    }
+
+    /// Sets the value, and removes the deadline.
     pub(crate) fn replace(&mut self, key: &[u8], value: &[u8], at: Revision) {
         let value_hash = digest::of_value(value);
         self.value.set(value);
@@ -131,7 +160,15 @@ impl Entry {
             .value
             .bytes()
             .map_or_else(|reference| RowValue::Separate(*reference), |value| RowValue::Inline(value));
-        Row { key, value, create_revision, mod_revision, version: self.version.get(), digest }
+        Row {
+            key,
+            value,
+            create_revision,
+            mod_revision,
+            version: self.version.get(),
+            digest,
+            deadline: self.deadline(),
+        }
     }
 
     /// The value, shared.
@@ -150,6 +187,7 @@ impl Entry {
             mod_revision: self.mod_revision,
             version: self.version.get(),
             digest: self.digest,
+            deadline: self.deadline(),
         }
     }
 
@@ -159,18 +197,30 @@ impl Entry {
         assert!(self.create_revision <= self.mod_revision, "created at {} later", self.create_revision);
         self.mod_revision = at;
         self.version = self.version.checked_add(1).expect("a key is changed fewer than 2^64 times");
-        self.digest = digest::of_entry(key, value_hash, self.create_revision, at, self.version.get());
+        self.digest = digest::of_entry(key, value_hash, self.create_revision, at, self.version.get())
+            .wrapping_add(digest::of_deadline(key, self.deadline()));
     }
 }
 
 impl Value {
     /// The value, or its reference if it is not in memory.
     fn bytes(&self) -> Result<&Bytes, &ValueRef> {
-        match self {
+        let inner = if let Self::Boxed(Boxed::Expiring(inner, _)) = self { inner } else { self };
+        match inner {
             Self::Put(value) => Ok(value),
             Self::Boxed(Boxed::Grown(grown)) => Ok(&grown.value),
             Self::Boxed(Boxed::Separate(reference)) => Err(reference),
+            Self::Boxed(Boxed::Expiring(..)) => unreachable!("a value has one deadline"),
         }
+    }
+
+    fn set_deadline(&mut self, deadline: u64) {
+        let inner = match std::mem::replace(self, Self::Put(Bytes::new())) {
+            Self::Boxed(Boxed::Expiring(inner, _)) => *inner,
+            other => other,
+        };
+        *self =
+            if deadline == NEVER { inner } else { Self::Boxed(Boxed::Expiring(Box::new(inner), deadline)) };
     }
 
     fn memory_bytes(&self) -> usize {
@@ -178,6 +228,7 @@ impl Value {
             Self::Put(value) => value.len(),
             Self::Boxed(Boxed::Grown(grown)) => size_of::<Grown>() + grown.capacity,
             Self::Boxed(Boxed::Separate(_)) => size_of::<ValueRef>(),
+            Self::Boxed(Boxed::Expiring(inner, _)) => size_of::<Self>() + inner.memory_bytes(),
         }
     }
 
@@ -200,6 +251,11 @@ impl Value {
     fn grow(&mut self, piece: &[u8]) -> u64 {
         let mut grown = match std::mem::replace(self, Self::Put(Bytes::new())) {
             Self::Boxed(Boxed::Grown(grown)) => grown,
+            Self::Boxed(Boxed::Expiring(mut inner, deadline)) => {
+                let hash = inner.grow(piece);
+                *self = Self::Boxed(Boxed::Expiring(inner, deadline));
+                return hash;
+            }
             Self::Boxed(Boxed::Separate(reference)) => panic!("an Append to {reference:?}"),
             Self::Put(value) => {
                 let mut hasher = Hasher::new(Kind::Value);

@@ -22,6 +22,7 @@ use super::layout::{
     checksum, key_hash, padded, u32_at, u64_at, verify_leading_checksum,
 };
 use super::row::{Data, REFERENCE_BYTES, Row, RowValue, VALUE_ID_LIMIT, ValueRef};
+use crate::engine::deadlines::NEVER;
 use crate::engine::prefetch::prefetch;
 
 /// The minimum size of a block: one page.
@@ -29,6 +30,9 @@ pub(super) const BLOCK_BYTES_MIN: u64 = PAGE_BYTES as u64;
 
 /// Set in the value length of an entry that has a [`ValueRef`] in place of its value.
 const SEPARATE_BIT: u32 = 1 << 31;
+/// Set in the value length of an entry whose value is followed by a deadline.
+const DEADLINE_BIT: u32 = 1 << 30;
+const DEADLINE_BYTES: usize = 8;
 
 /// The location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +59,7 @@ struct Inner {
     tags: Box<[u8]>,
 }
 
-/// An entry in a block, as it is stored. [`Row`] also decodes references to values.
+/// An entry in a block, as it is stored. [`Row`] also decodes references to values, and deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRef<'a> {
     pub key: &'a [u8],
@@ -81,7 +85,11 @@ impl EntryRef<'_> {
 impl Row<'_> {
     /// The encoded length.
     pub(super) fn encoded_len(&self) -> usize {
-        ENTRY_HEADER_BYTES + self.key.len() + self.value.inline().map_or(REFERENCE_BYTES, <[u8]>::len)
+        let of_deadline = if self.deadline == NEVER { 0 } else { DEADLINE_BYTES };
+        ENTRY_HEADER_BYTES
+            + self.key.len()
+            + self.value.inline().map_or(REFERENCE_BYTES, <[u8]>::len)
+            + of_deadline
     }
 
     /// Appends it to a block.
@@ -90,7 +98,8 @@ impl Row<'_> {
         assert!(length <= ENTRY_BYTES_MAX, "an entry of {length} bytes is too large for a table");
         block.reserve(length);
         block.count(self.key.len());
-        block.count(self.value.inline().map_or(SEPARATE_BIT as usize | REFERENCE_BYTES, <[u8]>::len));
+        let of_value = self.value.inline().map_or(SEPARATE_BIT as usize | REFERENCE_BYTES, <[u8]>::len);
+        block.count(if self.deadline == NEVER { of_value } else { of_value | DEADLINE_BIT as usize });
         block.u64(self.create_revision.0);
         block.u64(self.mod_revision.0);
         block.u64(self.version);
@@ -99,6 +108,9 @@ impl Row<'_> {
         match &self.value {
             RowValue::Inline(value) => block.put(value),
             RowValue::Separate(reference) => reference.put(block),
+        }
+        if self.deadline != NEVER {
+            block.u64(self.deadline);
         }
     }
 }
@@ -225,7 +237,7 @@ impl Block {
         let bytes = &self.0.bytes[..];
         let key_at = start + ENTRY_HEADER_BYTES;
         let value_at = key_at + u32_at(bytes, start) as usize;
-        let end = value_at + (u32_at(bytes, start + 4) & !SEPARATE_BIT) as usize;
+        let end = value_at + (u32_at(bytes, start + 4) & !(SEPARATE_BIT | DEADLINE_BIT)) as usize;
         EntryRef {
             key: &bytes[key_at..value_at],
             value: &bytes[value_at..end],
@@ -236,14 +248,21 @@ impl Block {
         }
     }
 
-    /// The same with its reference decoded, if it has one.
+    /// The same with its reference and its deadline, if it has them.
     #[must_use]
     pub fn row(&self, at: usize) -> Row<'_> {
         let entry = self.entry(at);
-        if u32_at(&self.0.bytes, self.0.starts[at] as usize + 4) & SEPARATE_BIT == 0 {
-            return entry.into();
+        let start = self.0.starts[at] as usize;
+        let flags = u32_at(&self.0.bytes, start + 4);
+        let mut row = Row::from(entry);
+        if flags & SEPARATE_BIT != 0 {
+            row.value = RowValue::Separate(ValueRef::decode(entry.value));
         }
-        Row { value: RowValue::Separate(ValueRef::decode(entry.value)), ..entry.into() }
+        if flags & DEADLINE_BIT != 0 {
+            row.deadline =
+                u64_at(&self.0.bytes, start + ENTRY_HEADER_BYTES + entry.key.len() + entry.value.len());
+        }
+        row
     }
 
     /// Iterates over all entries.
@@ -312,9 +331,12 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
             return Err(TableErrorKind::Length { wanted, found });
         }
         let (key_length, value_length) = (u32_at(used, at), u32_at(used, at + 4));
+        let of_deadline = if value_length & DEADLINE_BIT == 0 { 0 } else { DEADLINE_BYTES };
+        let value_length = value_length & !DEADLINE_BIT;
         let is_separate = value_length == SEPARATE_BIT | REFERENCE_BYTES as u32;
         let value_length = if is_separate { REFERENCE_BYTES as u32 } else { value_length };
-        let wanted = ENTRY_HEADER_BYTES as u64 + u64::from(key_length) + u64::from(value_length);
+        let wanted =
+            (ENTRY_HEADER_BYTES + of_deadline) as u64 + u64::from(key_length) + u64::from(value_length);
         if wanted > left as u64 {
             return Err(TableErrorKind::Length { wanted, found: left as u64 });
         }
@@ -336,7 +358,7 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
         starts.push(u32::try_from(at).expect("the offset is below a length that is a u32"));
         tags.push(tag_of(table, key));
         last = Some(key);
-        at += ENTRY_HEADER_BYTES + key_length as usize + value_length as usize;
+        at += wanted as usize;
     }
     match used.len() - at {
         0 => Ok((starts, tags)),

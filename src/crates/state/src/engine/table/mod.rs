@@ -61,6 +61,9 @@
 //!   header is written before that is known.
 //! - A value file has no filter, and blocks of 8 KiB of which only the last is padded.
 //!
+//! In a finalized cluster, an entry of either format may expire. Its value length then has the bit 2^30, and
+//! `deadline: u64` follows its value.
+//!
 //! # Checksums
 //!
 //! Checksums are XXH3-64, seeded with a hash of the salt, the kind of part and the file offset. Intact bytes

@@ -6,6 +6,7 @@ use distribkv_base::ids::Revision;
 
 use super::block::{BlockHandle, EntryRef};
 use super::layout::{u32_at, u64_at};
+use crate::engine::deadlines::NEVER;
 use crate::engine::digest;
 use crate::engine::sums::Sums;
 
@@ -127,13 +128,23 @@ pub struct Row<'a> {
     pub mod_revision: Revision,
     pub version: u64,
     pub digest: u64,
+    /// The time on the shard's clock at which it expires, or [`NEVER`].
+    pub deadline: u64,
 }
 
 impl<'a> Row<'a> {
     /// An entry without a value and a digest. With revision 0 it is a tombstone.
     pub(crate) fn marker(key: &'a [u8], revision: Revision) -> Self {
         let value = RowValue::Inline(&[]);
-        Self { key, value, create_revision: revision, mod_revision: revision, version: 1, digest: 0 }
+        Self {
+            key,
+            value,
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            digest: 0,
+            deadline: NEVER,
+        }
     }
 
     /// Whether it only hides the key in older runs.
@@ -162,7 +173,13 @@ impl<'a> Row<'a> {
     /// The same for a caller that knows the hash of the value.
     pub(crate) fn with_digest_of(self, hash: u64) -> Self {
         let digest = digest::of_entry(self.key, hash, self.create_revision, self.mod_revision, self.version);
-        Self { digest, ..self }
+        Self { digest: digest.wrapping_add(digest::of_deadline(self.key, self.deadline)), ..self }
+    }
+
+    /// The entry with another deadline, and the digest for that.
+    pub(crate) fn with_deadline(self, deadline: u64) -> Self {
+        let without = self.digest.wrapping_sub(digest::of_deadline(self.key, self.deadline));
+        Self { deadline, digest: without.wrapping_add(digest::of_deadline(self.key, deadline)), ..self }
     }
 
     /// The entry with its value, which the caller has loaded if it is separate.
@@ -176,6 +193,14 @@ impl<'a> Row<'a> {
 impl<'a> From<EntryRef<'a>> for Row<'a> {
     fn from(entry: EntryRef<'a>) -> Self {
         let EntryRef { key, value, create_revision, mod_revision, version, digest } = entry;
-        Self { key, value: RowValue::Inline(value), create_revision, mod_revision, version, digest }
+        Self {
+            key,
+            value: RowValue::Inline(value),
+            create_revision,
+            mod_revision,
+            version,
+            digest,
+            deadline: NEVER,
+        }
     }
 }

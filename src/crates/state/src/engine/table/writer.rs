@@ -27,6 +27,7 @@ use super::layout::{
     PAGE, PAGE_BYTES, VALUE_BLOCK_TARGET_BYTES, padded,
 };
 use super::row::Row;
+use crate::engine::deadlines::{Deadlines, NEVER};
 use crate::engine::sums::Sums;
 
 /// The size of a chunk, which is written at once. One block may exceed it.
@@ -94,6 +95,7 @@ pub struct TableWriter {
     sums: Sums,
     /// The total length of the values that the entries refer to.
     referenced_bytes: u64,
+    deadlines: Deadlines,
     phase: Phase,
 }
 
@@ -155,6 +157,7 @@ impl TableWriter {
             filter,
             blocks: 0,
             referenced_bytes: 0,
+            deadlines: Deadlines::default(),
             sums: Sums::default(),
             phase: Phase::Entries,
         }
@@ -212,6 +215,9 @@ impl TableWriter {
         if let Some(filter) = &mut self.filter {
             filter.insert(row.key);
         }
+        if row.deadline != NEVER {
+            self.deadlines.push(self.blocks, row.deadline);
+        }
         row.key.clone_into(&mut self.last_key);
         self.sums = self.sums.plus(row.sums());
         self.referenced_bytes += row.value.reference().map_or(0, |reference| u64::from(reference.length));
@@ -224,6 +230,11 @@ impl TableWriter {
     /// The total length of the values that the entries so far refer to.
     pub(crate) fn referenced_bytes(&self) -> u64 {
         self.referenced_bytes
+    }
+
+    /// The deadlines of the entries so far, with a clock at 0.
+    pub(crate) fn take_deadlines(&mut self) -> Deadlines {
+        std::mem::take(&mut self.deadlines)
     }
 
     /// The totals over the entries so far.
