@@ -176,7 +176,7 @@ impl<'a> Pass<'a> {
                 old_sums[entry.input] = old_sums[entry.input].plus(row.sums());
             }
             if let Some(output) = self.output_of(row.key) {
-                new_sums[output] = new_sums[output].plus(row.sums());
+                new_sums[output] = new_sums[output].plus(entry.rebased().sums());
             }
             read += 1;
             if read.is_multiple_of(REPORT_ENTRIES) {
@@ -200,7 +200,7 @@ impl<'a> Pass<'a> {
         let (mut entries, mut cache) = (self.entries(), ValueCache::default());
         let (mut read, mut stored) = (0_u64, 0);
         while let Some(entry) = entries.next_entry()? {
-            let row = entry.row();
+            let row = entry.rebased();
             if let Some(output) = self.output_of(row.key) {
                 self.old[entry.input].copy(row, &mut cache, &mut outputs[output].writer)?;
                 outputs[output].write().await?;

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! An entry's digest names neither its shard nor the id of its value, so it is copied. A separate value is
-//! copied as it is stored, under a new id.
+//! copied as it is stored, under a new id. The clock of a new shard starts at 0, so a deadline becomes the
+//! remaining time.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -18,11 +19,12 @@ use crate::engine::table::{
     Block, BlockHandle, Row, RowValue, TableId, TableMeta, TableWriter, VALUE_ID_LIMIT,
 };
 use crate::engine::values::{Separation, Separator};
-use crate::engine::{FileChunk, MergeError, RestoredAt, Run, Sums, digest};
+use crate::engine::{FileChunk, MergeError, NEVER, RestoredAt, Run, Sums, digest};
 
 /// The live entries of several shards, in the order of their keys. It holds one block of each run.
 pub struct LiveEntries<R> {
-    cursors: Vec<RunCursor>,
+    /// For each shard, with its clock.
+    cursors: Vec<(RunCursor, u64)>,
     /// The next entry of each shard.
     heads: BinaryHeap<LiveEntry>,
     /// The shards whose next entry is not among the heads yet.
@@ -36,12 +38,24 @@ pub struct LiveEntry {
     pub input: usize,
     block: Block,
     at: usize,
+    clock_ms: u64,
 }
 
 impl LiveEntry {
     #[must_use]
     pub fn row(&self) -> Row<'_> {
         self.block.row(self.at)
+    }
+
+    /// The row for its new shard.
+    #[must_use]
+    pub fn rebased(&self) -> Row<'_> {
+        let row = self.row();
+        if row.deadline == NEVER {
+            row
+        } else {
+            row.with_deadline(row.deadline.saturating_sub(self.clock_ms))
+        }
     }
 }
 
@@ -68,7 +82,9 @@ impl Eq for LiveEntry {}
 impl<E, R: FnMut(usize, BlockHandle) -> Result<Block, E>> LiveEntries<R> {
     /// Each input has all runs of a shard, newest first. `read_block` gets the position of the input.
     pub fn new<'a>(inputs: impl Iterator<Item = &'a [Rc<Run>]>, read_block: R) -> Self {
-        let cursors: Vec<_> = inputs.map(|runs| RunCursor::new(runs.iter(), &[])).collect();
+        let clock_of =
+            |runs: &[Rc<Run>]| runs.first().map_or(0, |newest| newest.facts.deadlines.state.clock_ms);
+        let cursors: Vec<_> = inputs.map(|runs| (RunCursor::new(runs.iter(), &[]), clock_of(runs))).collect();
         Self { unread: (0..cursors.len()).collect(), cursors, heads: BinaryHeap::new(), read_block }
     }
 
@@ -87,7 +103,7 @@ impl<E, R: FnMut(usize, BlockHandle) -> Result<Block, E>> LiveEntries<R> {
     }
 
     fn next_of(&mut self, input: usize) -> Result<Option<LiveEntry>, E> {
-        let cursor = &mut self.cursors[input];
+        let (cursor, clock_ms) = &mut self.cursors[input];
         loop {
             let mut failure = None;
             cursor.fill(&[], None, |index, number| match (self.read_block)(input, index.handle(number)) {
@@ -101,7 +117,7 @@ impl<E, R: FnMut(usize, BlockHandle) -> Result<Block, E>> LiveEntries<R> {
                 return Err(error);
             }
             let Some((block, at)) = cursor.head() else { return Ok(None) };
-            let entry = LiveEntry { input, block: block.clone(), at };
+            let entry = LiveEntry { input, block: block.clone(), at, clock_ms: *clock_ms };
             cursor.advance();
             if !entry.row().is_tombstone() {
                 return Ok(Some(entry));
@@ -153,7 +169,9 @@ impl ShardWriter {
         }
         self.values.finish_file();
         let referenced_bytes = self.run.referenced_bytes();
-        let mut trailer = RunFacts { referenced_bytes, state: found, ..RunFacts::default() }.prefix();
+        let deadlines = self.run.take_deadlines();
+        let mut trailer =
+            RunFacts { referenced_bytes, deadlines, state: found, ..RunFacts::default() }.prefix();
         put_sessions_header(0, &mut trailer);
         self.run.push_session(&trailer);
         self.run.finish(self.meta.clone());
