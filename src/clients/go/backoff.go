@@ -1,0 +1,45 @@
+package distribkv
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/grpc/codes"
+)
+
+const (
+	firstDelay          = 5 * time.Millisecond
+	delayDoublingsMax   = 7
+	timeoutDoublingsMax = 3
+	retryAfterMax       = 2 * time.Second
+)
+
+// A backoff paces the attempts of one request.
+type backoff struct {
+	failures, timeouts int
+}
+
+// timeout doubles after each attempt that timed out, so that a slow cluster can answer.
+func (b *backoff) timeout(config *Config) time.Duration {
+	return config.AttemptTimeout << min(b.timeouts, timeoutDoublingsMax)
+}
+
+// delay counts a failure, and returns the pause before the next attempt.
+func (b *backoff) delay(f *failure) time.Duration {
+	longest := firstDelay << min(b.failures, delayDoublingsMax)
+	b.failures++
+	if f.code == codes.DeadlineExceeded {
+		b.timeouts++
+	}
+	return max(longest/2+rand.N(longest/2), min(f.retryAfter, retryAfterMax))
+}
+
+func (b *backoff) wait(ctx context.Context, f *failure) { sleep(ctx, b.delay(f)) }
+
+func sleep(ctx context.Context, duration time.Duration) {
+	select {
+	case <-time.After(duration):
+	case <-ctx.Done():
+	}
+}

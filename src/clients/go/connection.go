@@ -1,0 +1,168 @@
+package distribkv
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	connectTimeoutMin = time.Second
+	answerBytesMax    = 8 << 20
+	// streamBytesMax ends a Scan call after the page that reaches it.
+	streamBytesMax = 1 << 20
+	// windowBytes is fixed, because gRPC's estimate of the window costs a ping for each answer.
+	windowBytes = 4 << 20
+)
+
+// An identity distinguishes a cluster from all others, also from itself before a wipe or a restore.
+type identity struct {
+	clusterID, instance, keyspaceID uint64
+}
+
+// A connection is one TCP connection. It never reconnects, because another server may then have its address.
+type connection struct {
+	config    *Config
+	address   string
+	cluster   identity
+	nodeID    uint64
+	channel   *grpc.ClientConn
+	socket    *socket
+	login     login
+	hasServed atomic.Bool // a shard has answered on it
+}
+
+type request struct {
+	method  string
+	body    wire.Message
+	timeout time.Duration
+}
+
+// connect returns a connection whose server has reported its identity. It sends no password and no key.
+func connect(ctx context.Context, address string, config *Config) (*connection, *failure) {
+	timeout := max(config.AttemptTimeout, connectTimeoutMin)
+	tcp, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, unavailable("%v", err)
+	}
+	c := &connection{config: config, address: address, socket: &socket{Conn: tcp, openedAt: time.Now()}}
+	c.login.turn = make(chan struct{}, 1)
+	if c.channel, err = newChannel(c.socket, address, config); err != nil {
+		tcp.Close()
+		return nil, unavailable("%s: %v", address, err)
+	}
+	answer, f := c.invoke(ctx, request{wire.Cluster_Identify, nil, timeout}, "")
+	c.nodeID = answer.Uint(wire.IdentifyResponse_NodeId)
+	c.cluster = identity{
+		clusterID:  answer.Uint(wire.IdentifyResponse_ClusterId),
+		instance:   answer.Uint(wire.IdentifyResponse_Instance),
+		keyspaceID: answer.Uint(wire.IdentifyResponse_KeyspaceId),
+	}
+	if c.cluster.instance != 0 {
+		return c, nil
+	}
+	c.close()
+	switch {
+	case f == nil:
+		return nil, unavailable("%s: the node has not joined its cluster yet", address)
+	case f.kind == ErrNotFinalized:
+		return nil, f
+	}
+	return nil, unavailable("%s", f.text)
+}
+
+func newChannel(socket net.Conn, address string, config *Config) (*grpc.ClientConn, error) {
+	security := insecure.NewCredentials()
+	if config.TLS != nil {
+		security = credentials.NewTLS(config.TLS)
+	}
+	var isUsed atomic.Bool
+	return grpc.NewClient("passthrough:///"+address,
+		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+			if isUsed.Swap(true) {
+				return nil, errors.New("the connection has ended")
+			}
+			return socket, nil
+		}),
+		grpc.WithTransportCredentials(security),
+		grpc.WithIdleTimeout(0),
+		grpc.WithStaticStreamWindowSize(windowBytes),
+		grpc.WithStaticConnWindowSize(windowBytes),
+		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{}), grpc.MaxCallRecvMsgSize(answerBytesMax)),
+	)
+}
+
+func (c *connection) isBroken() bool { return c.channel.GetState() != connectivity.Ready }
+
+// close ends the socket first, because gRPC would wait to write to a silent node.
+func (c *connection) close() {
+	c.socket.Close()
+	c.channel.Close()
+}
+
+// invoke makes one attempt.
+func (c *connection) invoke(ctx context.Context, r request, token string) (wire.Message, *failure) {
+	if c.cluster.instance != 0 {
+		// An HTTP/2 proxy can keep the connection while the cluster behind it is replaced.
+		instance := strconv.FormatUint(c.cluster.instance, 10)
+		ctx = metadata.AppendToOutgoingContext(ctx, "distribkv-instance", instance)
+	}
+	if token != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "token", token)
+	}
+	watch := newWatchdog(ctx, c.socket, r)
+	defer watch.stop()
+	answer, f := c.exchange(watch, r)
+	if f == nil {
+		watch.answered()
+		if r.method == wire.KV_ShardBatch || r.method == wire.KV_Scan || r.method == wire.Session_Open {
+			c.hasServed.Store(true)
+		}
+		return answer, nil
+	}
+	if watch.Err() != nil && ctx.Err() == nil && f.kind == ErrUnavailable {
+		f.code, f.text = codes.DeadlineExceeded, fmt.Sprintf("no answer within %v", r.timeout)
+	}
+	f.text = c.address + ": " + f.text
+	f.isCanceled = ctx.Err() != nil
+	return nil, f
+}
+
+// exchange returns the concatenated messages of the answer, which protobuf reads as one message.
+func (c *connection) exchange(watch *watchdog, r request) (wire.Message, *failure) {
+	isStream := r.method == wire.KV_Scan
+	stream, err := c.channel.NewStream(watch, &grpc.StreamDesc{ServerStreams: isStream}, r.method)
+	if err != nil {
+		return nil, unavailable("%s", status.Convert(err).Message())
+	}
+	if err := stream.SendMsg(r.body); err != nil && err != io.EOF {
+		return nil, failureOfStatus(err, nil)
+	}
+	// RecvMsg reports the error too.
+	if _, err := stream.Header(); err == nil {
+		watch.isTransferring.Store(true)
+	}
+	var answer wire.Message
+	for hasMore := true; hasMore; hasMore = isStream && len(answer) < streamBytesMax {
+		if err := stream.RecvMsg(&answer); err == io.EOF && isStream {
+			break
+		} else if err != nil {
+			return nil, failureOfStatus(err, stream.Trailer())
+		}
+	}
+	return answer, nil
+}

@@ -1,0 +1,74 @@
+package distribkv
+
+import (
+	"context"
+	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+)
+
+// A session lets a shard deduplicate the batches of one worker.
+//
+// Each request acknowledges all earlier sequences, and the shard refuses those from then on. That fences a
+// batch whose callers have left: it cannot be applied after a later one. So a session with an unanswered
+// batch is replaced only after the shard has reported its end.
+type session struct {
+	id       uint64 // 0: not open
+	sequence uint64 // of the latest batch
+	settled  uint64 // the latest sequence that is answered or fenced
+	// usedAt is when the latest answered request was sent. The shard counts from a later time.
+	usedAt time.Time
+	// isConfirmed is false after the shard was unavailable. Writes then wait for a KeepAlive, so that those
+	// which time out during an outage are known not to be executed.
+	isConfirmed bool
+}
+
+// prepare leaves the session with at least half of its time to live. key is any key of the shard.
+func (s *session) prepare(ctx context.Context, conn *connection, key string, timeout time.Duration) *failure {
+	now := time.Now()
+	ttl := conn.config.SessionTTL
+	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
+	idle := max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
+	switch {
+	case s.id == 0, idle >= ttl && s.settled == s.sequence:
+		body := wire.Message{}.
+			AddUint(wire.OpenSessionRequest_TtlMs, milliseconds(ttl)).
+			AddText(wire.OpenSessionRequest_Key, key)
+		answer, f := conn.call(ctx, request{wire.Session_Open, body, timeout})
+		if f != nil {
+			return f
+		}
+		*s = session{id: answer.Uint(wire.OpenSessionResponse_Session)}
+		s.confirm(now)
+	case idle >= ttl/2, !s.isConfirmed:
+		body := wire.Message{}.
+			AddUint(wire.KeepAliveRequest_Session, s.id).
+			AddUint(wire.KeepAliveRequest_Acknowledged, s.sequence)
+		if _, f := conn.call(ctx, request{wire.Session_KeepAlive, body, timeout}); f != nil {
+			return f
+		}
+		s.confirm(now)
+	}
+	return nil
+}
+
+// stamp adds the next request id to a ShardBatchRequest.
+func (s *session) stamp(body wire.Message) wire.Message {
+	s.sequence++
+	return body.AddNested(wire.ShardBatchRequest_Id, func(m wire.Message) wire.Message {
+		return m.AddUint(wire.RequestId_Session, s.id).
+			AddUint(wire.RequestId_Sequence, s.sequence).
+			AddUint(wire.RequestId_Acknowledged, s.sequence-1)
+	})
+}
+
+// confirm records that the shard has answered the latest request.
+func (s *session) confirm(sentAt time.Time) {
+	s.settled, s.usedAt, s.isConfirmed = s.sequence, sentAt, true
+}
+
+func (s *session) close(ctx context.Context, conn *connection) *failure {
+	body := wire.Message{}.AddUint(wire.CloseSessionRequest_Session, s.id)
+	_, f := conn.call(ctx, request{wire.Session_Close, body, conn.config.AttemptTimeout})
+	return f
+}

@@ -1,0 +1,131 @@
+package distribkv
+
+import (
+	"context"
+	"hash/crc32"
+	"sort"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+)
+
+const (
+	slots          = 16384
+	queuedCallsMax = 2048
+	refreshPause   = 5 * time.Second
+)
+
+// access separates the operations that cannot share a batch.
+type access uint8
+
+const (
+	write access = iota
+	read
+	staleRead
+)
+
+// workersOf has the number of batches that a lane may have in flight. The order of writes relies on the 1.
+var workersOf = [...]int{write: 1, read: 2, staleRead: 2}
+
+// A table has the shards of one cluster. A wiped or restored cluster gets a new table, and so new sessions.
+type table struct {
+	cluster identity
+	shards  []*shard // in the order of their slots
+	cancel  context.CancelFunc
+}
+
+type shard struct {
+	lastSlot uint32
+	leader   atomic.Uint64 // a node id; 0: unknown
+	lanes    [len(workersOf)]lane
+}
+
+// A lane queues the calls of one shard and one kind of access.
+type lane struct {
+	ctx         context.Context // ends with the table
+	access      access
+	queue       chan *call
+	lastFailure atomic.Pointer[failure] // nil unless a worker is retrying
+}
+
+// slotOf implements the hash at the top of kv.proto.
+func slotOf(key string) uint32 {
+	_, rest, _ := strings.Cut(key, "{")
+	if tag, _, isClosed := strings.Cut(rest, "}"); isClosed && tag != "" {
+		key = tag
+	}
+	return crc32.ChecksumIEEE([]byte(key)) % slots
+}
+
+func (t *table) shardOf(key string) *shard {
+	slot := slotOf(key)
+	return t.shards[sort.Search(len(t.shards), func(i int) bool { return t.shards[i].lastSlot >= slot })]
+}
+
+// newTable starts the workers of the shards.
+func (c *Clerk) newTable(cluster identity, shards []*shard) *table {
+	ctx, cancel := context.WithCancel(c.ctx)
+	t := &table{cluster: cluster, shards: shards, cancel: cancel}
+	for _, s := range shards {
+		for kind, workers := range workersOf {
+			s.lanes[kind] = lane{ctx: ctx, access: access(kind), queue: make(chan *call, queuedCallsMax)}
+			for range workers {
+				w := &worker{lane: &s.lanes[kind], clerk: c, cluster: cluster, shard: s}
+				c.tasks.Go(w.run)
+			}
+		}
+	}
+	return t
+}
+
+// loadTable learns the addresses of the nodes, and replaces the table of another cluster.
+func (c *Clerk) loadTable(ctx context.Context, conn *connection, timeout time.Duration) *failure {
+	answer, f := conn.call(ctx, request{wire.Cluster_Shards, nil, timeout})
+	if f != nil {
+		return f
+	}
+	var shards []*shard
+	var nextSlot uint64
+	for _, info := range answer.Repeated(wire.ShardsResponse_Shards) {
+		last := info.Uint(wire.ShardInfo_LastSlot)
+		if info.Uint(wire.ShardInfo_FirstSlot) != nextSlot || last < nextSlot || last >= slots {
+			break
+		}
+		s := &shard{lastSlot: uint32(last)}
+		s.leader.Store(info.Uint(wire.ShardInfo_Leader))
+		shards = append(shards, s)
+		nextSlot = last + 1
+	}
+	if nextSlot != slots {
+		return unavailable("%s: the routing table has no shard for slot %d", conn.address, nextSlot)
+	}
+	addresses := map[string]uint64{}
+	for _, node := range answer.Repeated(wire.ShardsResponse_Nodes) {
+		if address := string(node.Bytes(wire.NodeInfo_Address)); address != "" {
+			addresses[address] = node.Uint(wire.NodeInfo_NodeId)
+		}
+	}
+	c.tableMu.Lock()
+	defer c.tableMu.Unlock()
+	if c.pool.advertise(conn.cluster, addresses) && c.table.Load().cluster != conn.cluster {
+		c.table.Swap(c.newTable(conn.cluster, shards)).cancel()
+	}
+	return nil
+}
+
+// refreshAddresses follows changes of the members, until the Clerk is closed.
+func (c *Clerk) refreshAddresses() {
+	for {
+		select {
+		case <-c.ctx.Done():
+			return
+		case <-c.pool.leaderMissed:
+		}
+		if conn, f := c.pool.acquire(c.ctx, 0); f == nil {
+			c.pool.release(conn, c.loadTable(c.ctx, conn, c.config.AttemptTimeout))
+		}
+		sleep(c.ctx, refreshPause)
+	}
+}

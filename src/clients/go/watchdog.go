@@ -1,0 +1,76 @@
+package distribkv
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// For each of these sizes in a request, the node gets one more timeout to receive it.
+	uploadBytes = 64 << 10
+	// extensionsMax bounds an attempt on a connection that keeps receiving bytes.
+	extensionsMax = 32
+)
+
+// A socket records the progress of a connection. Its times count from openedAt.
+type socket struct {
+	net.Conn
+	openedAt      time.Time
+	readAt        atomic.Int64
+	answeredStart atomic.Int64 // the start of the attempt that was answered last
+}
+
+func (s *socket) now() time.Duration { return time.Since(s.openedAt) }
+
+func (s *socket) Read(buffer []byte) (int, error) {
+	count, err := s.Conn.Read(buffer)
+	s.readAt.Store(int64(s.now()))
+	return count, err
+}
+
+// A watchdog is the context of an attempt. It ends the attempt at its timeout, unless a slow link explains
+// the delay. A resend would only add to the load of that link.
+type watchdog struct {
+	context.Context
+	cancel         context.CancelFunc
+	timer          *time.Timer
+	socket         *socket
+	start, timeout time.Duration
+	deadline       time.Time
+	isTransferring atomic.Bool // the request is large, or the answer has begun
+}
+
+func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
+	upload := r.timeout * time.Duration(len(r.body)/uploadBytes)
+	w := &watchdog{socket: s, start: s.now(), timeout: r.timeout, deadline: time.Now().Add(r.timeout + upload)}
+	w.Context, w.cancel = context.WithCancel(ctx)
+	w.isTransferring.Store(upload > 0)
+	// A node may receive for a while before it sends a window update.
+	w.timer = time.AfterFunc(r.timeout+upload/8, w.expire)
+	return w
+}
+
+// Deadline is the one that gRPC sends to the node. The transfer of the answer may outlast it.
+func (w *watchdog) Deadline() (time.Time, bool) { return w.deadline, true }
+
+func (w *watchdog) expire() {
+	defer w.cancel()
+	for range extensionsMax {
+		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
+		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
+		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start
+		if w.Err() != nil || silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
+			return
+		}
+		sleep(w, w.timeout-silence)
+	}
+}
+
+func (w *watchdog) answered() { w.socket.answeredStart.Store(int64(w.start)) }
+
+func (w *watchdog) stop() {
+	w.timer.Stop()
+	w.cancel()
+}
