@@ -1,0 +1,190 @@
+"""The Clerk for asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import TYPE_CHECKING
+
+from . import _operations as ops
+from ._options import Options, Password, Tls, parse_endpoints
+from ._router import Router
+from ._scan import Scan, key_range
+from ._types import (
+    AppendResult,
+    Condition,
+    Data,
+    DeleteResult,
+    Duration,
+    KeyValue,
+    PutResult,
+    TtlResult,
+    TxnOperation,
+    TxnResult,
+)
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+
+class AsyncClerk:
+    """A client that the tasks of one event loop share. It connects at its first call.
+
+    Each write is applied at most once. A cancelled or timed out write may still be applied, but
+    never after a later write of its key through this Clerk. All times are in seconds.
+
+    Args:
+        endpoints: `host:port` of some nodes or of a proxy, as a list or with commas.
+        password: A string, or a function that returns it for each login and does not block.
+        timeout: The default time for a call, with all its attempts.
+        attempt_timeout: The time after which the Clerk leaves a silent node.
+        session_ttl: How long a shard keeps the answer of a write for a retry.
+        queue_bytes_max: The size of the unsent calls at which further ones raise `OverloadedError`.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str],
+        *,
+        tls: Tls | None = None,
+        user: str | None = None,
+        password: Password | None = None,
+        timeout: float = 10.0,
+        attempt_timeout: float = 2.0,
+        session_ttl: float = 60.0,
+        queue_bytes_max: int = 256 << 20,
+    ) -> None:
+        nodes = parse_endpoints(endpoints, tls)
+        options = Options(nodes, tls, user, password, timeout, attempt_timeout, session_ttl, queue_bytes_max)
+        self._router = Router(options)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Gives running calls one attempt timeout to end, and closes the sessions and the connections."""
+        await self._router.close()
+
+    async def get(self, key: Data, *, stale: bool = False, timeout: float | None = None) -> KeyValue | None:
+        """Returns the key, or None. With `stale`, any node answers from its own state, without a quorum."""
+        return await self._router.submit(ops.get(key, stale), timeout)
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        if_mod_revision: int | None = None,
+        return_previous: bool = False,
+        timeout: float | None = None,
+    ) -> PutResult:
+        """Stores the value, and replaces or removes the time to live. `if_mod_revision=0` only creates."""
+        return await self._router.submit(ops.put(key, value, ttl, if_mod_revision, return_previous), timeout)
+
+    async def append(
+        self, key: Data, value: Data, *, if_mod_revision: int | None = None, timeout: float | None = None
+    ) -> AppendResult:
+        """Appends to the value. A missing key counts as empty."""
+        return await self._router.submit(ops.append(key, value, if_mod_revision), timeout)
+
+    async def delete(
+        self,
+        key: Data,
+        *,
+        if_mod_revision: int | None = None,
+        return_previous: bool = False,
+        timeout: float | None = None,
+    ) -> DeleteResult:
+        """Deletes the key. A missing key is no error."""
+        return await self._router.submit(ops.delete(key, if_mod_revision, return_previous), timeout)
+
+    async def increment(
+        self, key: Data, amount: int = 1, *, ttl: Duration | None = None, timeout: float | None = None
+    ) -> int:
+        """Adds to a decimal value, and returns the sum. A missing key counts as 0, and gets `ttl`."""
+        return await self._router.submit(ops.increment(key, amount, ttl), timeout)
+
+    async def get_ttl(
+        self, key: Data, *, with_value: bool = False, stale: bool = False, timeout: float | None = None
+    ) -> TtlResult | None:
+        """Returns the remaining time, or None for a missing key. The value is empty without `with_value`."""
+        return await self._router.submit(ops.get_ttl(key, with_value, stale), timeout)
+
+    async def set_ttl(
+        self, key: Data, ttl: Duration, *, if_mod_revision: int | None = None, timeout: float | None = None
+    ) -> bool:
+        """Sets or renews the time to live. Returns false if the key is missing or the comparison fails."""
+        return await self._router.submit(ops.set_ttl(key, ttl, if_mod_revision), timeout)
+
+    async def remove_ttl(
+        self, key: Data, *, if_mod_revision: int | None = None, timeout: float | None = None
+    ) -> bool:
+        """Makes the key permanent. Returns false if it is missing or the comparison fails."""
+        return await self._router.submit(ops.set_ttl(key, None, if_mod_revision), timeout)
+
+    async def txn(
+        self,
+        when: Iterable[Condition] = (),
+        then: Iterable[TxnOperation] = (),
+        otherwise: Iterable[TxnOperation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        """Atomically applies `then` if all conditions hold, or else `otherwise`, within one shard."""
+        return await self._router.submit(ops.txn(list(when), list(then), list(otherwise)), timeout)
+
+    async def get_many(
+        self, keys: Iterable[Data], *, stale: bool = False, timeout: float | None = None
+    ) -> list[KeyValue | None]:
+        """Gets keys of any shards, in order. It is no snapshot. Raises `PartialError` if any get fails."""
+        return await self._router.run_many([ops.get(key, stale) for key in ops.keys_of(keys)], timeout)
+
+    async def put_many(
+        self, items: ops.Items, *, ttl: Duration | None = None, timeout: float | None = None
+    ) -> list[PutResult]:
+        """Puts a mapping or pairs. It is not atomic. Raises `PartialError` if any put fails."""
+        puts = [ops.put(key, value, ttl, None, False) for key, value in ops.pairs_of(items)]
+        return await self._router.run_many(puts, timeout)
+
+    async def delete_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> list[DeleteResult]:
+        """Deletes keys of any shards. It is not atomic. Raises `PartialError` if any delete fails."""
+        deletes = [ops.delete(key, None, False) for key in ops.keys_of(keys)]
+        return await self._router.run_many(deletes, timeout)
+
+    async def delete_prefix(self, prefix: Data, *, timeout: float | None = None) -> int:
+        """Deletes the keys with a prefix, and returns their number. `timeout` applies to each page.
+
+        It is not atomic: after any error some keys may be deleted, and the call can be repeated.
+        """
+        if not prefix:
+            raise ValueError("an empty prefix would delete all keys")
+        scan = Scan(self._router, key_range(prefix, b"", b""), keys_only=True, timeout=timeout)
+        deleted = 0
+        while page := await scan.next_page():
+            results = await self.delete_many([kv.key for kv in page], timeout=timeout)
+            deleted += sum(result.existed for result in results)
+        return deleted
+
+    async def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        limit: int | None = None,
+        keys_only: bool = False,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[KeyValue]:
+        """Yields the keys with `prefix`, from `start` to before `end`, in order.
+
+        It is no snapshot. `timeout` applies to each page.
+        """
+        bounds = key_range(prefix, start, end)
+        scan = Scan(self._router, bounds, limit=limit, keys_only=keys_only, stale=stale, timeout=timeout)
+        while page := await scan.next_page():
+            for kv in page:
+                yield kv

@@ -1,0 +1,84 @@
+"""The settings of a Clerk, and their validation."""
+
+import os
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+Pem = str | os.PathLike[str] | bytes
+Password = str | Callable[[], str]
+
+TIMEOUT_MAX = 86_400
+
+
+@dataclass(frozen=True)
+class Tls:
+    """Turns on TLS. `ca`, `cert` and `key` are paths, or PEM as bytes. Each new connection reads the files.
+
+    Without `ca`, gRPC's public roots apply. `cert` and `key` are the client's certificate. `server_name`
+    replaces the host of each address in the check of the node's certificate.
+    """
+
+    ca: Pem | None = None
+    cert: Pem | None = None
+    key: Pem | None = field(default=None, repr=False)
+    server_name: str | None = None
+
+    def __post_init__(self) -> None:
+        if (self.cert is None) != (self.key is None):
+            raise ValueError("a client certificate needs both cert and key")
+        for name, source in [("ca", self.ca), ("cert", self.cert), ("key", self.key)]:
+            if isinstance(source, str) and "-----BEGIN " in source:
+                raise ValueError(f"pass the PEM of {name} as bytes: a str is a path")
+            if (pem := read_pem(source)) is not None and b"-----BEGIN " not in pem:
+                raise ValueError(f"{name} is not in PEM format")
+
+
+def read_pem(source: Pem | None) -> bytes | None:
+    return source if source is None or isinstance(source, bytes) else Path(source).read_bytes()
+
+
+@dataclass(frozen=True)
+class Options:
+    endpoints: list[str]
+    tls: Tls | None
+    user: str | None
+    password: Password | None = field(repr=False)
+    timeout: float
+    attempt_timeout: float
+    session_ttl: float
+    queue_bytes_max: int
+
+    def __post_init__(self) -> None:
+        if (self.user is None) != (self.password is None):
+            raise ValueError("a login needs both user and password")
+        if not 1 <= self.session_ttl <= 3600:
+            raise ValueError(f"session_ttl must be 1 to 3600 seconds, not {self.session_ttl}")
+        checked_timeout(self.timeout)
+        checked_timeout(self.attempt_timeout)
+
+
+def checked_timeout(seconds: float) -> float:
+    if not 0 < seconds <= TIMEOUT_MAX:
+        raise ValueError(f"a timeout must be above 0 and at most {TIMEOUT_MAX} seconds, not {seconds}")
+    return seconds
+
+
+def host_and_port(address: str) -> str | None:
+    match = re.fullmatch(r"(?:https?://)?((?:[\w.-]+|\[[\w:.%]+\]):\d{1,5})/?", address.strip())
+    return match[1] if match else None
+
+
+def parse_endpoints(endpoints: str | Iterable[str], tls: Tls | None) -> list[str]:
+    addresses = []
+    for endpoint in endpoints.split(",") if isinstance(endpoints, str) else endpoints:
+        address = host_and_port(endpoint)
+        if address is None:
+            raise ValueError(f"an endpoint must be host:port, not {endpoint!r}")
+        if "https://" in endpoint and tls is None:
+            raise ValueError(f"{endpoint} needs TLS: pass tls=distribkv.Tls(...)")
+        addresses.append(address)
+    if not addresses:
+        raise ValueError("a Clerk needs at least one endpoint")
+    return addresses

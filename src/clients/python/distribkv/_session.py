@@ -1,0 +1,60 @@
+"""The session of one shard, which has at most one batch in flight.
+
+Each request id acknowledges all earlier ones, so the shard refuses a late copy of an abandoned batch. That
+works only within one session. So a session is replaced only after the shard has reported its end.
+"""
+
+from contextlib import suppress
+from time import monotonic
+
+from . import _wire as wire
+from ._cluster import Cluster
+from ._connection import Connection
+from ._status import AttemptError
+from ._wire import pb
+
+
+class Session:
+    def __init__(self, cluster: Cluster, shard: int) -> None:
+        # When the latest answered request was sent. The shard counts the time to live from no earlier.
+        self.used_at = 0.0
+        self._cluster = cluster
+        self._shard = shard
+        self._id: int | None = None
+        self._sequence = 0
+
+    async def prepare(self, connection: Connection, key: bytes, timeout: float) -> None:
+        """Opens or renews the session, so that half of its time to live remains for retries."""
+        now = monotonic()
+        ttl = self._cluster.options.session_ttl
+        if self._id is not None and now > self.used_at + ttl / 2:
+            request = pb.KeepAliveRequest(session=self._id, acknowledged=self._sequence).SerializeToString()
+            try:
+                await self._cluster.call(connection, wire.KEEP_ALIVE, request, timeout)
+                self.used_at = now
+            except AttemptError as failure:
+                if not failure.is_session_expired:
+                    raise
+                self.forget()
+        if self._id is None:
+            request = pb.OpenSessionRequest(key=key, ttl_ms=round(ttl * 1000)).SerializeToString()
+            self._id = (await self._cluster.call(connection, wire.OPEN, request, timeout)).session
+            self.used_at = now
+
+    def next_stamp(self) -> bytes:
+        """Returns a ShardBatchRequest with only the next request id."""
+        self._sequence += 1
+        request_id = {"session": self._id, "sequence": self._sequence, "acknowledged": self._sequence - 1}
+        stamp: bytes = pb.ShardBatchRequest(id=request_id).SerializeToString()
+        return stamp
+
+    def forget(self) -> None:
+        self._id = None
+        self._sequence = 0
+
+    async def close(self) -> None:
+        """Makes one attempt. After a failure, the session expires by itself."""
+        if self._id is not None and (connection := self._cluster.ready_connection(self._shard)):
+            request = pb.CloseSessionRequest(session=self._id).SerializeToString()
+            with suppress(AttemptError):
+                await connection.call(wire.CLOSE, request, self._cluster.options.attempt_timeout)
