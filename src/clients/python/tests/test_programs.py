@@ -1,0 +1,111 @@
+"""Whole programs: the manual's examples, imports, forks, interrupts and exits."""
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import distribkv as kv
+from fake import Node, hang
+
+PACKAGE = Path(__file__).resolve().parent.parent
+PROTO = PACKAGE.parents[2] / "proto"
+
+
+def run(*command, cwd=None):
+    env = {**os.environ, "PYTHONPATH": str(PACKAGE), "PASSWORD": "secret", "GRPC_VERBOSITY": "error"}
+    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def python(source, address, cwd=None):
+    return run(sys.executable, "-c", source.replace("localhost:10001", address), cwd=cwd)
+
+
+def manual(heading, kind):
+    section = (PROTO / "python.md").read_text().split(f"## {heading}\n")[1]
+    return re.search(rf"^```{kind}\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)[1]
+
+
+@pytest.mark.parametrize("heading", ["Blocking calls", "asyncio"])
+def test_the_manual(address, heading):
+    assert python(manual(heading, "python"), address) == manual(heading, "text")
+
+
+def test_tls_and_logins(secure_address):
+    heading = "TLS and a login"
+    setup = manual(heading, "sh")
+    tls = kv.Tls("data/tls/ca.crt", "data/tls/client.crt", "data/tls/client.key")
+    password = "secret"
+    with kv.Clerk(secure_address, tls=tls, user="app", password=lambda: password, timeout=30) as clerk:
+        run("sh", "-ec", setup)
+        assert python(manual(heading, "python"), secure_address) == manual(heading, "text")
+        clerk.append("orders/log", "1")
+        run("sh", "-ec", f"{setup.splitlines()[0]}\necho changed | kvctl user passwd app")
+        # The node throttles the later logins.
+        for _ in range(8):
+            with pytest.raises(kv.UnauthenticatedError):
+                clerk.append("orders/log", "never")
+        password = "changed"
+        assert clerk.append("orders/log", "2").length == 2
+    with kv.Clerk(secure_address, tls=kv.Tls(), timeout=0.5) as clerk, pytest.raises(kv.UnavailableError):
+        clerk.get("k")
+
+
+def test_imports_beside_aetcd_and_own_stubs(address, tmp_path):
+    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}", "--python_out=."]
+    run(*protoc, "distribkv/v1/kv.proto", cwd=tmp_path)
+    source = """
+import aetcd, distribkv
+from distribkv.v1 import kv_pb2
+print(distribkv.Clerk("localhost:10001").get(kv_pb2.GetRequest(key=b"missing").key))
+"""
+    assert python(source, address, cwd=tmp_path) == "None\n"
+
+
+def test_a_fork_works_before_the_first_call_and_is_explained_after_it(address):
+    source = """
+import os, sys, distribkv
+clerk = distribkv.Clerk("localhost:10001")
+for _ in range(2):
+    if os.fork() == 0:
+        try:
+            print("result", clerk.append("fork", "x").length)
+        except distribkv.ForkedError:
+            print("result forked")
+        sys.exit()
+    assert os.wait()[1] == 0
+    print("result", clerk.append("fork", "x").length, flush=True)
+"""
+    assert re.findall(r"result (\w+)", python(source, address)) == ["1", "2", "forked", "3"]
+
+
+def test_an_interrupted_clerk_continues_and_closes_at_the_exit():
+    source = """
+import os, signal, distribkv
+signal.signal(signal.SIGINT, signal.default_int_handler)
+clerk = distribkv.Clerk("localhost:10001")
+try:
+    clerk.append("k", str(os.getpid()))
+except KeyboardInterrupt:
+    clerk.append("k", "next")
+distribkv.Clerk("localhost:10001").append("k", " collected")
+"""
+
+    async def interrupt(node, request):
+        os.kill(int(request.operations[0].append.value), signal.SIGINT)
+        await hang(node, request)
+
+    async def main():
+        async with Node() as node:
+            node.faults.append(interrupt)
+            assert await asyncio.to_thread(python, source, node.address) == ""
+            assert (node.values[b"k"], node.opened, node.sessions) == (b"next collected", 2, {})
+
+    asyncio.run(main())
