@@ -25,7 +25,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Lane, ScrubStep, SegmentScrub};
-use distribkv_state::engine::table::TableIndex;
+use distribkv_state::engine::table::{Block, BlockHandle, TableIndex};
 
 use crate::runner_config::Scrub;
 use crate::storage::files::file::{RETRY_AFTER, check_frame, read_twice};
@@ -39,6 +39,10 @@ const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 /// The first round begins after this fraction of the interval.
 const FIRST_ROUND: u32 = 60;
+/// One read takes this fraction of a table, and at most these bytes. A read and a pause for each block of a
+/// large table would cost a tenth of a core.
+const TABLE_PARTS: u64 = 64;
+const READ_BYTES_MAX: u64 = 256 << 10;
 
 /// The results of the current round.
 #[derive(Debug, Default)]
@@ -151,11 +155,27 @@ impl<E: Env> Scrubber<E> {
     /// Verifies a table.
     async fn table(&mut self, file: &Rc<TableFile<E>>, index: &TableIndex) -> Result<(), Left> {
         check_frame(file, index, async |offset, len| self.part(file, offset, len).await).await?;
+        let bytes_max = READ_BYTES_MAX.min(index.footer().file_length / TABLE_PARTS);
+        let end_of = |handle: &BlockHandle| handle.offset + u64::from(handle.length);
+        let mut handles = (0..index.blocks()).map(|at| index.handle(at)).peekable();
         // A replaced file is released, so that its space is freed.
-        for at in (0..index.blocks()).take_while(|_| Rc::strong_count(file) > 1) {
-            let handle = index.handle(at);
-            self.read(async || file.block(handle).await.map(drop)).await?;
-            self.pace(u64::from(handle.length)).await?;
+        while let Some(first) = handles.next()
+            && Rc::strong_count(file) > 1
+        {
+            let (mut blocks, mut end) = (vec![first], end_of(&first));
+            while let Some(next) =
+                handles.next_if(|it| it.offset == end && end_of(it) - first.offset <= bytes_max)
+            {
+                end = end_of(&next);
+                blocks.push(next);
+            }
+            let bytes = self.read(async || file.read(first.offset, end - first.offset).await).await?;
+            for handle in blocks {
+                let [from, to] =
+                    [handle.offset, end_of(&handle)].map(|at| bytes.len().min((at - first.offset) as usize));
+                Block::decode(handle, bytes.slice(from..to)).map_err(|source| file.damaged(source))?;
+            }
+            self.pace(end - first.offset).await?;
         }
         Ok(())
     }

@@ -306,7 +306,8 @@ impl<E: Env> TableFile<E> {
         self.read(section.offset, section.padded_length()).await
     }
 
-    async fn read(&self, offset: u64, len: u64) -> Result<Bytes, TableReadError> {
+    /// Reads unverified. The result is shorter at the end of the file.
+    pub(crate) async fn read(&self, offset: u64, len: u64) -> Result<Bytes, TableReadError> {
         let len =
             usize::try_from(len).expect("a part of a file that a footer or an index was checked to have");
         let read = self.file.read_at(offset, len).await;
