@@ -38,7 +38,7 @@ use distribkv_shard::route::place::GroupKind;
 use distribkv_state::engine::NEVER;
 use distribkv_state::engine::table::{EntryRef, Footer, Row, RowValue, TableIndex};
 use distribkv_state::engine::values::handle_of;
-use distribkv_state::kv::{Command, Write};
+use distribkv_state::kv::{Change, Command, Write};
 
 use super::files::Files;
 use super::groups::StoredGroups;
@@ -375,7 +375,7 @@ impl<F: Files> Dump<'_, F> {
             && let Ok(Command::Batch { writes, .. }) = Command::decode(Bytes::copy_from_slice(data))
         {
             for write in writes.0.iter().cloned() {
-                self.emit(write_fact(position_fact("write", shard, index, term), write, style.values))?;
+                self.emit(change_fact(position_fact("write", shard, index, term), write, style.values))?;
             }
         }
         Ok(())
@@ -602,6 +602,8 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
             let Some(id) = id else { return fact };
             return fact.hex("session", id.session.0).number("sequence", id.sequence.0);
         }
+        Ok(Command::Advance { ms }) => return fact.text("command", "advance").number("ms", ms),
+        Ok(Command::Free { keys }) => return fact.text("command", "free").number("keys", keys.len() as u64),
         Ok(Command::OpenSession { ttl_ms }) => {
             return fact.text("command", "open-session").number("ttl_ms", ttl_ms);
         }
@@ -618,6 +620,22 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         }
     };
     write_fact(fact, write, values)
+}
+
+fn change_fact(fact: Fact, change: Change, values: bool) -> Fact {
+    match change {
+        Change::Write(write) => write_fact(fact, write, values),
+        Change::Expiring { write, ttl_ms } => {
+            write_fact(fact, write, values).number("ttl_ms", ttl_ms.into_iter().max().unwrap_or(0))
+        }
+        Change::Increment { key, amount, ttl_ms } => {
+            let fact = fact.text("command", "increment").bytes("key", &key).number("ttl_ms", ttl_ms);
+            value_fact(fact, amount.to_string().as_bytes(), values)
+        }
+        Change::SetTtl { key, ttl_ms, .. } => {
+            fact.text("command", "set-ttl").bytes("key", &key).number("ttl_ms", ttl_ms)
+        }
+    }
 }
 
 fn write_fact(fact: Fact, write: Write, values: bool) -> Fact {

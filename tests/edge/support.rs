@@ -414,7 +414,7 @@ impl PipelineOrder for MapOrder {
 impl Shard {
     fn read(&self, query: Query) -> QueryAnswer {
         match query {
-            Query::Batch(_) => unreachable!("this store is not finalized"),
+            Query::Batch(_) | Query::Ttl { .. } => unreachable!("this store is not finalized"),
             Query::Get { key } => QueryAnswer::Get(self.kvs.get(&key).cloned()),
             Query::Scan { start, end, limit, bytes_max, keys } => {
                 self.scan(&start, &end, limit, bytes_max, keys)
@@ -480,7 +480,9 @@ impl Shard {
                 self.sessions.remove(&session).ok_or(Refusal::SessionExpired)?;
                 Ok(Answer::SessionClosed)
             }
-            Command::Expire { .. } => panic!("no client expires a session"),
+            Command::Expire { .. } | Command::Advance { .. } | Command::Free { .. } => {
+                panic!("only a leader proposes it")
+            }
         }
     }
 

@@ -255,7 +255,9 @@ pub fn spread_directory() -> Directory {
 pub fn batch_commands() -> [Command; 2] {
     let commands = commands();
     let Command::Write { id, .. } = commands[1] else { unreachable!("the second command is a write") };
-    let writes = kv::Writes(commands.iter().flat_map(Command::writes).cloned().collect());
+    let write_of =
+        |it: &Command| if let Command::Write { write, .. } = it { Some(write.clone()) } else { None };
+    let writes = commands.iter().filter_map(write_of).collect();
     [commands[0].clone(), Command::Batch { id, writes }]
 }
 

@@ -13,6 +13,7 @@
 //! | `directory-7` | a spread directory with four lanes for two shards, of version 7 |
 //! | `directory-16` | a finalized directory with a batch and its stored answer, of version 16 |
 //! | `backup-4` | a backup of the first shard of that directory |
+//! | `commands-expiry`, `table-expiry` | the entries of keys that expire, and the table with their result |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //! | `link-1.14` | a frame with the parcels that only a finalized node sends |
 //!
@@ -216,6 +217,41 @@ fn a_backup_of_format_4_can_be_read_and_written() {
     reader.feed(&matching_fixture("backup-4", &written)).expect("the backup is valid");
     assert!(reader.is_finalized());
     assert_eq!(reader.finish().expect("the backup is complete").header, header);
+}
+
+#[test]
+fn the_entries_and_the_table_of_expiring_keys_can_be_read_and_written() {
+    let (key, value) = ("a".into(), "b".into());
+    let write = kv::Write::Put { key, value, if_mod_revision: None, return_previous: kv::Previous::Omit };
+    let changes = [
+        kv::Change::Expiring { write, ttl_ms: vec![1] },
+        kv::Change::Increment { key: "count".into(), amount: -2, ttl_ms: 3 },
+        kv::Change::SetTtl { key: "count".into(), ttl_ms: 9000, if_mod_revision: Some(Revision(3)) },
+    ];
+    let commands = [
+        Command::Batch { id: None, writes: kv::Writes(changes.into()) },
+        Command::Advance { ms: 400 },
+        Command::Advance { ms: 600 },
+        Command::Free { keys: vec!["a".into(), "count".into()] },
+    ];
+    let (config, mut written) = (kv::Config::new(SHARDS[0], Limits::DEFAULT), Vec::new());
+    let mut state = KvState::new(config);
+    for (index, command) in (1..).zip(&commands) {
+        command.encode(&mut written);
+        state.apply(Index(index), command, &kv::Base::default()).expect("it is valid").encode(&mut written);
+    }
+    matching_fixture("commands-expiry", &written);
+    drop(state.freeze(Term(2), Bytes::new()));
+    let file = crate::kv_tables::File::merge(&mut state, None, 7).expect("the totals agree");
+    matching_fixture("table-expiry", file.bytes());
+    let state = file.state(config).expect("the table is intact");
+    let query = Query::Ttl { key: "count".into(), part: kv::ScanKeys::Whole };
+    let answer = state.query(&query, &base_of_query(&state, Some(&file), &query));
+    assert!(
+        matches!(answer, Ok((Revision(5), kv::QueryAnswer::Ttl { ttl_ms: Some(8100), .. }))),
+        "{answer:?}"
+    );
+    assert_eq!((state.keys(), state.expiring_keys()), (1, 1));
 }
 
 // ---- links ----

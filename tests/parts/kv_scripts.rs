@@ -384,7 +384,9 @@ fn show_outcome(outcome: &Result<Applied, Refusal>) -> String {
 fn show_answer(answer: &Answer) -> String {
     let verdict = |succeeded: &bool| if *succeeded { "" } else { " failed" };
     match answer {
-        Answer::Batch(_) => unreachable!("the scripts have no batches"),
+        Answer::Batch(_) | Answer::Increment(_) | Answer::Changed(_) => {
+            unreachable!("the scripts have no batches")
+        }
         Answer::Put { succeeded, previous, version } => {
             format!("put{}, version {version}{}", verdict(succeeded), show_previous(previous.as_ref()))
         }
@@ -423,7 +425,7 @@ fn show_result(result: &OperationResult) -> String {
 
 fn show_query_answer(answer: &QueryAnswer) -> String {
     match answer {
-        QueryAnswer::Batch(_) => unreachable!("the scripts have no batches"),
+        QueryAnswer::Batch(_) | QueryAnswer::Ttl { .. } => unreachable!("the scripts have no batches"),
         QueryAnswer::Get(kv) => show_found(kv.as_ref()),
         QueryAnswer::Scan { kvs, more } => {
             let mut lines = vec![format!("{} keys", kvs.len())];

@@ -159,6 +159,12 @@ impl<B: Input, E: FormatError> Reader<B, E> {
         self.bytes
     }
 
+    /// The next byte, which stays unread.
+    #[doc(hidden)]
+    pub fn peek(&self) -> Option<u8> {
+        self.bytes.chunk().first().copied()
+    }
+
     pub fn u8(&mut self) -> Result<u8, E> {
         self.need(1).map(|()| self.bytes.get_u8())
     }

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 12] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 13] = [$(Self::$group,)*];
         }
     };
 }
@@ -378,6 +378,13 @@ planted_bugs! {
         MirrorReloadKeepsDeletedKey,
         /// A forced promotion continues the source's revisions.
         MirrorForcedWithoutJump,
+    }
+    /// Bugs of keys that expire.
+    EXPIRY {
+        /// A deadline has no margin for the time before the write that the clock has not counted yet.
+        KeyExpiresEarly,
+        /// A listed key is freed although it was written again.
+        RenewedKeyFreed,
     }
     /// Bugs of the storage engine.
     STORAGE {

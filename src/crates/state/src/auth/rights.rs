@@ -148,7 +148,7 @@ impl<'a> Rights<'a> {
     /// Checks a read of the native API.
     pub fn native_query(self, query: &kv::Query) -> Result<(), Denied> {
         match query {
-            kv::Query::Get { key } => self.key(Action::Read, key),
+            kv::Query::Get { key } | kv::Query::Ttl { key, .. } => self.key(Action::Read, key),
             kv::Query::Batch(reads) => reads.0.iter().try_for_each(|query| self.native_query(query)),
             kv::Query::Scan { start, end, .. } => self.scan(start, end),
             kv::Query::Txn(kv::ReadTxn { conditions, then, otherwise }) => {
@@ -163,12 +163,22 @@ impl<'a> Rights<'a> {
         match command {
             kv::Command::Write { write, .. } => self.native_write(write),
             kv::Command::Batch { writes, .. } => {
-                writes.0.iter().try_for_each(|write| self.native_write(write))
+                writes.0.iter().try_for_each(|change| self.native_change(change))
             }
             kv::Command::OpenSession { .. }
             | kv::Command::KeepAlive { .. }
             | kv::Command::CloseSession { .. } => self.any_key(Action::Write),
-            kv::Command::Expire { .. } => self.root(),
+            kv::Command::Expire { .. } | kv::Command::Advance { .. } | kv::Command::Free { .. } => {
+                self.root()
+            }
+        }
+    }
+
+    fn native_change(self, change: &kv::Change) -> Result<(), Denied> {
+        match change {
+            kv::Change::Write(write) | kv::Change::Expiring { write, .. } => self.native_write(write),
+            kv::Change::Increment { key, .. } => self.write(key, true),
+            kv::Change::SetTtl { key, if_mod_revision, .. } => self.write(key, if_mod_revision.is_some()),
         }
     }
 

@@ -9,8 +9,6 @@
 
 use distribkv_base::codec::{DecodeError, Reader, Sink};
 
-use crate::body::{Body, struct_body};
-
 /// The deadline of an entry that does not expire.
 pub const NEVER: u64 = u64::MAX;
 
@@ -33,9 +31,6 @@ pub(crate) struct Deadlines {
     pub(crate) blocks: Vec<(u32, u32)>,
 }
 
-struct_body!(Expiry { clock_ms, keys });
-struct_body!(Deadlines { state, blocks });
-
 impl Deadlines {
     /// Counts the next entry with a deadline.
     pub(super) fn push(&mut self, block: u64, deadline: u64) {
@@ -45,6 +40,20 @@ impl Deadlines {
             Some((second, last)) if *last == block => *second = second_of(deadline).min(*second),
             _ => self.blocks.push((second_of(deadline), block)),
         }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.u64(self.state.clock_ms);
+        out.u64(self.state.keys);
+        out.list(&self.blocks, |out, (second, block)| {
+            out.u32(*second);
+            out.u32(*block);
+        });
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let state = Expiry { clock_ms: reader.u64()?, keys: reader.u64()? };
+        Ok(Self { state, blocks: reader.list(|reader| Ok((reader.u32()?, reader.u32()?)))? })
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

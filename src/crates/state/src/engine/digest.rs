@@ -104,9 +104,10 @@ pub(crate) fn of_revision(revision: Revision) -> u64 {
     xxh64(&revision.0.to_le_bytes(), Kind::Revision as u64)
 }
 
-/// Combines the digests of a state's parts: its revision, its keys and its sessions.
-pub(crate) fn of_state(revision: Revision, keys: u64, sessions: u64) -> u64 {
-    of_revision(revision).wrapping_add(keys).wrapping_add(sessions)
+/// Combines the digests of a state's parts: its revision, its keys, and the sum of its sessions and its
+/// clock.
+pub(crate) fn of_state(revision: Revision, keys: u64, rest: u64) -> u64 {
+    of_revision(revision).wrapping_add(keys).wrapping_add(rest)
 }
 
 #[cfg(test)]

@@ -27,7 +27,6 @@ use super::counts::Counts;
 use super::deadlines::Deadlines;
 use super::sums::Sums;
 use super::table::{Footer, Part, TableError, TableErrorKind, TableIndex};
-use crate::body::Body;
 
 /// The most runs of a group.
 pub const RUNS_MAX: usize = 32;
@@ -76,7 +75,7 @@ impl RunFacts {
         [below, self.referenced_bytes, keys, bytes, digest].into_iter().for_each(|number| out.u64(number));
         if has_deadlines {
             out[0] = PREFIX_WITH_DEADLINES;
-            self.deadlines.put(&mut out);
+            self.deadlines.encode(&mut out);
         }
         out
     }
@@ -85,7 +84,8 @@ impl RunFacts {
         let (format, below, referenced_bytes) = (reader.u8()?, reader.u64()?, reader.u64()?);
         let state = Sums { keys: reader.u64()?, bytes: reader.u64()?, digest: reader.u64()? };
         let below = below.checked_sub(1).map_or(Below::Nothing, |index| Below::Index(Index(index)));
-        let deadlines = if format == PREFIX_FORMAT { Deadlines::default() } else { Body::take(reader)? };
+        let deadlines =
+            if format == PREFIX_FORMAT { Deadlines::default() } else { Deadlines::decode(reader)? };
         Ok(Self { below, referenced_bytes, state, deadlines, counts: Counts::default() })
     }
 }

@@ -18,6 +18,7 @@ pub struct Sums {
 pub(crate) struct Summand {
     pub(crate) value_bytes: u64,
     pub(crate) digest: u64,
+    pub(crate) is_expiring: bool,
 }
 
 impl Sums {

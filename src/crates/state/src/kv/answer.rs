@@ -90,6 +90,12 @@ pub enum Answer {
     /// The answer to a batch of writes.
     #[doc(hidden)]
     Batch(WriteOutcomes),
+    /// The answer to an Increment.
+    #[doc(hidden)]
+    Increment(Incremented),
+    /// Whether a SetTtl or a Free has changed a key.
+    #[doc(hidden)]
+    Changed(bool),
 }
 
 impl Answer {
@@ -260,3 +266,11 @@ impl LimitKind {
 /// The outcomes of the writes that ran. They stay encoded, because a session stores them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteOutcomes(pub(super) Bytes);
+
+/// The outcome of an Increment. Only a sum changes the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Incremented {
+    Sum { value: i64, version: u64 },
+    NotAnInteger,
+    Overflow,
+}

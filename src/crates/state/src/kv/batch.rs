@@ -10,8 +10,8 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
-use super::command::{Condition, Operation, Previous, Target, Write};
-use super::query::Query;
+use super::command::{Change, Condition, Operation, Previous, Target, Write};
+use super::query::{Query, ScanKeys};
 use super::store::Keys;
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
@@ -79,17 +79,31 @@ impl Member for Write {
     }
 }
 
+impl Member for Change {
+    fn visit<'a>(&'a self, visit: &mut impl FnMut(&'a Bytes, ValueUse)) {
+        match self {
+            Self::Write(write) | Self::Expiring { write, .. } => write.visit(visit),
+            Self::Increment { key, .. } | Self::SetTtl { key, .. } => visit(key, ValueUse::Always),
+        }
+    }
+
+    fn own_bytes(&self) -> usize {
+        if let Self::Write(write) | Self::Expiring { write, .. } = self { write.own_bytes() } else { 0 }
+    }
+}
+
 impl Member for Query {
     fn visit<'a>(&'a self, visit: &mut impl FnMut(&'a Bytes, ValueUse)) {
         match self {
             Self::Get { key } => visit(key, ValueUse::Always),
+            Self::Ttl { key, part } => visit(key, ValueUse::when(*part == ScanKeys::Whole)),
             Self::Txn(txn) => {
                 visit_conditions(&txn.conditions, visit);
                 for key in txn.then.iter().chain(&txn.otherwise) {
                     visit(key, ValueUse::Always);
                 }
             }
-            Self::Scan { .. } | Self::Batch(_) => unreachable!("a batch has only Gets and Txns"),
+            Self::Scan { .. } | Self::Batch(_) => unreachable!("a batch has neither Scans nor batches"),
         }
     }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::answer::{LimitKind, Malformed, Refusal};
-use super::command::{Command, Condition, Operation, RequestId, Target, Txn, Write};
+use super::command::{Change, Command, Condition, Operation, RequestId, Target, Txn, Write};
 use super::query::{Query, ReadTxn};
 use crate::limits::Limits;
 
@@ -21,14 +21,22 @@ impl Command {
     /// Refuses a command that violates a limit or is malformed.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         match self {
-            Self::Write { id, .. } | Self::Batch { id, .. } => {
-                id.map_or(Ok(()), |id| id.check())?;
-                self.writes().iter().try_for_each(|write| check_write(limits, write))?;
-                at_most(LimitKind::CommandBytes, self.encoded_len(), limits.command_bytes_max)
+            Self::Write { id, write } => {
+                id.map_or(Ok(()), RequestId::check)?;
+                check_write(limits, write)?;
             }
-            Self::OpenSession { ttl_ms } => check_ttl(limits, *ttl_ms),
-            Self::KeepAlive { .. } | Self::CloseSession { .. } | Self::Expire { .. } => Ok(()),
+            Self::Batch { id, writes } => {
+                id.map_or(Ok(()), RequestId::check)?;
+                writes.0.iter().try_for_each(|change| check_change(limits, change))?;
+            }
+            Self::OpenSession { ttl_ms } => return check_ttl(limits, *ttl_ms),
+            Self::KeepAlive { .. }
+            | Self::CloseSession { .. }
+            | Self::Expire { .. }
+            | Self::Advance { .. }
+            | Self::Free { .. } => return Ok(()),
         }
+        at_most(LimitKind::CommandBytes, self.encoded_len(), limits.command_bytes_max)
     }
 }
 
@@ -36,7 +44,7 @@ impl Query {
     /// Refuses a query that violates a limit.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         match self {
-            Self::Get { key } => check_key(limits, key),
+            Self::Get { key } | Self::Ttl { key, .. } => check_key(limits, key),
             Self::Batch(reads) => reads.0.iter().try_for_each(|query| query.check(limits)),
             Self::Scan { start, end, .. } => {
                 // A scan can start or end just above the longest key, at a key with one more byte.
@@ -86,6 +94,13 @@ pub(super) fn at_most(limit: LimitKind, value: usize, bound: usize) -> Result<()
         return Err(Refusal::Limit { limit, value: value as u64, bound: bound as u64 });
     }
     Ok(())
+}
+
+fn check_change(limits: &Limits, change: &Change) -> Result<(), Refusal> {
+    match change {
+        Change::Write(write) | Change::Expiring { write, .. } => check_write(limits, write),
+        Change::Increment { key, .. } | Change::SetTtl { key, .. } => check_key(limits, key),
+    }
 }
 
 fn check_write(limits: &Limits, write: &Write) -> Result<(), Refusal> {

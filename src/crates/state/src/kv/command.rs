@@ -91,26 +91,22 @@ pub enum Command {
     /// Independent changes with one identity and one stored answer. Each takes its own revision.
     #[doc(hidden)]
     Batch { id: Option<RequestId>, writes: Writes },
+    /// Moves the shard's clock by at most [`STEP_MS_MAX`](super::STEP_MS_MAX).
+    #[doc(hidden)]
+    Advance { ms: u64 },
+    /// Deletes those of the keys that are expired.
+    #[doc(hidden)]
+    Free { keys: Vec<Bytes> },
 }
 
 impl Command {
     /// Whether it makes the data grow.
     #[must_use]
     pub fn grows(&self) -> bool {
-        self.writes().iter().any(Write::grows)
-    }
-
-    /// Its changes of keys.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn writes(&self) -> &[Write] {
         match self {
-            Self::Write { write, .. } => std::slice::from_ref(write),
-            Self::Batch { writes, .. } => &writes.0,
-            Self::OpenSession { .. }
-            | Self::KeepAlive { .. }
-            | Self::CloseSession { .. }
-            | Self::Expire { .. } => &[],
+            Self::Write { write, .. } => write.grows(),
+            Self::Batch { writes, .. } => writes.0.iter().any(Change::grows),
+            _ => false,
         }
     }
 
@@ -119,7 +115,7 @@ impl Command {
     pub fn session(&self) -> Option<SessionId> {
         match self {
             Self::Write { id, .. } | Self::Batch { id, .. } => id.map(|id| id.session),
-            Self::OpenSession { .. } => None,
+            Self::OpenSession { .. } | Self::Advance { .. } | Self::Free { .. } => None,
             Self::KeepAlive { session, .. }
             | Self::CloseSession { session }
             | Self::Expire { session, .. } => Some(*session),
@@ -282,7 +278,47 @@ pub enum Target {
 
 /// The writes of a batch. Cloning is cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Writes(pub Arc<[Write]>);
+pub struct Writes(pub Arc<[Change]>);
+
+impl FromIterator<Write> for Writes {
+    fn from_iter<I: IntoIterator<Item = Write>>(writes: I) -> Self {
+        Self(writes.into_iter().map(Change::Write).collect())
+    }
+}
+
+/// A write of a batch. Times to live are in milliseconds, and 0 stands for none.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Change {
+    Write(Write),
+    /// A Put with one time to live, or a Txn with one for each operation of `then` and then of `otherwise`.
+    Expiring {
+        write: Write,
+        ttl_ms: Vec<u64>,
+    },
+    /// Adds to a decimal value. Only a key that it creates gets the time to live.
+    Increment {
+        key: Bytes,
+        amount: i64,
+        ttl_ms: u64,
+    },
+    /// Replaces the time to live of an existing key, and keeps its revisions and its version.
+    SetTtl {
+        key: Bytes,
+        ttl_ms: u64,
+        if_mod_revision: Option<Revision>,
+    },
+}
+
+impl Change {
+    fn grows(&self) -> bool {
+        match self {
+            Self::Write(write) | Self::Expiring { write, .. } => write.grows(),
+            Self::Increment { .. } => true,
+            // The clock runs on a full disk too, so a refused renewal would lose the key.
+            Self::SetTtl { .. } => false,
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

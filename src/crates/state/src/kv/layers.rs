@@ -96,6 +96,7 @@ mod tests {
             mod_revision: Revision(1),
             version: layer,
             digest: 0,
+            deadline: crate::engine::NEVER,
         }
     }
 

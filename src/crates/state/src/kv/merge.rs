@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::codec::{put_session, put_sessions_header};
 use super::sessions::FrozenSessions;
 use crate::engine::counts::Counts;
+use crate::engine::deadlines::Expiry;
 use crate::engine::memtable::Memtable;
 use crate::engine::run_merge::{Ending, Fate, Merger};
 use crate::engine::table::{Row, TableMeta, TableWriter};
@@ -16,6 +17,7 @@ use crate::engine::{Frozen, FrozenContent, MergeError, digest};
 pub(super) struct Snapshot {
     pub(super) memtable: Rc<Memtable>,
     pub(super) sessions: StoredSessions,
+    pub(super) expiry: Expiry,
     /// The merge skips damaged parts, so its run has the totals of the remaining keys.
     pub(super) is_salvage: bool,
 }
@@ -37,9 +39,10 @@ impl FrozenContent for Snapshot {
     }
 
     fn restored_at(&self, meta: &mut TableMeta) -> Rc<dyn FrozenContent> {
-        meta.digest = digest::of_state(meta.revision, meta.sums.digest, 0);
+        meta.digest =
+            digest::of_state(meta.revision, meta.sums.digest, digest::of_clock(self.expiry.clock_ms));
         let sessions = StoredSessions::Frozen(Vec::new());
-        Rc::new(Self { memtable: Rc::clone(&self.memtable), sessions, is_salvage: self.is_salvage })
+        Rc::new(Self { memtable: Rc::clone(&self.memtable), sessions, ..*self })
     }
 
     fn merger(self: Rc<Self>, frozen: &Frozen) -> Box<dyn Merger> {
@@ -55,6 +58,10 @@ struct KeepAll {
 impl Merger for KeepAll {
     fn decide(&mut self, _: &Row<'_>, _: i8, _: bool) -> Fate {
         Fate::Live
+    }
+
+    fn expiry(&self) -> Expiry {
+        self.snapshot.expiry
     }
 
     fn finish(&mut self, writer: &mut TableWriter, _: &Counts) -> Result<Ending, MergeError> {

@@ -17,6 +17,7 @@
 //! | `state` | [`KvState`], the state machine itself |
 //! | `write`, `txn` | execution of writes |
 //! | `batch` | many operations in one entry or query |
+//! | `expiry`, `sweep` | the time of keys that expire; the search for expired ones |
 //! | `sessions` | exactly-once retries |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
 //! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
@@ -39,6 +40,7 @@ mod batch;
 mod check;
 mod codec;
 mod command;
+mod expiry;
 mod layers;
 mod merge;
 mod query;
@@ -47,9 +49,12 @@ mod resolve;
 mod sessions;
 mod state;
 mod store;
+mod sweep;
 mod txn;
 mod write;
 
+#[cfg(test)]
+mod expiry_tests;
 #[cfg(test)]
 mod layers_tests;
 #[cfg(test)]
@@ -61,15 +66,19 @@ mod strategies;
 
 pub use crate::config::Config;
 pub use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
-pub use answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal, WriteOutcomes};
+pub use answer::{
+    Answer, Applied, Incremented, KeyValue, LimitKind, Malformed, OperationResult, Refusal, WriteOutcomes,
+};
 pub use base::Base;
 pub use batch::BATCH_OPERATIONS_MAX;
 pub use codec::{Peek, operations_in};
 pub use command::{
-    Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS, SESSION_SHARDS_MAX,
-    Target, Txn, Write, Writes, session_id, session_shard,
+    Change, Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS,
+    SESSION_SHARDS_MAX, Target, Txn, Write, Writes, session_id, session_shard,
 };
 pub use distribkv_base::codec::DecodeError;
+pub use expiry::{STEP_MS_MAX, TTL_MS_MAX};
 pub use query::{Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, ScanKeys};
 pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
 pub use state::KvState;
+pub use sweep::{Sweep, Swept};

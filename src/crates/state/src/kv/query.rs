@@ -40,6 +40,9 @@ pub enum Query {
     /// Independent reads at one revision.
     #[doc(hidden)]
     Batch(Reads),
+    /// One key with its remaining time.
+    #[doc(hidden)]
+    Ttl { key: Bytes, part: ScanKeys },
 }
 
 impl Query {
@@ -48,7 +51,7 @@ impl Query {
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Self::Get { key } => Some(key),
-            Self::Scan { .. } | Self::Txn(_) | Self::Batch(_) => None,
+            Self::Scan { .. } | Self::Txn(_) | Self::Batch(_) | Self::Ttl { .. } => None,
         }
     }
 }
@@ -114,6 +117,9 @@ pub enum QueryAnswer {
     /// The answer to a batch of reads.
     #[doc(hidden)]
     Batch(ReadOutcomes),
+    /// A key, and its remaining time if it expires.
+    #[doc(hidden)]
+    Ttl { kv: Option<KeyValue>, ttl_ms: Option<u64> },
 }
 
 impl QueryAnswer {
@@ -124,7 +130,7 @@ impl QueryAnswer {
     }
 }
 
-/// The Gets and Txns of a batch. Cloning is cheap.
+/// The reads of a batch, without Scans. Cloning is cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Reads(pub Arc<[Query]>);
 

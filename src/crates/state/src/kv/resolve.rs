@@ -25,7 +25,7 @@ use distribkv_base::ids::Index;
 use super::answer::Refusal;
 use super::base::{Base, Needed, Span, TableEntry};
 use super::batch::{self, Member, Meter, ValueUse};
-use super::command::{Command, Condition, Previous, Write};
+use super::command::{Change, Command, Condition, Previous, Write};
 use super::query::{Query, ReadOutcomes, ReadTxn, ScanKeys};
 use super::store::{Keys, Store};
 use super::txn;
@@ -87,10 +87,28 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
 
     /// Resolves what a command needs.
     pub(super) fn command(&mut self, command: &Command) -> Resolved {
-        match command.writes() {
-            [] => Resolved::Done(self.base()),
-            [write] => self.write(write),
-            writes => self.batch(writes, Self::write),
+        match command {
+            Command::Write { write, .. } => self.write(write),
+            Command::Batch { writes, .. } => match &writes.0[..] {
+                [only] => self.change(only),
+                all => self.batch(all, Self::change),
+            },
+            Command::Free { keys } => self.without_values(keys),
+            _ => Resolved::Done(self.base()),
+        }
+    }
+
+    /// Resolves keys, but none of their values.
+    pub(super) fn without_values(&mut self, keys: &[Bytes]) -> Resolved {
+        self.store.warm(keys.iter().map(|key| &key[..]));
+        self.keys(keys.iter().map(|key| (key, false)).collect())
+            .map_or_else(Resolved::Missing, Resolved::Done)
+    }
+
+    fn change(&mut self, change: &Change) -> Resolved {
+        match change {
+            Change::Write(write) | Change::Expiring { write, .. } => self.write(write),
+            Change::Increment { key, .. } | Change::SetTtl { key, .. } => self.key(key, |_| true),
         }
     }
 
@@ -125,6 +143,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 Resolved::Done(base)
             }
             Query::Get { key } => self.key(key, |_| true),
+            Query::Ttl { key, part } => self.key(key, |_| *part == ScanKeys::Whole),
             Query::Txn(ReadTxn { conditions, then, otherwise }) => {
                 self.txn(conditions, [then, otherwise], txn::plan_reads, |key| (key, true))
             }
@@ -134,7 +153,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         }
     }
 
-    /// Copies the rows of Gets straight into their answer. `None`: there is a Txn, or the values are long.
+    /// Copies the rows of Gets straight into their answer. `None`: there are other reads, or long values.
     fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
         let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
         for read in reads {
@@ -153,6 +172,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 Some(record) => record.view().map(|_| record.row(key)),
                 None => found.as_ref().map(|(block, at)| block.row(*at)),
             };
+            let row = row.filter(|row| !store.has_passed(row.deadline));
             if !meter.admits_get(key, row.map_or(0, |row| row.value.length())) {
                 break;
             }
@@ -304,6 +324,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         for (key, purpose) in keys {
             if let Some(entry) = base.entry_mut(key)
                 && is_used(purpose, entry)
+                && !self.store.has_passed(entry.deadline)
             {
                 missing.extend(entry.load(|handle| self.source.block(&handle)).err());
             }
@@ -421,7 +442,7 @@ impl ScanRun {
         is_complete
     }
 
-    /// Adds an entry unless it is deleted or a memtable hides it. Returns whether the page ends before it.
+    /// Adds an entry unless it is deleted, expired or hidden. Returns whether the page ends before it.
     fn take(&mut self, row: &Row<'_>, page: &Page<'_>, store: &Store, block: &Block) -> bool {
         if page.is_beyond(row.key) {
             return true;
@@ -438,7 +459,7 @@ impl ScanRun {
             return true;
         }
         self.visited += 1;
-        if !row.is_tombstone() && !store.hides(row.key) {
+        if !row.is_tombstone() && !store.has_passed(row.deadline) && !store.hides(row.key) {
             self.bytes = bytes;
             self.span.push(TableEntry::new(Bytes::copy_from_slice(row.key), block, row, needed));
         }

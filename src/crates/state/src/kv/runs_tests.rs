@@ -11,11 +11,11 @@ use crate::engine::NoBlocks;
 use crate::engine::table::BlockHandle;
 use crate::engine::test_files::{Loaded, TestFiles};
 
-struct Shard {
+pub(super) struct Shard {
     config: Config,
-    state: KvState,
+    pub(super) state: KvState,
     plain: KvState,
-    files: TestFiles,
+    pub(super) files: TestFiles,
     value_loads: usize,
 }
 
@@ -31,7 +31,7 @@ enum Event {
 }
 
 impl Shard {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self::with(Limits::DEFAULT)
     }
 
@@ -56,11 +56,11 @@ impl Shard {
         }
     }
 
-    fn apply(&mut self, command: &Command) {
+    pub(super) fn apply(&mut self, command: &Command) {
         let _ = self.outcome(command);
     }
 
-    fn outcome(&mut self, command: &Command) -> Result<Applied, Refusal> {
+    pub(super) fn outcome(&mut self, command: &Command) -> Result<Applied, Refusal> {
         let (index, base) =
             (self.state.applied().next(), self.resolve(true, |state, source| state.resolve(command, source)));
         let outcome = self.state.apply(index, command, &base);
@@ -70,14 +70,14 @@ impl Shard {
     }
 
     fn write_all(&mut self, id: Option<RequestId>, writes: &[Write]) -> Vec<Result<Applied, Refusal>> {
-        match self.outcome(&Command::Batch { id, writes: Writes(writes.into()) }) {
+        match self.outcome(&Command::Batch { id, writes: writes.iter().cloned().collect() }) {
             Ok(Applied { answer: Answer::Batch(outcomes), .. }) => outcomes.decode().expect("it is intact"),
             other => panic!("{other:?} is no answer to a batch"),
         }
     }
 
     /// Compares a batch with its single reads. Returns the number that ran.
-    fn read_all(&mut self, reads: &Reads) -> usize {
+    pub(super) fn read_all(&mut self, reads: &Reads) -> usize {
         let batch = Query::Batch(reads.clone());
         let answer = self.query(&batch);
         let in_memory = |query| self.plain.query(query, &Base::default()).map(|(_, answer)| answer);
@@ -92,13 +92,13 @@ impl Shard {
         outcomes.len()
     }
 
-    fn query(&mut self, query: &Query) -> QueryAnswer {
+    pub(super) fn query(&mut self, query: &Query) -> QueryAnswer {
         let (run, keeps) = (&mut ScanRun::default(), !matches!(query, Query::Scan { .. }));
         let base = self.resolve(keeps, |state, source| state.resolve_query(query, run, source));
         self.state.query(query, &base).expect("it is small").1
     }
 
-    fn scan(&mut self, start: &Bytes, limit: u32) {
+    pub(super) fn scan(&mut self, start: &Bytes, limit: u32) {
         let page = |start, limit| Query::Scan {
             start,
             end: Bytes::new(),
@@ -123,14 +123,14 @@ impl Shard {
         );
     }
 
-    fn flush(&mut self) {
+    pub(super) fn flush(&mut self) {
         if self.state.table().map(|newest| newest.meta().applied).unwrap_or_default() < self.state.applied() {
             let salt = self.files.write(self.state.freeze_with(0, Term(1), Bytes::new()), None);
             drop(self.state.install_table(self.files.open(salt).0));
         }
     }
 
-    fn merge(&mut self, count: usize) {
+    pub(super) fn merge(&mut self, count: usize) {
         let runs = self.state.runs();
         let Some(newest) = runs.first() else { return };
         let trailer = self.files.open(newest.index().salt()).1;
@@ -140,7 +140,7 @@ impl Shard {
         self.files.marks.take().into_iter().for_each(|marks| self.files.collect(marks, 2));
     }
 
-    fn reopen(&mut self) {
+    pub(super) fn reopen(&mut self) {
         self.flush();
         let runs = self.state.runs().iter().rev().map(|run| self.files.open(run.index().salt()));
         let with = |state: KvState, (index, trailer)| state.with_run(index, &trailer).expect("it is intact");
@@ -230,7 +230,7 @@ fn a_transaction_reads_a_new_key_after_deleting_it() {
     assert_eq!(shard.state.keys(), 1);
 }
 
-fn plain_put(key: Bytes, value: Bytes) -> Write {
+pub(super) fn plain_put(key: Bytes, value: Bytes) -> Write {
     Write::Put { key, value, if_mod_revision: None, return_previous: Previous::Omit }
 }
 
@@ -291,6 +291,6 @@ fn a_batch_loads_no_value_after_its_stop_and_a_resend_stops_there_too() {
     assert_eq!((first.len(), shard.value_loads), (2, 4));
     shard.reopen();
     assert_eq!(shard.write_all(id, &deletes), first);
-    let rest = Command::Batch { id, writes: Writes(deletes[2..].into()) };
+    let rest = Command::Batch { id, writes: deletes[2..].iter().cloned().collect() };
     assert_eq!((shard.outcome(&rest), shard.state.keys()), (Err(Refusal::SequenceReused), 2));
 }

@@ -7,7 +7,8 @@
 //! - Entries are applied in index order without gaps. A Raft no-op counts as an entry.
 //! - The state at an index depends only on the entries up to that index, so replicas at the same index have
 //!   the same digest.
-//! - The revision increases by one for each write that sets or removes a key, and for nothing else.
+//! - The revision increases by one for each write that changes a key or its deadline, for each list of
+//!   expired keys that is freed, and for nothing else.
 //! - All sizes and counts are limited. A command that would exceed a limit is refused and changes no key.
 //!
 //! The state has no access to clocks, randomness or files. The driver ensures that a read is fresh enough.
@@ -20,16 +21,18 @@ use bytes::Bytes;
 use distribkv_base::ids::{Index, Revision, SessionId, Term};
 use distribkv_base::planted::PlantedBug;
 
-use super::answer::{Answer, Applied, Refusal, WriteOutcomes};
+use super::answer::{Answer, Applied, KeyValue, Refusal, WriteOutcomes};
 use super::base::Base;
 use super::batch::{self, BATCH_OPERATIONS_MAX, Meter};
 use super::codec::put_outcome;
 use super::command::{Command, RequestId, Write, Writes};
+use super::expiry::{self, STEP_MS_MAX};
 use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ReadOutcomes, Reads, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
 use super::sessions::{Admission, Sessions};
 use super::store::{Effect, Keys, Store};
+use super::sweep::{Sweep, Swept};
 use super::{txn, write};
 use crate::config::Config;
 use crate::engine::memtable::EntryView;
@@ -146,6 +149,12 @@ impl KvState {
             Command::Write { id: Some(id), write } => return self.write_once(index, *id, write, base),
             Command::Batch { id: None, writes } => return Ok(self.write_all(writes, base)),
             Command::Batch { id: Some(id), writes } => return self.write_all_once(index, *id, writes, base),
+            Command::Advance { ms } => {
+                let clock_ms = &mut self.store.expiry.clock_ms;
+                *clock_ms = clock_ms.saturating_add(STEP_MS_MAX.min(*ms));
+                Answer::Changed(false)
+            }
+            Command::Free { keys } => Answer::Changed(self.free(keys, base)),
             Command::OpenSession { ttl_ms } => self.sessions.open(index, *ttl_ms)?,
             Command::KeepAlive { session, acknowledged } => {
                 self.sessions.keep_alive(index, *session, *acknowledged)?
@@ -156,6 +165,31 @@ impl KvState {
             }
         };
         Ok(Applied { revision: self.revision, answer })
+    }
+
+    /// Deletes the expired ones of these keys. That takes a revision, so that an archiver notices it.
+    fn free(&mut self, keys: &[Bytes], base: &Base) -> bool {
+        let mut is_changed = false;
+        for key in keys {
+            is_changed |= self.store.writing(base).free(key);
+        }
+        if is_changed {
+            self.revision = self.revision.next();
+        }
+        is_changed
+    }
+
+    /// Continues a leader's search for expired keys.
+    #[doc(hidden)]
+    pub fn sweep(&self, sweep: &mut Sweep, source: &mut impl BlockSource) -> Swept {
+        sweep.step(&self.store, self.applied, source)
+    }
+
+    /// The stored keys with a deadline, including the expired ones that are not freed yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expiring_keys(&self) -> u64 {
+        self.store.expiry.keys
     }
 
     /// A fast path of [`Self::apply`] for a plain Put of a key that the memtable contains, which is the most
@@ -195,6 +229,12 @@ impl KvState {
                 self.skipped.update(|sum| sum + skipped as u64);
                 answer
             }
+            Query::Ttl { key, part } => {
+                let found = stored.find(key);
+                let ttl_ms =
+                    found.and_then(|view| expiry::remaining_ms(self.store.expiry.clock_ms, view.deadline));
+                QueryAnswer::Ttl { kv: found.map(|view| part_of(&view, key, *part)), ttl_ms }
+            }
             Query::Txn(txn) => txn::read(stored, &self.config.limits, txn)?,
             Query::Batch(reads) => QueryAnswer::Batch(self.read_all(reads, base)),
         };
@@ -228,11 +268,12 @@ impl KvState {
             applied_term,
             revision: self.revision,
             sums,
-            digest: digest::of_state(self.revision, sums.digest, sessions_digest),
+            digest: self.digest_of(sums, sessions_digest),
             membership,
         };
         let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
-        let content = |memtable| Snapshot { memtable, sessions, is_salvage: false };
+        let expiry = self.store.expiry;
+        let content = |memtable| Snapshot { memtable, sessions, expiry, is_salvage: false };
         self.store.layers.freeze(self.config.shard, self.config.planted, meta, inputs, content)
     }
 
@@ -253,11 +294,12 @@ impl KvState {
     fn freeze_stored(&self, sums: Sums, is_salvage: bool) -> Frozen {
         let table = self.table().filter(|table| table.meta().applied == self.applied);
         let Some(table) = table else { panic!("no table has the state at {}", self.applied) };
-        let digest = digest::of_state(self.revision, sums.digest, self.sessions.digest());
+        let digest = self.digest_of(sums, self.sessions.digest());
         let meta = TableMeta { sums, digest, ..table.meta().clone() };
         let snapshot = Snapshot {
             memtable: Rc::default(),
             sessions: StoredSessions::Frozen(self.sessions.frozen()),
+            expiry: self.store.expiry,
             is_salvage,
         };
         Frozen::new(
@@ -282,6 +324,7 @@ impl KvState {
         let snapshot = Snapshot {
             memtable: Rc::default(),
             sessions: StoredSessions::Encoded(sessions),
+            expiry: facts.deadlines.state,
             is_salvage: false,
         };
         Ok(Frozen::new(self.config.shard, self.config.planted, meta, Rc::new(snapshot), runs, inputs))
@@ -337,10 +380,18 @@ impl KvState {
         self.frozen().map_or(0, Frozen::memory_bytes)
     }
 
-    /// The digest of live keys, sessions and revision. It is equal on all replicas at the same index.
+    /// The digest of keys, sessions, clock and revision. It is equal on all replicas at the same index.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        digest::of_state(self.revision, self.store.sums().digest, self.sessions.digest())
+        self.digest_of(self.store.sums(), self.sessions.digest())
+    }
+
+    fn digest_of(&self, keys: Sums, sessions: u64) -> u64 {
+        digest::of_state(
+            self.revision,
+            keys.digest,
+            sessions.wrapping_add(digest::of_clock(self.store.expiry.clock_ms)),
+        )
     }
 
     /// The shard's counter of changes.
@@ -414,12 +465,16 @@ impl KvState {
     /// Applies a write without deduplication.
     fn write(&mut self, write: &Write, base: &Base) -> Result<Applied, Refusal> {
         let at = self.revision.next();
-        let (answer, effect) = write::write(&mut self.store.writing(base), &self.config, at, write)?;
-        assert!(at > self.revision, "revision {at} follows {}", self.revision);
+        write::write(&mut self.store.writing(base), &self.config, at, write, &[])
+            .map(|done| self.record(done))
+    }
+
+    /// Gives an executed write its revision.
+    fn record(&mut self, (answer, effect): (Answer, Effect)) -> Applied {
         if effect == Effect::Changed || self.config.planted.is(PlantedBug::RevisionAlwaysSteps) {
-            self.revision = at;
+            self.revision = self.revision.next();
         }
-        Ok(Applied { revision: self.revision, answer })
+        Applied { revision: self.revision, answer }
     }
 
     /// Applies the writes of a batch, as far as their values fit.
@@ -432,7 +487,9 @@ impl KvState {
             if !meter.admits(self.store.reading(base), write) {
                 break;
             }
-            put_outcome(&self.write(write, base), &mut outcomes);
+            let done =
+                write::change(&mut self.store.writing(base), &self.config, self.revision.next(), write);
+            put_outcome(&done.map(|done| self.record(done)), &mut outcomes);
         }
         Applied {
             revision: self.revision,
@@ -540,9 +597,13 @@ fn scan(
     }
     let excess = skipped.saturating_sub(SKIPS_PER_KEY * (page.len() + 1));
     // A separate pass clones the values: a reference count in another cache line would stall the walk above.
-    let answered = page.into_iter().map(|(key, view)| match keys {
+    let answered = page.into_iter().map(|(key, view)| part_of(&view, key, keys));
+    (QueryAnswer::Scan { kvs: answered.collect(), more: more.map(Bytes::copy_from_slice) }, excess)
+}
+
+fn part_of(view: &EntryView<'_>, key: &[u8], part: ScanKeys) -> KeyValue {
+    match part {
         ScanKeys::KeysOnly => view.key_alone(key),
         ScanKeys::Whole => view.key_value(key),
-    });
-    (QueryAnswer::Scan { kvs: answered.collect(), more: more.map(Bytes::copy_from_slice) }, excess)
+    }
 }

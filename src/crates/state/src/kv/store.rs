@@ -7,7 +7,8 @@
 //! megabytes. The copy is cheap compared to the disk write that precedes it.
 //!
 //! Invariants:
-//! - `keys`, `bytes` and `digest` describe the live keys across all layers after every operation.
+//! - `keys`, `bytes` and `digest` describe the stored keys across all layers after every operation.
+//!   Expired keys are among them until they are freed, but [`Keys`] does not return them.
 //! - A delete leaves a tombstone if a lower layer may contain the key.
 //! - A `Base` is only used with the state that it was made for: see [`Base`].
 //!
@@ -23,8 +24,10 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::KeyValue;
 use super::base::Base;
 use super::command::Previous;
-use super::layers::Walk;
+use super::expiry;
+use super::layers::{LayerItem, Walk};
 use crate::config::Config;
+use crate::engine::deadlines::{Expiry, NEVER};
 use crate::engine::layers::{Layers, MemoryLayer};
 use crate::engine::memtable::{Below, Entry, EntryView, Memtable, Record};
 use crate::engine::sums::{Summand, Sums};
@@ -43,6 +46,7 @@ pub(super) struct Store {
     config: Config,
     pub(super) layers: Layers<Memtable>,
     sums: Sums,
+    pub(super) expiry: Expiry,
 }
 
 /// Whether a write changed a key.
@@ -70,12 +74,17 @@ pub(super) struct KeysMut<'a> {
 impl Store {
     /// An empty store.
     pub(super) fn new(config: Config) -> Self {
-        Self { config, layers: Layers::default(), sums: Sums::default() }
+        Self { config, layers: Layers::default(), sums: Sums::default(), expiry: Expiry::default() }
     }
 
     /// A store with the keys of these runs and an empty memtable.
     pub(super) fn of_runs(config: Config, newest: Run, older: &[Rc<Run>]) -> Self {
-        Self { config, sums: newest.state_sums(), layers: Layers::of_runs(newest, older) }
+        Self {
+            config,
+            sums: newest.state_sums(),
+            expiry: newest.facts.deadlines.state,
+            layers: Layers::of_runs(newest, older),
+        }
     }
 
     pub(super) fn reading<'a>(&'a self, base: &'a Base) -> Keys<'a> {
@@ -95,6 +104,11 @@ impl Store {
         self.sums
     }
 
+    #[inline]
+    pub(super) fn has_passed(&self, deadline: u64) -> bool {
+        deadline <= self.expiry.clock_ms
+    }
+
     /// The newest run.
     pub(super) fn table(&self) -> Option<&Rc<TableIndex>> {
         self.layers.runs.first().map(|run| &run.index)
@@ -110,10 +124,13 @@ impl Store {
     }
 
     /// Sets the value of a key that is live in the active memtable; no other layer matters then. Returns the
-    /// key's new version, or `None` without any change if the memtable has no value for the key.
+    /// key's new version, or `None` without any change if the memtable has no value for the key, or the key
+    /// expires.
     pub(super) fn overwrite(&mut self, key: &[u8], value: &[u8], at: Revision) -> Option<u64> {
-        let replace = |entry: &mut Entry| changed(entry, |entry| entry.replace(key, value, at));
-        let (before, after, version) = self.layers.active.change(key, replace)?;
+        let replace = |entry: &mut Entry| {
+            (entry.deadline() == NEVER).then(|| changed(entry, |entry| entry.replace(key, value, at)))
+        };
+        let (before, after, version) = self.layers.active.change(key, replace)??;
         self.sums.replace(before, after);
         Some(version)
     }
@@ -155,6 +172,16 @@ impl Store {
 impl<'a> Keys<'a> {
     /// The current entry of a key.
     pub(super) fn find(self, key: &[u8]) -> Option<EntryView<'a>> {
+        self.stored(key).filter(|view| !self.store.has_passed(view.deadline))
+    }
+
+    /// Whether a key is expired and not freed yet.
+    pub(super) fn is_expired(self, key: &[u8]) -> bool {
+        self.stored(key).is_some_and(|view| self.store.has_passed(view.deadline))
+    }
+
+    /// The entry of a key, even if it is expired.
+    fn stored(self, key: &[u8]) -> Option<EntryView<'a>> {
         let Layers { active: memtable, frozen, runs, .. } = &self.store.layers;
         memtable
             .get(key)
@@ -183,7 +210,11 @@ impl<'a> Keys<'a> {
 
     /// Iterates over the keys between two bounds in either direction, deleted ones included. Entries of the
     /// table are limited to those that were resolved.
-    pub(super) fn walk(self, start: Bound<&'a [u8]>, end: Bound<&'a [u8]>) -> Walk<'a> {
+    pub(super) fn walk(
+        self,
+        start: Bound<&'a [u8]>,
+        end: Bound<&'a [u8]>,
+    ) -> impl DoubleEndedIterator<Item = LayerItem<'a>> {
         let mut walk = Walk::new();
         for memtable in self.store.layers.memories() {
             walk.push_layer(memtable.range(start, end).map(|(key, record)| (key, record.view())));
@@ -191,7 +222,7 @@ impl<'a> Keys<'a> {
         if !self.store.layers.runs.is_empty() {
             walk.push_layer(self.base.run_entries(start, end));
         }
-        walk
+        walk.map(move |(key, view)| (key, view.filter(|view| !self.store.has_passed(view.deadline))))
     }
 }
 
@@ -200,11 +231,33 @@ impl KeysMut<'_> {
         self.store.reading(self.base)
     }
 
-    /// Sets a value and returns the key's new version.
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8], at: Revision) -> u64 {
-        let change = |entry: &mut Entry| entry.replace(key, value, at);
-        let make = |before: Option<EntryView<'_>>| Entry::put(key, value, before, at);
+    /// The deadline of a key that gets this time to live now.
+    pub(super) fn deadline_after(&self, ttl_ms: u64) -> u64 {
+        expiry::deadline(self.store.expiry.clock_ms, ttl_ms, self.store.config.planted)
+    }
+
+    /// Sets a value and its deadline, and returns the key's new version.
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8], at: Revision, deadline: u64) -> u64 {
+        let change = |entry: &mut Entry| {
+            entry.replace(key, value, at);
+            entry.set_deadline(key, deadline);
+        };
+        let make = |before: Option<EntryView<'_>>| {
+            let mut entry = Entry::put(key, value, before, at);
+            entry.set_deadline(key, deadline);
+            entry
+        };
         self.change_or_make(key, change, make).1
+    }
+
+    /// Sets the deadline of a key that exists.
+    pub(super) fn set_deadline(&mut self, key: &[u8], deadline: u64) {
+        let make = |before: Option<EntryView<'_>>| {
+            let mut entry = Entry::copied(before.expect("the caller has found the key"));
+            entry.set_deadline(key, deadline);
+            entry
+        };
+        self.change_or_make(key, |entry| entry.set_deadline(key, deadline), make);
     }
 
     /// Appends to a value and returns its new length and the key's new version.
@@ -219,14 +272,18 @@ impl KeysMut<'_> {
     }
 
     /// Changes a key's entry in the memtable, or inserts one that `make` derives from the entry in a lower
-    /// layer. Returns the entry's new share of the totals and its version.
+    /// layer. An expired key is made again. Returns the entry's new share of the totals and its version.
     fn change_or_make(
         &mut self,
         key: &[u8],
         change: impl FnOnce(&mut Entry),
-        make: impl FnOnce(Option<EntryView<'_>>) -> Entry,
+        make: impl Fn(Option<EntryView<'_>>) -> Entry,
     ) -> (Summand, u64) {
-        let Store { layers: Layers { active: memtable, frozen, runs, .. }, sums, .. } = &mut *self.store;
+        let Store { layers: Layers { active: memtable, frozen, runs, .. }, sums, expiry, .. } =
+            &mut *self.store;
+        let clock_ms = expiry.clock_ms;
+        let change =
+            |entry: &mut Entry| if entry.deadline() > clock_ms { change(entry) } else { *entry = make(None) };
         let (before, after, version) = memtable.change_or_make(
             key,
             |entry| {
@@ -238,7 +295,7 @@ impl KeysMut<'_> {
                     Below::Hidden => None,
                     Below::Visible => below_memtable(frozen.as_deref(), runs, self.base, key),
                 };
-                let entry = make(before);
+                let entry = make(before.filter(|before| before.deadline > clock_ms));
                 let (after, version) = (entry.view().summand(), entry.view().version);
                 (entry, (before.map(|before| before.summand()), after, version))
             },
@@ -247,6 +304,8 @@ impl KeysMut<'_> {
             Some(before) => sums.replace(before, after),
             None => sums.add(key, after),
         }
+        expiry.keys += u64::from(after.is_expiring);
+        expiry.keys -= u64::from(before.is_some_and(|before| before.is_expiring));
         (after, version)
     }
 
@@ -254,6 +313,22 @@ impl KeysMut<'_> {
     pub(super) fn remove(&mut self, key: &[u8], wanted: Previous) -> (bool, Option<KeyValue>) {
         let Some(view) = self.read().find(key) else { return (false, None) };
         let (before, removed) = (view.summand(), (wanted == Previous::Return).then(|| view.key_value(key)));
+        self.erase(key, before);
+        (true, removed)
+    }
+
+    /// Removes a key if it is expired. Returns whether it was.
+    pub(super) fn free(&mut self, key: &[u8]) -> bool {
+        let Some(view) = self.read().stored(key) else { return false };
+        let (before, mut is_expired) = (view.summand(), self.store.has_passed(view.deadline));
+        is_expired |= self.store.config.planted.is(PlantedBug::RenewedKeyFreed);
+        if is_expired {
+            self.erase(key, before);
+        }
+        is_expired
+    }
+
+    fn erase(&mut self, key: &[u8], before: Summand) {
         let store = &mut *self.store;
         if store.may_exist_below(key) && !store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
             store.layers.active.set(key, Record::Tombstone);
@@ -262,7 +337,7 @@ impl KeysMut<'_> {
         }
         let keeps_digest = store.config.planted.is(PlantedBug::DigestKeepsDeleted);
         store.sums.remove(key, if keeps_digest { Summand { digest: 0, ..before } } else { before });
-        (true, removed)
+        store.expiry.keys -= u64::from(before.is_expiring);
     }
 }
 
@@ -299,7 +374,11 @@ impl<'a> EntryView<'a> {
     }
 
     fn summand(&self) -> Summand {
-        Summand { value_bytes: self.value_bytes as u64, digest: self.digest }
+        Summand {
+            value_bytes: self.value_bytes as u64,
+            digest: self.digest,
+            is_expiring: self.deadline != NEVER,
+        }
     }
 
     /// Converts it for an answer: the key is copied, the value is shared.

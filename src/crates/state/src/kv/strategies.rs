@@ -7,9 +7,9 @@ use proptest::prelude::*;
 
 use super::codec::put_outcome;
 use super::{
-    Answer, Applied, Command, Comparison, Condition, KeyValue, LimitKind, Malformed, Operation,
-    OperationResult, Previous, Query, QueryAnswer, ReadTxn, Reads, Refusal, RequestId, ScanKeys, Target, Txn,
-    Write, WriteOutcomes, Writes,
+    Answer, Applied, Change, Command, Comparison, Condition, Incremented, KeyValue, LimitKind, Malformed,
+    Operation, OperationResult, Previous, Query, QueryAnswer, ReadTxn, Reads, Refusal, RequestId, ScanKeys,
+    Target, Txn, Write, WriteOutcomes, Writes,
 };
 
 pub(super) fn key() -> impl Strategy<Value = Bytes> {
@@ -102,10 +102,24 @@ fn request_id() -> impl Strategy<Value = RequestId> {
     })
 }
 
+pub(super) fn change() -> impl Strategy<Value = Change> {
+    let ttl = || prop_oneof![1 => Just(0), 6 => 1..2000_u64];
+    let amount = prop_oneof![-9..9_i64, any::<i64>()];
+    prop_oneof![
+        1 => write().prop_map(Change::Write),
+        3 => (write(), prop::collection::vec(ttl(), 1..8))
+            .prop_map(|(write, ttl_ms)| Change::Expiring { write, ttl_ms }),
+        1 => (key(), amount, ttl())
+            .prop_map(|(key, amount, ttl_ms)| Change::Increment { key, amount, ttl_ms }),
+        1 => (key(), ttl(), prop::option::of(revision()))
+            .prop_map(|(key, ttl_ms, if_mod_revision)| Change::SetTtl { key, ttl_ms, if_mod_revision }),
+    ]
+}
+
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => (prop::option::of(request_id()), write()).prop_map(|(id, write)| Command::Write { id, write }),
-        1 => (prop::option::of(request_id()), prop::collection::vec(write(), 0..4))
+        1 => (prop::option::of(request_id()), prop::collection::vec(change(), 0..4))
             .prop_map(|(id, writes)| Command::Batch { id, writes: Writes(writes.into()) }),
         1 => any::<u64>().prop_map(|ttl_ms| Command::OpenSession { ttl_ms }),
         1 => Just(Command::OpenSession { ttl_ms: 0 }),
@@ -165,6 +179,10 @@ pub(super) fn answer() -> impl Strategy<Value = Answer> {
         (session(), any::<u64>()).prop_map(|(session, ttl_ms)| Answer::SessionOpened { session, ttl_ms }),
         any::<u64>().prop_map(|ttl_ms| Answer::KeptAlive { ttl_ms }),
         Just(Answer::SessionClosed),
+        any::<bool>().prop_map(Answer::Changed),
+        any::<(i64, u64)>()
+            .prop_map(|(value, version)| Answer::Increment(Incremented::Sum { value, version })),
+        prop_oneof![Just(Incremented::NotAnInteger), Just(Incremented::Overflow)].prop_map(Answer::Increment),
         Just(Answer::Expired),
         Just(Answer::NotExpired),
     ]
@@ -210,6 +228,7 @@ pub(super) fn query() -> impl Strategy<Value = Query> {
     let parts = prop_oneof![Just(ScanKeys::KeysOnly), Just(ScanKeys::Whole)];
     prop_oneof![
         key().prop_map(|key| Query::Get { key }),
+        (key(), parts.clone()).prop_map(|(key, part)| Query::Ttl { key, part }),
         (value(), value(), any::<u32>(), any::<u32>(), parts).prop_map(
             |(start, end, limit, bytes_max, keys)| Query::Scan { start, end, limit, bytes_max, keys }
         ),
@@ -221,6 +240,8 @@ pub(super) fn query() -> impl Strategy<Value = Query> {
 pub(super) fn query_answer() -> impl Strategy<Value = QueryAnswer> {
     prop_oneof![
         prop::option::of(kv()).prop_map(QueryAnswer::Get),
+        (prop::option::of(kv()), any::<Option<u64>>())
+            .prop_map(|(kv, ttl_ms)| QueryAnswer::Ttl { kv, ttl_ms }),
         (prop::collection::vec(kv(), 0..4), prop::option::of(key()))
             .prop_map(|(kvs, more)| QueryAnswer::Scan { kvs, more }),
         (any::<bool>(), prop::collection::vec(prop::option::of(kv()), 0..4))

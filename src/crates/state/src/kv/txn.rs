@@ -31,6 +31,7 @@ pub(super) fn run(
     config: &Config,
     at: Revision,
     txn: &Txn,
+    ttl_ms: &[u64],
 ) -> Result<(Answer, Effect), Refusal> {
     let succeeded = all_hold(keys.read(), &txn.conditions);
     let branch = if succeeded { &txn.then } else { &txn.otherwise };
@@ -39,14 +40,15 @@ pub(super) fn run(
         && planned.is_err()
         && let Some(first) = branch.first()
     {
-        execute(keys, at, first);
+        execute(keys, at, first, 0);
     }
     let answer_bytes = planned?;
 
     let mut effect = Effect::Nothing;
     let mut results = Vec::with_capacity(branch.len());
+    let mut ttl_ms = ttl_ms.iter().copied().skip(if succeeded { 0 } else { txn.then.len() });
     for operation in branch {
-        let (result, changed) = execute(keys, at, operation);
+        let (result, changed) = execute(keys, at, operation, ttl_ms.next().unwrap_or(0));
         if changed == Effect::Changed {
             effect = Effect::Changed;
         }
@@ -86,7 +88,12 @@ pub(super) fn entry_size(kv: &KeyValue) -> usize {
 }
 
 /// Executes one operation. It cannot fail, because the plan has checked the limits.
-fn execute(keys: &mut KeysMut<'_>, at: Revision, operation: &Operation) -> (OperationResult, Effect) {
+fn execute(
+    keys: &mut KeysMut<'_>,
+    at: Revision,
+    operation: &Operation,
+    ttl_ms: u64,
+) -> (OperationResult, Effect) {
     match operation {
         Operation::Get { key } => (OperationResult::Get(keys.read().get(key)), Effect::Nothing),
         Operation::Put { key, value, return_previous } => {
@@ -94,7 +101,7 @@ fn execute(keys: &mut KeysMut<'_>, at: Revision, operation: &Operation) -> (Oper
                 Previous::Omit => None,
                 Previous::Return => keys.read().get(key),
             };
-            let version = keys.put(key, value, at);
+            let version = keys.put(key, value, at, keys.deadline_after(ttl_ms));
             (OperationResult::Put { previous, version }, Effect::Changed)
         }
         Operation::Append { key, value } => {

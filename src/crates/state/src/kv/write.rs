@@ -9,24 +9,75 @@ use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_base::planted::PlantedBug;
 
-use super::answer::{Answer, LimitKind, Refusal};
-use super::command::{Previous, Write};
+use super::answer::{Answer, Incremented, LimitKind, Refusal};
+use super::command::{Change, Previous, Write};
 use super::store::{Effect, Keys, KeysMut};
 use super::{check, txn};
 use crate::config::Config;
 
-/// Executes a write. If it changes a key, it creates the revision `at`.
+/// The length of the lowest 64-bit integer in decimal.
+const INTEGER_BYTES_MAX: usize = 20;
+
+/// Executes a write of a batch. If it changes a key, it creates the revision `at`.
+pub(super) fn change(
+    keys: &mut KeysMut<'_>,
+    config: &Config,
+    at: Revision,
+    change: &Change,
+) -> Result<(Answer, Effect), Refusal> {
+    match change {
+        Change::Write(plain) => write(keys, config, at, plain, &[]),
+        Change::Expiring { write: expiring, ttl_ms } => write(keys, config, at, expiring, ttl_ms),
+        Change::Increment { key, amount, ttl_ms } => Ok(match increment(keys, at, key, *amount, *ttl_ms) {
+            sum @ Incremented::Sum { .. } => (Answer::Increment(sum), Effect::Changed),
+            refused => (Answer::Increment(refused), Effect::Nothing),
+        }),
+        Change::SetTtl { key, ttl_ms, if_mod_revision } => {
+            if keys.read().find(key).is_none() || !holds(keys.read(), key, *if_mod_revision) {
+                return Ok((Answer::Changed(false), Effect::Nothing));
+            }
+            keys.set_deadline(key, keys.deadline_after(*ttl_ms));
+            Ok((Answer::Changed(true), Effect::Changed))
+        }
+    }
+}
+
+fn increment(keys: &mut KeysMut<'_>, at: Revision, key: &[u8], amount: i64, ttl_ms: u64) -> Incremented {
+    let found = keys.read().find(key);
+    let Some(before) = found.map_or(Some(0), |view| integer_of(view.value())) else {
+        return Incremented::NotAnInteger;
+    };
+    let Some(value) = before.checked_add(amount) else { return Incremented::Overflow };
+    let deadline = found.map_or(keys.deadline_after(ttl_ms), |view| view.deadline);
+    Incremented::Sum { value, version: keys.put(key, value.to_string().as_bytes(), at, deadline) }
+}
+
+fn integer_of(value: &[u8]) -> Option<i64> {
+    if value.len() > INTEGER_BYTES_MAX {
+        return None;
+    }
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// Like [`change`]. `ttl_ms` is that of [`Change::Expiring`], or empty.
 pub(super) fn write(
     keys: &mut KeysMut<'_>,
     config: &Config,
     at: Revision,
     write: &Write,
+    ttl_ms: &[u64],
 ) -> Result<(Answer, Effect), Refusal> {
     match write {
         Write::Put { key, value, if_mod_revision, return_previous } => {
             let if_mod_revision =
                 if config.planted.is(PlantedBug::ComparisonIgnored) { None } else { *if_mod_revision };
-            Ok(put(keys, at, key, value, if_mod_revision, *return_previous))
+            if !holds(keys.read(), key, if_mod_revision) {
+                let (previous, version) = (keys.read().get(key), keys.read().version(key));
+                return Ok((Answer::Put { succeeded: false, previous, version }, Effect::Nothing));
+            }
+            let previous = if *return_previous == Previous::Return { keys.read().get(key) } else { None };
+            let version = keys.put(key, value, at, keys.deadline_after(ttl_ms.first().copied().unwrap_or(0)));
+            Ok((Answer::Put { succeeded: true, previous, version }, Effect::Changed))
         }
         Write::Append { key, value, if_mod_revision } => {
             append(keys, config, at, key, value, *if_mod_revision)
@@ -34,28 +85,8 @@ pub(super) fn write(
         Write::Delete { key, if_mod_revision, return_previous } => {
             Ok(delete(keys, key, *if_mod_revision, *return_previous))
         }
-        Write::Txn(txn) => txn::run(keys, config, at, txn),
+        Write::Txn(txn) => txn::run(keys, config, at, txn, ttl_ms),
     }
-}
-
-fn put(
-    keys: &mut KeysMut<'_>,
-    at: Revision,
-    key: &Bytes,
-    value: &Bytes,
-    if_mod_revision: Option<Revision>,
-    return_previous: Previous,
-) -> (Answer, Effect) {
-    if !holds(keys.read(), key, if_mod_revision) {
-        let (previous, version) = (keys.read().get(key), keys.read().version(key));
-        return (Answer::Put { succeeded: false, previous, version }, Effect::Nothing);
-    }
-    let previous = match return_previous {
-        Previous::Omit => None,
-        Previous::Return => keys.read().get(key),
-    };
-    let version = keys.put(key, value, at);
-    (Answer::Put { succeeded: true, previous, version }, Effect::Changed)
 }
 
 fn append(

@@ -12,6 +12,8 @@
 //!           6 │ ttl_ms: u64                                                      kept alive
 //!           7   session closed          8   expired          9   not expired
 //!          10 │ write outcomes                                                   batch
+//!          11 │ { 1 │ value: i64 │ version: u64   2 no integer   3 overflow }    increment
+//!          12 │ flag                                                             changed
 //!
 //! result    1 │ kv: option                                                       get
 //!           2 │ version: u64 │ previous: option kv                               put
@@ -34,7 +36,9 @@
 use distribkv_base::codec::{DecodeError, Length, Reader, Sink};
 
 use crate::body::{Body, enum_body, put_tagged, struct_body};
-use crate::kv::answer::{Answer, Applied, KeyValue, LimitKind, Malformed, OperationResult, Refusal};
+use crate::kv::answer::{
+    Answer, Applied, Incremented, KeyValue, LimitKind, Malformed, OperationResult, Refusal,
+};
 
 /// Encodes the outcome of a command.
 pub(in crate::kv) fn put_outcome<S: Sink>(outcome: &Result<Applied, Refusal>, sink: &mut S) {
@@ -73,6 +77,14 @@ enum_body!(Answer, "answer", {
     8 => Expired,
     9 => NotExpired,
     10 => Batch(outcomes),
+    11 => Increment(outcome),
+    12 => Changed(is_changed),
+});
+
+enum_body!(Incremented, "outcome of an increment", {
+    1 => Sum { value, version },
+    2 => NotAnInteger,
+    3 => Overflow,
 });
 
 enum_body!(OperationResult, "result of an operation", {

@@ -1,10 +1,14 @@
 //! The encoding of batches. Only a finalized cluster has them.
 //!
 //! ```text
-//! writes           list of writes
-//! reads            list of queries, each a get or a txn
+//! writes           list of changes
+//! change           a write, whose tag is 1 to 4
+//!                  5 │ write │ ttl_ms: list of u64                                expiring
+//!                  6 │ key: blob │ amount: i64 │ ttl_ms: u64                      increment
+//!                  7 │ key: blob │ ttl_ms: u64 │ if_mod_revision: option u64      set ttl
+//! reads            list of queries, each a get, a txn or a ttl
 //! write outcomes   blob: outcome …
-//! read outcomes    blob: { 1 │ kv: option   2 │ refusal   3 │ succeeded: flag │ list of option kv } …
+//! read outcomes    blob: { the answer to such a query, or 2 │ refusal } …
 //! ```
 //!
 //! No batch contains another one, so decoding does not recurse.
@@ -18,19 +22,20 @@ use super::answer::take_outcome;
 use crate::body::{Body, put_tagged, struct_body, unknown};
 use crate::engine::table::Row;
 use crate::kv::answer::{Applied, Refusal, WriteOutcomes};
-use crate::kv::command::Writes;
+use crate::kv::command::{Change, Write, Writes};
 use crate::kv::query::{Query, QueryAnswer, ReadOutcomes, Reads};
 
-/// The tag of the command.
+/// The tags of the commands that begin with a list of operations.
 pub(super) const BATCH: u8 = 7;
+pub(super) const FREE: u8 = 9;
 /// The highest mean length of outcomes that are copied.
 const COPIED_BYTES_MAX: usize = 1024;
 
 /// The number of operations of an encoded command, without decoding it.
 #[must_use]
 pub fn operations_in(command: &[u8]) -> usize {
-    let count = command.strip_prefix(&[FORMAT, BATCH]).and_then(<[u8]>::first_chunk);
-    count.map_or(1, |count| u32::from_le_bytes(*count) as usize)
+    let [FORMAT, BATCH | FREE, list @ ..] = command else { return 1 };
+    list.first_chunk().map_or(1, |count| u32::from_le_bytes(*count) as usize)
 }
 
 impl Body for Writes {
@@ -43,6 +48,42 @@ impl Body for Writes {
     }
 }
 
+impl Body for Change {
+    fn put<S: Sink>(&self, sink: &mut S) {
+        match self {
+            Self::Write(write) => write.put(sink),
+            Self::Expiring { write, ttl_ms } => {
+                put_tagged(sink, 5, write);
+                Body::put(ttl_ms, sink);
+            }
+            Self::Increment { key, amount, ttl_ms } => {
+                put_tagged(sink, 6, key);
+                (*amount, *ttl_ms).put(sink);
+            }
+            Self::SetTtl { key, ttl_ms, if_mod_revision } => {
+                put_tagged(sink, 7, key);
+                (*ttl_ms, *if_mod_revision).put(sink);
+            }
+        }
+    }
+
+    fn take(reader: &mut Reader) -> Result<Self, DecodeError> {
+        if let Some(1..=4) = reader.peek() {
+            return Write::take(reader).map(Self::Write);
+        }
+        Ok(match reader.u8()? {
+            5 => Self::Expiring { write: Body::take(reader)?, ttl_ms: Body::take(reader)? },
+            6 => Self::Increment { key: reader.blob()?, amount: Body::take(reader)?, ttl_ms: reader.u64()? },
+            7 => Self::SetTtl {
+                key: reader.blob()?,
+                ttl_ms: reader.u64()?,
+                if_mod_revision: Body::take(reader)?,
+            },
+            tag => return unknown("write", tag),
+        })
+    }
+}
+
 impl Body for Reads {
     fn put<S: Sink>(&self, sink: &mut S) {
         sink.list(&self.0, |sink, query| query.put(sink));
@@ -52,6 +93,7 @@ impl Body for Reads {
         let queries = reader.list(|reader| match reader.u8()? {
             1 => Ok(Query::Get { key: reader.blob()? }),
             3 => Body::take(reader).map(Query::Txn),
+            5 => Ok(Query::Ttl { key: reader.blob()?, part: Body::take(reader)? }),
             tag => unknown("read of a batch", tag),
         });
         Ok(Self(queries?.into()))
@@ -141,6 +183,7 @@ impl ReadOutcomes {
                 1 => Ok(QueryAnswer::Get(Body::take(reader)?)),
                 2 => Err(Refusal::take(reader)?),
                 3 => Ok(QueryAnswer::Txn { succeeded: reader.flag()?, results: Body::take(reader)? }),
+                5 => Ok(QueryAnswer::Ttl { kv: Body::take(reader)?, ttl_ms: Body::take(reader)? }),
                 tag => return unknown("outcome of a read", tag),
             });
         }

@@ -8,6 +8,8 @@
 //!            5 │ session: u64                                                   close session
 //!            6 │ session: u64 │ last_active_index: u64                          expire
 //!            7 │ writes │ identity as in 2: option                              batch
+//!            8 │ ms: u64                                                        advance
+//!            9 │ keys: list of blobs                                            free
 //!
 //! write      1 │ return_previous: flag │ if_mod_revision: option u64 │ key: blob │ value: blob     put
 //!            2 │ if_mod_revision: option u64 │ key: blob │ value: blob                             append
@@ -32,7 +34,7 @@
 use distribkv_base::codec::{DecodeError, Reader, Sink};
 use distribkv_base::ids::{Index, Sequence, SessionId};
 
-use super::batch::BATCH;
+use super::batch::{BATCH, FREE};
 use crate::body::{Body, enum_body, put_tagged, struct_body};
 use crate::kv::command::{
     Command, Comparison, Condition, Operation, Previous, RequestId, Target, Txn, Write,
@@ -50,6 +52,8 @@ impl Body for Command {
                 put_tagged(sink, BATCH, writes);
                 id.put(sink);
             }
+            Self::Advance { ms } => put_tagged(sink, 8, ms),
+            Self::Free { keys } => put_tagged(sink, FREE, keys),
             Self::OpenSession { ttl_ms } => put_tagged(sink, 3, ttl_ms),
             Self::KeepAlive { session, acknowledged } => put_tagged(sink, 4, &(session.0, acknowledged.0)),
             Self::CloseSession { session } => put_tagged(sink, 5, session),
@@ -77,6 +81,8 @@ impl Body for Command {
                 Self::Expire { session, last_active_index: Index(reader.u64()?) }
             }
             BATCH => Self::Batch { writes: Body::take(reader)?, id: Body::take(reader)? },
+            8 => Self::Advance { ms: reader.u64()? },
+            FREE => Self::Free { keys: Body::take(reader)? },
             tag => return Err(DecodeError::Unknown { what: "command", tag }),
         })
     }

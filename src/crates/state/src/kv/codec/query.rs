@@ -6,11 +6,13 @@
 //!           │ start: blob │ end: blob                                                      scan
 //!         3 │ conditions: list │ then: list of blobs │ otherwise: list of blobs            txn
 //!         4 │ reads                                                                        batch
+//!         5 │ key: blob │ keys: u8                                                         ttl
 //!
 //! answer  1 │ kv: option                                                                   get
 //!         2 │ kvs: list │ more: option blob                                                scan
 //!         3 │ succeeded: flag │ results: list of option kv                                 txn
 //!         4 │ read outcomes                                                                batch
+//!         5 │ kv: option │ ttl_ms: option u64                                              ttl
 //! ```
 //!
 //! Conditions are documented in the codec of commands, a kv in the codec of answers. The invariants of the
@@ -26,6 +28,7 @@ enum_body!(Query, "query", {
     2 => Scan { keys, limit, bytes_max, start, end },
     3 => Txn(txn),
     4 => Batch(reads),
+    5 => Ttl { key, part },
 });
 
 struct_body!(ReadTxn { conditions, then, otherwise });
@@ -40,4 +43,5 @@ enum_body!(QueryAnswer, "answer to a query", {
     2 => Scan { kvs, more },
     3 => Txn { succeeded, results },
     4 => Batch(outcomes),
+    5 => Ttl { kv, ttl_ms },
 });

@@ -170,7 +170,7 @@ inverse!(batch_answers_round_trip, Answer, strategies::write_outcomes().prop_map
 #[test]
 fn batches_match_their_documented_format() {
     let delete = Write::Delete { key: "k".into(), if_mod_revision: None, return_previous: Previous::Omit };
-    let command = Command::Batch { id: None, writes: Writes([delete].into()) };
+    let command = Command::Batch { id: None, writes: Writes::from_iter([delete]) };
     assert_eq!(encoded(|out| command.encode(out)), [1, 7, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, b'k', 0]);
     let query = Query::Batch(Reads([Query::Get { key: "k".into() }].into()));
     assert_eq!(encoded(|out| query.encode(out)), [1, 4, 1, 0, 0, 0, 1, 1, 0, 0, 0, b'k']);
