@@ -187,6 +187,10 @@ catalog! {
     Sessions: Gauge distribkv_sessions(group);
     /// The most sessions in one shard.
     ShardSessions: Max distribkv_shard_sessions_max(group);
+    /// Stored native keys with a time to live.
+    ExpiringKeys: Gauge distribkv_shard_expiring_keys(group);
+    /// Expired native keys that were freed.
+    ExpiredKeys: Counter distribkv_shard_expired_keys_total(group);
     /// Size of the table files in use.
     TableBytes: Gauge distribkv_table_size_bytes(group);
     /// Time to merge and write a table.

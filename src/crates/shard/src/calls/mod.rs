@@ -721,7 +721,9 @@ impl Pending {
                 Command::OpenSession { .. }
                 | Command::KeepAlive { .. }
                 | Command::CloseSession { .. }
-                | Command::Expire { .. },
+                | Command::Expire { .. }
+                | Command::Advance { .. }
+                | Command::Free { .. },
             )
             | Request::Transfer { .. } => false,
         }

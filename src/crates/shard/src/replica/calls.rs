@@ -106,7 +106,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         }
         let Self { cx, service, .. } = self;
         match demand {
-            Demand::Entry { .. } => {
+            Demand::Entry { .. } | Demand::Renewal => {
                 if let Some(refusal) = service.refuse(&call.request, self.storage.lease_bytes_max) {
                     cx.reply(&caller, refusal);
                 } else if self.proposals.propose(&call.request, caller, cx) {
@@ -133,6 +133,10 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         let raft = &*self.cx.raft;
         match *demand {
             Demand::Entry { grows } => self.entry_refusal(grows, term),
+            Demand::Renewal => {
+                let settings = &self.cx.turn.config.snapshots;
+                self.entry_refusal(!self.storage.has_room_for_expiry(self.service.state(), settings), term)
+            }
             Demand::Leader(kind) => self.is_damaged.then_some(kind),
             Demand::StateAt(index) => {
                 self.lag.note_committed(index);

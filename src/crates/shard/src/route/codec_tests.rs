@@ -171,11 +171,12 @@ fn parcels() -> Vec<Parcel> {
 /// The calls and replies that only a finalized node sends.
 fn finalized_parcels() -> impl Iterator<Item = Parcel> {
     let Request::Command(kv::Command::Write { id, write }) = put() else { panic!("it is a write") };
-    let command = kv::Command::Batch { id, writes: kv::Writes([write.clone(), write].into()) };
+    let writes = kv::Writes::from_iter([write.clone(), write]);
+    let command = kv::Command::Batch { id, writes: writes.clone() };
     let get = kv::Query::Get { key: "k".into() };
     let query = kv::Query::Batch(kv::Reads([get.clone(), kv::Query::Txn(kv::ReadTxn::default())].into()));
     let mut state = kv::KvState::new(kv::Config::new(ShardId(5), kv::Limits::DEFAULT));
-    let unstamped = kv::Command::Batch { id: None, writes: kv::Writes(command.writes().into()) };
+    let unstamped = kv::Command::Batch { id: None, writes };
     let written = state.apply(Index(1), &unstamped, &kv::Base::default()).expect("it needs no session");
     let (_, read) = state.query(&query, &kv::Base::default()).expect("it is small");
     let requests = [

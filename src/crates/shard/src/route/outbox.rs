@@ -151,8 +151,10 @@ mod tests {
     #[test]
     fn a_full_queue_takes_the_outcomes_of_a_batch_of_writes() {
         let append = kv::Write::Append { key: "k".into(), value: "v".into(), if_mod_revision: None };
-        let batch =
-            kv::Command::Batch { id: None, writes: kv::Writes(vec![append; BATCH_OPERATIONS_MAX].into()) };
+        let batch = kv::Command::Batch {
+            id: None,
+            writes: kv::Writes::from_iter(vec![append; BATCH_OPERATIONS_MAX]),
+        };
         let mut state = kv::KvState::new(kv::Config::new(ShardId(0), kv::Limits::DEFAULT));
         let applied = state.apply(Index(1), &batch, &kv::Base::default()).expect("it is valid");
         let (mut outbox, mut outcomes) = (Outbox::new(1), reply(0));

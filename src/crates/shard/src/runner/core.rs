@@ -341,7 +341,7 @@ impl<E: Env> Core<E> {
             self.shards.align(ticks - u64::from(counted));
         }
         if self.is_entitled && counted > 0 {
-            self.shards.tick(counted, turn);
+            self.shards.tick(counted, self.env.raw_now(), turn);
         }
         before + counted
     }

@@ -184,7 +184,7 @@ impl<E: Env> Shards<E> {
     }
 
     /// Advances the clocks of all replicas.
-    pub(super) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
+    pub(super) fn tick(&mut self, ticks: u32, raw_now: Instant, turn: &mut Turn<'_>) {
         self.ticks_until_due = u32::MAX;
         for shard in self.sleepers.tick(ticks) {
             let replica = self.replicas.get_mut(&shard).expect("a deletion removes it from both");
@@ -192,7 +192,7 @@ impl<E: Env> Shards<E> {
             if let Some(left) = replica.tick_quietly(ticks, turn) {
                 self.ticks_until_due = self.ticks_until_due.min(left);
             } else {
-                replica.tick(ticks, turn);
+                replica.tick(ticks, raw_now, turn);
                 self.changed.push(shard);
             }
         }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use distribkv_base::ids::{Index, NodeId};
-use distribkv_state::kv::Command;
+use distribkv_state::kv::{Change, Command};
 use distribkv_state::mvcc;
 
 use crate::route::call::{Consistency, FailureKind, Request, Witnessed};
@@ -14,6 +14,8 @@ pub(crate) enum Demand {
     Entry {
         grows: bool,
     },
+    /// An entry that renews keys, and so copies their values. It is refused only while no key can expire.
+    Renewal,
     /// The intact state of the leader. This failure makes the caller try again.
     Leader(FailureKind),
     /// The local state, as soon as it includes this committed entry.
@@ -34,6 +36,7 @@ impl Demand {
             (Request::Members, _) => Self::Members,
             (Request::Ordered(request), GroupKind::Etcd) => Self::of_etcd(request),
             (Request::Ordered(_), _) | (_, GroupKind::Etcd) => return None,
+            (Request::Command(command), _) if !command.grows() && renews(command) => Self::Renewal,
             // Users and roles are small, and a permission must be revocable on a full disk.
             (Request::Command(command), _) => {
                 Self::Entry { grows: command.grows() && kind != GroupKind::System }
@@ -58,6 +61,11 @@ impl Demand {
             },
         }
     }
+}
+
+fn renews(command: &Command) -> bool {
+    let Command::Batch { writes, .. } = command else { return false };
+    writes.0.iter().any(|change| matches!(change, Change::SetTtl { .. }))
 }
 
 /// Whether a request needs more than the local state, and so a group that is awake.

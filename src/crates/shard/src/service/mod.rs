@@ -15,7 +15,7 @@ use distribkv_base::codec::DecodeError;
 use distribkv_base::ids::{Revision, ShardId};
 use distribkv_env::Instant;
 use distribkv_env::metrics::keyspaces::KeyspaceReadings;
-use distribkv_env::metrics::{Readings, Totals};
+use distribkv_env::metrics::{Metric, Readings, Totals};
 use distribkv_raft::{Entry, Message, Raft, ReadState, Role};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::{Block, BlockHandle};
@@ -250,12 +250,23 @@ impl Service {
         either!(self, it => it.tick(raft, may_propose, now));
     }
 
+    /// Advances the clock of the native keys that expire, if the state `has_room` for that.
+    pub(crate) fn tick_keys(
+        &mut self,
+        raft: &mut Raft,
+        raw_now: Instant,
+        has_room: impl FnOnce(&dyn Machine) -> bool,
+    ) {
+        if let Self::Native(native) = self {
+            native.keys.tick(&native.state, raft, has_room(&native.state), raw_now);
+        }
+    }
+
     /// The time until which its timers need no tick. `None`: they need every one.
     pub(crate) fn idle_until(&self, raft: &Raft, now: Instant) -> Option<Instant> {
         match self {
             _ if raft.role() != Role::Leader => Some(Instant::MAX),
-            // A client renews its session until it closes it.
-            Self::Native(native) => native.state.sessions().next().is_none().then_some(Instant::MAX),
+            Self::Native(native) => native.is_idle().then_some(Instant::MAX),
             Self::Etcd(etcd) => Some(etcd.idle_until(now)),
         }
     }
@@ -281,7 +292,7 @@ impl Service {
     /// Handles gained or lost leadership.
     pub(crate) fn leadership_changed(&mut self) {
         if let Self::Native(native) = self {
-            native.sessions.restart();
+            native.restart_timers();
         }
     }
 
@@ -302,6 +313,16 @@ impl Service {
         match self {
             Self::Native(native) if !native.is_system => Some(native.state.session_count()),
             _ => None,
+        }
+    }
+
+    /// Adds the metrics of the keys that expire in a hashed shard.
+    pub(crate) fn measure_expiry(&self, totals: &mut Totals) {
+        if let Self::Native(native) = self
+            && !native.is_system
+        {
+            totals.add(Metric::ExpiringKeys, native.state.expiring_keys());
+            totals.add(Metric::ExpiredKeys, native.freed_keys);
         }
     }
 

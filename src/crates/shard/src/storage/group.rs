@@ -206,6 +206,15 @@ impl<E: Env> GroupStorage<E> {
         self.served.close_idle(self.disk.is_short(), now);
     }
 
+    /// Whether there is room for the entries by which keys expire and are renewed. On a full disk they must
+    /// leave room for their flush, and for the deletes of clients.
+    pub(crate) fn has_room_for_expiry(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
+        let flush_fits =
+            || self.disk.fits(self.flush_bytes(state, settings) + self.with(state).flush_bytes(settings));
+        !settings.has_too_many_changes(self.counted_bytes(state, settings))
+            && (!self.disk.is_short() || flush_fits())
+    }
+
     /// Returns the reason if disk or memory have no room for a command. It `grows` if it adds data.
     pub(crate) fn refusal(
         &self,

@@ -218,7 +218,7 @@ impl<E: Env> Replica<E> {
     }
 
     /// Advances Raft's clock.
-    pub(crate) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
+    pub(crate) fn tick(&mut self, ticks: u32, raw_now: Instant, turn: &mut Turn<'_>) {
         if self.log.lane().waits_for_room() {
             self.raft.waits_for_room();
         }
@@ -236,10 +236,14 @@ impl<E: Env> Replica<E> {
         }
         self.tick_repair(turn);
         self.send_digests(turn);
-        let ReplicaCalls { mut cx, service, transfers, lane, is_damaged, .. } = self.calls(turn);
+        let ReplicaCalls { mut cx, service, transfers, lane, storage, is_damaged, .. } = self.calls(turn);
         let has_moved = transfers.settle(service.state().revision(), &mut cx);
         if !is_damaged {
             service.tick(cx.raft, !lane.is_exhausted(), cx.turn.now);
+            let settings = &cx.turn.config.snapshots;
+            service.tick_keys(cx.raft, raw_now, |state| {
+                !lane.is_exhausted() && storage.has_room_for_expiry(state, settings)
+            });
         }
         if has_moved && self.service.kind() == GroupKind::Etcd {
             self.hold.begin(turn.now);
@@ -742,6 +746,7 @@ impl<E: Env> Replica<E> {
     /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
+        self.service.measure_expiry(totals);
         self.storage.measure(self.service.state(), totals);
         totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());

@@ -1,6 +1,7 @@
 //! The service of a hashed shard or of the system group: keys without history, and sessions.
 
 mod expiry;
+mod key_expiry;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,6 +19,7 @@ use super::ApplyStep;
 use crate::route::call::{Body, Consistency, FailureKind};
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::native::expiry::SessionClock;
+use crate::service::native::key_expiry::KeyExpiry;
 use crate::service::read_indexes::ReadIndexes;
 use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::shared::BlocksFor;
@@ -30,7 +32,10 @@ const SHARD_LOADING_BYTES_MIN: usize = 256 << 10;
 pub(crate) struct Native {
     pub(super) state: kv::KvState,
     pub(super) is_system: bool,
-    pub(super) sessions: SessionClock,
+    sessions: SessionClock,
+    pub(super) keys: KeyExpiry,
+    /// The expired keys that were freed since the start.
+    pub(super) freed_keys: u64,
     reads: ReadIndexes<Read>,
     /// The reads that wait for blocks, by the numbers of their loads.
     loading: BTreeMap<u64, Reading>,
@@ -69,6 +74,8 @@ impl Native {
             state,
             is_system,
             sessions,
+            keys: KeyExpiry::default(),
+            freed_keys: 0,
             reads: ReadIndexes::new(reads_max),
             loading,
             last_load,
@@ -94,7 +101,11 @@ impl Native {
             _ if self.state.is_index_lost() => ApplyStep::IndexLost,
             Resolved::Missing(handles) => ApplyStep::Missing { handles, needs_earlier: true },
             Resolved::Done(base) => {
+                let keys = self.state.keys();
                 let outcome = self.state.apply(entry.index, &command, &base);
+                if let Command::Free { .. } = command {
+                    self.freed_keys += keys - self.state.keys();
+                }
                 ApplyStep::Done(Some(outcome.map(result_of).map_err(FailureKind::Refused)))
             }
         })
@@ -156,6 +167,7 @@ impl Native {
     }
 
     pub(super) fn advance(&mut self, cx: &mut Context<'_, '_>) {
+        self.keys.advance(&self.state, cx);
         self.state.warm(self.reads.applied(self.state.applied()).filter_map(key_of));
         while let Some(read) = self.reads.next_applied(self.state.applied()) {
             self.start(read, cx);
@@ -232,11 +244,14 @@ impl Native {
     }
 
     pub(super) fn is_scan(&self, load: u64) -> bool {
-        self.loading.get(&load).is_some_and(|reading| matches!(reading.read.query, Query::Scan { .. }))
+        load == key_expiry::LOAD
+            || self.loading.get(&load).is_some_and(|reading| matches!(reading.read.query, Query::Scan { .. }))
     }
 
     pub(super) fn blocks_loaded(&mut self, load: u64, blocks: &[Block], cx: &mut Context<'_, '_>) {
-        if let Some(mut reading) = self.loading.remove(&load) {
+        if load == key_expiry::LOAD {
+            self.keys.blocks_loaded(blocks);
+        } else if let Some(mut reading) = self.loading.remove(&load) {
             self.loading_bytes -= reading.reserved;
             reading.pinned.add(blocks);
             self.step(reading, cx);
@@ -245,12 +260,24 @@ impl Native {
     }
 
     pub(super) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
+        // A load that has found the damage returns no blocks.
+        self.keys = KeyExpiry::default();
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);
         self.loading_bytes = 0;
         for read in loading.chain(self.deferred.drain(..).map(|(read, _)| read)).chain(self.reads.take_all())
         {
             cx.fail(&read.caller, FailureKind::NotProposed);
         }
+    }
+
+    pub(super) fn restart_timers(&mut self) {
+        self.sessions.restart();
+        self.keys.restart();
+    }
+
+    /// Whether a leader needs no tick. A client renews its session until it closes it.
+    pub(super) fn is_idle(&self) -> bool {
+        self.state.sessions().next().is_none() && self.state.expiring_keys() == 0
     }
 
     pub(super) fn tick(&mut self, raft: &mut Raft, may_propose: bool, now: Instant) {
