@@ -9,12 +9,12 @@ use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::shard_operation::Operation;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Answered, Body, Request};
-use distribkv_state::kv::{BATCH_OPERATIONS_MAX, Query, QueryAnswer};
+use distribkv_state::kv::{BATCH_OPERATIONS_MAX, Command, Query, QueryAnswer};
 use prost::encoding::{self, WireType};
 
 use super::batch::OPERATION_BYTES;
-use super::convert::answer;
 use super::convert::request::{self, Bounds, ShardRequest};
+use super::convert::{answer, expiry};
 use super::features::is_finalized;
 use super::{call_checked, has_room, read_when_free};
 use crate::access::Caller;
@@ -68,6 +68,11 @@ fn convert(operation: v1::ShardOperation, bounds: &Bounds<'_>) -> Result<ShardRe
         Some(Operation::Append(message)) => request::append(message, bounds),
         Some(Operation::Delete(message)) => request::delete(message, bounds),
         Some(Operation::Txn(message)) => request::txn(message, bounds),
+        Some(Operation::ExpiringPut(message)) => expiry::put(message, bounds),
+        Some(Operation::ExpiringTxn(message)) => expiry::txn(message, bounds),
+        Some(Operation::Increment(message)) => expiry::increment(message, bounds),
+        Some(Operation::SetTtl(message)) => expiry::set_ttl(message, bounds),
+        Some(Operation::GetTtl(message)) => expiry::get_ttl(message, bounds),
         None => Err(Status::invalid("an empty or unknown operation in a ShardBatch")),
     }
 }
@@ -117,7 +122,7 @@ pub(super) async fn answer<E: Env, S: Store>(
 
 fn rows_of(request: &Request) -> Vec<Row> {
     match request {
-        Request::Command(command) => command.writes().iter().map(Row::of_write).collect(),
+        Request::Command(Command::Batch { writes, .. }) => writes.0.iter().map(Row::of_change).collect(),
         Request::Query { query: Query::Batch(reads), .. } => reads.0.iter().map(Row::of_query).collect(),
         _ => unreachable!("`decode` returns a batch"),
     }

@@ -16,7 +16,7 @@ use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::operation::Operation;
 use distribkv_env::metrics::{Histogram, Metric, Readings};
 use distribkv_env::{Env, Instant};
-use distribkv_state::kv::{Query, Write};
+use distribkv_state::kv::{Change, Query, Write};
 use prost::Message as _;
 
 use crate::access::audit;
@@ -56,8 +56,9 @@ const ALERTED_CODES: [Code; 6] = [
     Code::Unavailable,
 ];
 
-/// The kinds of operations in a Pipeline. They take the first rows.
-const OPERATIONS: [&str; 6] = ["Get", "Put", "Append", "Delete", "Txn", "Empty"];
+/// The kinds of operations in a Pipeline or a batch. They take the first rows.
+const OPERATIONS: [&str; 9] =
+    ["Get", "Put", "Append", "Delete", "Txn", "Empty", "Increment", "SetTtl", "GetTtl"];
 
 /// The most runs that wait for their end time.
 const RUNS_MAX: usize = 1024;
@@ -103,10 +104,19 @@ impl Row {
     }
 
     pub(crate) fn of_query(query: &Query) -> Self {
-        Self(if let Query::Get { .. } = query { 0 } else { 4 })
+        Self(match query {
+            Query::Get { .. } => 0,
+            Query::Ttl { .. } => 8,
+            _ => 4,
+        })
     }
 
-    pub(crate) fn of_write(write: &Write) -> Self {
+    pub(crate) fn of_change(change: &Change) -> Self {
+        let write = match change {
+            Change::Write(write) | Change::Expiring { write, .. } => write,
+            Change::Increment { .. } => return Self(6),
+            Change::SetTtl { .. } => return Self(7),
+        };
         Self(match write {
             Write::Put { .. } => 1,
             Write::Append { .. } => 2,

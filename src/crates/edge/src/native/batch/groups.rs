@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use distribkv_base::ids::ShardId;
 use distribkv_client::wire::batch::{SHARD_BYTES_MAX, SHARD_OPERATIONS_MAX};
 use distribkv_shard::route::call::{Consistency, Request};
-use distribkv_state::kv::{Command, Query};
+use distribkv_state::kv::{Change, Command, Query};
 
 use crate::native::convert::request;
 
@@ -83,8 +83,11 @@ impl Group {
             Request::Query { query: Query::Batch(reads), consistency } => {
                 Request::Query { query: reads.0[at].clone(), consistency: *consistency }
             }
-            Request::Command(command) => {
-                Request::Command(Command::Write { id: None, write: command.writes()[at].clone() })
+            Request::Command(Command::Batch { writes, .. }) => {
+                let Change::Write(write) = writes.0[at].clone() else {
+                    unreachable!("a Batch has only plain writes")
+                };
+                Request::Command(Command::Write { id: None, write })
             }
             _ => unreachable!("a group is a batch"),
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::operation::Operation;
 use distribkv_shard::route::call::Request;
-use distribkv_state::kv::{Query, Write};
+use distribkv_state::kv::{Command, Query, Write};
 
 /// An operation's use of a key.
 struct Use<'a> {
@@ -64,13 +64,12 @@ fn keys_of(request: &Request) -> Vec<&Bytes> {
             txn.conditions.iter().map(|it| &it.key).chain(&txn.then).chain(&txn.otherwise).collect()
         }
         Request::Query { query, .. } => query.key().into_iter().collect(),
-        Request::Command(command) => match command.writes() {
-            [Write::Put { key, .. } | Write::Append { key, .. } | Write::Delete { key, .. }] => vec![key],
-            [Write::Txn(txn)] => {
+        Request::Command(Command::Write { write, .. }) => match write {
+            Write::Put { key, .. } | Write::Append { key, .. } | Write::Delete { key, .. } => vec![key],
+            Write::Txn(txn) => {
                 let of_branches = txn.then.iter().chain(&txn.otherwise).map(|it| it.key());
                 txn.conditions.iter().map(|it| &it.key).chain(of_branches).collect()
             }
-            _ => Vec::new(),
         },
         _ => Vec::new(),
     }

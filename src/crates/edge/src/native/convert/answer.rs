@@ -9,7 +9,7 @@ use distribkv_client::wire::v1;
 use distribkv_env::stages::{Stage, Tallies};
 use distribkv_shard::route::call::{Answered, Body};
 use distribkv_shard::{self as shard, LaneStatus, ReplicaStatus};
-use distribkv_state::kv::{Answer, KeyValue, OperationResult, QueryAnswer, Refusal};
+use distribkv_state::kv::{Answer, Incremented, KeyValue, OperationResult, QueryAnswer, Refusal};
 
 use crate::grpc::{Code, Status};
 use crate::keyspace::ShardRoute;
@@ -102,7 +102,7 @@ pub(crate) fn operation(cluster: ClusterId, answered: Answered) -> Result<v1::Op
         Body::Command(Answer::Put { .. }) => Of::Put(put(cluster, answered)?),
         Body::Command(Answer::Append { .. }) => Of::Append(append(cluster, answered)?),
         Body::Command(Answer::Delete { .. }) => Of::Delete(delete(cluster, answered)?),
-        Body::Query(QueryAnswer::Scan { .. } | QueryAnswer::Batch(_))
+        Body::Query(QueryAnswer::Scan { .. } | QueryAnswer::Batch(_) | QueryAnswer::Ttl { .. })
         | Body::Command(_)
         | Body::Transferred { .. }
         | Body::Members(_)
@@ -137,15 +137,37 @@ pub(crate) fn split(batch: Answered, mut take: impl FnMut(Result<Answered, Refus
 pub(crate) fn shard_outcome(answered: Answered) -> Result<v1::ShardOutcome, Status> {
     use v1::operation_result::Result as Of;
     use v1::shard_outcome::Outcome;
-    let revision = answered.revision.0;
-    let outcome = operation(ClusterId(0), answered)?.result.map(|result| match result {
-        Of::Get(it) => Outcome::Get(v1::GetResponse { header: None, ..it }),
-        Of::Put(it) => Outcome::Put(v1::PutResponse { header: None, ..it }),
-        Of::Append(it) => Outcome::Append(v1::AppendResponse { header: None, ..it }),
-        Of::Delete(it) => Outcome::Delete(v1::DeleteResponse { header: None, ..it }),
-        Of::Txn(it) => Outcome::Txn(v1::TxnResponse { header: None, ..it }),
-    });
+    let (revision, header) = (answered.revision.0, None);
+    let outcome = match answered.body {
+        Body::Command(Answer::Increment(outcome)) => Some(Outcome::Increment(increment(outcome)?)),
+        Body::Command(Answer::Changed(succeeded)) => {
+            Some(Outcome::SetTtl(v1::SetTtlResponse { header, succeeded }))
+        }
+        Body::Query(QueryAnswer::Ttl { kv, ttl_ms }) => {
+            Some(Outcome::GetTtl(v1::GetTtlResponse { header, kv: kv.map(key_value), ttl_ms }))
+        }
+        _ => operation(ClusterId(0), answered)?.result.map(|result| match result {
+            Of::Get(it) => Outcome::Get(v1::GetResponse { header, ..it }),
+            Of::Put(it) => Outcome::Put(v1::PutResponse { header, ..it }),
+            Of::Append(it) => Outcome::Append(v1::AppendResponse { header, ..it }),
+            Of::Delete(it) => Outcome::Delete(v1::DeleteResponse { header, ..it }),
+            Of::Txn(it) => Outcome::Txn(v1::TxnResponse { header, ..it }),
+        }),
+    };
     Ok(v1::ShardOutcome { outcome, revision })
+}
+
+fn increment(outcome: Incremented) -> Result<v1::IncrementResponse, Status> {
+    let (reason, text) = match outcome {
+        Incremented::Sum { value, version } => {
+            return Ok(v1::IncrementResponse { header: None, value, version });
+        }
+        Incremented::NotAnInteger => {
+            (v1::Reason::Unspecified, "the value is not an integer of 64 bits in decimal")
+        }
+        Incremented::Overflow => (v1::Reason::Limit, "the sum would overflow a signed integer of 64 bits"),
+    };
+    Err(Status::new(Code::FailedPrecondition, reason, text))
 }
 
 /// One result in a Txn. It has no header, because the answer of the Txn has one.

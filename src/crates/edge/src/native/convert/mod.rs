@@ -4,4 +4,5 @@
 //! converts the shard's answer.
 
 pub(crate) mod answer;
+pub(crate) mod expiry;
 pub(crate) mod request;

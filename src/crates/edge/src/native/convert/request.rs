@@ -11,8 +11,8 @@ use distribkv_base::slot;
 use distribkv_client::wire::v1;
 use distribkv_shard::route::call::{Consistency, Request};
 use distribkv_state::kv::{
-    Command, Comparison, Condition, Limits, Operation, Previous, Query, Reads, Refusal, RequestId, Target,
-    Txn, Write, Writes, session_shard,
+    Change, Command, Comparison, Condition, Limits, Operation, Previous, Query, Reads, Refusal, RequestId,
+    Target, Txn, Write, Writes, session_shard,
 };
 
 use crate::grpc::{Code, Status};
@@ -28,11 +28,11 @@ pub(crate) struct Bounds<'a> {
 }
 
 impl Bounds<'_> {
-    fn shard_of(&self, key: &[u8]) -> ShardId {
+    pub(super) fn shard_of(&self, key: &[u8]) -> ShardId {
         slot::shard_of_key(key, self.shards)
     }
 
-    fn checked_query(
+    pub(super) fn checked_query(
         &self,
         shard: ShardId,
         query: Query,
@@ -179,7 +179,10 @@ pub(crate) fn joined(
         match request? {
             Request::Command(Command::Write { id: None, write }) if reads.is_empty() => {
                 writes.reserve(count - writes.len());
-                writes.push(write);
+                writes.push(Change::Write(write));
+            }
+            Request::Command(Command::Batch { id: None, writes: own }) if reads.is_empty() => {
+                writes.extend_from_slice(&own.0)
             }
             Request::Query { query, consistency } if writes.is_empty() && id.is_none() => {
                 if *common.get_or_insert(consistency) != consistency {
@@ -188,7 +191,7 @@ pub(crate) fn joined(
                 reads.reserve(count - reads.len());
                 reads.push(query);
             }
-            Request::Command(Command::Write { id: Some(_), .. }) => {
+            Request::Command(Command::Write { id: Some(_), .. } | Command::Batch { id: Some(_), .. }) => {
                 return Err(Status::invalid("an operation in a ShardBatch must not set id"));
             }
             _ => return Err(Status::invalid("a ShardBatch has either writes, or reads and no id")),
