@@ -14,10 +14,14 @@ pub fn bodies(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut state = KvState::new(kv::Config::new(ShardId(0), Limits::DEFAULT));
     let count = kv::operations_in(data);
-    if let Ok(command @ Command::Batch { .. }) = Command::decode(bytes.clone()) {
+    if let Ok(command @ (Command::Advance { .. } | Command::Free { .. })) = Command::decode(bytes.clone()) {
         assert_encoding(data, |out| command.encode(out));
-        assert_eq!(command.writes().len(), count);
-        let apply = |()| state.apply(Index(1), &command, &Base::default());
+        assert!(state.apply(Index(1), &command, &Base::default()).is_ok());
+    }
+    if let Ok(command @ Command::Batch { writes, .. }) = &Command::decode(bytes.clone()) {
+        assert_encoding(data, |out| command.encode(out));
+        assert_eq!(writes.0.len(), count);
+        let apply = |()| state.apply(Index(1), command, &Base::default());
         if let Ok(Applied { answer: Answer::Batch(it), .. }) = command.check(&Limits::DEFAULT).and_then(apply)
         {
             assert!((count.min(1)..=count).contains(&it.decode().expect("they are intact").len()));
@@ -46,13 +50,19 @@ fn assert_encoding(data: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// Gives the input to a client as the answer to three operations. Their kinds are digits in base 5.
+/// From 125 on, they are those that only a batch has.
 pub fn response(kinds: u8, data: &[u8]) {
-    let members = [1, 5, 25].map(|digit| match kinds / digit % 5 {
+    let members = [1, 5, 25].map(|digit| match kinds / digit % 5 + kinds / 125 * 5 {
         0 => Operation::Get(<_>::default()),
         1 => Operation::Put(<_>::default()),
         2 => Operation::Append(<_>::default()),
         3 => Operation::Delete(<_>::default()),
-        _ => Operation::Txn(<_>::default()),
+        4 => Operation::Txn(<_>::default()),
+        5 => Operation::ExpiringPut(<_>::default()),
+        6 => Operation::ExpiringTxn(<_>::default()),
+        7 => Operation::Increment(<_>::default()),
+        8 => Operation::SetTtl(<_>::default()),
+        _ => Operation::GetTtl(<_>::default()),
     });
     let payload = Operation::Batch(members[..].into()).into();
     let batch = ShardBatch { attempt: AttemptId(1), address: "node".into(), payload, stamp: None };

@@ -342,7 +342,7 @@ impl Clerk {
     }
 
     /// Starts an operation at once, and returns the future of its result.
-    fn call(&self, operation: Operation) -> Pending {
+    pub(super) fn call(&self, operation: Operation) -> Pending {
         let shared = &self.handle.shared;
         let (pending, is_first) =
             shared.intake.push(shared.now(), self.options.timeout, self.options.writes, operation);
@@ -473,7 +473,7 @@ fn rounds_of(pairs: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<usize>, Vec<Operation>)
 }
 
 /// Panics: the policy matches answers to calls, and `rpc` derives the answer's type from the operation.
-fn mismatch(reply: &Reply) -> ! {
+pub(super) fn mismatch(reply: &Reply) -> ! {
     unreachable!("the answer belongs to another operation: {reply:?}")
 }
 
@@ -483,7 +483,7 @@ fn of_get(reply: Reply) -> v1::GetResponse {
 }
 
 #[inline]
-fn of_put(reply: Reply) -> v1::PutResponse {
+pub(super) fn of_put(reply: Reply) -> v1::PutResponse {
     if let Reply::Put(response) = reply { response } else { mismatch(&reply) }
 }
 

@@ -25,17 +25,26 @@ const DELETE: u32 = 4;
 const TXN: u32 = 5;
 const ERROR: u32 = 6;
 const REVISION: u32 = 7;
+const EXPIRING_PUT: u32 = 8;
+const EXPIRING_TXN: u32 = 9;
+const INCREMENT: u32 = 10;
+const SET_TTL: u32 = 11;
+const GET_TTL: u32 = 12;
 
 /// A [`v1::ShardBatchRequest`] without its id.
 #[derive(Clone, Debug, Default)]
 pub struct Operations {
     pub(crate) bytes: Vec<u8>,
     pub(crate) first_key: Option<Bytes>,
-    /// The field of each operation.
+    /// The field of each operation's result.
     tags: Vec<u32>,
 }
 
 impl Operations {
+    pub(crate) fn len(&self) -> usize {
+        self.tags.len()
+    }
+
     pub(crate) fn push(&mut self, operation: &Operation) {
         if self.tags.is_empty() {
             self.first_key = operation.key().cloned();
@@ -46,6 +55,11 @@ impl Operations {
             Operation::Append(request) => self.put(APPEND, request),
             Operation::Delete(request) => self.put(DELETE, request),
             Operation::Txn(request) => self.put(TXN, request),
+            Operation::ExpiringPut(request) => self.put(EXPIRING_PUT, request),
+            Operation::ExpiringTxn(request) => self.put(EXPIRING_TXN, request),
+            Operation::Increment(request) => self.put(INCREMENT, request),
+            Operation::SetTtl(request) => self.put(SET_TTL, request),
+            Operation::GetTtl(request) => self.put(GET_TTL, request),
             other => unreachable!("{other:?} cannot be part of a batch"),
         }
     }
@@ -60,7 +74,11 @@ impl Operations {
         encoding::encode_key(1, WireType::LengthDelimited, out);
         encoding::encode_varint(length as u64, out);
         encoding::message::encode(tag, request, out);
-        self.tags.push(tag);
+        self.tags.push(match tag {
+            EXPIRING_PUT => PUT,
+            EXPIRING_TXN => TXN,
+            same => same,
+        });
     }
 
     pub(crate) fn decode(&self) -> Vec<Operation> {
@@ -73,6 +91,11 @@ impl Operations {
             Wire::Append(request) => Operation::Append(request),
             Wire::Delete(request) => Operation::Delete(request),
             Wire::Txn(request) => Operation::Txn(request),
+            Wire::ExpiringPut(request) => Operation::ExpiringPut(request),
+            Wire::ExpiringTxn(request) => Operation::ExpiringTxn(request.into()),
+            Wire::Increment(request) => Operation::Increment(request),
+            Wire::SetTtl(request) => Operation::SetTtl(request),
+            Wire::GetTtl(request) => Operation::GetTtl(request),
         });
         operations.collect()
     }
@@ -149,12 +172,21 @@ impl Outcomes {
             PUT => Message::decode(bytes).map(|it| Reply::Put(v1::PutResponse { header, ..it })),
             APPEND => Message::decode(bytes).map(|it| Reply::Append(v1::AppendResponse { header, ..it })),
             DELETE => Message::decode(bytes).map(|it| Reply::Delete(v1::DeleteResponse { header, ..it })),
+            INCREMENT => {
+                Message::decode(bytes).map(|it| Reply::Increment(v1::IncrementResponse { header, ..it }))
+            }
+            SET_TTL => Message::decode(bytes).map(|it| Reply::SetTtl(v1::SetTtlResponse { header, ..it })),
+            GET_TTL => Message::decode(bytes).map(|it| Reply::GetTtl(v1::GetTtlResponse { header, ..it })),
             _ => Message::decode(bytes).map(|it| Reply::Txn(v1::TxnResponse { header, ..it })),
         };
         reply.map_err(|error| {
             let (address, detail) = (Arc::clone(&self.address), error.to_string());
             let last = Some(FailedAttempt { address, cause: Cause::Unanswered, detail });
-            if outcome.tag == GET { Error::TryAgain { last } } else { Error::CheckOutcome { last } }
+            if let GET | GET_TTL = outcome.tag {
+                Error::TryAgain { last }
+            } else {
+                Error::CheckOutcome { last }
+            }
         })
     }
 }
@@ -164,7 +196,9 @@ impl Outcome {
         let mut outcome = Self::default();
         visit_fields(answer, range, |tag, field| {
             match (tag, field) {
-                (GET..=ERROR, Field::Bytes(range)) => (outcome.tag, outcome.range) = (tag, range),
+                (GET..=ERROR | INCREMENT..=GET_TTL, Field::Bytes(range)) => {
+                    (outcome.tag, outcome.range) = (tag, range)
+                }
                 (REVISION, Field::Number(revision)) => outcome.revision = revision,
                 _ => {}
             }

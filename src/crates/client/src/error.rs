@@ -58,7 +58,7 @@ pub enum ErrorKind {
     Unauthenticated,
     /// The user lacks a permission.
     PermissionDenied,
-    /// A size or a count exceeds its limit.
+    /// A size, a count or a time to live exceeds its limit, or an increment would overflow.
     LimitExceeded,
     /// The keys of a transaction belong to several shards.
     CrossShard,
@@ -68,11 +68,19 @@ pub enum ErrorKind {
     OutcomeUnknown,
     /// This Clerk was closed.
     Closed,
+    /// The value of an incremented key is not a 64-bit integer in decimal.
+    NotAnInteger,
+    /// Expiry and increments need a cluster whose upgrade is finalized.
+    NotFinalized,
 }
 
-/// How the details of refusals by access control and by limits of the etcd API begin. No released type has a
-/// field for that. The first text of each kind is added to a detail that begins otherwise.
-const KIND_TEXTS: [(&str, ErrorKind); 11] = [
+/// The detail of a call that needs ShardBatch, if its node lacks that.
+pub(crate) const NOT_FINALIZED: &str =
+    "the cluster is not finalized (see `kvctl cluster finalize`), or a proxy does not pass ShardBatch";
+
+/// How the details of refusals begin. No released type has a field for their kind. The first two texts are
+/// added to a detail of their kind that begins otherwise.
+const KIND_TEXTS: [(&str, ErrorKind); 13] = [
     ("permission denied", ErrorKind::PermissionDenied),
     ("not authenticated", ErrorKind::Unauthenticated),
     ("this call concerns the whole cluster", ErrorKind::PermissionDenied),
@@ -84,6 +92,8 @@ const KIND_TEXTS: [(&str, ErrorKind); 11] = [
     ("user name is empty", ErrorKind::Unauthenticated),
     ("request is too large", ErrorKind::LimitExceeded),
     ("too many operations", ErrorKind::LimitExceeded),
+    ("the value is not an integer", ErrorKind::NotAnInteger),
+    (NOT_FINALIZED, ErrorKind::NotFinalized),
 ];
 
 impl ErrorKind {

@@ -39,6 +39,10 @@
 //!     kvs.iter().for_each(|kv| println!("{:?} = {:?}", kv.key, kv.value));
 //! }
 //!
+//! // A key that expires, and a counter.
+//! clerk.put_with_ttl("session/7", "data", std::time::Duration::from_secs(1800)).await?;
+//! println!("visit {}", clerk.increment("visits", 1).await?.value);
+//!
 //! let existed = clerk.delete("greeting").await?.existed;
 //! assert!(existed);
 //! clerk.close().await;
@@ -114,6 +118,7 @@ mod batch;
 mod channels;
 mod driver;
 mod encoded;
+mod expiry;
 mod gate;
 mod link;
 mod login;

@@ -26,6 +26,11 @@ pub enum Operation {
     Append(v1::AppendRequest),
     Delete(v1::DeleteRequest),
     Txn(v1::TxnRequest),
+    ExpiringPut(v1::ExpiringPutRequest),
+    ExpiringTxn(Box<v1::ExpiringTxnRequest>),
+    Increment(v1::IncrementRequest),
+    SetTtl(v1::SetTtlRequest),
+    GetTtl(v1::GetTtlRequest),
     /// Some of the operations above, with one shard and one kind.
     Batch(Operations),
     /// One part of a scan: whole pages until `bytes_max` is reached.
@@ -46,6 +51,9 @@ pub enum Reply {
     Append(v1::AppendResponse),
     Delete(v1::DeleteResponse),
     Txn(v1::TxnResponse),
+    Increment(v1::IncrementResponse),
+    SetTtl(v1::SetTtlResponse),
+    GetTtl(v1::GetTtlResponse),
     Batch(Arc<Outcomes>),
     ScanPart { kvs: Vec<v1::KeyValue>, ended: StreamEnd },
     Shards(v1::ShardsResponse),
@@ -77,10 +85,18 @@ impl Operation {
         let stale = |consistency: i32| consistency == i32::from(v1::Consistency::Stale);
         match self {
             Self::Get(request) if stale(request.consistency) => Kind::ReadAnywhere,
-            Self::Get(_) | Self::ScanPart { .. } | Self::Shards => Kind::Read,
+            Self::GetTtl(request) if stale(request.consistency) => Kind::ReadAnywhere,
+            Self::GetTtl(_) | Self::Get(_) | Self::ScanPart { .. } | Self::Shards => Kind::Read,
             Self::Batch(_) => unreachable!("a batch has the kind of its lane"),
-            Self::Txn(request) if only_reads(request) => Kind::Read,
-            Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Txn(_) => match writes {
+            _ if self.txn().is_some_and(only_reads) => Kind::Read,
+            Self::Put(_)
+            | Self::Append(_)
+            | Self::Delete(_)
+            | Self::Txn(_)
+            | Self::ExpiringPut(_)
+            | Self::ExpiringTxn(_)
+            | Self::Increment(_)
+            | Self::SetTtl(_) => match writes {
                 Writes::ExactlyOnce => Kind::Write,
                 Writes::Unstamped => Kind::WriteOnce,
             },
@@ -112,7 +128,11 @@ impl Operation {
             Self::Put(request) => Some(&request.key),
             Self::Append(request) => Some(&request.key),
             Self::Delete(request) => Some(&request.key),
-            Self::Txn(request) => keys_of_txn(request).next(),
+            Self::Txn(_) | Self::ExpiringTxn(_) => keys_of_txn(self.txn()?).next(),
+            Self::ExpiringPut(request) => Some(&request.put.as_ref()?.key),
+            Self::Increment(request) => Some(&request.key),
+            Self::SetTtl(request) => Some(&request.key),
+            Self::GetTtl(request) => Some(&request.key),
             Self::Batch(members) => members.first_key.as_ref(),
             Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => None,
         }
@@ -120,8 +140,31 @@ impl Operation {
 
     /// All keys of one operation, some of them more than once.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let txn = if let Self::Txn(request) = self { Some(request) } else { None };
-        self.key().into_iter().chain(txn.into_iter().flat_map(keys_of_txn))
+        self.key().into_iter().chain(self.txn().into_iter().flat_map(keys_of_txn))
+    }
+
+    fn txn(&self) -> Option<&v1::TxnRequest> {
+        match self {
+            Self::Txn(request) => Some(request),
+            Self::ExpiringTxn(request) => request.txn.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Makes a batch of an operation that has no method of its own.
+    pub(super) fn into_sent(self) -> Self {
+        match self {
+            // A node refuses it in either form, and a batch must stay decodable.
+            Self::ExpiringTxn(ref request) if self.is_nested() => {
+                Self::Txn(request.txn.clone().unwrap_or_default())
+            }
+            Self::ExpiringPut(_)
+            | Self::ExpiringTxn(_)
+            | Self::Increment(_)
+            | Self::SetTtl(_)
+            | Self::GetTtl(_) => Self::Batch([self][..].into()),
+            other => other,
+        }
     }
 
     /// The operations of a batch, or else itself.
@@ -136,7 +179,7 @@ impl Operation {
     /// Whether it is a Txn within a Txn. A node refuses that, and it may be too deep to decode.
     pub(super) fn is_nested(&self) -> bool {
         let is_txn = |it: &v1::Operation| matches!(it.operation, Some(v1::operation::Operation::Txn(_)));
-        matches!(self, Self::Txn(txn) if txn.then.iter().chain(&txn.otherwise).any(is_txn))
+        self.txn().is_some_and(|txn| txn.then.iter().chain(&txn.otherwise).any(is_txn))
     }
 
     /// The bytes of its keys and values.
@@ -145,6 +188,10 @@ impl Operation {
             Self::Put(it) => it.key.len() + it.value.len(),
             Self::Append(it) => it.key.len() + it.value.len(),
             Self::Txn(it) => it.encoded_len(),
+            Self::ExpiringPut(it) => it.encoded_len(),
+            Self::ExpiringTxn(it) => it.encoded_len(),
+            Self::Increment(it) => it.encoded_len(),
+            Self::SetTtl(it) => it.encoded_len(),
             Self::Batch(members) => members.bytes.len(),
             _ => self.key().map_or(0, Bytes::len),
         }
@@ -158,7 +205,7 @@ impl Operation {
             Self::Put(it) => it.return_previous || it.if_mod_revision.is_some(),
             Self::Append(_) => false,
             Self::Delete(it) => it.return_previous || it.if_mod_revision.is_some(),
-            Self::Batch(_) | Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => return None,
+            _ => return None,
         };
         (kind != Kind::WriteOnce || !may_return_values).then(|| self.bytes())
     }
@@ -171,7 +218,9 @@ impl Operation {
             Self::Append(request) => request.id = id,
             Self::Delete(request) => request.id = id,
             Self::Txn(request) => request.id = id,
-            Self::Batch(_) | Self::Get(_) | Self::ScanPart { .. } | Self::Shards | Self::Transfer(_) => {}
+            Self::ExpiringPut(request) => request.put.get_or_insert_default().id = id,
+            Self::ExpiringTxn(request) => request.txn.get_or_insert_default().id = id,
+            _ => {}
         }
         self
     }
@@ -186,7 +235,7 @@ impl Reply {
             Self::Delete(response) => &response.previous,
             Self::Batch(outcomes) => return outcomes.bytes.len(),
             Self::Txn(response) => return response.encoded_len(),
-            Self::Append(_) | Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => &None,
+            _ => &None,
         };
         kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
     }
@@ -200,7 +249,7 @@ impl Reply {
             Self::Delete(response) => response.header.as_ref(),
             Self::Txn(response) => response.header.as_ref(),
             Self::Batch(outcomes) => outcomes.header.as_ref(),
-            Self::ScanPart { .. } | Self::Shards(_) | Self::Transfer(_) => None,
+            _ => None,
         };
         header.map(|header| NodeId(header.node_id)).filter(|node| node.0 != 0)
     }

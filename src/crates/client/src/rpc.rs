@@ -203,13 +203,14 @@ async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration
             let pages = kv.scan(with_deadline(request, timeout)).await?.into_inner();
             read_pages(pages, bytes_max, stop_at).await?
         }
-        Operation::Batch(_) => unreachable!("`shard_batch` sends batches"),
+
         Operation::Shards => Reply::Shards(shards(channel, timeout).await?),
         Operation::Transfer(request) => {
             let (mut maintenance, request) =
                 (MaintenanceClient::new(channel), with_deadline(request, timeout));
             Reply::Transfer(maintenance.transfer_leadership(request).await?.into_inner())
         }
+        other => unreachable!("`shard_batch` sends {other:?}"),
     })
 }
 

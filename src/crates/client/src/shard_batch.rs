@@ -1,7 +1,8 @@
 //! One ShardBatch call: its messages, which the simulator uses too, and its way through tonic.
 //!
 //! Invariant: an address gets a batch only after it has answered an empty one. A proxy that refuses the
-//! method would otherwise leave the outcome unknown.
+//! method would otherwise leave the outcome unknown. A single operation is sent at once, because it has no
+//! other method.
 
 use std::sync::Arc;
 
@@ -72,7 +73,7 @@ impl ShardBatch {
     pub(crate) async fn send(self, channel: UserChannel, expires_at: Instant, is_proven: bool) -> Ended {
         let attempts = [self.attempt];
         let unsupported = || Ended::of(vec![End::Unsupported(self.attempt)]);
-        if !is_proven {
+        if !is_proven && self.operations().len() > 1 {
             // A proxy may swallow the call, and the operations then need the rest of the time.
             let due = expires_at - expires_at.saturating_duration_since(Instant::now()) / 2;
             match call(channel.clone(), None, due).await {

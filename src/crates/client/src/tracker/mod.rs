@@ -7,7 +7,8 @@
 //! ```
 //!
 //! While two calls of a lane are unanswered, further operations gather. A batch is one call of the policy,
-//! with one stamp, one deadline and one answer. A lone operation leaves at once, as its ordinary method.
+//! with one stamp, one deadline and one answer. A lone operation leaves at once, as its ordinary method
+//! if it has one.
 //!
 //! Invariants:
 //! - A batch that may have been executed never changes. It is divided only if the policy reports "not
@@ -29,7 +30,7 @@ use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use crate::combiner::Outgoing;
-use crate::error::{Cause, Error, ErrorKind, Reason};
+use crate::error::{Cause, Error, ErrorKind, NOT_FINALIZED, Reason};
 use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Spec, Target};
 use crate::operation::{BoxedReply, Payload};
 use crate::policy::{Config, Extent, Policy};
@@ -133,9 +134,11 @@ impl Tracker {
     pub fn unsupported(&mut self, now: Duration, random: u64, attempt: AttemptId) {
         self.paused_until = now + PAUSE;
         // Only another node can return the stored answer.
-        let reason =
-            if self.policy.follows_lost_attempt(attempt) { Reason::Unavailable } else { Reason::Invalid };
-        let refusal = Refusal { detail: "it does not serve ShardBatch".to_owned(), ..Refusal::of(reason) };
+        let (reason, detail) = match self.policy.follows_lost_attempt(attempt) {
+            true => (Reason::Unavailable, "it does not answer ShardBatch"),
+            false => (Reason::Invalid, NOT_FINALIZED),
+        };
+        let refusal = Refusal { detail: detail.to_owned(), ..Refusal::of(reason) };
         self.policy.event(now, random, Event::Refused { attempt, refusal });
     }
 
@@ -262,7 +265,7 @@ impl Tracker {
         if is_over_limit {
             return batch.fail(&Error::SlowDown { last: None });
         }
-        let payload = Arc::new(batch.payload.take().expect("a queued batch has operations"));
+        let payload = Arc::new(batch.payload.take().expect("a queued batch has operations").into_sent());
         let bytes = self.lanes.entry(batch.lane).or_default().begin(&batch);
         let timeout = batch.deadline.saturating_sub(now);
         let spec =

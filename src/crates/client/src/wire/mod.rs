@@ -9,6 +9,8 @@
 pub mod batch;
 mod txn;
 
+pub(crate) use txn::ttl_ms;
+
 /// Package `distribkv.v1`: the API of distribKV.
 pub mod v1 {
     tonic::include_proto!("distribkv.v1");

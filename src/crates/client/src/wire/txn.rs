@@ -2,9 +2,11 @@
 
 #![warn(missing_docs, clippy::all)]
 
+use std::time::Duration;
+
 use super::v1::condition::{Comparison, Target};
 use super::v1::operation::Operation as Of;
-use super::v1::{self, Condition, Operation, OperationResult, TxnRequest};
+use super::v1::{self, Condition, ExpiringTxnRequest, Operation, OperationResult, TxnRequest};
 
 impl Operation {
     /// Reads a key.
@@ -90,6 +92,78 @@ impl TxnRequest {
         self.otherwise.extend(operations);
         self
     }
+
+    /// Like [`Self::then`] for a put that expires. [`Clerk::expiring_txn`](crate::Clerk::expiring_txn) takes
+    /// the result.
+    #[must_use]
+    pub fn then_put_with_ttl(
+        self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        ttl: Duration,
+    ) -> ExpiringTxnRequest {
+        ExpiringTxnRequest { txn: Some(self), ..Default::default() }.then_put_with_ttl(key, value, ttl)
+    }
+
+    /// Like [`Self::otherwise`] for a put that expires. [`Clerk::expiring_txn`](crate::Clerk::expiring_txn)
+    /// takes the result.
+    #[must_use]
+    pub fn otherwise_put_with_ttl(
+        self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        ttl: Duration,
+    ) -> ExpiringTxnRequest {
+        ExpiringTxnRequest { txn: Some(self), ..Default::default() }.otherwise_put_with_ttl(key, value, ttl)
+    }
+}
+
+impl ExpiringTxnRequest {
+    /// See [`TxnRequest::then`].
+    #[must_use]
+    pub fn then(mut self, operations: impl IntoIterator<Item = Operation>) -> Self {
+        self.txn.get_or_insert_default().then.extend(operations);
+        self
+    }
+
+    /// See [`TxnRequest::then_put_with_ttl`].
+    #[must_use]
+    pub fn then_put_with_ttl(
+        mut self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        ttl: Duration,
+    ) -> Self {
+        self.then_ttl_ms.resize(self.txn.get_or_insert_default().then.len(), 0);
+        self.then_ttl_ms.push(ttl_ms(ttl));
+        self.then([Operation::put(key, value)])
+    }
+
+    /// See [`TxnRequest::otherwise`].
+    #[must_use]
+    pub fn otherwise(mut self, operations: impl IntoIterator<Item = Operation>) -> Self {
+        self.txn.get_or_insert_default().otherwise.extend(operations);
+        self
+    }
+
+    /// See [`TxnRequest::otherwise_put_with_ttl`].
+    #[must_use]
+    pub fn otherwise_put_with_ttl(
+        mut self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        ttl: Duration,
+    ) -> Self {
+        self.otherwise_ttl_ms.resize(self.txn.get_or_insert_default().otherwise.len(), 0);
+        self.otherwise_ttl_ms.push(ttl_ms(ttl));
+        self.otherwise([Operation::put(key, value)])
+    }
+}
+
+/// Rounds a time to live up. Zero would mean "none" in a Txn, so it becomes a time that nodes refuse.
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
+    let ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000));
+    ms.ok().filter(|ms| *ms > 0).unwrap_or(u64::MAX)
 }
 
 impl OperationResult {
