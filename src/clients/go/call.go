@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"time"
 
 	"distribkv.example/distribkv/internal/wire"
 )
@@ -24,11 +25,12 @@ type job struct {
 
 // A call is a job in a lane. Its caller and a worker share it.
 type call struct {
-	lane *lane
-	kind wire.Field
-	key  string
-	size int
-	done chan struct{} // closed after outcome or err is set
+	lane  *lane
+	limit context.Context // ends with the lane, or at Config.Timeout
+	kind  wire.Field
+	key   string
+	size  int
+	done  chan struct{} // closed after outcome or err is set
 
 	mu            sync.Mutex
 	encoded       wire.Message // nil after the caller has left
@@ -65,12 +67,20 @@ func (c *call) finish(outcome wire.Message, err error) {
 	close(c.done)
 }
 
+// interruption returns why the caller has to leave, or nil.
+func (c *call) interruption(ctx context.Context) error {
+	if c.limit.Err() == context.DeadlineExceeded {
+		return context.DeadlineExceeded
+	}
+	return ctx.Err()
+}
+
 // await returns the result, or false if the lane has ended without executing the operation.
 func (c *call) await(ctx context.Context) (Result, bool) {
 	select {
 	case <-c.done:
 	case <-ctx.Done():
-	case <-c.lane.ctx.Done():
+	case <-c.limit.Done():
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -80,8 +90,8 @@ func (c *call) await(ctx context.Context) (Result, bool) {
 		return decodeOutcome(c.kind, c.outcome), true
 	case c.err != nil:
 		return Result{Err: c.err}, true
-	case ctx.Err() != nil:
-		return Result{Err: interrupted(ctx.Err(), c.lane.lastFailure.Load(), c.mayBeExecuted)}, true
+	case c.interruption(ctx) != nil:
+		return Result{Err: interrupted(c.interruption(ctx), c.lane.lastFailure.Load(), c.mayBeExecuted)}, true
 	case c.mayBeExecuted:
 		err := fmt.Errorf("%w: the Clerk was closed, or the cluster was replaced", ErrOutcomeUnknown)
 		return Result{Err: err}, true
@@ -95,13 +105,13 @@ func newJob(op *Op) (job, error) {
 }
 
 // submit queues a call for the job, and waits for room if the lane is full.
-func (j *job) submit(ctx context.Context, t *table) error {
+func (j *job) submit(ctx context.Context, t *table, deadline time.Time) error {
 	lane := &t.shardOf(j.key).lanes[j.access]
-	if ctx.Err() != nil {
-		return interrupted(ctx.Err(), lane.lastFailure.Load(), false)
-	}
 	j.call = &call{lane: lane, kind: j.kind, key: j.key, size: len(j.encoded), encoded: j.encoded}
-	j.call.done = make(chan struct{})
+	j.call.limit, j.call.done = lane.until(deadline), make(chan struct{})
+	if err := j.call.interruption(ctx); err != nil {
+		return interrupted(err, lane.lastFailure.Load(), false)
+	}
 	// This is much cheaper than the select below.
 	select {
 	case lane.queue <- j.call:
@@ -110,18 +120,19 @@ func (j *job) submit(ctx context.Context, t *table) error {
 	}
 	select {
 	case lane.queue <- j.call:
-	case <-lane.ctx.Done():
+		return nil
+	case <-j.call.limit.Done():
 	case <-ctx.Done():
+	}
+	if err := j.call.interruption(ctx); err != nil {
 		full := &failure{kind: ErrOverloaded, text: "the Clerk's queue for the shard is full"}
-		return interrupted(ctx.Err(), cmp.Or(lane.lastFailure.Load(), full), false)
+		return interrupted(err, cmp.Or(lane.lastFailure.Load(), full), false)
 	}
 	return nil
 }
 
-// run sets the result of each job that is not done. It returns the error of the context, with its timeout.
-func (c *Clerk) run(ctx context.Context, jobs []job, results []Result) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
+// run sets the result of each job that is not done.
+func (c *Clerk) run(ctx context.Context, deadline time.Time, jobs []job, results []Result) {
 	for isDone := false; !isDone; {
 		// All jobs use one table, so that the writes of a key stay in order.
 		t := c.table.Load()
@@ -131,7 +142,7 @@ func (c *Clerk) run(ctx context.Context, jobs []job, results []Result) error {
 			}
 			err := ErrClosed
 			if c.ctx.Err() == nil {
-				err = jobs[i].submit(ctx, t)
+				err = jobs[i].submit(ctx, t, deadline)
 			}
 			results[i].Err, jobs[i].isDone = err, err != nil
 		}
@@ -143,13 +154,12 @@ func (c *Clerk) run(ctx context.Context, jobs []job, results []Result) error {
 			}
 		}
 	}
-	return ctx.Err()
 }
 
 func (c *Clerk) doOne(ctx context.Context, op Op) (Result, error) {
 	only, err := newJob(&op)
 	results := []Result{{Err: err}}
-	_ = c.run(ctx, []job{only}, results) // The result has the error too.
+	c.run(ctx, c.deadline(ctx), []job{only}, results)
 	return results[0], results[0].Err
 }
 
@@ -168,7 +178,11 @@ func (c *Clerk) doMany(ctx context.Context, count int, opAt func(int) Op) ([]Res
 			jobs = append(jobs, added)
 			size += len(added.encoded)
 		}
-		ended = c.run(ctx, jobs, results[first:next])
+		deadline := c.deadline(ctx)
+		c.run(ctx, deadline, jobs, results[first:next])
+		if ended = ctx.Err(); !deadline.IsZero() && time.Now().After(deadline) {
+			ended = context.DeadlineExceeded
+		}
 	}
 	for ; next < count; next++ {
 		results[next].Err = interrupted(ended, unavailable("the operation was not sent"), false)

@@ -125,10 +125,10 @@ func (c *Clerk) Close() error {
 	return nil
 }
 
-// withTimeout applies Config.Timeout to a context without a deadline.
-func (c *Clerk) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+// deadline returns the end of Config.Timeout, or zero if the context has its own deadline.
+func (c *Clerk) deadline(ctx context.Context) time.Time {
 	if _, ok := ctx.Deadline(); ok {
-		return ctx, func() {}
+		return time.Time{}
 	}
-	return context.WithTimeout(ctx, c.config.Timeout)
+	return time.Now().Add(c.config.Timeout)
 }

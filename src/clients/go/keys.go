@@ -65,7 +65,9 @@ func (c *Clerk) GetMany(ctx context.Context, keys []string, options ...Option) (
 
 // PutMany writes the Key and Value of each pair, as [Clerk.Do] does. It is not atomic.
 func (c *Clerk) PutMany(ctx context.Context, pairs []KeyValue, options ...Option) ([]Result, error) {
-	return c.doMany(ctx, len(pairs), func(i int) Op { return OpPut(pairs[i].Key, pairs[i].Value, options...) })
+	return c.doMany(ctx, len(pairs), func(i int) Op {
+		return OpPut(pairs[i].Key, pairs[i].Value, options...)
+	})
 }
 
 // Do runs any number of independent operations on any shards. It always returns one result for each, in

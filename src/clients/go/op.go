@@ -114,7 +114,7 @@ func (op *Op) encode() (wire.Message, error) {
 	m := make(wire.Message, 0, len(op.key)+len(op.value)+envelopeBytes)
 	m = m.AddNested(wire.ShardBatchRequest_Operations, op.addShardOperation)
 	if len(m) > opBytesMax {
-		return nil, fmt.Errorf("%w: an operation of %d bytes: at most %d", ErrLimitExceeded, len(m), opBytesMax)
+		return nil, fmt.Errorf("%w: a request of %d bytes: at most %d", ErrLimitExceeded, len(m), opBytesMax)
 	}
 	return m, nil
 }

@@ -141,7 +141,7 @@ func (p *pool) retireBroken() {
 
 func (p *pool) dialAll(isWanted func(*target) bool) {
 	for address, t := range p.targets {
-		isReady := slices.ContainsFunc(p.ready, func(conn *connection) bool { return conn.address == address })
+		isReady := slices.ContainsFunc(p.ready, func(c *connection) bool { return c.address == address })
 		if isWanted(t) && !isReady && !t.isDialing && time.Now().After(t.dialAfter) && p.ctx.Err() == nil {
 			t.isDialing = true
 			p.dials.Go(func() { p.dial(address, t) })

@@ -54,7 +54,9 @@ func (c *Clerk) DeletePrefix(ctx context.Context, prefix string) (int, error) {
 		if err != nil {
 			return deleted, err
 		}
-		results, err := c.doMany(ctx, len(page), func(i int) Op { return OpDelete(decodeKeyValue(page[i]).Key) })
+		results, err := c.doMany(ctx, len(page), func(i int) Op {
+			return OpDelete(decodeKeyValue(page[i]).Key)
+		})
 		for _, result := range results {
 			if result.Existed {
 				deleted++
@@ -118,8 +120,11 @@ func (s *scanner) pages(ctx context.Context) iter.Seq2[[]wire.Message, error] {
 }
 
 func (s *scanner) fetch(ctx context.Context, keys int) (wire.Message, error) {
-	ctx, cancelTimeout := s.clerk.withTimeout(ctx)
-	defer cancelTimeout()
+	if deadline := s.clerk.deadline(ctx); !deadline.IsZero() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, deadline)
+		defer cancel()
+	}
 	body := wire.Message{}.
 		AddText(wire.ScanRequest_Start, s.start).
 		AddText(wire.ScanRequest_End, s.end).

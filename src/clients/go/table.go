@@ -12,22 +12,9 @@ import (
 )
 
 const (
-	slots          = 16384
-	queuedCallsMax = 2048
-	refreshPause   = 5 * time.Second
+	slots        = 16384
+	refreshPause = 5 * time.Second
 )
-
-// access separates the operations that cannot share a batch.
-type access uint8
-
-const (
-	write access = iota
-	read
-	staleRead
-)
-
-// workersOf has the number of batches that a lane may have in flight. The order of writes relies on the 1.
-var workersOf = [...]int{write: 1, read: 2, staleRead: 2}
 
 // A table has the shards of one cluster. A wiped or restored cluster gets a new table, and so new sessions.
 type table struct {
@@ -40,14 +27,6 @@ type shard struct {
 	lastSlot uint32
 	leader   atomic.Uint64 // a node id; 0: unknown
 	lanes    [len(workersOf)]lane
-}
-
-// A lane queues the calls of one shard and one kind of access.
-type lane struct {
-	ctx         context.Context // ends with the table
-	access      access
-	queue       chan *call
-	lastFailure atomic.Pointer[failure] // nil unless a worker is retrying
 }
 
 // slotOf implements the hash at the top of kv.proto.
@@ -70,7 +49,12 @@ func (c *Clerk) newTable(cluster identity, shards []*shard) *table {
 	t := &table{cluster: cluster, shards: shards, cancel: cancel}
 	for _, s := range shards {
 		for kind, workers := range workersOf {
-			s.lanes[kind] = lane{ctx: ctx, access: access(kind), queue: make(chan *call, queuedCallsMax)}
+			s.lanes[kind] = lane{
+				ctx:    ctx,
+				access: access(kind),
+				queue:  make(chan *call, queuedCallsMax),
+				slack:  c.config.Timeout / slackDivisor,
+			}
 			for range workers {
 				w := &worker{lane: &s.lanes[kind], clerk: c, cluster: cluster, shard: s}
 				c.tasks.Go(w.run)

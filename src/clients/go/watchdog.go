@@ -5,13 +5,15 @@ import (
 	"net"
 	"sync/atomic"
 	"time"
+
+	"distribkv.example/distribkv/internal/wire"
 )
 
 const (
-	// For each of these sizes in a request, the node gets one more timeout to receive it.
+	// For each of these sizes in a request, the timeout grows by an eighth.
 	uploadBytes = 64 << 10
-	// extensionsMax bounds an attempt on a connection that keeps receiving bytes.
-	extensionsMax = 32
+	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
+	timeoutsMax = 32
 )
 
 // A socket records the progress of a connection. Its times count from openedAt.
@@ -38,30 +40,31 @@ type watchdog struct {
 	timer          *time.Timer
 	socket         *socket
 	start, timeout time.Duration
-	deadline       time.Time
 	isTransferring atomic.Bool // the request is large, or the answer has begun
 }
 
 func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
-	upload := r.timeout * time.Duration(len(r.body)/uploadBytes)
-	w := &watchdog{socket: s, start: s.now(), timeout: r.timeout, deadline: time.Now().Add(r.timeout + upload)}
-	w.Context, w.cancel = context.WithCancel(ctx)
-	w.isTransferring.Store(upload > 0)
+	w := &watchdog{socket: s, start: s.now(), timeout: r.timeout}
+	// A node resets the call at this deadline, even while it sends the answer.
+	longest := r.timeout
+	if r.method == wire.KV_ShardBatch || r.method == wire.KV_Scan {
+		longest *= timeoutsMax
+	}
+	w.Context, w.cancel = context.WithTimeout(ctx, longest)
 	// A node may receive for a while before it sends a window update.
-	w.timer = time.AfterFunc(r.timeout+upload/8, w.expire)
+	upload := r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
+	w.isTransferring.Store(upload > 0)
+	w.timer = time.AfterFunc(r.timeout+upload, w.expire)
 	return w
 }
 
-// Deadline is the one that gRPC sends to the node. The transfer of the answer may outlast it.
-func (w *watchdog) Deadline() (time.Time, bool) { return w.deadline, true }
-
 func (w *watchdog) expire() {
 	defer w.cancel()
-	for range extensionsMax {
+	for w.Err() == nil {
 		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
 		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
-		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start
-		if w.Err() != nil || silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
+		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start+w.timeout/2
+		if silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
 			return
 		}
 		sleep(w, w.timeout-silence)

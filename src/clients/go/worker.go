@@ -170,7 +170,8 @@ func (w *worker) send(conn *connection, b *batch, timeout time.Duration) *failur
 	if f == nil {
 		w.session.confirm(sentAt)
 		if w.access != staleRead {
-			w.shard.leader.Store(answer.Bytes(wire.ShardBatchResponse_Header).Uint(wire.ResponseHeader_NodeId))
+			header := answer.Bytes(wire.ShardBatchResponse_Header)
+			w.shard.leader.Store(header.Uint(wire.ResponseHeader_NodeId))
 		}
 	} else if f.isLost && w.access == write {
 		b.inDoubt = body
