@@ -13,12 +13,14 @@ use crate::access_args::AccessCommand;
 use crate::archive::args::{ArchiveCommand, URL_HELP};
 use crate::bulk::args::BulkArgs;
 use crate::failure::Failure;
+use crate::increment::IncrementArgs;
 use crate::keyspaces::args::{ClusterCommand, KeyspaceCommand};
 use crate::member_args::MemberCommand;
 use crate::mirror::args::MirrorCommand;
 use crate::source_args::SourceFlags;
+use crate::ttl::TtlArgs;
 use crate::usage_args::UsageArgs;
-use crate::values::{ShardName, created_name, duration};
+use crate::values::{ShardName, created_name, duration, ttl};
 
 /// Separates the flags of all commands from a command's own flags, which the help lists first.
 const GLOBAL_HEADING: &str = "Global options";
@@ -69,6 +71,8 @@ Examples:
   kvctl put greeting hello
   kvctl get greeting
   kvctl put --if-mod-revision 0 lock me      (only if the key does not exist)
+  kvctl put session/7 alice --ttl 30m
+  kvctl increment visits
   tar c . | kvctl put backup -
   kvctl scan --prefix user/ --limit 10
   kvctl scan --keys-only | while IFS= read -r key; do kvctl get --escaped -- \"$key\"; done
@@ -91,7 +95,8 @@ same {tag}.
 A condition has a key, one of `version`, `create_revision`, `mod_revision`, `value`, and a `comparison`: \
 `equal` (default), `not_equal`, `less`, `greater`. The version and revisions of a missing key are 0. An \
 operation is one of `get`, `put`, `append`, `delete`; `put` and `delete` accept \"return_previous\": true. \
-`key` and `value` contain text, `key_base64` and `value_base64` arbitrary bytes.
+A `put` with `ttl_ms` expires after that number of milliseconds. `key` and `value` contain text, \
+`key_base64` and `value_base64` arbitrary bytes.
 
 Transfer 5 from one account to another, unless one of them has changed since it was read:
 
@@ -110,10 +115,10 @@ Transfer 5 from one account to another, unless one of them has changed since it 
     ]
   }
 
-Acquire a lock if it is free, with the transaction from standard input:
+Acquire a lock for 30 seconds if it is free, with the transaction from standard input:
 
   echo '{\"conditions\": [{\"key\": \"lock\", \"version\": 0}],
-         \"then\": [{\"put\": {\"key\": \"lock\", \"value\": \"me\"}}]}' | kvctl txn -
+         \"then\": [{\"put\": {\"key\": \"lock\", \"value\": \"me\", \"ttl_ms\": 30000}}]}' | kvctl txn -
 
 Exit status 0: `then` was applied; 1: `otherwise` was.";
 
@@ -223,6 +228,10 @@ pub enum Command {
         /// Only if the key has this mod revision; 0: only if the key does not exist
         #[arg(long, value_name = "REVISION")]
         if_mod_revision: Option<u64>,
+        /// The time after which a native key expires: 500ms, 30s, 1h30m, 7d, or a number of seconds. A put
+        /// without it removes the key's time to live
+        #[arg(long, value_parser = ttl, value_name = "TIME", allow_hyphen_values = true)]
+        ttl: Option<Duration>,
         /// Also prints the previous value
         #[arg(long, alias = "prev-kv")]
         previous: bool,
@@ -245,6 +254,17 @@ pub enum Command {
         #[arg(long)]
         escaped: bool,
     },
+    /// Adds to a counter exactly once, and prints the sum
+    ///
+    /// The value is a signed 64-bit integer in decimal, and a missing key counts as 0. An existing key keeps
+    /// its time to live. Another value or an overflow changes nothing, and the exit status is 2.
+    Increment(IncrementArgs),
+    /// Prints, renews or removes the time to live of a key
+    ///
+    /// With only KEY, prints the remaining time, or `none`. A change keeps the value, the version and the mod
+    /// revision, so the holder of a lock renews it with the same --if-mod-revision each time. The exit status
+    /// is 1 if the key does not exist or the comparison fails.
+    Ttl(TtlArgs),
     /// Deletes a key, or all keys with a prefix
     ///
     /// With --prefix, prints the number of deleted keys. Each key is deleted by a separate request, so the
@@ -285,8 +305,9 @@ pub enum Command {
     Scan(ScanArgs),
     /// Writes keys and values to a file or to standard output, as JSON lines for `kvctl import`
     ///
-    /// The lines are those of `kvctl scan --output json`. They are a consistent snapshot only in an etcd
-    /// keyspace. Progress goes to standard error, and so does the summary if the lines go to standard output.
+    /// The lines are those of `kvctl scan --output json`. A native key that expires also has its remaining
+    /// time, in `ttl_ms`. The lines are a consistent snapshot only in an etcd keyspace. Progress goes to
+    /// standard error, and so does the summary if the lines go to standard output.
     ///
     /// The lines are written to FILE.partial. FILE is created or replaced when the export is complete and
     /// durable, with permissions for the owner only. An error or Ctrl-C leaves FILE unchanged.
@@ -294,8 +315,8 @@ pub enum Command {
     /// Writes the keys of the JSON lines that `kvctl export` or `kvctl scan --output json` has printed
     ///
     /// Each line is an object with `key` or `key_base64`, and `value` or `value_base64`. Existing keys are
-    /// overwritten, and the later line of a key wins. Revisions, versions and leases are not imported.
-    /// Progress goes to standard error.
+    /// overwritten, and the later line of a key wins. Revisions, versions and leases are not imported. A
+    /// native key with `ttl_ms` expires that long after its import. Progress goes to standard error.
     ///
     /// The import is not atomic, and can be repeated. An error names the lines that were written. The exit
     /// status is 2 for a bad or refused line. After another failure it is 3 if nothing was written, and

@@ -38,8 +38,8 @@ use crate::usage::Usage;
 use crate::usage_args::UsageArgs;
 use crate::values::{ShardName, health_service};
 use crate::{
-    access, archive, archivers, backup, bulk, etcdctl, keyspace, keyspaces, members, mirror, space, stages,
-    status, txn_file, watch,
+    access, archive, archivers, backup, bulk, etcdctl, increment, keyspace, keyspaces, members, mirror,
+    space, stages, status, ttl, txn_file, watch,
 };
 
 /// The maximum size of a value or transaction that is read from a file or standard input: the size limit of
@@ -70,6 +70,9 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
             if selected == Some(KeyspaceName::Native) =>
         {
             return Err(Failure::Usage("native keys have no history; a revision needs --keyspace etcd"));
+        }
+        Command::Put { ttl: Some(_), .. } if selected != Some(KeyspaceName::Native) => {
+            return Err(Failure::Usage("--ttl needs --keyspace native; etcd keys use `etcdctl put --lease`"));
         }
         _ => {}
     }
@@ -152,24 +155,26 @@ struct Run {
     data_timeout: Duration,
 }
 
-fn consistency_of(stale: bool) -> v1::Consistency {
+pub fn consistency_of(stale: bool) -> v1::Consistency {
     if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable }
 }
 
 impl Run {
     async fn run(&self, command: Command) -> Result<(), Failure> {
         match command {
-            Command::Put { key, value, if_mod_revision, previous, escaped } => {
+            Command::Put { key, value, if_mod_revision, ttl, previous, escaped } => {
                 let (key, value) = (bytes_of(key, escaped)?, input(value, escaped)?);
                 let request =
                     v1::PutRequest { id: None, key, value, if_mod_revision, return_previous: previous };
-                self.put(request).await
+                self.put(request, ttl).await
             }
             Command::Get(args) => self.get(args).await,
             Command::Append { key, value, if_mod_revision, escaped } => {
                 let (key, value) = (bytes_of(key, escaped)?, input(value, escaped)?);
                 self.append(v1::AppendRequest { id: None, key, value, if_mod_revision }).await
             }
+            Command::Increment(args) => increment::run(&self.clerk, self.format, args).await,
+            Command::Ttl(args) => ttl::run(&self.clerk, self.format, args).await,
             Command::Delete { prefix: Some(prefix), escaped, .. } => {
                 self.delete_prefix(&bytes_of(prefix.into_iter().collect(), escaped)?).await
             }
@@ -220,11 +225,12 @@ impl Run {
 
     /// Writes a key, and prints its new revision. If the comparison fails, the error contains the current
     /// revision.
-    async fn put(&self, request: v1::PutRequest) -> Result<(), Failure> {
+    async fn put(&self, request: v1::PutRequest, ttl: Option<Duration>) -> Result<(), Failure> {
         let (key, wants_previous) = (request.key.clone(), request.return_previous);
-        let response = match &self.keyspace {
-            Some(etcd) => keyspace::put(etcd, request).await?,
-            None => self.clerk.put_with(request).await?,
+        let response = match (&self.keyspace, ttl) {
+            (Some(etcd), _) => keyspace::put(etcd, request).await?,
+            (None, Some(ttl)) => self.clerk.expiring_put(request, ttl).await?,
+            (None, None) => self.clerk.put_with(request).await?,
         };
         let previous = response.previous.as_ref();
         let (revision, version) = (revision_of(response.header.as_ref()), response.version);
@@ -234,7 +240,7 @@ impl Run {
         } else {
             Err(Failure::ComparisonFailed(key.to_vec(), Some(found)))
         };
-        self.report(
+        self.format.report(
             verdict,
             || {
                 let mut line = format!("ok revision={revision} version={version}\n");
@@ -296,7 +302,7 @@ impl Run {
         let (revision, version) = (revision_of(response.header.as_ref()), response.version);
         let (succeeded, length) = (response.succeeded, response.length);
         let verdict = if succeeded { Ok(()) } else { Err(Failure::ComparisonFailed(key.to_vec(), None)) };
-        self.report(
+        self.format.report(
             verdict,
             || match succeeded {
                 true => format!("ok revision={revision} version={version} length={length}\n"),
@@ -322,7 +328,7 @@ impl Run {
             (false, _) => Err(Failure::ComparisonFailed(key.to_vec(), previous.map(|kv| kv.mod_revision))),
         };
         let verdict = if self.is_named { verdict } else { self.with_hint(verdict).await };
-        self.report(
+        self.format.report(
             verdict,
             || match (done, wants_previous) {
                 (true, true) => format!("ok revision={revision}\n{}", text_of_previous(previous)),
@@ -349,7 +355,7 @@ impl Run {
         if is_done && keys == 0 && !self.is_named {
             self.note_hint(range_of_prefix(prefix)).await;
         }
-        self.report(
+        self.format.report(
             failure.map_or(Ok(()), |error| Err(Failure::PartlyDeleted(keys, error))),
             || if is_done { format!("ok deleted={keys}\n") } else { String::new() },
             || json!({"succeeded": is_done, "deleted": keys}),
@@ -366,8 +372,14 @@ impl Run {
         let (start, end) = range.clone();
         let request =
             v1::ScanRequest { start, end, limit, keys_only, consistency: consistency_of(stale).into() };
-        let scan =
-            Scan { clerk: &self.clerk, etcd: self.keyspace.as_ref(), request, revision, format: self.format };
+        let scan = Scan {
+            clerk: &self.clerk,
+            etcd: self.keyspace.as_ref(),
+            request,
+            revision,
+            format: self.format,
+            with_times: false,
+        };
         let totals = scan.run(|lines, _| print(lines)).await.map_err(|failure| match failure {
             // Unlike the current revision, a named one is still compacted at the next attempt.
             Failure::Scan(0, error) if revision > 0 => Failure::Client(error),
@@ -390,6 +402,7 @@ impl Run {
             request,
             revision: 0,
             format: Format::Json,
+            with_times: true,
         };
         let Totals { keys, bytes } = bulk::export::export(&scan, args.path()).await?;
         if keys == 0 {
@@ -409,7 +422,7 @@ impl Run {
     async fn import(&self, args: &BulkArgs) -> Result<(), Failure> {
         let prefix = bytes_of(args.prefix.clone().unwrap_or_default(), args.escaped)?;
         let summary = bulk::import::import(&self.clerk, self.keyspace.as_ref(), args.path(), prefix).await?;
-        self.report(
+        self.format.report(
             Ok(()),
             || format!("ok keys={} bytes={} skipped={}\n", summary.keys, summary.bytes, summary.skipped),
             || json!(summary),
@@ -445,7 +458,7 @@ impl Run {
     async fn import_etcd(&self, args: ImportArgs) -> Result<(), Failure> {
         let source = args.flags.connect(&args.source, None, self.timeout)?;
         let summary = Import::new(source.keyspace(), self.clerk.keyspace()).run(&args).await?;
-        self.report(Ok(()), || summary.text(), || json!(summary))
+        self.format.report(Ok(()), || summary.text(), || json!(summary))
     }
 
     /// Applies the transaction of a file, and prints the results of the applied branch. If this is
@@ -453,10 +466,10 @@ impl Run {
     async fn txn(&self, file: PathBuf) -> Result<(), Failure> {
         let text = if file == Path::new("-") { read_stdin()? } else { read_file(&file)? };
         let request = txn_file::parse(&text).map_err(|fault| Failure::Txn(file, fault))?;
-        let response = self.clerk.txn(request).await?;
+        let response = apply_txn(&self.clerk, request).await?;
         let branch = if response.succeeded { "then" } else { "otherwise" };
         let revision = revision_of(response.header.as_ref());
-        self.report(
+        self.format.report(
             if response.succeeded { Ok(()) } else { Err(Failure::Negative) },
             || {
                 let lines = response.results.iter().map(text_of_result);
@@ -488,7 +501,7 @@ impl Run {
             note("an alarm remains: the quota is still exceeded, or a disk is full; see `kvctl status`");
             return Err(Failure::Negative);
         }
-        self.report(Ok(()), || format!("ok disarmed={count}\n"), || json!({"disarmed": count}))
+        self.format.report(Ok(()), || format!("ok disarmed={count}\n"), || json!({"disarmed": count}))
     }
 
     async fn compact(&self, revision: Option<i64>, kept: i64) -> Result<(), Failure> {
@@ -497,7 +510,7 @@ impl Run {
             Some(revision) => keyspace.compact(revision).await.map(|_| revision)?,
             None => space::compact_all_but(&keyspace, kept).await?,
         };
-        self.report(Ok(()), || format!("ok compacted={revision}\n"), || json!({"compacted": revision}))
+        self.format.report(Ok(()), || format!("ok compacted={revision}\n"), || json!({"compacted": revision}))
     }
 
     /// Prints how long requests spent in each stage between two samples.
@@ -573,7 +586,7 @@ impl Run {
     async fn transfer(&self, shard: ShardId, node: Option<NodeId>) -> Result<(), Failure> {
         let leader = self.clerk.transfer(shard, node).await?;
         let name = leader.map_or_else(|| "unknown".to_owned(), |leader| leader.to_string());
-        self.report(
+        self.format.report(
             Ok(()),
             || format!("ok shard={shard} leader={name}\n"),
             || json!({"shard": shard.0, "leader": leader.map(|leader| leader.0)}),
@@ -590,7 +603,7 @@ impl Run {
             }
         };
         self.clerk.keyspace().move_leader(leader.0.into()).await.map_err(Failure::Transfer)?;
-        self.report(
+        self.format.report(
             Ok(()),
             || format!("ok shard=etcd leader={leader}\n"),
             || json!({"shard": "etcd", "leader": leader.0}),
@@ -634,17 +647,14 @@ impl Run {
         output::print_to_stderr(&text);
         Ok(())
     }
+}
 
-    /// Prints the result of a change. If that fails, the exit status still reflects the change.
-    fn report(
-        &self,
-        result: Result<(), Failure>,
-        text: impl FnOnce() -> String,
-        json: impl FnOnce() -> Value,
-    ) -> Result<(), Failure> {
-        let printed = self.format.print(text, json).map_err(Failure::after_change);
-        result.and(printed)
+/// Applies a transaction. Only one with a time to live needs a finalized cluster.
+pub async fn apply_txn(clerk: &Clerk, request: v1::ExpiringTxnRequest) -> Result<v1::TxnResponse, Error> {
+    if request.then_ttl_ms.iter().chain(&request.otherwise_ttl_ms).any(|ttl_ms| *ttl_ms > 0) {
+        return clerk.expiring_txn(request).await;
     }
+    clerk.txn(request.txn.unwrap_or_default()).await
 }
 
 /// The health of an endpoint that accepts connections but does not respond.

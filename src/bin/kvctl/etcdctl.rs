@@ -24,7 +24,7 @@ const COMMANDS: [(&str, &str); 9] = [
 
 /// The flags of etcdctl that kvctl lacks, or has only in some commands.
 const FLAGS: [(&str, &str); 10] = [
-    ("--lease", "use `etcdctl put --lease` with the same endpoints; only etcd keyspaces have leases"),
+    ("--lease", "use `etcdctl put --lease` with the same endpoints; native keys expire with --ttl"),
     ("--from-key", "`kvctl scan --start KEY` reads from a key on; etcdctl deletes and watches such a range"),
     ("--print-value-only", "`kvctl get KEY` prints only the value"),
     ("--count-only", "use `kvctl scan --keys-only --prefix KEY | wc -l`"),

@@ -9,7 +9,7 @@ use distribkv_archive::{ArchiveError, Fault};
 use distribkv_base::input::address::AddressFault;
 use distribkv_client::keyspace::{LeaseLost, WatchError};
 use distribkv_client::tls::TlsError;
-use distribkv_client::{EndpointFault, Error};
+use distribkv_client::{EndpointFault, Error, ErrorKind};
 use distribkv_state::engine::backup::BackupError;
 use distribkv_state::mvcc::LeaseId;
 
@@ -38,6 +38,12 @@ pub enum Failure {
     /// The key does not have the expected mod revision. Its current one, if it is known; 0: no such key.
     #[error("comparison failed, nothing was changed: {}", comparison(.0, *.1))]
     ComparisonFailed(Vec<u8>, Option<u64>),
+    #[error("comparison failed, nothing was changed: {} is gone or not at mod revision {}", escape(.0), .1)]
+    GoneOrChanged(Vec<u8>, u64),
+    #[error("nothing was changed: the value of {} is not a decimal 64-bit integer", escape(.0))]
+    NotAnInteger(Vec<u8>),
+    #[error("nothing was changed: adding {} to {} would overflow a 64-bit integer", .1, escape(.0))]
+    Overflow(Vec<u8>, i64),
     /// A negative result, which the output already contains.
     #[error("negative result")]
     Negative,
@@ -76,7 +82,7 @@ pub enum Failure {
     Write(io::Error),
     #[error("the change was made, but cannot write to standard output: {0}")]
     ChangedButNotPrinted(io::Error),
-    #[error(transparent)]
+    #[error("{}", explain(.0))]
     Client(#[from] Error),
     #[error("--escaped {}: {}", .0.display(), .1)]
     Escaped(OsString, EscapeFault),
@@ -95,6 +101,11 @@ pub enum Failure {
     Scan(usize, Error),
     #[error("the export failed, and {} is unchanged: {}", .0.display(), last_attempt(.1))]
     NotExported(PathBuf, Error),
+    #[error(
+        "the export failed: the cluster is finalized, but KV.ShardBatch, which reads the times to live, is \
+         not served. Let the proxy pass that method. `kvctl scan --output json` prints the keys without times"
+    )]
+    TimesHidden,
     #[error(transparent)]
     ImportStopped(Box<Stopped>),
     /// This number of keys was deleted before a call failed.
@@ -195,6 +206,16 @@ pub enum ImportFault {
     Lease(i64, LeaseLost),
 }
 
+/// The text of an error, with the remedy for a cluster that is not finalized.
+pub fn explain(error: &Error) -> String {
+    if error.kind() != ErrorKind::NotFinalized {
+        return error.to_string();
+    }
+    "not executed: times to live and increments need a finalized cluster. Upgrade all nodes, and run `kvctl \
+     cluster finalize`. A proxy must pass KV.ShardBatch"
+        .to_owned()
+}
+
 /// The cause of an error, without the advice for a single request.
 pub fn last_attempt(error: &Error) -> String {
     error.last().map_or_else(|| error.to_string(), ToString::to_string)
@@ -279,6 +300,7 @@ impl Failure {
             | Self::TwoMembers(..)
             | Self::MemberRefused(_) => USAGE,
             Self::NoChoice | Self::WholeCluster(..) | Self::Usage(_) => USAGE,
+            Self::NotAnInteger(_) | Self::Overflow(..) | Self::TimesHidden => USAGE,
             Self::Keyspace(fault) => fault.code(),
             Self::Mirror(fault) => fault.code(),
             Self::Archive(ArchiveError::Store(_) | ArchiveError::NotFound(_) | ArchiveError::Spool(_)) => {
@@ -287,7 +309,7 @@ impl Failure {
             Self::Copy(fault) if fault.is_final() => USAGE,
             Self::Archive(_) | Self::Listen(..) => USAGE,
             Self::Copy(_) | Self::Interrupted => UNAVAILABLE,
-            Self::NotVerified(_) => NEGATIVE,
+            Self::NotVerified(_) | Self::GoneOrChanged(..) => NEGATIVE,
             Self::MemberStalled(..) => UNKNOWN,
             Self::Watch(_, WatchError::Compacted { .. }) => NEGATIVE,
             Self::Save(..) | Self::Backup(..) | Self::NoData(..) | Self::NotUpgraded(_) => UNAVAILABLE,

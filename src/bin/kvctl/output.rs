@@ -33,6 +33,17 @@ impl Format {
             Self::Json => print_json(&json()),
         }
     }
+
+    /// Prints the result of a change. If that fails, the exit status still reflects the change.
+    pub fn report(
+        self,
+        result: Result<(), Failure>,
+        text: impl FnOnce() -> String,
+        json: impl FnOnce() -> Value,
+    ) -> Result<(), Failure> {
+        let printed = self.print(text, json).map_err(Failure::after_change);
+        result.and(printed)
+    }
 }
 
 /// Prints a value without escapes, with a newline only on a terminal.

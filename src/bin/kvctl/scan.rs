@@ -6,6 +6,7 @@ use distribkv_client::wire::{etcdserverpb as pb, v1};
 use serde_json::Value;
 
 use crate::args::Format;
+use crate::bulk::times::{TimedKey, Times, without_times};
 use crate::escape::escape_argument;
 use crate::failure::Failure;
 use crate::{keyspace, output};
@@ -18,6 +19,8 @@ pub struct Scan<'a> {
     /// The revision of an etcd keyspace; 0: the current one.
     pub revision: i64,
     pub format: Format,
+    /// Whether the JSON of a native key that expires has its remaining time.
+    pub with_times: bool,
 }
 
 /// The keys that were read so far.
@@ -47,8 +50,13 @@ impl Scan<'_> {
             }
         } else {
             let mut pages = self.clerk.scan(self.request.clone());
+            let mut times = Times::new(self.clerk);
             while let Some(kvs) = pages.next().await.map_err(|error| Failure::Scan(totals.keys, error))? {
-                let lines = kvs.iter().map(|kv| self.line(&kv.key, &kv.value, || json_of(kv), &mut totals));
+                let keys =
+                    if self.with_times { times.add_to(kvs, totals.keys).await? } else { without_times(kvs) };
+                let lines = keys.iter().map(|TimedKey { kv, ttl_ms }| {
+                    self.line(&kv.key, &kv.value, || with_ttl(json_of(kv), *ttl_ms), &mut totals)
+                });
                 write(&lines.collect::<String>(), totals)?;
             }
         }
@@ -79,4 +87,12 @@ impl Scan<'_> {
             Format::Json => format!("{}\n", json()),
         }
     }
+}
+
+/// The import of 0.4.0 refuses this field, so it cannot turn a key that expires into one that stays.
+fn with_ttl(mut object: Value, ttl_ms: Option<u64>) -> Value {
+    if let Some(ttl_ms) = ttl_ms {
+        object["ttl_ms"] = ttl_ms.into();
+    }
+    object
 }

@@ -40,7 +40,9 @@ fn scope_of(command: &Command) -> Scope {
         | Command::Export(_)
         | Command::Import(_) => Scope::Any { default: Native },
         Command::Usage(args) if !args.watch => Scope::Any { default: Etcd },
-        Command::Append { .. } | Command::Txn { .. } => Scope::Native,
+        Command::Append { .. } | Command::Txn { .. } | Command::Increment(_) | Command::Ttl(_) => {
+            Scope::Native
+        }
         Command::Watch(_)
         | Command::ImportEtcd(_)
         | Command::Mirror(_)

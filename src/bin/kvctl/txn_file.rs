@@ -10,6 +10,8 @@ use distribkv_client::wire::v1::condition::{Comparison, Target};
 use distribkv_client::wire::v1::operation::Operation;
 use serde::Deserialize;
 
+use crate::values::{InvalidTtl, check_ttl_ms};
+
 /// Why a file is not a valid transaction.
 #[derive(Debug, thiserror::Error)]
 pub enum TxnFault {
@@ -22,6 +24,8 @@ pub enum TxnFault {
     OneOf(&'static str),
     #[error("{0} is not base64")]
     Base64(&'static str),
+    #[error("ttl_ms: {0}")]
+    Ttl(#[from] InvalidTtl),
 }
 
 /// The content of the file. Missing lists are empty.
@@ -87,6 +91,7 @@ struct WriteText {
     value_base64: Option<String>,
     #[serde(default)]
     return_previous: bool,
+    ttl_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -108,15 +113,26 @@ struct DeleteText {
 }
 
 /// Parses the content of a transaction file.
-pub fn parse(text: &[u8]) -> Result<v1::TxnRequest, TxnFault> {
+pub fn parse(text: &[u8]) -> Result<v1::ExpiringTxnRequest, TxnFault> {
     let text = without_mark(text).map_err(TxnFault::Encoding)?;
     let file: File = serde_json::from_slice(text).map_err(TxnFault::Json)?;
-    Ok(v1::TxnRequest {
+    let then_ttl_ms = file.then.iter().map(ttl_ms).collect::<Result<_, _>>()?;
+    let otherwise_ttl_ms = file.otherwise.iter().map(ttl_ms).collect::<Result<_, _>>()?;
+    let txn = v1::TxnRequest {
         id: None,
         conditions: file.conditions.into_iter().map(condition).collect::<Result<_, _>>()?,
         then: file.then.into_iter().map(operation).collect::<Result<_, _>>()?,
         otherwise: file.otherwise.into_iter().map(operation).collect::<Result<_, _>>()?,
-    })
+    };
+    Ok(v1::ExpiringTxnRequest { txn: Some(txn), then_ttl_ms, otherwise_ttl_ms })
+}
+
+/// The time to live of an operation; 0: none.
+fn ttl_ms(text: &OperationText) -> Result<u64, InvalidTtl> {
+    match text {
+        OperationText::Put(WriteText { ttl_ms: Some(ttl_ms), .. }) => check_ttl_ms(*ttl_ms),
+        _ => Ok(0),
+    }
 }
 
 /// Converts a condition to its protobuf message.
@@ -201,14 +217,16 @@ mod tests {
 
     #[test]
     fn reads_every_part() {
-        let txn = parse(
+        let request = parse(
             br#"{"conditions": [{"key": "a", "mod_revision": 7},
                                 {"key_base64": "/w==", "comparison": "not_equal", "value": ""}],
-                 "then": [{"put": {"key": "a", "value_base64": "AAE=", "return_previous": true}},
+                 "then": [{"put": {"key": "a", "value_base64": "AAE=", "return_previous": true, "ttl_ms": 9}},
                           {"append": {"key": "b", "value": "x"}}],
                  "otherwise": [{"get": {"key": "a"}}, {"delete": {"key": "a"}}]}"#,
         )
         .expect("a valid transaction");
+        assert_eq!((request.then_ttl_ms, request.otherwise_ttl_ms), (vec![9, 0], vec![0, 0]));
+        let txn = request.txn.expect("it is always set");
         let target = Some(Target::ModRevision(7));
         let first = v1::Condition { key: "a".into(), comparison: Comparison::Equal.into(), target };
         assert_eq!(txn.conditions[0], first);
@@ -223,9 +241,9 @@ mod tests {
 
     #[test]
     fn a_byte_order_mark_and_crlf_are_accepted() {
-        let txn = parse(b"\xef\xbb\xbf{\"then\": [\r\n  {\"get\": {\"key\": \"a\"}}\r\n]}\r\n")
+        let request = parse(b"\xef\xbb\xbf{\"then\": [\r\n  {\"get\": {\"key\": \"a\"}}\r\n]}\r\n")
             .expect("the same text");
-        assert_eq!(txn.then.len(), 1);
+        assert_eq!(request.txn.map(|txn| txn.then.len()), Some(1));
         let fault = parse(b"\xff\xfe{\0}\0").expect_err("UTF-16").to_string();
         assert!(fault.contains("save it as UTF-8"), "{fault}");
     }
@@ -239,6 +257,8 @@ mod tests {
             (r#"{"then": [{"incr": {"key": "a"}}]}"#, "unknown variant"),
             (r#"{"then": [{"get": {"key": "a", "value": "b"}}]}"#, "unknown field"),
             (r#"{"then": [{"put": {"key": "a"}}]}"#, "one of value and value_base64"),
+            (r#"{"then": [{"put": {"key": "a", "value": "", "ttl_ms": 0}}]}"#, "from 1ms to 100 years"),
+            (r#"{"then": [{"append": {"key": "a", "value": "", "ttl_ms": 1}}]}"#, "unknown field"),
             (r#"{"then": [{"get": {}}]}"#, "one of key and key_base64"),
             (r#"{"then": [{"get": {"key_base64": "x"}}]}"#, "key_base64 is not base64"),
             (r#"{"then": [{"get": {"key_base64": "Zg"}}]}"#, "key_base64 is not base64"),

@@ -5,12 +5,32 @@ use std::time::Duration;
 use distribkv_base::ids::ShardId;
 use distribkv_base::input::duration;
 use distribkv_base::keyspace::{NAME_RULE, is_name, is_reserved};
+use distribkv_state::kv::TTL_MS_MAX;
 
 /// A duration from 1ms to a day.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let duration = duration::parse(text)?;
     let is_usable = (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&duration);
     if is_usable { Ok(duration) } else { Err("it must be from 1ms to a day".to_owned()) }
+}
+
+/// A time to live in milliseconds, rounded up.
+pub fn ttl_ms(text: &str) -> Result<u64, String> {
+    let millis = duration::parse(text)?.as_nanos().div_ceil(1_000_000);
+    check_ttl_ms(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|fault| fault.to_string())
+}
+
+/// See [`ttl_ms`].
+pub fn ttl(text: &str) -> Result<Duration, String> {
+    ttl_ms(text).map(Duration::from_millis)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a time to live must be from 1ms to 100 years")]
+pub struct InvalidTtl;
+
+pub fn check_ttl_ms(ttl_ms: u64) -> Result<u64, InvalidTtl> {
+    if (1..=TTL_MS_MAX).contains(&ttl_ms) { Ok(ttl_ms) } else { Err(InvalidTtl) }
 }
 
 /// A name that a created keyspace can have.
@@ -71,6 +91,14 @@ pub fn health_service(name: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_to_live_is_rounded_up_and_limited() {
+        assert_eq!(["1ns", "1.5ms", "30", "7d"].map(ttl_ms), [1, 2, 30_000, 604_800_000].map(Ok));
+        for bad in ["", "0", "-1", "never", "36600d", "18446744073709551615s"] {
+            assert!(ttl_ms(bad).is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn durations_have_units() {

@@ -4,6 +4,9 @@ use std::io;
 
 use distribkv_client::Error;
 
+use crate::failure::explain;
+use crate::values::InvalidTtl;
+
 /// Why a line cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum LineFault {
@@ -32,6 +35,10 @@ pub enum LineFault {
     Base64(&'static str),
     #[error("the key is empty")]
     EmptyKey,
+    #[error("`ttl_ms`: {0}")]
+    Ttl(#[from] InvalidTtl),
+    #[error("only native keys have a time to live; `jq -c 'del(.ttl_ms)'` removes it, so that the keys stay")]
+    TtlInEtcd,
     #[error("the {field} has {bytes} bytes, and the limit is {bytes_max}")]
     TooLarge { field: &'static str, bytes: usize, bytes_max: usize },
 }
@@ -42,7 +49,7 @@ pub enum Stop {
     #[error("line {0}: {1}")]
     Line(u64, LineFault),
     /// The write that includes this line has failed.
-    #[error("line {0}: {1}")]
+    #[error("line {}: {}", .0, explain(.1))]
     Write(u64, Error),
     #[error("interrupted")]
     Interrupted,

@@ -16,6 +16,7 @@ use serde::de::IgnoredAny;
 
 use super::fault::LineFault;
 use crate::escape::escape;
+use crate::values::check_ttl_ms;
 
 /// The largest value of an etcd keyspace has 10 MiB, and JSON needs up to six bytes for each byte.
 const LINE_BYTES_MAX: usize = 64 << 20;
@@ -28,6 +29,7 @@ pub struct Record {
     pub line: u64,
     pub key: Bytes,
     pub value: Bytes,
+    pub ttl_ms: Option<u64>,
     pub has_lease: bool,
 }
 
@@ -44,6 +46,7 @@ struct Fields {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    ttl_ms: Option<u64>,
     lease: Option<IgnoredAny>,
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
@@ -100,7 +103,8 @@ fn parse(text: &[u8], line: u64, has_newline: bool) -> Result<Record, LineFault>
     if key.is_empty() {
         return Err(LineFault::EmptyKey);
     }
-    Ok(Record { line, key, value, has_lease: fields.lease.is_some() })
+    let ttl_ms = fields.ttl_ms.map(check_ttl_ms).transpose()?;
+    Ok(Record { line, key, value, ttl_ms, has_lease: fields.lease.is_some() })
 }
 
 fn fault_of(error: &serde_json::Error, text: &[u8], has_newline: bool) -> LineFault {
@@ -159,10 +163,12 @@ mod tests {
 
     #[test]
     fn files_of_editors_are_read() {
-        let text = "\u{feff}{\"key\":\"a\",\"value\":\"\"}\r\n\r\n \n\u{feff} \
+        let text = "\u{feff}{\"key\":\"a\",\"value\":\"\",\"ttl_ms\":7}\r\n\r\n \n\u{feff} \
                     {\"value_base64\":\"/w==\", \"key\":\"b\", \"lease\":\"4d\"}";
-        let first = Record { line: 1, key: "a".into(), value: Bytes::new(), has_lease: false };
-        let second = Record { line: 4, key: "b".into(), value: vec![0xff].into(), has_lease: true };
+        let first =
+            Record { line: 1, key: "a".into(), value: Bytes::new(), ttl_ms: Some(7), has_lease: false };
+        let second =
+            Record { line: 4, key: "b".into(), value: vec![0xff].into(), ttl_ms: None, has_lease: true };
         assert_eq!(read(text.as_bytes()), (vec![first, second], None));
     }
 
@@ -175,6 +181,8 @@ mod tests {
             (br#"{"key":"","value":"v"}"#, "the key is empty"),
             (br#"{"key":"k","key_base64":"aw==","value":"v"}"#, "both `key` and `key_base64`"),
             (br#"{"key":"k","value_base64":"!"}"#, "`value_base64` is not base64"),
+            (br#"{"key":"k","value":"v","ttl_ms":0}"#, "from 1ms to 100 years"),
+            (br#"{"key":"k","value":"v","ttl_ms":-1}"#, "expected u64"),
             (br#"{"key":"k","value":7}"#, "expected a string at column 20"),
             (br#"{"key":"k","value":"v","value":"w"}"#, "duplicate field `value`"),
             (br#"{"key":"k","value":"v","event":"put"}"#, "unknown field `event`"),
@@ -212,7 +220,7 @@ mod tests {
             for (line, (key, value)) in (1..).zip(pairs) {
                 let kv = v1::KeyValue { key: key.into(), value: value.into(), ..Default::default() };
                 text.extend([json_of_kv(&kv).to_string(), "\n".to_owned()]);
-                records.push(Record { line, key: kv.key, value: kv.value, has_lease: false });
+                records.push(Record { line, key: kv.key, value: kv.value, ttl_ms: None, has_lease: false });
             }
             (records, text.into_bytes())
         })

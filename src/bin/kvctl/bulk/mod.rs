@@ -6,3 +6,4 @@ pub mod fault;
 pub mod import;
 mod lines;
 mod target;
+pub mod times;

@@ -11,6 +11,7 @@ use distribkv_state::mvcc;
 
 use super::fault::LineFault;
 use super::lines::Record;
+use crate::commands::apply_txn;
 
 /// The largest `max_request_bytes`. A node refuses a value above its own setting.
 const ETCD_VALUE_BYTES_MAX: usize = 10 << 20;
@@ -47,10 +48,11 @@ impl Target {
         last_slots.partition_point(|last| *last < slot)
     }
 
-    /// Finds an oversized record before later lines are sent.
+    /// Finds a record that the keyspace cannot hold, before later lines are sent.
     pub fn check(&self, record: &Record) -> Result<(), LineFault> {
         let (key_bytes_max, value_bytes_max) = match self {
             Self::Native(..) => (Limits::DEFAULT.key_bytes_max, Limits::DEFAULT.value_bytes_max),
+            Self::Etcd(_) if record.ttl_ms.is_some() => return Err(LineFault::TtlInEtcd),
             Self::Etcd(_) => (mvcc::KEY_BYTES_MAX, ETCD_VALUE_BYTES_MAX),
         };
         for (field, bytes, bytes_max) in
@@ -74,7 +76,12 @@ impl Target {
                 let puts = pairs.map(|(key, value)| v1::PutRequest { key, value, ..Default::default() });
                 let then =
                     puts.map(|put| v1::Operation { operation: Some(v1::operation::Operation::Put(put)) });
-                clerk.txn(v1::TxnRequest { then: then.collect(), ..Default::default() }).await.map(drop)
+                let request = v1::ExpiringTxnRequest {
+                    txn: Some(v1::TxnRequest::when([]).then(then)),
+                    then_ttl_ms: records.iter().map(|record| record.ttl_ms.unwrap_or(0)).collect(),
+                    otherwise_ttl_ms: Vec::new(),
+                };
+                apply_txn(clerk, request).await.map(drop)
             }
             Self::Etcd(etcd) => {
                 let puts = pairs.map(|(key, value)| pb::PutRequest { key, value, ..Default::default() });
