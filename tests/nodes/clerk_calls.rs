@@ -28,7 +28,7 @@ pub async fn write_and_read(clerk: &Clerk, prefix: &str, count: usize, bytes: us
     }
 }
 
-fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
+pub fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
     result.err().map(|error| error.kind())
 }
 

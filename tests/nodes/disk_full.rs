@@ -28,7 +28,7 @@ const VALUE_BYTES: usize = 128 << 10;
 /// The longest time until a node serves again after space is freed.
 const RESUME_MAX: Duration = Duration::from_secs(10);
 /// Frequent snapshots, since the disks are small.
-const SETTINGS: &str = "snapshot_bytes_max = 1048576
+pub const SETTINGS: &str = "snapshot_bytes_max = 1048576
 snapshot_bytes_min = 131072
 snapshot_interval_s = 5
 segment_bytes_min = 2097152

@@ -9,10 +9,11 @@ use tonic::Code;
 
 use crate::access::support::code_of;
 use crate::clerk_calls::{connect, write_and_read};
+use crate::expiry::upgrade::{assert_expiry_is_refused, assert_expiry_is_served};
 use crate::processes::load::Load;
 use crate::processes::tools::{backup_format, fixture};
 use crate::processes::wait::wait_until;
-use crate::processes::{Cluster, KVSERVER, Node, QUICK_FLAGS};
+use crate::processes::{Cluster, KVSERVER, Node, Process, QUICK_FLAGS};
 use crate::shard_batch::SHARD_BATCH;
 use crate::upgrade::earlier_kvserver;
 
@@ -127,11 +128,13 @@ async fn an_operator_finalizes_an_old_cluster_when_all_members_are_up() {
     cluster.start_all().await;
     assert_eq!(cluster.back_up(1).await, 1);
     assert_finalized(&cluster, false).await;
+    assert_expiry_is_refused(&cluster, &clerk).await;
 
     for _ in 0..2 {
         cluster.kvctl("cluster finalize").await.assert_prints(&["ok finalized features=shard-batches"]);
         assert_finalized(&cluster, true).await;
     }
+    assert_expiry_is_served(&cluster, &clerk).await;
     cluster.kvctl("status --output json").await.assert_prints(&[r#""finalized":true"#]);
     write_and_read(&clerk, "after", 100, 20).await;
     assert_eq!(cluster.back_up(1).await, 4);
@@ -159,12 +162,15 @@ async fn a_load_passes_between_versions_until_the_upgrade_is_finalized() {
         let root = || Some(Credentials::new("root", "secret"));
         let load = Load::with_clerk(cluster.clerk(1, root()), 32);
         load.wait_for_writes(500).await;
+        let clerk = cluster.clerk(1, root());
+        assert_expiry_is_refused(&cluster, &clerk).await;
         roll(&mut cluster, &[1, 2, 3], current, &load).await;
         // The backup also writes tables, which the earlier version has to read.
         cluster.kvctl("backup before.backup").await.assert_prints(&[]);
         assert_eq!(backup_format(&cluster.dir().join("before.backup")), 2);
         roll(&mut cluster, &[3, 2, 1], earlier, &load).await;
         roll(&mut cluster, &[1, 2], current, &load).await;
+        assert_expiry_is_refused(&cluster, &clerk).await;
         for id in [1, 3] {
             let refused = cluster.kvctl_at(id, "cluster finalize").await;
             refused.observe(2, "runs an earlier version").expect("it is refused");
@@ -172,6 +178,7 @@ async fn a_load_passes_between_versions_until_the_upgrade_is_finalized() {
         roll(&mut cluster, &[3], current, &load).await;
         cluster.kvctl("status").await.assert_prints(&[REMINDER]);
         cluster.kvctl("cluster finalize").await.assert_prints(&["ok finalized"]);
+        assert_expiry_is_served(&cluster, &clerk).await;
         write_and_read(&cluster.clerk(1, root()), "batched", 1000, 20).await;
         roll(&mut cluster, &[1, 2, 3], current, &load).await;
         assert_earlier_version_is_refused(&mut cluster).await;
@@ -183,6 +190,13 @@ async fn a_load_passes_between_versions_until_the_upgrade_is_finalized() {
 
 /// The cluster is finalized, and its program for later starts is the earlier one.
 async fn assert_earlier_version_is_refused(cluster: &mut Cluster) {
+    cluster.kvctl("export timed --prefix {t}").await.assert_prints(&["ok keys=1 "]);
+    let mut import = cluster.tool(cluster.kvserver.with_file_name("kvctl"));
+    import.args(cluster.kvctl_command("import timed").get_args());
+    let refused = Process::run(import).await;
+    // Before 0.4.0, kvctl has no such command.
+    let causes = ["unknown field `ttl_ms`", "unrecognized subcommand"];
+    assert!(refused.code == Some(2) && causes.iter().any(|it| refused.output.contains(it)), "{refused:?}");
     cluster.kvctl("backup cluster.backup").await.assert_prints(&[]);
     cluster.kill(3);
     cluster.start(3);

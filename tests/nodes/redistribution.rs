@@ -64,7 +64,7 @@ fn cluster_id(exit: &Exit) -> String {
 }
 
 /// Backs a cluster up, destroys it, and restores it with this number of shards. Each node has other cores.
-async fn redistribute(cluster: &mut Cluster, shards: u32) {
+pub async fn redistribute(cluster: &mut Cluster, shards: u32) {
     let (file, nodes) = (format!("for-{shards}.backup"), 1..=cluster.nodes.len() as u32);
     cluster.kvctl(&format!("backup {file}")).await.assert_prints(&[]);
     nodes.clone().for_each(|id| cluster.wipe(id));

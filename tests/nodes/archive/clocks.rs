@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use distribkv_archive::time::Time;
@@ -13,26 +14,30 @@ use crate::processes::wait::WAIT;
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
 
-struct ShiftedClock(File);
+pub struct ShiftedClock(File);
 
 impl ShiftedClock {
-    fn new(source: &Source) -> Self {
+    pub fn new(dir: &Path) -> Self {
         let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "tests/nodes/archive/clock.c", "-o"]).arg(source.path("clock.so"));
+        compiler.args(["-shared", "-fPIC", "tests/nodes/archive/clock.c", "-o"]).arg(dir.join("clock.so"));
         assert!(compiler.status().expect("the build needs cc as well").success());
-        let clock = Self(File::create(source.path("shift")).expect("a file"));
+        let clock = Self(File::create(dir.join("shift")).expect("a file"));
         clock.shift(0);
         clock
     }
 
-    fn shift(&self, seconds: i64) {
+    /// The variables that give a process the clock in this directory.
+    pub fn variables(dir: &Path) -> [(String, String); 2] {
+        let files = [("LD_PRELOAD", "clock.so"), ("SHIFT_FILE", "shift")];
+        files.map(|(name, file)| (name.into(), dir.join(file).display().to_string()))
+    }
+
+    pub fn shift(&self, seconds: i64) {
         self.0.write_all_at(&seconds.to_ne_bytes(), 0).expect("the file is writable");
     }
 
     fn writer(&self, source: &mut Source, flags: &str, text: &str) -> Process {
-        let files = [("LD_PRELOAD", "clock.so"), ("SHIFT_FILE", "shift")];
-        source.cluster.variables =
-            files.map(|(name, file)| (name.into(), source.path(file).display().to_string())).into();
+        source.cluster.variables = Self::variables(source.cluster.dir()).into();
         let writer = source.writer(&format!("{QUICK} {flags}"), text);
         source.cluster.variables.clear();
         writer
@@ -61,7 +66,7 @@ fn assert_selected(source: &Source, points: &[(u64, Time)]) {
 #[test]
 fn steps_of_the_clock_change_no_time_and_stop_no_snapshots() {
     let source = &mut Source::start(1, "etcd");
-    let clock = ShiftedClock::new(source);
+    let clock = ShiftedClock::new(source.cluster.dir());
     let writer = clock.writer(source, "--snapshot-interval 1s", SNAPSHOT);
     let mut points = Vec::new();
     for shift in [0, 365 * DAY, 0, -HOUR, -HOUR, 0] {
@@ -77,7 +82,7 @@ fn steps_of_the_clock_change_no_time_and_stop_no_snapshots() {
 #[test]
 fn a_start_with_a_wrong_clock_deletes_nothing_and_records_true_times() {
     let source = &mut Source::start(1, "etcd");
-    let clock = ShiftedClock::new(source);
+    let clock = ShiftedClock::new(source.cluster.dir());
     let mut points = Vec::new();
     for shift in [0, 0, 8 * DAY, -HOUR] {
         clock.shift(shift);

@@ -2,7 +2,7 @@
 
 mod accounts;
 mod ambiguity;
-mod clocks;
+pub mod clocks;
 mod encryption;
 mod losses;
 mod native_drill;

@@ -11,21 +11,27 @@ use crate::processes::Cluster;
 
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-/// Starts a proxy in front of a stopped node. It runs until the runtime of the test ends.
-pub async fn start(cluster: &mut Cluster, id: u32) {
+/// Starts a proxy in front of a stopped node. It runs until the runtime of the test ends, and answers
+/// UNIMPLEMENTED for the hidden paths.
+pub async fn start(cluster: &mut Cluster, id: u32, hidden: &'static [&str]) {
     let listener = TcpListener::bind(cluster.address(id)).await.expect("the port is free");
     let backend = hide_node(cluster, id);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(serve(client, backend.clone()));
+            tokio::spawn(serve(client, backend.clone(), hidden));
         }
     });
 }
 
-async fn serve(client: TcpStream, backend: String) -> Ended {
+async fn serve(client: TcpStream, backend: String, hidden: &[&str]) -> Ended {
     client.set_nodelay(true)?;
     let mut connection = h2::server::handshake(client).await?;
-    while let Some((request, respond)) = connection.accept().await.transpose()? {
+    while let Some((request, mut respond)) = connection.accept().await.transpose()? {
+        if hidden.contains(&request.uri().path()) {
+            let refusal = tonic::Status::unimplemented("").into_http::<()>();
+            respond.send_response(refusal, true)?;
+            continue;
+        }
         tokio::spawn(forward(request, respond, backend.clone()));
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Batches, Scans and the Clerk with little memory, slow links, proxies, pauses and wiped clusters.
 
 mod connections;
-mod http2_proxy;
+pub mod http2_proxy;
 mod memory;
 mod outcomes;
 mod relay;

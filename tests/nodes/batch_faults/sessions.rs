@@ -75,7 +75,7 @@ async fn a_clerk_with_a_waiting_write_survives_a_wipe() {
 #[tokio::test]
 async fn a_clerk_of_a_wiped_cluster_breaks_no_new_session_behind_an_http2_proxy() {
     let mut cluster = Cluster::new_quick(1);
-    http2_proxy::start(&mut cluster, 1).await;
+    http2_proxy::start(&mut cluster, 1, &[]).await;
     cluster.start_all().await;
     let old = connect(cluster.address(1), Config::default());
     write_in_sequence(&old, "{tag}before", 5).await;

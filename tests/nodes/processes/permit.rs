@@ -22,7 +22,7 @@ const EXCLUSIVE: [&str; 4] = [
      upgrade:: wiped:: without_io_uring:: tenants::sharing tenants::bulk tenants::routing http2:: \
      tenants::identities tenants::moves::a_moved copies:: finalization::a_load clerk_calls::the_connections",
     // They format, fill or freeze file systems.
-    "damaged_logs:: disk_faults:: disk_full:: power_failure:: tune_cli::",
+    "damaged_logs:: disk_faults:: disk_full:: expiry::space::a_full power_failure:: tune_cli::",
     // They need a stable leader, or act before a short timeout.
     "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
      failure_calls:: keyspace_clerk:: kvctl_keyspace:: mirror:: monitoring:: survivor:: suspend:: \
