@@ -1,0 +1,89 @@
+"""A process with one Clerk. Its program is in `workers`, and the variables CLERK_* are its settings.
+
+It starts a call for each line of its input, without waiting for earlier ones, and prints each outcome:
+
+    ID TIMEOUT_SECONDS OPERATION KEY VALUE
+    ID ok RESULT
+    ID ERROR_KIND MESSAGE
+
+The result is the value for `get` and `increment`, and otherwise the version. The end of the input closes it.
+"""
+
+import os
+import sys
+from pathlib import Path
+from subprocess import PIPE, Popen
+from threading import Condition, Thread
+from time import monotonic
+
+from processes import WAIT_SECONDS, Process
+
+from .checker import Call
+
+HERE = Path(__file__).resolve().parent
+PACKAGE = HERE.parents[2] / "src" / "clients" / "python"
+
+
+def commands(installed: Path) -> dict[str, list[str]]:
+    rust = installed.parent / "debug" / "examples" / "clerk-worker"
+    assert rust.exists(), f"{rust} is missing: run `cargo build --example clerk-worker`"
+    python = [sys.executable, str(HERE / "workers" / "python.py")]
+    return {
+        "rust": [str(rust)],
+        "go": [str(installed / "bin" / "clerk-worker-go")],
+        "blocking": [*python, "blocking"],
+        "asyncio": [*python, "asyncio"],
+    }
+
+
+class Worker(Process):
+    def __init__(self, name: str, directory: Path, command: list[str], settings: dict[str, str]) -> None:
+        super().__init__(name, directory)
+        self.command = command
+        self.environment = os.environ | settings | {"PYTHONPATH": str(PACKAGE)}
+        self.calls: list[Call] = []
+        self._changed = Condition()
+        self._has_exited = False
+
+    def launch(self) -> None:
+        with self.log.open("wb") as log:
+            self.process = Popen(self.command, stdin=PIPE, stdout=PIPE, stderr=log, env=self.environment)
+        Thread(target=self._read_outcomes, daemon=True).start()
+
+    def submit(self, operation: str, key: str, timeout: int) -> Call:
+        assert self.process and self.process.stdin
+        with self._changed:
+            number = len(self.calls)
+            call = Call(self.name, operation, key, f"{self.name}-{number};", monotonic())
+            self.calls.append(call)
+        # A pipe does not interleave short writes.
+        os.write(self.process.stdin.fileno(), f"{number} {timeout} {operation} {key} {call.mark}\n".encode())
+        return call
+
+    def call(self, operation: str, key: str, timeout: int) -> Call:
+        return self.finish(self.submit(operation, key, timeout))
+
+    def finish(self, call: Call) -> Call:
+        with self._changed:
+            self._changed.wait_for(lambda: call.has_ended or self._has_exited, WAIT_SECONDS)
+        assert call.has_ended, f"no outcome of {call}\n{self.output()}"
+        return call
+
+    def close(self) -> None:
+        """Closes the Clerk. None of its background tasks may have crashed."""
+        assert self.process and self.process.stdin
+        self.process.stdin.close()
+        status, log = self.process.wait(WAIT_SECONDS), self.output()
+        assert status == 0 and "Traceback" not in log and "panicked" not in log, f"{self.name}: {log}"
+
+    def _read_outcomes(self) -> None:
+        assert self.process and self.process.stdout
+        for line in self.process.stdout:
+            number, outcome, result = line.decode().removesuffix("\n").split(" ", 2)
+            with self._changed:
+                call = self.calls[int(number)]
+                call.outcome, call.result, call.ended = outcome, result, monotonic()
+                self._changed.notify_all()
+        with self._changed:
+            self._has_exited = True
+            self._changed.notify_all()
