@@ -118,7 +118,7 @@ install_test_tools() {
   need mkfs.ext4 e2fsprogs
   need perl perl-base
   need curl curl
-  need ip iproute2
+  need git git
   need openssl openssl
   need strace strace
   need npm npm
