@@ -164,7 +164,7 @@ async fn an_expired_key_is_absent_for_every_call_and_starts_again_at_version_1()
         let read = clerk.get_ttl(key).await.expect(key);
         let kv = read.kv.expect(key);
         assert_eq!((kv.version, kv.create_revision, read.ttl_ms), (1, kv.mod_revision, None), "{key}");
-        assert_eq!(read.header.expect(key).revision, revision + 6, "expiry and freeing take no revision");
+        assert_eq!(read.header.expect(key).revision, revision + 7, "six writes, and one list of freed keys");
     }
 }
 
