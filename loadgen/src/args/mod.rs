@@ -38,6 +38,7 @@ Examples:
   loadgen --endpoints localhost:10001
   loadgen --endpoints localhost:10001 --workload ycsb-a --preload --rate 5000 --html run.html
   loadgen --endpoints localhost:10001 --workload mixed:50 --audit
+  loadgen --endpoints localhost:10001 --workload insert --ttl 5s --audit
   loadgen --endpoints localhost:10001 --find-max 'p99<5ms'
   loadgen --endpoints localhost:10001 --in-flight 256 --compare etcd@localhost:2379
   loadgen --endpoints localhost:10001 --target clerk --in-flight 1024 --compare pipeline@localhost:10001
@@ -75,6 +76,8 @@ pub struct Args {
     /// The service to measure
     #[arg(long, value_enum, default_value_t = Target::Kv, help_heading = "Connection")]
     #[arg(default_value_if("keyspace", clap::builder::ArgPredicate::IsPresent, "etcd"))]
+    #[arg(default_value_if("ttl", clap::builder::ArgPredicate::IsPresent, "clerk"))]
+    #[arg(default_value_if("workload", "increment", "clerk"))]
     pub target: Target,
 
     /// The etcd keyspace of distribKV to use; implies --target etcd
@@ -116,8 +119,11 @@ pub struct Args {
     #[command(flatten)]
     pub tls: TlsArgs,
 
-    /// put, get, append, delete, mixed:<percent of gets>, cas, scan, ycsb-a to ycsb-f, or kubernetes
-    /// [default: put]
+    /// put, get, append, delete, insert, increment, mixed:<percent of gets>, cas, scan, ycsb-a to ycsb-f, or
+    /// kubernetes [default: put]
+    ///
+    /// insert: puts of new keys. increment: adds 1 to one of --keys counters, whose names begin with sum-
+    /// instead of key-; it implies --target clerk.
     ///
     /// mixed: gets and puts. cas: compare-and-swap, a put on the condition that the key still has the
     /// revision that this thread last saw. If the condition fails, the operation counts as successful and as
@@ -139,6 +145,11 @@ pub struct Args {
     /// Choose --keys so that keys * 1 MiB exceeds the amount of data to append.
     #[arg(long, value_name = "WORKLOAD", help_heading = "Workload")]
     pub workload: Option<Workload>,
+
+    /// Give every put this time to live, also those of --load and --preload; implies --target clerk
+    #[arg(long, value_parser = parse_span, value_name = "SPAN", conflicts_with_all = ["trace", "batch_size"])]
+    #[arg(help_heading = "Workload")]
+    pub ttl: Option<Duration>,
 
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N", help_heading = "Workload")]
@@ -275,6 +286,9 @@ pub struct Args {
     /// recorded; then recording ends, the last values are not read, and the result says so. Scans are not
     /// checked. No other client may write to the keys meanwhile. Written values begin with a mark, so they
     /// must have at least 16 bytes.
+    ///
+    /// With --ttl, no key may expire early, return, or outlive a later put of its shard. Without it, no key
+    /// of an earlier run may expire. Of inserted keys, the same share is sampled as of --keys.
     #[arg(long, help_heading = "Checks")]
     pub audit: bool,
 

@@ -63,6 +63,8 @@ pub struct Settings {
     pub target: Target,
     /// The operations.
     pub workload: Workload,
+    /// The time to live of every put.
+    pub ttl: Option<Duration>,
     /// Whether every key is written once before the run.
     pub preload: bool,
     /// Whether responses are recorded and checked.
@@ -167,6 +169,7 @@ impl Settings {
         check_ranges(&args)?;
         check_target(&args)?;
         let workload = workload_of(&args)?;
+        check_ttl_and_increments(&args, workload)?;
         let (endpoints, security) = endpoints_of(&args)?;
         let in_flight = args.in_flight.unwrap_or(default_in_flight(&args));
         let find_max = args.find_max.clone().map(|limits| FindMax {
@@ -189,6 +192,7 @@ impl Settings {
             login: Login::of(args.user.as_deref()).map_err(|text| usage_error(&text))?,
             target: args.target,
             workload,
+            ttl: args.ttl,
             preload: args.preload,
             audit: args.audit,
             watchers: args.watchers,
@@ -345,6 +349,23 @@ fn workload_of(args: &Args) -> Result<Workload, clap::Error> {
     Ok(workload)
 }
 
+fn check_ttl_and_increments(args: &Args, workload: Workload) -> Result<(), clap::Error> {
+    if args.target != Target::Clerk && (args.ttl.is_some() || workload == Workload::Increment) {
+        return Err(usage_error("--ttl and --workload increment need --target clerk"));
+    }
+    if workload == Workload::Increment && args.preload {
+        return Err(usage_error("--workload increment creates its counters: omit --preload"));
+    }
+    let has_puts = [Kind::Put, Kind::Insert, Kind::ReadModifyWrite].iter().any(|kind| workload.has(*kind));
+    match args.ttl {
+        Some(Duration::ZERO) => Err(usage_error("--ttl must be longer than 0")),
+        Some(_) if !has_puts && !args.load => {
+            Err(usage_error(&format!("--ttl applies to plain puts, and --workload {workload} has none")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Checks that the workload can be audited.
 fn check_audit(args: &Args, workload: Workload, trace: Option<&Trace>) -> Result<(), clap::Error> {
     if !args.audit {
@@ -452,6 +473,9 @@ mod tests {
         assert_eq!(workload("--target pipeline"), Workload::Put);
         assert_eq!(workload("--target etcd --workload cas"), Workload::Cas);
         assert_eq!(workload("--load"), Workload::Load);
+        for line in ["--workload increment", "--workload insert --ttl 1s", "--load --ttl 1s"] {
+            assert_eq!(check(line).expect(line).target, Target::Clerk);
+        }
     }
 
     #[test]
@@ -487,6 +511,14 @@ mod tests {
             ("--target clerk --route any", "--route any"),
             ("--target clerk --keyspace other", "a keyspace needs --target etcd"),
             ("--target clerk --watchers 1", "need --target etcd"),
+            ("--target kv --ttl 1s", "need --target clerk"),
+            ("--target etcd --workload increment", "need --target clerk"),
+            ("--ttl 1s --compare pipeline@b:1", "need --target clerk"),
+            ("--ttl 0", "longer than 0"),
+            ("--ttl 1s --workload cas", "applies to plain puts"),
+            ("--ttl 1s --workload increment", "applies to plain puts"),
+            ("--ttl 1s --batch-size 9", "cannot be used with"),
+            ("--workload increment --preload", "omit --preload"),
         ];
         for (line, message) in cases {
             let refused = check(line).expect_err(line);

@@ -9,8 +9,8 @@ use super::KeyDistribution;
 use crate::protocol::method::Method;
 
 /// Accepted values, for error messages.
-const SPELLINGS: &str =
-    "put, get, append, delete, mixed:<percent of reads>, cas, scan, ycsb-a to ycsb-f, or kubernetes";
+const SPELLINGS: &str = "put, get, append, delete, insert, increment, mixed:<percent of reads>, cas, scan, \
+                         ycsb-a to ycsb-f, or kubernetes";
 
 /// The service to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -71,6 +71,10 @@ pub enum Workload {
     Append,
     /// Only deletes.
     Delete,
+    /// Only puts of new keys.
+    Insert,
+    /// Only increments.
+    Increment,
     /// This percentage of gets, and otherwise puts.
     Mixed(u8),
     /// Compare-and-swaps: puts on the condition that the key has its last known revision.
@@ -123,6 +127,8 @@ pub enum Kind {
     Scan,
     /// Writes a new key.
     Insert,
+    /// Adds 1 to a counter.
+    Increment,
     /// Reads a key and writes it: one operation with two calls.
     ReadModifyWrite,
 }
@@ -146,6 +152,8 @@ impl Workload {
             Self::Get | Self::Ycsb(Ycsb::C) => (Kind::Get, 100, Kind::Get),
             Self::Append => (Kind::Append, 100, Kind::Append),
             Self::Delete => (Kind::Delete, 100, Kind::Delete),
+            Self::Insert => (Kind::Insert, 100, Kind::Insert),
+            Self::Increment => (Kind::Increment, 100, Kind::Increment),
             Self::Mixed(percent) => (Kind::Get, percent, Kind::Put),
             Self::Cas => (Kind::Cas, 100, Kind::Cas),
             Self::Scan => (Kind::Scan, 100, Kind::Scan),
@@ -172,7 +180,10 @@ impl Workload {
             Self::Put | Self::Get | Self::Append | Self::Delete | Self::Mixed(_) | Self::Cas | Self::Scan => {
                 KeyDistribution::Uniform
             }
-            Self::Kubernetes | Self::Trace | Self::Check | Self::Load => KeyDistribution::Uniform,
+            Self::Insert => KeyDistribution::Sequential,
+            Self::Increment | Self::Kubernetes | Self::Trace | Self::Check | Self::Load => {
+                KeyDistribution::Uniform
+            }
         }
     }
 }
@@ -193,6 +204,8 @@ impl FromStr for Workload {
             "get" => Ok(Self::Get),
             "append" => Ok(Self::Append),
             "delete" => Ok(Self::Delete),
+            "insert" => Ok(Self::Insert),
+            "increment" => Ok(Self::Increment),
             "cas" => Ok(Self::Cas),
             "scan" => Ok(Self::Scan),
             "ycsb-a" => Ok(Self::Ycsb(Ycsb::A)),
@@ -220,6 +233,8 @@ impl fmt::Display for Workload {
             Self::Get => "get",
             Self::Append => "append",
             Self::Delete => "delete",
+            Self::Insert => "insert",
+            Self::Increment => "increment",
             Self::Mixed(percent) => return write!(f, "mixed:{percent}"),
             Self::Cas => "cas",
             Self::Scan => "scan",
@@ -248,6 +263,8 @@ mod tests {
             "get",
             "append",
             "delete",
+            "insert",
+            "increment",
             "mixed:0",
             "mixed:100",
             "cas",

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::audit::check_key;
-use crate::audit::event::{Event, History, NEVER_NS, Outcome, Position, Request};
+use crate::audit::event::{Event, FinalRead, History, NEVER_NS, Outcome, Position, Request};
+use crate::audit::expiry::Expiries;
 use crate::audit::order::{OrderedEvent, real_time_violations};
+use crate::audit::{check_counter, check_key};
 
 /// Maximum number of violations that are kept; further ones are only counted.
 const VIOLATIONS_MAX: usize = 1000;
@@ -49,6 +50,12 @@ pub enum ViolationKind {
     WrongCas,
     /// The appends in a value are not in the order of their revisions.
     AppendsReordered,
+    /// A key was absent before the end of its time to live.
+    ExpiredEarly,
+    /// A value was read after its own expiry, or after that of a later put of its shard.
+    ExpiredValueRead,
+    /// A counter has grown by more than its increments, or is not an integer.
+    WrongSum,
 }
 
 /// The violations in a history.
@@ -58,6 +65,8 @@ pub struct Violations {
     pub kept: Vec<Violation>,
     /// Number of violations. Several of one kind with the same event count once.
     pub count: u64,
+    /// Number of reads that found a put expired. Without any, a key that never expires is not detected.
+    pub expired_reads: u64,
     shown: BTreeSet<(ViolationKind, usize)>,
 }
 
@@ -81,11 +90,18 @@ pub struct Index<'a> {
     pub by_key: Vec<Vec<usize>>,
     /// The write event of each mark.
     pub by_mark: BTreeMap<u64, usize>,
+    /// The final read of each key.
+    pub final_reads: BTreeMap<u32, &'a FinalRead>,
 }
 
 /// Checks a history that [`truncate`] has prepared.
 pub fn check(history: &History) -> Violations {
-    let mut index = Index { history, by_key: vec![Vec::new(); history.keys.len()], by_mark: BTreeMap::new() };
+    let mut index = Index {
+        history,
+        by_key: vec![Vec::new(); history.keys.len()],
+        by_mark: BTreeMap::new(),
+        final_reads: history.final_reads.iter().map(|read| (read.key, read)).collect(),
+    };
     for (at, event) in history.events.iter().enumerate() {
         index.by_key[event.key as usize].push(at);
         if let Some(piece) = event.request.piece() {
@@ -94,9 +110,15 @@ pub fn check(history: &History) -> Violations {
     }
     let mut violations = Violations::default();
     let mut pinned = BTreeMap::new();
-    for key in 0..history.keys.len() {
-        check_key::check(&index, key as u32, &mut pinned, &mut violations);
+    let mut expiries = Expiries::default();
+    for (key, events) in index.by_key.iter().enumerate() {
+        if history.has_counters {
+            check_counter::check(history, events, &mut violations);
+        } else {
+            check_key::check(&index, key as u32, &mut pinned, &mut expiries, &mut violations);
+        }
     }
+    expiries.check(history, &mut violations);
     check_shards(history, &pinned, &mut violations);
     violations
 }
@@ -145,7 +167,7 @@ fn check_shards(history: &History, pinned: &BTreeMap<usize, Position>, violation
 /// Adds a violation of the real-time order.
 pub fn add_order_violation(history: &History, before: usize, after: usize, violations: &mut Violations) {
     let event = &history.events[after];
-    let is_read = matches!(event.outcome, Outcome::Observed { .. });
+    let is_read = event.is_read();
     let kind = if is_read { ViolationKind::StaleRead } else { ViolationKind::WriteOutOfOrder };
     violations.add(Violation { kind, key: event.key, event: after, conflicts_with: Some(before) });
 }
@@ -155,6 +177,7 @@ pub fn position_of(event: &Event, pinned: Option<&Position>) -> Option<(Position
     match &event.outcome {
         Outcome::Wrote { at, .. } | Outcome::Deleted { at } => Some((*at, true)),
         Outcome::Observed { at, .. } => Some((*at, false)),
+        Outcome::Counted { at, .. } => Some((*at, !event.is_read())),
         Outcome::Unknown => pinned.map(|at| (*at, true)),
         Outcome::NotExecuted => None,
     }

@@ -6,6 +6,7 @@ use crate::audit::check::{
     Index, Violation, ViolationKind, Violations, add_order_violation, order_of, position_of,
 };
 use crate::audit::event::{Event, FinalRead, NEVER_NS, ObservedValue, Outcome, Position, Request};
+use crate::audit::expiry::Expiries;
 use crate::audit::order::{OrderedEvent, real_time_violations};
 
 /// Checks a key. Adds the revisions of writes whose outcome was unknown but whose value was read to `pinned`.
@@ -13,6 +14,7 @@ pub fn check(
     index: &Index<'_>,
     key: u32,
     pinned: &mut BTreeMap<usize, Position>,
+    expiries: &mut Expiries,
     violations: &mut Violations,
 ) {
     let mut check = KeyCheck { index, key, revisions: BTreeMap::new(), pinned, violations };
@@ -22,9 +24,12 @@ pub fn check(
     check.check_unmarked_values();
     check.check_real_time_order(events);
     check.check_reads(events);
+    if index.history.ttl_ns.is_some() {
+        check.check_expiry(events, expiries);
+    }
     check.check_versions_and_lengths(events);
     check.check_cas(events);
-    for read in index.history.final_reads.iter().filter(|read| read.key == key) {
+    if let Some(read) = index.final_reads.get(&key) {
         check.check_final(read, events);
     }
 }
@@ -38,6 +43,8 @@ struct RevisionInfo {
     observed_by: Option<usize>,
     /// Whether the key does not exist at this revision.
     is_deleted: bool,
+    /// Whether a read found the key expired before its next known revision.
+    has_expired: bool,
     /// The key's version; 0: unknown.
     version: u64,
     /// Length of the value; 0: unknown.
@@ -113,6 +120,7 @@ impl KeyCheck<'_, '_> {
                 (
                     Outcome::Wrote { .. }
                     | Outcome::Observed { .. }
+                    | Outcome::Counted { .. }
                     | Outcome::Unknown
                     | Outcome::NotExecuted,
                     _,
@@ -166,7 +174,7 @@ impl KeyCheck<'_, '_> {
         let (version, length) = (observed.version, observed.length.into());
         self.revisions.insert(
             observed.mod_revision,
-            RevisionInfo { writer, observed_by, is_deleted: false, version, length },
+            RevisionInfo { writer, observed_by, version, length, ..RevisionInfo::default() },
         );
     }
 
@@ -174,7 +182,11 @@ impl KeyCheck<'_, '_> {
     fn observed_at(&self, at: usize) -> Option<ObservedValue> {
         match self.event(at).outcome {
             Outcome::Observed { value, .. } => value,
-            Outcome::Unknown | Outcome::NotExecuted | Outcome::Wrote { .. } | Outcome::Deleted { .. } => None,
+            Outcome::Unknown
+            | Outcome::NotExecuted
+            | Outcome::Wrote { .. }
+            | Outcome::Deleted { .. }
+            | Outcome::Counted { .. } => None,
         }
     }
 
@@ -190,7 +202,10 @@ impl KeyCheck<'_, '_> {
         let created_at = match &self.event(writer).outcome {
             Outcome::Wrote { at, .. } => Some(at.revision),
             Outcome::Unknown => self.pinned.get(&writer).map(|at| at.revision),
-            Outcome::NotExecuted | Outcome::Deleted { .. } | Outcome::Observed { .. } => None,
+            Outcome::NotExecuted
+            | Outcome::Deleted { .. }
+            | Outcome::Counted { .. }
+            | Outcome::Observed { .. } => None,
         };
         if created_at.is_some_and(|created_at| created_at != observed.mod_revision) {
             return Err((ViolationKind::ExecutedTwice, Some(writer)));
@@ -220,7 +235,9 @@ impl KeyCheck<'_, '_> {
             Outcome::NotExecuted | Outcome::Observed { .. } => {
                 Err((ViolationKind::RefusedButExecuted, Some(writer)))
             }
-            Outcome::Unknown | Outcome::Wrote { .. } | Outcome::Deleted { .. } => Ok(writer),
+            Outcome::Unknown | Outcome::Wrote { .. } | Outcome::Deleted { .. } | Outcome::Counted { .. } => {
+                Ok(writer)
+            }
         }
     }
 
@@ -248,9 +265,11 @@ impl KeyCheck<'_, '_> {
             let earliest = match event.outcome {
                 Outcome::Observed { value: Some(observed), .. } => order_of(observed.mod_revision, true),
                 Outcome::Observed { value: None, .. } => 0,
-                Outcome::Unknown | Outcome::NotExecuted | Outcome::Wrote { .. } | Outcome::Deleted { .. } => {
-                    latest
-                }
+                Outcome::Unknown
+                | Outcome::NotExecuted
+                | Outcome::Wrote { .. }
+                | Outcome::Deleted { .. }
+                | Outcome::Counted { .. } => latest,
             };
             Some(OrderedEvent {
                 event: *at,
@@ -292,13 +311,37 @@ impl KeyCheck<'_, '_> {
                         self.report(ViolationKind::LostWrite, *gone, Some(at));
                     }
                 }
-                None if info.is_deleted => {}
+                None if info.is_deleted || self.index.history.ttl_ns.is_some() => {}
                 None if self.may_be_deleted(at) => {
                     deleted_since.entry(mod_revision).or_insert((revision, at));
                 }
                 None => self.report(ViolationKind::LostWrite, at, info.witness()),
             }
         }
+    }
+
+    /// Checks that no read misses the key within its time to live, and adds the reads to `expiries`.
+    fn check_expiry(&mut self, events: &[usize], expiries: &mut Expiries) {
+        for at in events {
+            let event = &self.index.history.events[*at];
+            let Outcome::Observed { at: position, value } = event.outcome else { continue };
+            let read_at = value.map_or(position.revision, |observed| observed.mod_revision);
+            let Some((&revision, info)) = self.revisions.range_mut(..=read_at).next_back() else { continue };
+            info.has_expired |= value.is_none();
+            let info = *info;
+            if value.is_none() && self.must_live(&info, event.ended_ns) {
+                self.report(ViolationKind::ExpiredEarly, *at, info.writer);
+            } else if info.writer.is_some() {
+                expiries.add(*at, event, Position { revision, ..position });
+            }
+        }
+    }
+
+    /// Whether a revision cannot have expired at this time. Later puts with an unknown outcome only extend
+    /// the life of the key. A value from before the run may expire at any time.
+    fn must_live(&self, info: &RevisionInfo, at_ns: u64) -> bool {
+        let Some(ttl_ns) = self.index.history.ttl_ns else { return true };
+        info.writer.is_some_and(|writer| at_ns < self.event(writer).sent_ns + ttl_ns)
     }
 
     /// Whether a delete with an unknown outcome can explain that an operation found no key.
@@ -339,6 +382,11 @@ impl KeyCheck<'_, '_> {
                 known = Some((version + 1, info));
                 continue;
             }
+            let restarts = self.index.history.ttl_ns.is_some() && info.version <= version;
+            if restarts && self.must_live(&before, self.observed_ns(&info)) {
+                self.report(ViolationKind::ExpiredEarly, at, before.writer);
+            }
+            let version = if restarts || before.has_expired { 0 } else { version };
             let missing = info.version.checked_sub(version + 1);
             let is_explained = unknown.explain(missing, self.observed_ns(&info));
             // An unknown delete followed by a write can produce the expected next version by chance.
@@ -373,7 +421,7 @@ impl KeyCheck<'_, '_> {
                 Request::Put(_) | Request::Append(_) | Request::Cas(..) => {
                     writes.extend((!self.pinned.contains_key(at)).then_some(event.sent_ns));
                 }
-                Request::Get => {}
+                Request::Get | Request::Increment => {}
             }
         }
         writes.sort_unstable();
@@ -396,7 +444,13 @@ impl KeyCheck<'_, '_> {
                     }
                     continue;
                 }
-                (Outcome::Unknown | Outcome::NotExecuted | Outcome::Deleted { .. }, _) => continue,
+                (
+                    Outcome::Unknown
+                    | Outcome::NotExecuted
+                    | Outcome::Deleted { .. }
+                    | Outcome::Counted { .. },
+                    _,
+                ) => continue,
             };
             let newest = self
                 .revisions

@@ -52,6 +52,24 @@ impl Builder {
         Self(History { keys: vec![b"a"[..].into(), b"b"[..].into()], ..History::default() })
     }
 
+    /// Every put lives for 100 ns.
+    fn expiring() -> Self {
+        Self(History { ttl_ns: Some(100), ..Self::new().0 })
+    }
+
+    /// A counter from before the run, which a first increment takes to 41.
+    fn counter() -> Self {
+        Self(History { has_counters: true, ..Self::new().0 }).increment(0, 5, 41)
+    }
+
+    fn increment(self, sent_ns: u64, revision: u64, sum: i64) -> Self {
+        self.add(sent_ns, Request::Increment, Outcome::Counted { at: at(revision), sum: Some(sum) })
+    }
+
+    fn last_sum(self, revision: u64, sum: Option<i64>) -> Self {
+        self.add(1000, Request::Get, Outcome::Counted { at: at(revision), sum })
+    }
+
     fn add(mut self, sent_ns: u64, request: Request, outcome: Outcome) -> Self {
         let ended_ns = if outcome == Outcome::Unknown { NEVER_NS } else { sent_ns + 10 };
         self.0.events.push(Event { key: 0, request, sent_ns, ended_ns, outcome });
@@ -271,4 +289,79 @@ fn verdicts() {
     assert_eq!((&json["passed"], &json["violations_total"]), (&false.into(), &1.into()));
     assert_eq!(json["violations"][0]["kind"], "write out of order");
     assert_eq!(json["violations"][0]["key"], "a");
+}
+
+#[test]
+fn keys_that_expire_pass() {
+    let builder = Builder::expiring()
+        // The deadline of a value from before the run is unknown.
+        .get(0, 4, unmarked_value(3))
+        .get(20, 4, None)
+        .put(40, 1, 5, 1)
+        // These reads overlap the expiry, which is late and has no revision.
+        .get(900, 5, None)
+        .get(905, 5, value(5, 1, 1, 1))
+        .put(920, 2, 6, 1)
+        .get(940, 6, value(6, 1, 2, 1))
+        // No read finds this expiry, after which a put without an answer creates the key.
+        .put(960, 3, 7, 2)
+        .add(980, Request::Put(piece(4)), Outcome::Unknown)
+        .put(2000, 5, 9, 2);
+    builder.expect(&[]);
+    assert_eq!(Verdict::of(&builder.0, &check(&builder.0), 10, 0).json()["expired_reads"], 1);
+}
+
+#[test]
+fn a_key_that_expires_early() {
+    let renewed = || Builder::expiring().put(0, 1, 5, 1).put(50, 2, 6, 2);
+    renewed().get(139, 6, None).expect(&[ViolationKind::ExpiredEarly]);
+    renewed().get(140, 6, None).expect(&[]);
+    renewed().put(139, 3, 7, 1).expect(&[ViolationKind::ExpiredEarly]);
+    renewed().put(140, 3, 7, 1).expect(&[]);
+    // A renewal without an answer counts only if a read has returned its value.
+    let unknown = || renewed().add(100, Request::Put(piece(3)), Outcome::Unknown).get(160, 7, None);
+    unknown().expect(&[]);
+    unknown().get(120, 7, value(7, 3, 3, 1)).expect(&[ViolationKind::ExpiredEarly]);
+}
+
+#[test]
+fn an_expired_value_that_returns() {
+    let expired = || Builder::expiring().put(0, 1, 5, 1).get(200, 5, None);
+    expired().get(220, 5, value(5, 1, 1, 1)).expect(&[ViolationKind::ExpiredValueRead]);
+    expired().put(220, 2, 6, 2).expect(&[ViolationKind::WrongCount]);
+    // A put without an answer may be executed at any time.
+    expired().add(20, Request::Put(piece(2)), Outcome::Unknown).get(900, 6, value(6, 1, 2, 1)).expect(&[]);
+}
+
+#[test]
+fn a_key_that_outlives_a_later_put() {
+    let both = || Builder::expiring().put(0, 1, 5, 1).put(20, 2, 6, 1).on_the_other_key();
+    both().get(200, 6, None).get(220, 6, value(6, 1, 2, 1)).on_the_other_key().expect(&[]);
+    let late = both().get(220, 6, value(5, 1, 1, 1));
+    late.expect(&[]);
+    assert!(Verdict::of(&late.0, &check(&late.0), 3, 0).text().contains("no read found an expired key"));
+    late.get(200, 6, None).on_the_other_key().expect(&[ViolationKind::ExpiredValueRead]);
+}
+
+#[test]
+fn lost_and_doubled_increments() {
+    Builder::counter().increment(20, 7, 43).increment(22, 6, 42).last_sum(7, Some(43)).expect(&[]);
+    Builder::counter().increment(20, 6, 41).expect(&[ViolationKind::LostWrite]);
+    Builder::counter().last_sum(5, Some(40)).expect(&[ViolationKind::LostWrite]);
+    Builder::counter().last_sum(4, Some(40)).expect(&[ViolationKind::StaleRead]);
+    Builder::counter().increment(20, 7, 43).expect(&[ViolationKind::WrongSum]);
+    Builder::counter().last_sum(6, Some(42)).expect(&[ViolationKind::WrongSum]);
+    Builder::counter().last_sum(5, None).expect(&[ViolationKind::WrongSum]);
+    Builder::counter().increment(20, 7, 43).increment(40, 6, 42).expect(&[ViolationKind::WriteOutOfOrder]);
+}
+
+#[test]
+fn an_increment_without_an_answer_counts_at_most_once_after_its_sending() {
+    let failed = |outcome| Builder::counter().add(50, Request::Increment, outcome);
+    for (sum, last) in [(42, 42), (42, 43), (43, 43)] {
+        failed(Outcome::Unknown).increment(70, 7, sum).last_sum(8, Some(last)).expect(&[]);
+    }
+    failed(Outcome::Unknown).increment(70, 7, 43).last_sum(8, Some(44)).expect(&[ViolationKind::WrongSum]);
+    failed(Outcome::Unknown).increment(20, 7, 43).expect(&[ViolationKind::WrongSum]);
+    failed(Outcome::NotExecuted).increment(70, 7, 43).expect(&[ViolationKind::WrongSum]);
 }

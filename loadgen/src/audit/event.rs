@@ -13,6 +13,16 @@ pub struct Event {
     pub outcome: Outcome,
 }
 
+impl Event {
+    /// Whether it returned the state of the key without changing it.
+    pub fn is_read(&self) -> bool {
+        matches!(
+            (&self.outcome, self.request),
+            (Outcome::Observed { .. }, _) | (Outcome::Counted { .. }, Request::Get)
+        )
+    }
+}
+
 /// `ended_ns` of an operation without an answer.
 pub const NEVER_NS: u64 = u64::MAX;
 
@@ -29,6 +39,8 @@ pub enum Request {
     Delete,
     /// Compare-and-swap: sets the value if the key has this revision; 0: if the key does not exist.
     Cas(Piece, u64),
+    /// Adds 1 to a counter.
+    Increment,
 }
 
 /// The bytes that one write sets or appends.
@@ -69,6 +81,13 @@ pub enum Outcome {
         at: Position,
         /// The value; `None`: the key did not exist.
         value: Option<ObservedValue>,
+    },
+    /// It incremented or read a counter.
+    Counted {
+        /// The revision that it created, or at which it was served.
+        at: Position,
+        /// A missing key counts as 0; `None`: the value is not an integer.
+        sum: Option<i64>,
     },
 }
 
@@ -112,7 +131,7 @@ impl Request {
     pub fn piece(&self) -> Option<&Piece> {
         match self {
             Self::Put(piece) | Self::Append(piece) | Self::Cas(piece, _) => Some(piece),
-            Self::Get | Self::Delete => None,
+            Self::Get | Self::Delete | Self::Increment => None,
         }
     }
 
@@ -124,6 +143,7 @@ impl Request {
             Self::Append(_) => "append",
             Self::Delete => "delete",
             Self::Cas(..) => "cas",
+            Self::Increment => "increment",
         }
     }
 }
@@ -141,6 +161,10 @@ pub struct History {
     /// Whether puts of `--preload` may still take effect during the run. They write values without a mark and
     /// delete nothing.
     pub has_strays: bool,
+    /// The time to live of every put. A history with one has no other writes.
+    pub ttl_ns: Option<u64>,
+    /// Whether the keys are counters, with increments as their only writes.
+    pub has_counters: bool,
 }
 
 /// A read of a key's final value, after the run.

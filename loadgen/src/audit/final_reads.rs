@@ -12,8 +12,8 @@ use distribkv_client::Security;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::args::Settings;
-use crate::audit::event::{Event, FinalRead, Outcome, Request};
+use crate::args::{Settings, Workload};
+use crate::audit::event::{Event, FinalRead, Request};
 use crate::audit::verdict::Verdict;
 use crate::audit::{check, mark, response};
 use crate::engine::shared::Shared;
@@ -38,6 +38,8 @@ pub async fn finish(settings: &Settings, shared: &Arc<Shared>, has_strays: bool)
     let mut collected = shared.collector.take();
     let history = &mut collected.history;
     history.has_strays = has_strays;
+    history.ttl_ns = settings.ttl.map(|ttl| ttl.as_nanos() as u64);
+    history.has_counters = settings.workload == Workload::Increment;
     let mut unread = 0;
     if history.recorded_until_ns.is_none() {
         let values = read_all(settings, shared, &history.keys).await;
@@ -68,6 +70,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
     for node in 0..READERS.min(keys.len()) {
         let reader = Reader {
             method,
+            has_counters: settings.workload == Workload::Increment,
             shared: Arc::clone(shared),
             addresses: shared.addresses(&settings.endpoints),
             security: settings.security.clone(),
@@ -94,6 +97,7 @@ async fn read_all(settings: &Settings, shared: &Arc<Shared>, keys: &[Box<[u8]>])
 /// One of the concurrent readers.
 struct Reader {
     method: Method,
+    has_counters: bool,
     shared: Arc<Shared>,
     addresses: Vec<String>,
     security: Security,
@@ -104,12 +108,12 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads keys until none is left.
+    /// Reads keys until none is left. The last inserted keys come first, while they must still exist.
     async fn run(mut self, keys: Arc<[Box<[u8]>]>, next: Arc<AtomicUsize>) -> Vec<LastValue> {
         let mut values = Vec::new();
         loop {
-            let key_index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(key) = keys.get(key_index) else { return values };
+            let taken = next.fetch_add(1, Ordering::Relaxed);
+            let Some((key_index, key)) = keys.iter().enumerate().nth_back(taken) else { return values };
             while Instant::now() < self.until {
                 if let Some(value) = self.read(key, key_index as u32).await {
                     values.push(value);
@@ -127,11 +131,14 @@ impl Reader {
         let answer = limited(self.ask(key)).await.ok()?;
         let ended_ns = self.shared.now_ns();
         let salt = self.shared.collector.salt;
-        let outcome = response::outcome(salt, self.method, &answer);
+        let outcome = if self.has_counters {
+            response::counter(&answer)?
+        } else {
+            response::outcome(salt, self.method, &answer)
+        };
         let marks = response::value_in(self.method, &answer).map(|value| mark::all(salt, value));
         let event = Event { key: key_index, request: Request::Get, sent_ns, ended_ns, outcome };
-        let was_read = matches!(event.outcome, Outcome::Observed { .. });
-        was_read.then_some(LastValue { event, marks: marks.unwrap_or_default() })
+        event.is_read().then_some(LastValue { event, marks: marks.unwrap_or_default() })
     }
 
     async fn ask(&mut self, key: &[u8]) -> Result<Vec<u8>, ControlError> {

@@ -14,13 +14,14 @@
 //!
 //! The recorder keeps the complete history of each sampled key: for each operation the time of its request
 //! and of its answer, the written value, and the result. Each written value starts with a unique mark (see
-//! [`mark`]), which identifies the write that produced a value that a read returns.
+//! [`mark`]), which identifies the write that produced a value that a read returns. Counters have no
+//! marks (see [`check_counter`]), and the [`expiry`] of a key has no revision.
 //!
 //! Invariants:
 //! - A correct server never fails the audit. An operation without an answer may have been executed, may be
 //!   executed later, or never. An operation that the server reported as not executed must not have any
 //!   effect.
-//! - At most `SAMPLED_KEYS` keys are sampled, and at most `EVENTS_MAX` operations are recorded. When the
+//! - About `SAMPLED_KEYS` of `--keys` are sampled, and at most `EVENTS_MAX` operations are recorded. When the
 //!   limit is reached, recording stops: operations in flight at that moment count as operations with an
 //!   unknown outcome. The report states when recording stopped and which share of the operations was checked.
 //!
@@ -31,7 +32,9 @@ mod check;
 mod event;
 mod final_reads;
 mod collector;
+mod check_counter;
 mod check_key;
+mod expiry;
 mod mark;
 mod order;
 mod recorder;

@@ -135,6 +135,7 @@ impl Recorder {
         let piece = Piece { mark: in_flight.mark, size: in_flight.size, crc: in_flight.crc };
         let request = match in_flight.method {
             Method::Put | Method::EtcdPut => Request::Put(piece),
+            Method::Increment => Request::Increment,
             Method::Append => Request::Append(piece),
             Method::Delete | Method::EtcdDelete => Request::Delete,
             Method::Cas | Method::EtcdCas => Request::Cas(piece, in_flight.expected),
@@ -182,7 +183,7 @@ impl Recorder {
 /// Whether operations of this method are recorded.
 fn is_audited(method: Method) -> bool {
     match method {
-        Method::Get | Method::Put | Method::Append | Method::Delete | Method::Cas => true,
+        Method::Get | Method::Put | Method::Append | Method::Delete | Method::Cas | Method::Increment => true,
         Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete | Method::EtcdCas => true,
         Method::Scan | Method::EtcdScan | Method::Check => false,
     }
@@ -192,7 +193,7 @@ fn is_audited(method: Method) -> bool {
 fn writes(method: Method) -> bool {
     match method {
         Method::Put | Method::Append | Method::Cas | Method::EtcdPut | Method::EtcdCas => true,
-        Method::Get | Method::Delete | Method::EtcdGet | Method::EtcdDelete => false,
+        Method::Get | Method::Delete | Method::Increment | Method::EtcdGet | Method::EtcdDelete => false,
         Method::Scan | Method::EtcdScan | Method::Check => false,
     }
 }

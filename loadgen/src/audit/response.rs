@@ -38,7 +38,7 @@ fn is_etcd(method: Method) -> bool {
     match method {
         Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete | Method::EtcdCas | Method::EtcdScan => true,
         Method::Get | Method::Put | Method::Append | Method::Delete | Method::Cas => false,
-        Method::Scan | Method::Check => false,
+        Method::Scan | Method::Increment | Method::Check => false,
     }
 }
 
@@ -48,6 +48,7 @@ pub fn outcome(salt: u64, method: Method, message: &[u8]) -> Outcome {
         Method::Get => get(salt, message),
         Method::Put | Method::Cas => put(salt, message),
         Method::Append => append(message),
+        Method::Increment => increment(message),
         Method::Delete => delete(message),
         Method::EtcdGet => Etcd::read(salt, message).map(Etcd::of_range),
         Method::EtcdPut => Etcd::read(salt, message).map(Etcd::of_put),
@@ -82,6 +83,18 @@ fn append(message: &[u8]) -> Option<Outcome> {
     let (version, length) = (response.version, response.length);
     response.succeeded.then_some(())?;
     Some(Outcome::Wrote { at: position(response.header)?, version, length })
+}
+
+fn increment(message: &[u8]) -> Option<Outcome> {
+    let response = v1::IncrementResponse::decode(message).ok()?;
+    Some(Outcome::Counted { at: position(response.header)?, sum: Some(response.value) })
+}
+
+/// Decodes the answer to a get of a counter.
+pub fn counter(message: &[u8]) -> Option<Outcome> {
+    let response = v1::GetResponse::decode(message).ok()?;
+    let sum = response.kv.map_or(Some(0), |kv| String::from_utf8_lossy(&kv.value).parse().ok());
+    Some(Outcome::Counted { at: position(response.header)?, sum })
 }
 
 fn delete(message: &[u8]) -> Option<Outcome> {
@@ -270,6 +283,18 @@ mod tests {
         assert_eq!(outcome(Method::Delete, delete(false).encode_to_vec()), nothing);
         assert_eq!(outcome(Method::Get, b"\xff".to_vec()), Outcome::Unknown);
         assert_eq!(outcome(Method::Put, vec![]), Outcome::Unknown);
+    }
+
+    #[test]
+    fn sums_are_decoded() {
+        let counted = |sum| Outcome::Counted { at: at(3, 9), sum };
+        let incremented = v1::IncrementResponse { header: header(), value: 7, version: 2 };
+        assert_eq!(outcome(SALT, Method::Increment, &incremented.encode_to_vec()), counted(Some(7)));
+        for (value, sum) in [(Some("12"), Some(12)), (Some("x"), None), (None, Some(0))] {
+            let kv = value.map(|value| v1::KeyValue { value: value.into(), ..Default::default() });
+            let got = v1::GetResponse { header: header(), kv };
+            assert_eq!(counter(&got.encode_to_vec()), Some(counted(sum)));
+        }
     }
 
     #[test]

@@ -120,6 +120,7 @@ impl Store {
             Request::Put(piece) => self.write(key, piece.mark, false),
             Request::Append(piece) => self.write(key, piece.mark, true),
             Request::Delete => self.delete(key),
+            Request::Increment => panic!("the store has no counters"),
             Request::Cas(piece, expected) => {
                 let there = self.keys.get(&key).map_or(0, |held| held.mod_revision);
                 if there == *expected { self.write(key, piece.mark, false) } else { self.read(key) }
@@ -234,7 +235,7 @@ fn record(history: &mut History, store: &mut Store, planned: &Planned, request: 
             let mod_revision = value.map_or(0, |observed| observed.mod_revision);
             store.last_read.insert((planned.client, planned.key), mod_revision);
         }
-        Outcome::Unknown | Outcome::NotExecuted | Outcome::Deleted { .. } => {}
+        Outcome::Unknown | Outcome::NotExecuted | Outcome::Deleted { .. } | Outcome::Counted { .. } => {}
     }
     if request == Request::Get && outcome == Outcome::Unknown {
         return;
@@ -272,7 +273,11 @@ fn falsify(history: &mut History, store: &Store, bug: Bug, random: &mut Random) 
 fn wrote_at(event: &Event) -> Option<u64> {
     match event.outcome {
         Outcome::Wrote { at, .. } => Some(at.revision),
-        Outcome::Observed { .. } | Outcome::Unknown | Outcome::NotExecuted | Outcome::Deleted { .. } => None,
+        Outcome::Observed { .. }
+        | Outcome::Unknown
+        | Outcome::NotExecuted
+        | Outcome::Deleted { .. }
+        | Outcome::Counted { .. } => None,
     }
 }
 

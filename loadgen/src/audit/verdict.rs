@@ -5,6 +5,7 @@
 //! operations, keys  number of checked operations and keys; operations without an answer do not count
 //! sampled_percent   checked operations in percent of all operations; a read-modify-write counts as two
 //! reads             answers that contained the state of a key, final reads included
+//! expired_reads     with --ttl, else null: reads that found a put of the run expired
 //! recorded_s        the recorded part of the run in seconds, if recording stopped early
 //! unread            keys whose final value could not be read
 //! has_strays        whether puts of --preload may have taken effect during the run: checks that they could
@@ -34,6 +35,8 @@ pub struct Verdict {
     sampled_percent: f64,
     /// Answers that contained the state of a key.
     reads: usize,
+    /// With `--ttl`: the reads that found a put expired.
+    expired_reads: Option<u64>,
     /// Seconds after which recording stopped, if it stopped before the run ended.
     recorded_s: Option<f64>,
     /// Number of keys whose final value could not be read.
@@ -83,8 +86,9 @@ impl Verdict {
             reads: history
                 .events
                 .iter()
-                .filter(|event| matches!(event.outcome, Outcome::Observed { .. }))
+                .filter(|event| matches!(event.outcome, Outcome::Observed { .. } | Outcome::Counted { .. }))
                 .count(),
+            expired_reads: history.ttl_ns.map(|_| found.expired_reads),
             recorded_s: history.recorded_until_ns.map(|recorded_until_ns| recorded_until_ns as f64 / 1e9),
             unread,
             has_strays: history.has_strays,
@@ -128,6 +132,15 @@ impl Verdict {
             text += "             the run read no key: only revisions, versions and lengths were checked;\n";
             text += "             to check values, use a workload with reads or more --keys\n";
         }
+        match self.expired_reads {
+            Some(0) => {
+                text += "             no read found an expired key: the run does not show that keys expire\n"
+            }
+            Some(reads) => {
+                let _ = writeln!(text, "             {} reads found an expired key", grouped(reads));
+            }
+            None => {}
+        }
         if self.unread > 0 {
             let _ = writeln!(text, "             the final values of {} keys could not be read", self.unread);
         }
@@ -154,6 +167,7 @@ impl Verdict {
             "keys": self.keys,
             "sampled_percent": (self.sampled_percent * 100.0).round() / 100.0,
             "reads": self.reads,
+            "expired_reads": self.expired_reads,
             "recorded_s": self.recorded_s,
             "unread": self.unread,
             "has_strays": self.has_strays,
@@ -193,6 +207,9 @@ fn kind_and_link(kind: ViolationKind) -> (&'static str, &'static str) {
         ViolationKind::WrongCount => ("versions or lengths do not add up", "previous revision:"),
         ViolationKind::WrongCas => ("swap against its condition", "previous revision:"),
         ViolationKind::AppendsReordered => ("appends out of order", "in the value, it comes before:"),
+        ViolationKind::ExpiredEarly => ("key expired early", "its last put:"),
+        ViolationKind::ExpiredValueRead => ("expired value read", "but this or a later put had expired:"),
+        ViolationKind::WrongSum => ("sum that the increments do not explain", "previous sum:"),
     }
 }
 
@@ -206,7 +223,9 @@ fn describe_event(history: &History, at: usize, key: u32) -> String {
     };
     let expecting = match event.request {
         Request::Cas(_, expected) => format!(" expecting revision {expected}"),
-        Request::Get | Request::Put(_) | Request::Append(_) | Request::Delete => String::new(),
+        Request::Get | Request::Put(_) | Request::Append(_) | Request::Delete | Request::Increment => {
+            String::new()
+        }
     };
     format!("{name}{on}{expecting}, sent at {}, {}", second(event.sent_ns), describe_outcome(event))
 }
@@ -225,6 +244,10 @@ fn describe_outcome(event: &Event) -> String {
                 at.shard,
                 version(*new_version)
             )
+        }
+        Outcome::Counted { at, sum } => {
+            let sum = sum.map_or("no integer".to_owned(), |sum| sum.to_string());
+            format!("answered at {ended}: returned {sum} at revision {} of shard {}", at.revision, at.shard)
         }
         Outcome::Deleted { at } => {
             format!("answered at {ended}: deleted it, revision {} of shard {}", at.revision, at.shard)

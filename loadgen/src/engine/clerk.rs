@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use distribkv_client::wire::v1;
-use distribkv_client::wire::v1::operation_result::Result as Response;
+use distribkv_client::wire::v1::shard_outcome::Outcome as Response;
 use distribkv_client::{Clerk, Error, Options};
 
 use crate::args::Settings;
@@ -60,6 +60,7 @@ impl From<v1::PutResponse> for Answer {
 /// The Clerk of one thread, and its calls.
 pub struct ClerkCalls {
     clerk: Rc<Clerk>,
+    ttl: Option<Duration>,
     contact: Contact,
     /// By the index of the call.
     entries: Vec<Entry>,
@@ -93,6 +94,7 @@ impl ClerkCalls {
         Ok(Self {
             batches: ClerkBatches::new(Rc::clone(&clerk), settings.batch_size, Arc::clone(ready), calls_max),
             clerk,
+            ttl: settings.ttl,
             contact: Contact::Asking(Box::pin(async move { asking.shards().await }), waker),
             entries: (0..calls_max).map(|index| Entry { waker: ready.waker(index), call: None }).collect(),
             logged: Vec::new(),
@@ -164,7 +166,7 @@ impl Transport for ClerkCalls {
             return Some(route);
         }
         let entry = &mut self.entries[sending.index as usize];
-        let mut call = start(Rc::clone(&self.clerk), &sending.message);
+        let mut call = start(Rc::clone(&self.clerk), &sending.message, self.ttl);
         if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) {
             // A call may complete only in `poll`.
             call = Box::pin(ready(result));
@@ -202,15 +204,22 @@ impl Transport for ClerkCalls {
 }
 
 /// Creates the future of an operation. Panics if the Clerk has no such method.
-fn start(clerk: Rc<Clerk>, message: &Message<'_>) -> Calling<Answer> {
+fn start(clerk: Rc<Clerk>, message: &Message<'_>, ttl: Option<Duration>) -> Calling<Answer> {
     let (key, number) = (message.key.to_vec(), message.number);
     let answer = |reply, response| Answer { reply, response: Some(response) };
     match message.method {
         Method::Get => Box::pin(async move { Ok(clerk.get(key).await?.into()) }),
         Method::Put => {
             let value = message.value.to_vec();
-            Box::pin(async move { Ok(clerk.put(key, value).await?.into()) })
+            match ttl {
+                Some(ttl) => Box::pin(async move { Ok(clerk.put_with_ttl(key, value, ttl).await?.into()) }),
+                None => Box::pin(async move { Ok(clerk.put(key, value).await?.into()) }),
+            }
         }
+        Method::Increment => Box::pin(async move {
+            let sum = clerk.increment(key, 1).await?;
+            Ok(answer(Reply::Done, Response::Increment(sum)))
+        }),
         Method::Append => {
             let value = message.value.to_vec();
             Box::pin(

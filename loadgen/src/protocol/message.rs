@@ -62,7 +62,7 @@ impl Message<'_> {
             Method::Put | Method::Cas => 0x12,
             Method::Append => 0x1a,
             Method::Delete => 0x22,
-            Method::Scan | Method::Check => 0x00,
+            Method::Scan | Method::Increment | Method::Check => 0x00,
             Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete | Method::EtcdCas | Method::EtcdScan => {
                 0x00
             }
@@ -88,6 +88,7 @@ impl Message<'_> {
                 write_number(0x18, self.number, out);
             }
             Method::Check => {}
+            Method::Increment => panic!("only the Clerk encodes an increment"),
             Method::EtcdGet | Method::EtcdDelete => etcd::write_one(self.key, out),
             Method::EtcdPut => etcd::write_put(self.key, self.value, out),
             Method::EtcdCas => etcd::write_cas(self.key, self.value, self.number, out),
@@ -114,7 +115,7 @@ impl Message<'_> {
             Method::Get | Method::Delete => field_len(self.key.len()),
             Method::Cas => self.change_len() + number_len(self.number),
             Method::Scan => field_len(self.key.len()) + number_len(self.number),
-            Method::Check => 0,
+            Method::Check | Method::Increment => 0,
             Method::EtcdGet | Method::EtcdDelete => etcd::one_len(self.key),
             Method::EtcdPut => etcd::put_len(self.key, self.value),
             Method::EtcdCas => etcd::cas_len(self.key, self.value, self.number),

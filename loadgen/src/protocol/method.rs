@@ -27,6 +27,8 @@ pub enum Method {
     EtcdCas,
     /// `etcdserverpb.KV/Range` of several keys
     EtcdScan,
+    /// An increment in `distribkv.v1.KV/ShardBatch`, which only the Clerk sends
+    Increment,
 }
 
 /// A row of the report by operation.
@@ -38,7 +40,7 @@ pub struct Row {
 
 impl Method {
     /// The path of each method by its index, then those of the calls that carry several operations.
-    pub const PATHS: [&str; 14] = [
+    pub const PATHS: [&str; 15] = [
         "/distribkv.v1.KV/Get",
         "/distribkv.v1.KV/Put",
         "/distribkv.v1.KV/Append",
@@ -51,13 +53,14 @@ impl Method {
         "/etcdserverpb.KV/DeleteRange",
         "/etcdserverpb.KV/Txn",
         "/etcdserverpb.KV/Range",
+        "/distribkv.v1.KV/ShardBatch",
         "/distribkv.v1.KV/Pipeline",
         "/distribkv.v1.KV/Batch",
     ];
     /// Index of the Pipeline's path.
-    pub const PIPELINE: usize = 12;
+    pub const PIPELINE: usize = 13;
     /// Index of the path of Batch.
-    pub const BATCH: usize = 13;
+    pub const BATCH: usize = 14;
     /// The row of read-modify-write operations.
     pub const READ_MODIFY_WRITE: Row = Row { index: Self::PATHS.len(), name: "get+put" };
     /// Number of rows.
@@ -77,6 +80,7 @@ impl Method {
             Self::Delete | Self::EtcdDelete => "delete",
             Self::Cas | Self::EtcdCas => "cas",
             Self::Scan | Self::EtcdScan => "scan",
+            Self::Increment => "increment",
             Self::Check => "check",
         }
     }
@@ -94,7 +98,7 @@ impl Method {
             Self::Delete => Self::EtcdDelete,
             Self::Cas => Self::EtcdCas,
             Self::Scan => Self::EtcdScan,
-            Self::Append | Self::Check => self,
+            Self::Append | Self::Increment | Self::Check => self,
             Self::EtcdGet | Self::EtcdPut | Self::EtcdDelete | Self::EtcdCas | Self::EtcdScan => self,
         }
     }

@@ -86,7 +86,7 @@ pub fn of_result(method: Method, result: &[u8]) -> Reply {
         Method::Put | Method::Cas => 2,
         Method::Append => 3,
         Method::Delete => 4,
-        Method::Scan | Method::Check => return Reply::Malformed,
+        Method::Scan | Method::Increment | Method::Check => return Reply::Malformed,
         Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete | Method::EtcdCas | Method::EtcdScan => {
             return Reply::Malformed;
         }
@@ -109,7 +109,7 @@ fn field_paths_of(method: Method) -> Option<&'static FieldPaths> {
         Method::EtcdCas => Some(&field_extractor::ETCD_TXN),
         Method::EtcdScan => Some(&field_extractor::ETCD_RANGE),
         Method::Get | Method::Put | Method::Append | Method::Delete | Method::Check => None,
-        Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete => None,
+        Method::EtcdGet | Method::EtcdPut | Method::EtcdDelete | Method::Increment => None,
     }
 }
 
@@ -127,7 +127,7 @@ fn from_extracted(method: Method, found: Option<field_extractor::Extracted>) -> 
 /// Decodes a message whose beginning was buffered.
 fn from_message(method: Method, message: &[u8]) -> Reply {
     match method {
-        Method::Put | Method::Append | Method::EtcdPut => Reply::Done,
+        Method::Put | Method::Append | Method::Increment | Method::EtcdPut => Reply::Done,
         // `kv` of a `GetResponse`, `kvs` of a `RangeResponse`.
         Method::Get | Method::EtcdGet => holds_bytes(message),
         // `existed` of a `DeleteResponse`, `deleted` of a `DeleteRangeResponse`.

@@ -90,6 +90,9 @@ fn workload(settings: &Settings) -> String {
     if settings.workload.has(Kind::Scan) {
         let _ = write!(text, ", of 1 to {} keys a scan", settings.scan_length);
     }
+    if let Some(ttl) = settings.ttl {
+        let _ = write!(text, ", with a time to live of {ttl:?}");
+    }
     if settings.watchers > 0 {
         let _ = write!(text, ", with {} watchers", settings.watchers);
     }
@@ -140,6 +143,7 @@ fn time(settings: &Settings) -> String {
 
 fn keys(settings: &Settings) -> String {
     match (settings.workload.mix(), &settings.trace) {
+        _ if settings.workload == Workload::Insert => format!("new ones, from number {}", settings.keys),
         (Some(_), _) => format!("{}, {}", settings.keys, settings.key_distribution),
         (None, Some(_)) => "from the trace".to_owned(),
         (None, None) => settings.keys.to_string(),

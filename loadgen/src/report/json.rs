@@ -129,6 +129,7 @@ pub fn settings(settings: &Settings) -> Vec<(&'static str, Value)> {
         ("key_distribution", settings.key_distribution.to_string().into()),
         ("value_size", settings.value_sizes.to_string().into()),
         ("scan_length", settings.scan_length.into()),
+        ("ttl_s", settings.ttl.map(|ttl| ttl.as_secs_f64()).into()),
         ("seed", settings.seed.into()),
         ("route", settings.route.to_string().into()),
         ("audit", settings.audit.into()),

@@ -177,6 +177,7 @@ impl Source {
         match kind {
             Kind::Get => of(Method::Get),
             Kind::Delete => of(Method::Delete),
+            Kind::Increment => of(Method::Increment),
             Kind::Scan => {
                 Op { number: 1 + self.random.below(u64::from(self.scan_length)), ..of(Method::Scan) }
             }
@@ -246,6 +247,10 @@ impl Source {
             Feed::Trace(replay) => replay.trace.key(op.key as usize),
             Feed::Mix(_) | Feed::Check | Feed::Load(_) => {
                 *key_buffer = format_key(op.key);
+                // The values that other workloads leave are not integers.
+                if op.method == Method::Increment {
+                    key_buffer[..3].copy_from_slice(b"sum");
+                }
                 key_buffer
             }
         }
@@ -322,6 +327,8 @@ mod tests {
     fn operations_have_the_specified_shares() {
         let cases = [
             ("mixed:90", Method::Get, Role::Single, 90),
+            ("insert", Method::Put, Role::Insert, 100),
+            ("increment", Method::Increment, Role::Single, 100),
             ("ycsb-a", Method::Get, Role::Single, 50),
             ("ycsb-a", Method::Put, Role::Single, 50),
             ("ycsb-b", Method::Put, Role::Single, 5),
