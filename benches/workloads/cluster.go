@@ -143,6 +143,13 @@ func (c *cluster) urls() (urls []string) {
 	return urls
 }
 
+func (c *cluster) addresses() (addresses []string) {
+	for _, n := range c.nodes {
+		addresses = append(addresses, n.address())
+	}
+	return addresses
+}
+
 func (c *cluster) stop() {
 	for _, n := range c.nodes {
 		if n.process != nil {

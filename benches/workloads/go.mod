@@ -2,7 +2,10 @@ module distribkv/benches/workloads
 
 go 1.26.0
 
+replace distribkv.example/distribkv => ../../src/clients/go
+
 require (
+	distribkv.example/distribkv v0.0.0
 	go.etcd.io/etcd/api/v3 v3.7.4
 	go.etcd.io/etcd/client/v3 v3.7.4
 	go.uber.org/zap v1.27.1

@@ -1,10 +1,11 @@
-"""Sends native puts or gets with grpcio, as unary calls or in Batches, and reports like `loadgen`.
+"""Sends native puts or gets as unary calls, in Batches or through the Clerk, and reports like `loadgen`.
 
 It uses loadgen's keys, and ends at the first failed operation. It needs grpcio and grpcio-tools.
 """
 
 import argparse
 import asyncio
+import importlib
 import json
 import random
 import sys
@@ -18,26 +19,37 @@ import grpc  # type: ignore[import-untyped]
 VALUE_BYTES = 256
 TIMEOUT_SECONDS = 20
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "proto"))
+ROOT = Path(__file__).resolve().parents[2]
+sys.path[:0] = [str(ROOT / "src/clients/python"), str(ROOT / "proto")]
+distribkv = importlib.import_module("distribkv")
 messages, services = grpc.protos_and_services("distribkv/v1/kv.proto")
 
 
 class Load:
     """Each call chooses random keys, and checks its answer."""
 
-    def __init__(self, key_count: int, batch_size: int) -> None:
+    def __init__(self, key_count: int, batch_size: int, token: str | None) -> None:
         self.keys = [b"key-%012d" % number for number in range(key_count)]
         self.value = random.randbytes(VALUE_BYTES)
         self.batch_size = batch_size
+        self.options = {"timeout": TIMEOUT_SECONDS, "metadata": [("token", token)] if token else None}
 
     async def put(self, kv: Any) -> None:
         request = messages.PutRequest(key=random.choice(self.keys), value=self.value)
-        answer = await kv.Put(request, timeout=TIMEOUT_SECONDS)
+        answer = await kv.Put(request, **self.options)
         assert answer.succeeded, answer
 
     async def get(self, kv: Any) -> None:
-        answer = await kv.Get(messages.GetRequest(key=random.choice(self.keys)), timeout=TIMEOUT_SECONDS)
+        answer = await kv.Get(messages.GetRequest(key=random.choice(self.keys)), **self.options)
         assert len(answer.kv.value) == VALUE_BYTES, answer
+
+    async def put_clerk(self, clerk: Any) -> None:
+        answer = await clerk.put(random.choice(self.keys), self.value)
+        assert answer.succeeded, answer
+
+    async def get_clerk(self, clerk: Any) -> None:
+        answer = await clerk.get(random.choice(self.keys))
+        assert len(answer.value) == VALUE_BYTES, answer
 
     async def put_batch(self, kv: Any) -> None:
         request = messages.BatchRequest()
@@ -55,7 +67,7 @@ class Load:
             assert len(outcome.result.get.kv.value) == VALUE_BYTES, outcome
 
     async def send(self, kv: Any, request: Any) -> Any:
-        answer = await kv.Batch(request, timeout=TIMEOUT_SECONDS)
+        answer = await kv.Batch(request, **self.options)
         assert len(answer.outcomes) == self.batch_size, f"{len(answer.outcomes)} outcomes"
         return answer.outcomes
 
@@ -69,15 +81,34 @@ async def repeat(call: Callable[[Any], Awaitable[None]], kv: Any, end: float) ->
     return latencies
 
 
+def open_channel(address: str, cacert: Path | None) -> Any:
+    options = [("grpc.enable_http_proxy", 0)]
+    if cacert:
+        return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(cacert.read_bytes()), options)
+    return grpc.aio.insecure_channel(address, options)
+
+
+def open_clerk(arguments: argparse.Namespace) -> Any:
+    tls = distribkv.Tls(arguments.cacert) if arguments.cacert else None
+    return distribkv.AsyncClerk(
+        arguments.endpoints, tls=tls, user=arguments.user, password=arguments.user, timeout=TIMEOUT_SECONDS
+    )
+
+
 async def measure(arguments: argparse.Namespace) -> dict[str, object]:
-    load = Load(arguments.keys, arguments.batch_size)
-    if arguments.batch_size:
+    load = Load(arguments.keys, arguments.batch_size, arguments.token)
+    call: Callable[[Any], Awaitable[None]]
+    if arguments.clerk:
+        call = load.put_clerk if arguments.workload == "put" else load.get_clerk
+    elif arguments.batch_size:
         call = load.put_batch if arguments.workload == "put" else load.get_batch
     else:
         call = load.put if arguments.workload == "put" else load.get
-    options = [("grpc.enable_http_proxy", 0)]
-    channels = [grpc.aio.insecure_channel(address, options) for address in arguments.endpoints.split(",")]
-    stubs = [services.KVStub(channel) for channel in channels]
+    if arguments.clerk:
+        channels = stubs = [open_clerk(arguments)]
+    else:
+        channels = [open_channel(address, arguments.cacert) for address in arguments.endpoints.split(",")]
+        stubs = [services.KVStub(channel) for channel in channels]
     for kv in stubs:
         await call(kv)
     # The runner starts to count the nodes' CPU time at this line.
@@ -110,7 +141,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--keys", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--in-flight", type=int, required=True, help="concurrent calls")
-    parser.add_argument("--batch-size", type=int, default=0, help="operations of a call [default: no Batch]")
+    client = parser.add_mutually_exclusive_group()
+    client.add_argument("--batch-size", type=int, default=0, help="operations of a call [default: no Batch]")
+    client.add_argument("--clerk", action="store_true", help="use an AsyncClerk instead of the stub")
+    parser.add_argument("--cacert", type=Path, help="use TLS with this authority")
+    parser.add_argument("--user", help="the name and also the password of the Clerk's login")
+    parser.add_argument("--token", help="the stub's login")
     return parser.parse_args()
 
 

@@ -77,7 +77,7 @@ func parseOptions() (*options, error) {
 		"a row runs for a fixed multiple of this time (default 1s, and 2.5s with --chart)")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
-		"time limit of a row, 15 times it in large, archive and mirror; loading may take 5 times that")
+		"time limit of a row, 15 times it in large, archive, mirror and expiry; loading gets 5 times that")
 	flag.StringVar(&o.archiveDir, "archive-dir", "", "parent `directory` of archives (default $TMPDIR)")
 	flag.StringVar(&o.weed, "weed", "", "`path` of SeaweedFS, to archive to S3 on loopback instead")
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")

@@ -112,14 +112,24 @@ func lonePuts(t *trial) (sample, error) {
 	return t.runNative("--in-flight 1 --target clerk", "put", batchSpans)
 }
 
-// runPython takes the script from the source tree, where it finds kv.proto.
 func runPython(t *trial, verb string) (sample, error) {
+	return t.runPythonAs("--batch-size 100 --in-flight 8", verb)
+}
+
+// runPythonAs takes the script from the source tree, where it finds kv.proto and the Clerk.
+func (t *trial) runPythonAs(shape, verb string) (sample, error) {
 	_, source, _, _ := runtime.Caller(0)
-	shape := "--batch-size 100 --in-flight 8"
 	if t.server.name == unaryName {
 		shape = "--in-flight 256"
 	}
-	endpoints := strings.ReplaceAll(strings.Join(t.cluster.urls(), ","), "http://", "")
+	if t.user != "" {
+		login, err := t.client().Authenticate(t.ctx, t.user, t.user)
+		if err != nil {
+			return sample{}, err
+		}
+		shape += fmt.Sprintf(" --cacert %s --user %s --token=%s", t.cluster.caFile, t.user, login.Token)
+	}
+	endpoints := strings.Join(t.cluster.addresses(), ",")
 	flags := fmt.Sprintf("%s --endpoints %s --workload %s --keys %d --seconds %f",
 		shape, endpoints, verb, t.size, t.span(batchSpans).Seconds())
 	cmd := exec.Command(t.opts.python, filepath.Join(filepath.Dir(source), "grpcio_load.py"))

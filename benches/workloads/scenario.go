@@ -64,7 +64,7 @@ func (s scenario) sizes(choice string) []int {
 }
 
 func (s scenario) timeout(opts *options) time.Duration {
-	if s.set == "large" || s.set == "archive" || s.set == "mirror" {
+	if s.set == "large" || s.set == "archive" || s.set == "mirror" || s.set == "expiry" {
 		return 15 * opts.timeout
 	}
 	return opts.timeout
@@ -104,6 +104,8 @@ func allScenarios(opts *options) (all []scenario) {
 	add("cores", coreScenarios, tenantScenarios, clientScenarios)
 	add("keyspaces", keyspaceScenarios)
 	add("batches", batchScenarios)
+	add("clerks", clerkScenarios)
+	add("expiry", expiryScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
 	add("archive", archiveScenarios)

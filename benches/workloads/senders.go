@@ -98,3 +98,15 @@ func (d driver) run(t *trial, verb string, duration time.Duration) (sample, erro
 	s.Rate = float64(s.Calls) / elapsed.Seconds()
 	return s, err
 }
+
+// A caller is a sender of single keys, whose client belongs to its row.
+type caller func(key string) error
+
+func (call caller) send(_ string, keys []string) error { return call(keys[0]) }
+func (caller) Close() error                            { return nil }
+
+// runCallers repeats a call with random keys in each of count goroutines.
+func (t *trial) runCallers(count int, call caller) (sample, error) {
+	d := driver{senders: count, keysPerSend: 1, connect: func(*trial) (sender, error) { return call, nil }}
+	return d.run(t, "", t.span(batchSpans))
+}
