@@ -46,6 +46,8 @@ type soak struct {
 	follower daemon // `kvctl mirror run`
 	verdicts verdicts
 	meter    meter
+
+	increments int // the acknowledged ones of the native counter
 }
 
 // A daemon is a command of kvctl that is started again after a kill.
@@ -208,7 +210,8 @@ func (s *soak) startDaemons() (err error) {
 
 // loadAndKill returns when each write has a known outcome, and all processes run.
 func (s *soak) loadAndKill() {
-	for _, check := range []string{checkWrites, checkWatchers, checkAnswers, checkProcesses} {
+	checks := []string{checkWrites, checkWatchers, checkAnswers, checkProcesses, checkEarly, checkSums}
+	for _, check := range checks {
 		s.verdicts.record(check, nil)
 	}
 	log.Printf("%d writes a second for %s, in %s", s.opts.soakRate, s.opts.soak, s.dir)
@@ -218,6 +221,7 @@ func (s *soak) loadAndKill() {
 	for _, k := range s.tenants {
 		k.startLoad(ctx, &loops)
 	}
+	loops.Go(func() { s.verdicts.record(checkAnswers, s.loadNativeKeys(ctx)) })
 	// A kill falls between two samples, and its victims are back before the next one.
 	step := s.opts.soakKillInterval / samplesPerKill
 	start := time.Now()
@@ -282,6 +286,8 @@ func (s *soak) checkEnd() {
 		s.verdicts.record("all nodes are healthy", c.start(s.ctx))
 	}
 	s.verdicts.record("leases expire", s.eachTenant((*tenant).awaitExpiry))
+	s.verdicts.record("expired native keys are freed", s.awaitFreeing())
+	s.verdicts.record(checkSums, s.checkCounter(s.increments))
 	s.verdicts.record(checkWrites, s.eachTenant((*tenant).checkReplicas))
 	s.verdicts.record(checkWatchers, s.eachTenant((*tenant).checkWatchers))
 	s.verdicts.record("mirror verify", s.checkMirror())
@@ -356,5 +362,5 @@ func (s *soak) checkRestore() error {
 	if err := s.cluster.start(s.ctx); err != nil {
 		return err
 	}
-	return s.eachTenant((*tenant).checkReplicas)
+	return errors.Join(s.eachTenant((*tenant).checkReplicas), s.checkCounter(s.increments))
 }

@@ -1,0 +1,83 @@
+// The soak's load on native keys, through Go's Clerk: keys that expire, and a counter.
+
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"distribkv.example/distribkv"
+)
+
+const (
+	expiringKeys   = "/expiring/"
+	nativeTTL      = 10 * time.Second
+	nativeInterval = 200 * time.Millisecond
+
+	checkEarly = "no native key expires early"
+	checkSums  = "the counter is exact"
+)
+
+type expiringKey struct {
+	name     string
+	deadline time.Time // counted from the sending of its put
+}
+
+// loadNativeKeys ends with the context, after its current calls. Only the Clerk retries.
+func (s *soak) loadNativeKeys(ctx context.Context) error {
+	clerk, err := s.newClerk()
+	if err != nil {
+		return err
+	}
+	defer clerk.Close()
+	var living []expiringKey
+	for sleep(ctx, nativeInterval) {
+		living = slices.DeleteFunc(living, func(k expiringKey) bool { return time.Now().After(k.deadline) })
+		newest := expiringKey{key(expiringKeys, s.increments), time.Now().Add(nativeTTL)}
+		living = append(living, newest)
+		if err := s.callNative(clerk, newest, living[0]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// callNative writes the newest key, reads the oldest just before its deadline, and increments the counter.
+func (s *soak) callNative(clerk *distribkv.Clerk, newest, oldest expiringKey) error {
+	ctx, cancel := context.WithTimeout(s.ctx, patience)
+	defer cancel()
+	_, putErr := clerk.Put(ctx, newest.name, randomValue(), distribkv.WithTTL(nativeTTL))
+	kv, getErr := clerk.Get(ctx, oldest.name)
+	if err := cmp.Or(putErr, getErr); err != nil {
+		return err
+	}
+	if left := time.Until(oldest.deadline); left > 0 && !kv.Exists() {
+		s.verdicts.record(checkEarly, fmt.Errorf("%s is missing %s before its deadline", oldest.name, left))
+	}
+	sum, err := clerk.Increment(ctx, counterKey, 1)
+	if err == nil {
+		s.increments++
+		s.verdicts.record(checkSums, expect("the sum", int(sum), s.increments))
+	}
+	return err
+}
+
+// awaitFreeing waits until each node stores only the counter.
+func (s *soak) awaitFreeing() error {
+	deadline := time.Now().Add(nativeTTL + patience)
+	for _, n := range s.cluster.nodes {
+		for {
+			keys, err := s.storedKeys(n)
+			if err = cmp.Or(err, expect("the number of native keys", keys, 1)); err == nil {
+				break
+			}
+			if time.Now().After(deadline) || !sleep(s.ctx, time.Second) {
+				return fmt.Errorf("%s: %w", n.url, err)
+			}
+		}
+	}
+	return nil
+}
