@@ -50,7 +50,8 @@ func expiringPuts(t *trial) (sample, error) {
 		freed := t.cluster.metric(first.url, `distribkv_shard_expired_keys_total{group="hashed"}`)
 		keys, err := t.storedKeys(first)
 		if err != nil {
-			return sample{}, err
+			log.Print("skipping a sample: ", err)
+			continue
 		}
 		puts := float64(keys) + freed
 		rate := (puts - putsBefore) / now.Sub(sampled).Seconds()
@@ -64,6 +65,9 @@ func expiringPuts(t *trial) (sample, error) {
 		sampled, putsBefore = now, puts
 	}
 	s, err := t.finishLoad(l)
+	if samples := len(series[0]); samples < 3 {
+		return s, cmp.Or(err, fmt.Errorf("only %d samples", samples))
+	}
 	for i, figures := range series {
 		middle, last := len(figures)/3, 2*len(figures)/3
 		s.Note += fmt.Sprintf("; %s by thirds: %.0f, %.0f, %.0f", names[i],
