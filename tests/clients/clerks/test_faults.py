@@ -49,8 +49,10 @@ def check(cluster: Cluster, calls: list[Call]) -> None:
     wait_for("the expiry", lambda: not read(EXPIRING), pause=PAUSE)
     for key in WRITES:
         read(key)
-    found = list(violations(history))
-    assert not found, "\n".join(found[:REPORTED_MAX])
+    first_of_rule: dict[str, str] = {}
+    for violation in violations(history):
+        first_of_rule.setdefault(violation.partition(":")[0], violation)
+    assert not first_of_rule, "\n".join(first_of_rule.values())
 
 
 def test_kills(cluster: Cluster, clerks: Clerks) -> None:
