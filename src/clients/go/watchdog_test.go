@@ -1,0 +1,40 @@
+package distribkv
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+)
+
+// The clock of this test is simulated.
+func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
+	const timeout, step = 2 * time.Second, 100 * time.Millisecond
+	for name, c := range map[string]struct {
+		bytes           int
+		isOvertaken     bool
+		receives, lasts time.Duration
+	}{
+		"silent node":                 {lasts: timeout},
+		"silent node, busy proxy":     {isOvertaken: true, receives: time.Minute, lasts: timeout},
+		"behind other transfers":      {receives: 9 * time.Second, lasts: 11 * time.Second},
+		"endless trickle":             {receives: time.Hour, lasts: timeoutsMax * timeout},
+		"upload beside smaller calls": {250_000, true, 9 * time.Second, 11 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := &socket{openedAt: time.Now()}
+				w := newWatchdog(t.Context(), s, request{wire.KV_ShardBatch, make([]byte, c.bytes), timeout})
+				for ; w.Err() == nil; synctest.Wait() {
+					s.readAt.Store(int64(min(s.now(), c.receives)))
+					if c.isOvertaken {
+						s.answeredStart.Store(int64(s.now()))
+					}
+					time.Sleep(step)
+				}
+				want(t, s.now(), c.lasts)
+			})
+		})
+	}
+}
