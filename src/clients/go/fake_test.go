@@ -157,6 +157,8 @@ func (f *fake) execute(method string, headers metadata.MD, body wire.Message) (m
 		return nil, refusal{code: codes.Unauthenticated}
 	case method == wire.Cluster_Shards:
 		return f.table(), nil
+	case method == wire.KV_Scan:
+		return nil, nil
 	case method == wire.Session_Open:
 		f.opened++
 		shard := f.shardOf(string(body.Bytes(wire.OpenSessionRequest_Key)))

@@ -30,7 +30,7 @@ type pool struct {
 	ctx          context.Context
 	cancel       context.CancelFunc
 	dials        sync.WaitGroup
-	leaderMissed chan struct{} // signals that a call found no connection to its leader
+	leaderMissed chan struct{} // signals that a call lacked the table, or a connection to its leader
 
 	mu          sync.Mutex
 	targets     map[string]*target
@@ -48,7 +48,8 @@ type target struct {
 	isEndpoint bool
 	nodeID     uint64 // as advertised
 	isDialing  bool
-	isForeign  bool // its latest dial found another cluster
+	isForeign  bool      // its latest dial found another cluster
+	missedAt   time.Time // when a dial last ended without the home cluster
 	dialAfter  time.Time
 	retry      backoff
 }
@@ -93,14 +94,18 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 	index := slices.IndexFunc(p.ready, func(conn *connection) bool { return conn.nodeID == leader })
 	if index < 0 && leader != 0 {
 		p.dialAll(func(t *target) bool { return t.isEndpoint || t.nodeID == leader })
-		select {
-		case p.leaderMissed <- struct{}{}:
-		default:
-		}
+		p.requestTable()
 	}
 	conn := p.ready[max(index, 0)]
 	p.users[conn]++
 	return conn, nil
+}
+
+func (p *pool) requestTable() {
+	select {
+	case p.leaderMissed <- struct{}{}:
+	default:
+	}
 }
 
 // release ends an attempt, with its failure or nil.
@@ -155,13 +160,17 @@ func (p *pool) dial(address string, t *target) {
 	defer p.mu.Unlock()
 	t.isDialing = false
 	t.isForeign = f == nil && conn.cluster != p.home
+	if f != nil || t.isForeign {
+		t.missedAt = time.Now()
+	}
 	if t.isForeign && !(t.isEndpoint && p.adopt(conn.cluster)) {
 		conn.close()
 		f = unavailable("%s: a node of another cluster has this address", address)
 	}
 	switch {
 	case f == nil:
-		t.retry, p.dialFailure, p.doubtedAt = backoff{}, nil, time.Time{}
+		t.retry, t.missedAt = backoff{}, time.Time{}
+		p.dialFailure, p.doubtedAt = nil, time.Time{}
 		p.ready = append(p.ready, conn)
 		close(p.admitted)
 		p.admitted = make(chan struct{})
@@ -182,7 +191,10 @@ func (p *pool) adopt(cluster identity) bool {
 		p.doubtedAt = time.Now()
 	}
 	for _, t := range p.targets {
-		if t.isEndpoint && !t.isForeign && p.hasServed && time.Since(p.doubtedAt) < adoptionGrace {
+		// An idle Clerk does not dial, so the home cluster may have returned since an old dial.
+		isUnknown := time.Since(t.missedAt) >= adoptionGrace
+		mayReturn := !t.isForeign && time.Since(p.doubtedAt) < adoptionGrace
+		if t.isEndpoint && p.hasServed && (isUnknown || mayReturn) {
 			return false
 		}
 	}

@@ -110,6 +110,50 @@ func TestClerkStaysWhileAnEndpointHasItsCluster(t *testing.T) {
 	want(t, home.value("a"), "xy")
 }
 
+func TestIdleTimeDoesNotEndTheGraceOfAnEndpoint(t *testing.T) {
+	t.Parallel()
+	home, stranger := newFake(t), newFake(t)
+	stranger.locked(func() { stranger.instance = 0 })
+	gate, open := context.WithCancel(t.Context())
+	defer open()
+	slowHome := tcpProxy(t, home.address, func(connection int) {
+		if connection > 1 {
+			<-gate.Done()
+		}
+	})
+	clerk := newClerk(t, Config{}, stranger.address, slowHome)
+	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
+	stranger.locked(func() { stranger.instance = 7 })
+	// The last call ended an hour ago, during a short outage in which only the stranger answered.
+	clerk.pool.mu.Lock()
+	clerk.pool.retire(clerk.pool.ready[0])
+	clerk.pool.doubtedAt = time.Now().Add(-time.Hour)
+	clerk.pool.mu.Unlock()
+	dials := len(stranger.received(wire.Cluster_Identify))
+	added := async(func() error { return add(t.Context(), clerk, "a", "y") })
+	eventually(t, func() bool {
+		return len(added) > 0 || len(stranger.received(wire.Cluster_Identify)) >= dials+2
+	})
+	open()
+	wantError(t, <-added, nil)
+	want(t, home.value("a"), "xy")
+
+	home.locked(func() { home.instance = 0 })
+	wantError(t, add(t.Context(), clerk, "a", "z"), nil)
+	want(t, stranger.value("a"), "z")
+}
+
+func TestClerkThatOnlyScansOutlivesItsEndpoint(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{})
+	other := newFake(t)
+	f.locked(func() { f.advertised = other.address })
+	keysOf(t, clerk.Scan(t.Context(), "", ""))
+	eventually(t, func() bool { return clerk.table.Load().cluster != identity{} })
+	f.locked(func() { f.instance = 0 })
+	keysOf(t, clerk.Scan(t.Context(), "", ""))
+	want(t, len(other.received(wire.KV_Scan)), 1)
+}
+
 func TestLoginFollowsAccessControl(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{User: "app", Password: "secret"})
 	wantError(t, add(t.Context(), clerk, "a", "0"), nil)

@@ -147,6 +147,9 @@ func (s *scanner) fetch(ctx context.Context, keys int) (wire.Message, error) {
 			s.clerk.pool.release(conn, nil)
 			return nil, fmt.Errorf("%w: the cluster was replaced during the scan", ErrUnavailable)
 		}
+		if conn.cluster != s.clerk.table.Load().cluster {
+			s.clerk.pool.requestTable()
+		}
 		answer, f := s.attempt(ctx, conn, request{wire.KV_Scan, body, retry.timeout(&s.clerk.config)})
 		switch {
 		case f == nil:
