@@ -12,6 +12,8 @@ import (
 const (
 	// For each of these sizes in a request, the timeout grows by an eighth.
 	uploadBytes = 64 << 10
+	// Later calls may overtake an upload for this multiple of that time, because they share its link.
+	sharedUploadFactor = 16
 	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
 	timeoutsMax = 32
 )
@@ -40,7 +42,8 @@ type watchdog struct {
 	timer          *time.Timer
 	socket         *socket
 	start, timeout time.Duration
-	isTransferring atomic.Bool // the request is large, or the answer has begun
+	headStart      time.Duration // over a later attempt whose answer shows that the link is not the cause
+	isTransferring atomic.Bool   // the answer has begun
 }
 
 func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
@@ -53,7 +56,7 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 	w.Context, w.cancel = context.WithTimeout(ctx, longest)
 	// A node may receive for a while before it sends a window update.
 	upload := r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
-	w.isTransferring.Store(upload > 0)
+	w.headStart = r.timeout/2 + sharedUploadFactor*upload
 	w.timer = time.AfterFunc(r.timeout+upload, w.expire)
 	return w
 }
@@ -63,7 +66,7 @@ func (w *watchdog) expire() {
 	for w.Err() == nil {
 		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
 		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
-		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start+w.timeout/2
+		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start+w.headStart
 		if silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
 			return
 		}

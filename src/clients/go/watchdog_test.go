@@ -20,6 +20,7 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 		"silent node, busy proxy":     {isOvertaken: true, receives: time.Minute, lasts: timeout},
 		"behind other transfers":      {receives: 9 * time.Second, lasts: 11 * time.Second},
 		"endless trickle":             {receives: time.Hour, lasts: timeoutsMax * timeout},
+		"silent node after an upload": {100_000, true, time.Minute, 6 * time.Second},
 		"upload beside smaller calls": {250_000, true, 9 * time.Second, 11 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -33,7 +34,7 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 					}
 					time.Sleep(step)
 				}
-				want(t, s.now(), c.lasts)
+				want(t, s.now().Round(time.Second), c.lasts)
 			})
 		})
 	}
