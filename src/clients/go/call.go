@@ -3,6 +3,7 @@ package distribkv
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -187,10 +188,12 @@ func (c *Clerk) doMany(ctx context.Context, count int, opAt func(int) Op) ([]Res
 	for ; next < count; next++ {
 		results[next].Err = interrupted(ended, unavailable("the operation was not sent"), false)
 	}
+	var first error
 	for i := range results {
-		if results[i].Err != nil {
+		if errors.Is(results[i].Err, ErrOutcomeUnknown) {
 			return results, results[i].Err
 		}
+		first = cmp.Or(first, results[i].Err)
 	}
-	return results, nil
+	return results, first
 }

@@ -71,7 +71,8 @@ func (c *Clerk) PutMany(ctx context.Context, pairs []KeyValue, options ...Option
 }
 
 // Do runs any number of independent operations on any shards. It always returns one result for each, in
-// order. Each operation fails alone, and the returned error is the first Result.Err.
+// order. Each operation fails alone, so after any error others may have been executed: check each
+// Result.Err. The returned error is the first [ErrOutcomeUnknown], or else the first Result.Err.
 //
 // Writes of one key take effect in order. Reads run concurrently with the writes. Config.Timeout applies to
 // each part of 2,048 operations or 4 MiB.

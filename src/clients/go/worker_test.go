@@ -67,6 +67,13 @@ func TestMalformedAnswerCountsAsLost(t *testing.T) {
 	want(t, f.value("a"), "x")
 }
 
+func TestDoDoesNotHideAnUnknownOutcome(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{})
+	f.inject(loseAnswer, refuse(codes.FailedPrecondition, wire.Reason_SessionExpired))
+	_, err := clerk.Do(t.Context(), appends("", "a")...)
+	wantError(t, err, ErrOutcomeUnknown)
+}
+
 func TestDeniedKeyFailsAlone(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{})
 	results := together(t, f, clerk, appends("a", "a", "denied", "a", "a"))
