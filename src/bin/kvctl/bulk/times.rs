@@ -96,11 +96,10 @@ async fn is_finalized(clerk: Clerk, address: String) -> Result<bool, Error> {
         return Ok(!features.enabled.is_empty());
     }
     // A proxy that lists the methods of an earlier version hides this one too.
-    if let Ok(status) = clerk.status_at(&address).await
-        && !EARLIER_VERSIONS.iter().any(|version| status.version.starts_with(version))
-    {
+    let version = clerk.status_at(&address).await.map(|status| status.version).unwrap_or_default();
+    if !EARLIER_VERSIONS.iter().any(|earlier| version.starts_with(earlier)) {
         note(format_args!(
-            "warning: a proxy at {address} hides KV.ShardBatch and Cluster.Features, so the export has no \
+            "warning: {address} serves neither KV.ShardBatch nor Cluster.Features, so the export has no \
              times to live"
         ));
     }
