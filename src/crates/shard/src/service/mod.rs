@@ -250,15 +250,10 @@ impl Service {
         either!(self, it => it.tick(raft, may_propose, now));
     }
 
-    /// Advances the clock of the native keys that expire, if the state `has_room` for that.
-    pub(crate) fn tick_keys(
-        &mut self,
-        raft: &mut Raft,
-        raw_now: Instant,
-        has_room: impl FnOnce(&dyn Machine) -> bool,
-    ) {
+    /// Advances the clock of the native keys that expire.
+    pub(crate) fn tick_keys(&mut self, raft: &mut Raft, may_propose: bool, raw_now: Instant) {
         if let Self::Native(native) = self {
-            native.keys.tick(&native.state, raft, has_room(&native.state), raw_now);
+            native.keys.tick(&native.state, raft, may_propose, raw_now);
         }
     }
 
@@ -314,6 +309,10 @@ impl Service {
             Self::Native(native) if !native.is_system => Some(native.state.session_count()),
             _ => None,
         }
+    }
+
+    pub(crate) fn has_expiring_keys(&self) -> bool {
+        matches!(self, Self::Native(native) if native.state.expiring_keys() > 0)
     }
 
     /// Adds the metrics of the keys that expire in a hashed shard.

@@ -209,8 +209,7 @@ impl<E: Env> GroupStorage<E> {
     /// Whether there is room for the entries by which keys expire and are renewed. On a full disk they must
     /// leave room for their flush, and for the deletes of clients.
     pub(crate) fn has_room_for_expiry(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
-        let flush_fits =
-            || self.disk.fits(self.flush_bytes(state, settings) + self.with(state).flush_bytes(settings));
+        let flush_fits = || self.disk.fits(self.flush_bytes(state, settings) + state.memtable_bytes() as u64);
         !settings.has_too_many_changes(self.counted_bytes(state, settings))
             && (!self.disk.is_short() || flush_fits())
     }

@@ -79,6 +79,7 @@ pub(crate) struct GroupWork<'a, E: Env> {
     pub(crate) repair_from: Option<Index>,
     /// It still applies the entries that were committed at its start.
     pub(crate) is_replaying: bool,
+    pub(crate) has_expiring_keys: bool,
     /// It is not known to be within reach of a leader's log.
     pub(crate) may_need_snapshot: bool,
     /// Records wait for room in its lane.
@@ -470,7 +471,7 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Queues a request for a table, or returns the answer if too many wait.
     pub(crate) fn add_request(&mut self, ask: SnapshotAsk, now: Instant) -> Option<SnapshotReply> {
-        self.storage.requests.add(ask, self.state.applied(), now)
+        self.storage.requests.add(ask, self.state.applied(), self.has_expiring_keys, now)
     }
 
     /// Returns the replies that are ready, and schedules a snapshot for the remaining requests.

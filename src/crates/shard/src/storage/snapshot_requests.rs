@@ -40,6 +40,9 @@ const WAITING_MAX: usize = 64;
 /// How long a full disk may take to free space, for example by a merge, before a request fails.
 const ROOM_WAIT: Duration = Duration::from_millis(500);
 
+/// The time within which a backup repeats a request whose table was not ready.
+const REPEAT_WAIT: Duration = Duration::from_secs(5);
+
 /// A request of a core for a durable table of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotAsk {
@@ -104,6 +107,8 @@ pub struct TablePlace {
 struct Waiter {
     ask: SnapshotAsk,
     target: Target,
+    /// The index that the table needs for the shard's clock, which takes no revisions. A full disk waives it.
+    clock: Index,
     /// The index that was requested for it. A later one would cause a second full merge.
     requested: Option<Index>,
     since: Instant,
@@ -127,6 +132,8 @@ pub(crate) struct SnapshotReply {
 #[derive(Default)]
 pub(crate) struct SnapshotRequests {
     waiters: Vec<Waiter>,
+    /// The `clock` for a repeated request, and until when it holds. With a new one it might never end.
+    repeated: Option<(Index, Instant)>,
 }
 
 /// The inputs of a reply, other than the state.
@@ -160,7 +167,13 @@ impl SnapshotConditions {
 
 impl SnapshotRequests {
     /// Queues a request, or returns the answer if too many wait. `applied` is the last applied entry.
-    pub(crate) fn add(&mut self, ask: SnapshotAsk, applied: Index, now: Instant) -> Option<SnapshotReply> {
+    pub(crate) fn add(
+        &mut self,
+        ask: SnapshotAsk,
+        applied: Index,
+        has_expiring_keys: bool,
+        now: Instant,
+    ) -> Option<SnapshotReply> {
         if self.waiters.len() >= WAITING_MAX {
             return Some(SnapshotReply { ask, answer: SnapshotAnswer::Busy });
         }
@@ -169,7 +182,19 @@ impl SnapshotRequests {
             Wanted::Index(index) => Target::Index(index),
             Wanted::Revision(revision) => Target::Revision(revision),
         };
-        self.waiters.push(Waiter { ask, target, requested: None, since: now, until: now + ask.patience });
+        let clock = match self.repeated {
+            _ if !has_expiring_keys => Index(0),
+            Some((index, until)) if now < until => index,
+            _ => applied,
+        };
+        self.waiters.push(Waiter {
+            ask,
+            target,
+            clock,
+            requested: None,
+            since: now,
+            until: now + ask.patience,
+        });
         None
     }
 
@@ -193,10 +218,17 @@ impl SnapshotRequests {
         let (mut replies, mut wanted) = (Vec::new(), None);
         for mut waiter in std::mem::take(&mut self.waiters) {
             let has_applied = waiter.target.is_applied(stored.state);
+            if conditions.is_log_full || !conditions.fits_disk {
+                waiter.clock = Index(0);
+            }
             match waiter.answer(stored, has_applied, conditions, now) {
-                Some(answer) => replies.push(SnapshotReply { ask: waiter.ask, answer }),
+                Some(answer) => {
+                    self.repeated =
+                        matches!(answer, SnapshotAnswer::Making).then_some((waiter.clock, now + REPEAT_WAIT));
+                    replies.push(SnapshotReply { ask: waiter.ask, answer });
+                }
                 None => {
-                    let is_flushed = waiter.target.is_in(stored.state.table().map(|newest| newest.meta()));
+                    let is_flushed = waiter.is_in(stored.state.table().map(|newest| newest.meta()));
                     let index = if is_flushed { stored.table_end() } else { stored.state.applied() };
                     waiter.requested = waiter.requested.or(has_applied.then_some(index));
                     wanted = wanted.max(waiter.requested);
@@ -216,6 +248,10 @@ impl SnapshotRequests {
 }
 
 impl Waiter {
+    fn is_in(&self, meta: Option<&TableMeta>) -> bool {
+        self.target.is_in(meta) && Target::Index(self.clock).is_in(meta)
+    }
+
     /// The answer, if it is known now.
     fn answer<E: Env>(
         &self,
@@ -228,7 +264,7 @@ impl Waiter {
             return Some(SnapshotAnswer::Behind);
         }
         let skipped = if conditions.needs_full { stored.state.runs().len().saturating_sub(1) } else { 0 };
-        if self.target.is_in(stored.tables().nth(skipped).map(|run| run.meta())) {
+        if self.is_in(stored.tables().nth(skipped).map(|run| run.meta())) {
             return Some(SnapshotAnswer::Durable(place_of(stored, skipped)));
         }
         if now >= self.until.min(self.since + ROOM_WAIT)

@@ -236,14 +236,12 @@ impl<E: Env> Replica<E> {
         }
         self.tick_repair(turn);
         self.send_digests(turn);
-        let ReplicaCalls { mut cx, service, transfers, lane, storage, is_damaged, .. } = self.calls(turn);
+        let may_expire = self.make_room_for_expiry(turn.config);
+        let ReplicaCalls { mut cx, service, transfers, lane, is_damaged, .. } = self.calls(turn);
         let has_moved = transfers.settle(service.state().revision(), &mut cx);
         if !is_damaged {
             service.tick(cx.raft, !lane.is_exhausted(), cx.turn.now);
-            let settings = &cx.turn.config.snapshots;
-            service.tick_keys(cx.raft, raw_now, |state| {
-                !lane.is_exhausted() && storage.has_room_for_expiry(state, settings)
-            });
+            service.tick_keys(cx.raft, may_expire && !lane.is_exhausted(), raw_now);
         }
         if has_moved && self.service.kind() == GroupKind::Etcd {
             self.hold.begin(turn.now);
@@ -254,6 +252,18 @@ impl<E: Env> Replica<E> {
             let conditions = LeaderConditions { shard, lane, is_disk_short };
             self.balance.transfer_if_due(&conditions, &mut self.raft, turn.config, turn.now);
         }
+    }
+
+    /// Returns whether keys can expire now. If the memtable prevents that, it requests a flush.
+    fn make_room_for_expiry(&mut self, config: &Config) -> bool {
+        if !self.service.has_expiring_keys() {
+            return false;
+        }
+        let has_room = self.storage.has_room_for_expiry(self.service.state(), &config.snapshots);
+        if !has_room && self.service.state().memtable_bytes() > 0 {
+            self.storage.flushes.request();
+        }
+        has_room
     }
 
     /// Aligns the heartbeats with those of the other cores; see [`Raft::align`].
@@ -661,6 +671,7 @@ impl<E: Env> Replica<E> {
             kind: self.service.kind(),
             repair_from: self.repair.index_min(),
             is_replaying: self.is_replaying(),
+            has_expiring_keys: self.service.has_expiring_keys(),
             may_need_snapshot: self.raft.leader().is_none()
                 || self.reporter.lag.delay(self.applied()).is_none(),
             has_queued_writes: self.log.has_queued(),
