@@ -1,0 +1,137 @@
+"""Checks the Python of proto/recipes.md. test_recipes.py saves the page's code as `recipes`."""
+
+import os
+import secrets
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import aetcd
+import distribkv
+import pytest
+import recipes
+
+# No check needs a key with the short time to be alive, or one with the long time to expire.
+SHORT, LONG = 0.001, 3600
+THREADS = 8
+
+
+@pytest.fixture(scope="module")
+def clerk():
+    tls = distribkv.Tls("data/tls/ca.crt", "data/tls/client.crt", "data/tls/client.key")
+    login = {"user": "app", "password": os.environ["PASSWORD"]}
+    with distribkv.Clerk("localhost:10001", tls=tls, timeout=60, **login) as clerk:
+        yield clerk
+
+
+@pytest.fixture
+def name():
+    return "{" + secrets.token_hex() + "}"
+
+
+def concurrently(work):
+    with ThreadPoolExecutor(THREADS) as pool:
+        return list(pool.map(work, range(THREADS)))
+
+
+def eventually(attempt):
+    deadline = time.monotonic() + 120
+    while time.monotonic() < deadline:
+        with suppress(recipes.Busy):
+            if result := attempt():
+                return result
+        time.sleep(0.05)
+    raise AssertionError("no success within 120 s")
+
+
+def test_the_installed_clerk_is_logged_in_beside_aetcd(clerk):
+    assert distribkv.__file__.startswith(sys.prefix)
+    assert aetcd.rpc.AuthenticateRequest.DESCRIPTOR.full_name == "etcdserverpb.AuthenticateRequest"
+    with pytest.raises(distribkv.PermissionDeniedError):
+        clerk.get("invoices/1")
+
+
+def test_sessions(clerk):
+    session = recipes.create_session(clerk, "a", LONG)
+    assert recipes.use_session(clerk, session, 2 * LONG).value == b"a"
+    assert clerk.get_ttl(f"sessions/{session}").ttl > LONG
+    assert recipes.save_session(clerk, session, "b", LONG)
+    assert clerk.get_ttl(f"sessions/{session}").ttl <= LONG
+    assert recipes.use_session(clerk, session, LONG).value == b"b"
+
+    def update_or_end(thread):
+        if thread == 0:
+            recipes.end_session(clerk, session)
+        recipes.save_session(clerk, session, "c", LONG)
+
+    concurrently(update_or_end)
+    assert recipes.use_session(clerk, session, LONG) is None
+
+    idle = recipes.create_session(clerk, "a", SHORT)
+    eventually(lambda: clerk.get(f"sessions/{idle}") is None)
+    assert not recipes.save_session(clerk, idle, "b", LONG)
+    assert recipes.use_session(clerk, idle, LONG) is None
+
+
+def test_idempotency_keys(clerk, name):
+    runs = []
+
+    def work():
+        runs.append(name)
+        with pytest.raises(recipes.Busy):
+            recipes.once(clerk, name, LONG, bytes)
+        return b"paid"
+
+    answers = concurrently(lambda _: eventually(lambda: recipes.once(clerk, name, LONG, work)))
+    assert (answers, len(runs)) == ([b"paid"] * THREADS, 1)
+    assert clerk.get_ttl(f"requests/{name}").ttl <= LONG
+
+
+def test_an_expired_claim_stores_no_answer(clerk, name):
+    def slow_work():
+        eventually(lambda: recipes.once(clerk, name, LONG, lambda: b"second"))
+        return b"first"
+
+    recipes.once(clerk, name, SHORT, slow_work)
+    assert recipes.once(clerk, name, LONG, bytes) == b"second"
+
+
+def test_rate_limiter(clerk, name):
+    assert sum(concurrently(lambda _: recipes.allow(clerk, name, 5, LONG))) == 5
+    # Refused calls do not extend the window.
+    assert recipes.allow(clerk, f"{name}2", 1, SHORT)
+    eventually(lambda: recipes.allow(clerk, f"{name}2", 1, LONG))
+    assert not recipes.allow(clerk, f"{name}2", 1, LONG)
+
+
+def test_lock(clerk, name):
+    key, state = f"jobs/{name}/lock", f"jobs/{name}/state"
+    clerk.put(state, "")
+    paused = recipes.Lock(clerk, key, SHORT)
+    tokens = [paused.token]
+
+    def hold(_):
+        lock = eventually(lambda: recipes.Lock(clerk, key, LONG))
+        tokens.append(lock.token)
+        assert not paused.renew(LONG) and not paused.put(state, "stale")
+        paused.release()
+        assert lock.renew(2 * LONG) and clerk.get_ttl(key).ttl > LONG
+        assert lock.put(state, clerk.get(state).value + b"x")
+        lock.release()
+        assert not lock.put(state, "released")
+
+    concurrently(hold)
+    assert clerk.get(state).value == b"x" * THREADS
+    assert tokens == sorted(set(tokens))
+
+
+def test_newest(clerk, name):
+    feed = f"feeds/{name}"
+    recipes.publish(clerk, feed, "old", SHORT)
+    eventually(lambda: recipes.newest(clerk, feed, 1) == [])
+    concurrently(lambda thread: recipes.publish(clerk, feed, str(thread), LONG))
+    assert sorted(map(int, recipes.newest(clerk, feed, 100))) == list(range(THREADS))
+    for entry in "abcd":
+        recipes.publish(clerk, feed, entry, LONG)
+    assert recipes.newest(clerk, feed, 3) == [b"d", b"c", b"b"]

@@ -1,0 +1,133 @@
+"""The Clerks, installed outside the checkout: the recipes, and the programs of the README and their pages."""
+
+import shutil
+import sysconfig
+import venv
+
+import pytest
+
+from fleet import NativeNode
+from pages import CHECKS, ROOT, LocalCluster, Reader, blocks, commands
+from processes import run
+
+GO_PAGE, PYTHON_PAGE, RECIPES = "proto/go.md", "proto/python.md", "proto/recipes.md"
+PREFIXES = ["feeds/", "jobs/", "rates/", "requests/", "sessions/"]
+PYTHON_SOURCE = "src/clients/python"
+PIP = 'pip() { python -m pip --disable-pip-version-check "$@"; }'
+GO_PROGRAM = """package main
+import ("context"; "fmt"; "time"; "distribkv.example/distribkv")
+func main() {
+    ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+    defer cancel()
+    %s
+    session, _ := clerk.GetTTL(ctx, "session/7")
+    fmt.Println(visit, err, session.TTL > 0)
+    %s
+    fmt.Println(result.Succeeded, err)
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(kvserver, directory, tmp_path_factory):
+    with LocalCluster("recipes", kvserver.program, directory) as cluster:
+        cluster.start()
+        cluster.add_user(tmp_path_factory.mktemp("operator"), PREFIXES)
+        yield cluster
+
+
+@pytest.fixture
+def plain(request, kvserver, directory):
+    """Three times the address of an empty node without TLS."""
+    with NativeNode(request.node.name, kvserver, directory) as node:
+        node.start()
+        yield [node.address] * 3
+
+
+@pytest.fixture(scope="module")
+def repository(tmp_path_factory):
+    """A git repository with the Python Clerk, including its uncommitted changes."""
+    path = tmp_path_factory.mktemp("repository")
+    shutil.copytree(ROOT / PYTHON_SOURCE, path / PYTHON_SOURCE, ignore=shutil.ignore_patterns(".*", "*.pyc"))
+    git = ["env", "GIT_CONFIG_GLOBAL=/dev/null", "git", "-C", path]
+    run(*git, "init")
+    run(*git, "add", ".")
+    run(*git, "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "-m", "Add the Clerk")
+    return path
+
+
+def python_reader(directory, cluster):
+    """Its virtual environment borrows the tests' packages, such as pip, grpcio and aetcd."""
+    reader = Reader(directory, cluster)
+    venv.create(directory / "venv", symlinks=True)
+    [packages] = directory.glob("venv/lib/*/site-packages")
+    (packages / "tests.pth").write_text(sysconfig.get_path("purelib"))
+    reader.variables["PATH"] = f"{directory}/venv/bin:{reader.variables['PATH']}"
+    return reader
+
+
+@pytest.fixture(scope="module")
+def wheel(cluster, repository, tmp_path_factory):
+    reader = python_reader(tmp_path_factory.mktemp("wheel"), cluster)
+    [build] = [line for line in commands(PYTHON_PAGE, "pip wheel") if "pip wheel" in line]
+    reader.run(PIP, f"cd '{repository}'", build, "pip install --no-index distribkv-*.whl")
+    return reader
+
+
+@pytest.fixture(scope="module")
+def git_url(cluster, repository, tmp_path_factory):
+    reader = python_reader(tmp_path_factory.mktemp("git"), cluster)
+    [install] = [line for line in commands(PYTHON_PAGE, "git+URL") if "git+URL" in line]
+    reader.run(PIP, install.replace("URL", repository.as_uri()))
+    return reader
+
+
+@pytest.fixture(scope="module")
+def go(cluster, tmp_path_factory):
+    reader = Reader(tmp_path_factory.mktemp("go"), cluster)
+    reader.save("main.go", blocks(GO_PAGE, "go")[0])
+    reader.run(*(line for line in commands(GO_PAGE, "-replace") if line.startswith("go mod")))
+    return reader
+
+
+@pytest.mark.parametrize("installation", ["wheel", "git_url"])
+def test_recipes_in_python(request, installation):
+    reader = request.getfixturevalue(installation)
+    reader.save("recipes.py", "".join(blocks(RECIPES, "python")))
+    reader.save("check.py", (CHECKS / "check_recipes.py").read_text())
+    assert "7 passed" in reader.run("python -m pytest -q --tb=short check.py")
+
+
+def test_recipes_in_go(go):
+    go.save("recipes/recipes.go", "\n".join(blocks(RECIPES, "go")))
+    go.save("recipes/recipes_test.go", (CHECKS / "recipes_test.go").read_text())
+    assert go.run("gofmt -d recipes") == ""
+    assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 7
+
+
+def test_programs_in_python(wheel, plain):
+    [readme] = blocks("README.md", "python")
+    programs = [*blocks(PYTHON_PAGE, "python"), f"import distribkv\n{readme}"]
+    # The page's first program has counted a visit too.
+    for source, output in zip(programs, [*blocks(PYTHON_PAGE, "text"), "visit 2\n"], strict=True):
+        wheel.save("main.py", source, None if "data/tls" in source else plain)
+        assert wheel.run("python main.py") == output
+
+
+def test_programs_in_go(go, plain):
+    [readme] = blocks("README.md", "go")
+    first, txn, secure = blocks(GO_PAGE, "go")
+    for source, output in [
+        (first, "hello\n"),
+        (GO_PROGRAM % (readme, txn), "1 <nil> true\ntrue <nil>\n"),
+        (secure, "orders/count is 1\ninvoices/count is denied\n"),
+    ]:
+        go.save("main.go", source, None if "data/tls" in source else plain)
+        assert go.run("go run .") == output
+
+
+def test_program_in_rust_is_part_of_a_doctest():
+    """So `cargo test` compiles it."""
+    [readme] = blocks("README.md", "rust")
+    doctest = (ROOT / "src/crates/client/src/lib.rs").read_text().split("```no_run\n")[1].split("```")[0]
+    assert {f"//! {line}" for line in readme.splitlines()} <= set(doctest.splitlines())
