@@ -170,8 +170,11 @@ def test_changed_password(cluster: Cluster, clerks: Clerks) -> None:
         lost = load.lose_answers()
         cluster.set_password("another")
         cluster.set_muted(False)
-        load.wait_for_all(UNAUTHENTICATED)
+        # The nodes throttle the wrong password, so running writers would compete for the few logins.
+        load.stop()
+        expect([worker.call("append", LOG, LONG_TIMEOUT) for worker in load.workers], UNAUTHENTICATED)
         cluster.set_password(PASSWORD)
+        load.start()
         load.wait_for_all(OK)
     check(cluster, load.calls)
     expect(lost, UNKNOWN)
