@@ -117,6 +117,8 @@ class AsyncClerk:
         self, key: Data, ttl: Duration, *, if_mod_revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Sets or renews the time to live. Returns false if the key is missing or the comparison fails."""
+        if ttl is None:
+            raise TypeError("a time to live must not be None: remove_ttl makes a key permanent")
         return await self._router.submit(ops.set_ttl(key, ttl, if_mod_revision), timeout)
 
     async def remove_ttl(

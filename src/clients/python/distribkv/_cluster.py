@@ -146,7 +146,7 @@ class Cluster:
         raise AttemptError(message, NotFinalizedError if is_final else UnavailableError)
 
     def _start_dial(self, address: str) -> None:
-        if address not in self._connections and address not in self._dials:
+        if address not in self._connections and (address not in self._dials or self._dials[address].done()):
             self._dials[address] = self.spawn(self._dial(address))
 
     async def _dial(self, address: str) -> None:

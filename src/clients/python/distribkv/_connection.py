@@ -21,6 +21,8 @@ CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     # A shared subchannel would pass its frozen connection and its backoff on to each new channel.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
+    # With the variable http_proxy, keys and passwords would go to that host, even those for localhost.
+    ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 16 << 20),
 ]
 

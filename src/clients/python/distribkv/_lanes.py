@@ -93,7 +93,18 @@ class Lane(ABC):
         if call.deadline < self._sweep_at:
             self._set_timer(call.deadline)
         if self.task is None:
-            self.task = self._cluster.spawn(self._run())
+            self._start()
+
+    def _start(self) -> None:
+        self.task = self._cluster.spawn(self._run())
+        self.task.add_done_callback(self._resume)
+
+    def _resume(self, task: asyncio.Task[None]) -> None:
+        """A program may cancel all tasks of its loop, and still make calls."""
+        if task.cancelled() and self.task in (task, None):
+            self.task = None
+            if self._has_calls():
+                self._start()
 
     def stop(self, cause: str) -> list[Call[Any]]:
         """Ends the lane for good. Returns the calls that have no effect so far, in order."""
@@ -219,6 +230,9 @@ class ShardLane(Lane):
                     await self._send(connection)
                 except AttemptError as failure:
                     self._on_batch_failure(failure)
+                except BaseException:
+                    self._is_lost = self._mode == WRITE
+                    raise
 
     def _take_batch(self) -> None:
         queue, batch, now = self._queue, self._sent, monotonic()

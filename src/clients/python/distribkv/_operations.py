@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
+from operator import index
 from typing import Generic, TypeVar
 
 from ._types import (
@@ -66,7 +67,10 @@ def keys_of(keys: Iterable[Data]) -> list[Data]:
 
 
 def pairs_of(items: Items) -> list[tuple[Data, Data]]:
-    return list(items.items() if isinstance(items, Mapping) else items)
+    pairs: list[tuple[Data, Data]] = list(items.items() if isinstance(items, Mapping) else items)
+    if str in map(type, pairs):
+        raise TypeError("expected a mapping or a list of pairs, not strings")
+    return pairs
 
 
 def milliseconds(ttl: Duration | None) -> int | None:
@@ -124,7 +128,7 @@ def delete(key: Data, revision: int | None, previous: bool) -> Call[DeleteResult
 
 def increment(key: Data, amount: int, ttl: Duration | None) -> Call[int]:
     key = to_bytes(key)
-    data = encode(increment={"key": key, "amount": amount, "ttl_ms": milliseconds(ttl)})
+    data = encode(increment={"key": key, "amount": index(amount), "ttl_ms": milliseconds(ttl)})
     return Call(key, WRITE, data, lambda outcome, _: outcome.increment.value)
 
 

@@ -51,6 +51,10 @@ class Options:
     queue_bytes_max: int
 
     def __post_init__(self) -> None:
+        if not isinstance(self.tls, Tls | None):
+            raise TypeError(f"tls must be a distribkv.Tls, not {type(self.tls).__name__}")
+        if self.queue_bytes_max <= 0:
+            raise ValueError(f"queue_bytes_max must be above 0, not {self.queue_bytes_max}")
         if (self.user is None) != (self.password is None):
             raise ValueError("a login needs both user and password")
         if not 1 <= self.session_ttl <= 3600:

@@ -88,7 +88,7 @@ class Router:
     def _admit(self, call: Call[Any], deadline: float) -> None:
         call.future = asyncio.Future()
         call.deadline = deadline
-        if call.future.get_loop() is not self.loop:
+        if call.future.get_loop() is not self.loop or _fork.is_forked():
             self.bind_loop()
         if self.is_closed:
             fail([call], errors.ClosedError, CLOSED)

@@ -35,6 +35,11 @@ def running_loop() -> asyncio.AbstractEventLoop:
     return _loop
 
 
+def is_loop_thread() -> bool:
+    """The collector may run any finalizer on the loop's thread, where a wait would stop all Clerks."""
+    return _loop is not None and asyncio._get_running_loop() is _loop
+
+
 def report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     # grpcio wakes all loops through one socket. In older versions, those that find it empty raise this.
     if not isinstance(context.get("exception"), BlockingIOError):
@@ -48,6 +53,8 @@ def run(call: Coroutine[Any, Any, T]) -> T:
     """
     try:
         loop = running_loop()
+        if is_loop_thread():
+            raise RuntimeError("a finalizer or a password function cannot call a blocking Clerk")
     except BaseException:
         call.close()
         raise
@@ -84,10 +91,9 @@ def close(routers: list[Router], *, wait: bool) -> None:
         router.is_closed = True
     if _loop is None or _fork.is_forked() or sys.is_finalizing() or _open_routers.isdisjoint(routers):
         _open_routers.difference_update(routers)
-    elif wait:
+    elif wait and not is_loop_thread():
         run(close_all())
     else:
-        # The collector may run on the loop's own thread.
         asyncio.run_coroutine_threadsafe(close_all(), _loop)
 
 

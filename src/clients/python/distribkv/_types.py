@@ -30,33 +30,40 @@ class KeyValue:
 
 
 @dataclass(slots=True)
-class PutResult:
+class Conditional:
+    """A result that is false after a failed comparison."""
+
+    succeeded: bool
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+@dataclass(slots=True)
+class PutResult(Conditional):
     """If the put has succeeded, `revision` is the key's new mod revision.
 
     `previous` is the key before the put, with `return_previous` or after a failed comparison.
     """
 
-    succeeded: bool
     revision: int
     version: int
     previous: KeyValue | None
 
 
 @dataclass(slots=True)
-class AppendResult:
+class AppendResult(Conditional):
     """`length` is the current length of the value, in bytes."""
 
-    succeeded: bool
     revision: int
     version: int
     length: int
 
 
 @dataclass(slots=True)
-class DeleteResult:
+class DeleteResult(Conditional):
     """`succeeded` is false only after a failed comparison. `previous` is as in `PutResult`."""
 
-    succeeded: bool
     revision: int
     existed: bool
     previous: KeyValue | None
@@ -71,10 +78,9 @@ class TtlResult:
 
 
 @dataclass(slots=True)
-class TxnResult:
+class TxnResult(Conditional):
     """`succeeded` is true if `then` was applied. `results` has one element for each applied operation."""
 
-    succeeded: bool
     revision: int
     results: list[KeyValue | PutResult | AppendResult | DeleteResult | None]
 

@@ -21,6 +21,14 @@ def test_single_keys(clerk):
     assert clerk.get("é", stale=True) is None
 
 
+def test_a_failed_comparison_is_false(clerk):
+    assert clerk.put("lock", "mine", if_mod_revision=0)
+    assert not clerk.put("lock", "yours", if_mod_revision=0)
+    assert not clerk.append("lock", "yours", if_mod_revision=0)
+    assert not clerk.delete("lock", if_mod_revision=0)
+    assert not clerk.txn([kv.Condition.absent("lock")])
+
+
 def test_the_short_encoding_equals_that_of_protobuf():
     for data in (b"x" * length for length in range(1, ops.SHORT_BYTES + 20)):
         assert ops.get(data, False).data == ops.encode(get={"key": data})
@@ -93,6 +101,11 @@ def test_threads_share_a_clerk(clerk):
     [
         (TypeError, lambda clerk: clerk.put("k", 1)),
         (TypeError, lambda clerk: clerk.delete_many("key")),
+        (TypeError, lambda clerk: clerk.put_many(("k1", "v1"))),
+        (TypeError, lambda clerk: clerk.set_ttl("k", None)),
+        (TypeError, lambda clerk: clerk.increment("k", None)),
+        (TypeError, lambda _: kv.Clerk("localhost:1", tls=True)),
+        (ValueError, lambda _: kv.Clerk("localhost:1", queue_bytes_max=0)),
         (ValueError, lambda clerk: clerk.put("k", "v", ttl=0)),
         (ValueError, lambda clerk: clerk.get("k", timeout=float("nan"))),
         (ValueError, lambda clerk: clerk.increment("k", 2**63)),

@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -84,6 +85,54 @@ for _ in range(2):
     print("result", clerk.append("fork", "x").length, flush=True)
 """
     assert re.findall(r"result (\w+)", python(source, address)) == ["1", "2", "forked", "3"]
+
+
+def test_a_fork_is_explained_on_an_inherited_loop(address):
+    source = """
+import asyncio, os, signal, distribkv
+clerk, run = distribkv.AsyncClerk("localhost:10001"), asyncio.new_event_loop().run_until_complete
+run(clerk.put("inherited", "parent"))
+if os.fork() == 0:
+    signal.alarm(10)
+    try:
+        run(clerk.put("inherited", "child"))
+    except distribkv.ForkedError:
+        print("explained", flush=True)
+else:
+    os.wait()
+os._exit(0)
+"""
+    assert "explained" in python(source, address)
+
+
+def test_a_finalizer_on_the_clerks_thread_does_not_block_it(address):
+    source = """
+import gc, signal, distribkv
+def dependency():
+    with distribkv.Clerk("localhost:10001") as clerk:
+        try:
+            yield
+        finally:
+            try:
+                clerk.get("missing")
+            except RuntimeError:
+                print("refused")
+signal.alarm(15)
+gc.disable()
+cycle = [dependency()]
+cycle += [next(cycle[0]), cycle]
+del cycle
+print(distribkv.Clerk("localhost:10001", user="app", password=lambda: str(gc.collect())).get("missing"))
+"""
+    assert python(source, address) == "refused\nNone\n"
+
+
+def test_the_web_proxy_of_the_environment_gets_nothing(address, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as proxy, kv.Clerk(address) as clerk:
+        for name in ("grpc_proxy", "https_proxy", "no_proxy", "no_grpc_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        assert clerk.get("missing") is None
 
 
 def test_an_interrupted_clerk_continues_and_closes_at_the_exit():

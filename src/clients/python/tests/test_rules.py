@@ -226,3 +226,35 @@ async def test_close_ends_calls_to_a_silent_node(node, clerk):
     await until(lambda: node.batches)
     await clerk.close()
     assert await calls == [kv.OutcomeUnknownError] * 512 + [kv.ClosedError]
+
+
+def cancel_own_tasks(clerk):
+    """As a program does that cancels `asyncio.all_tasks()` before its last writes."""
+    for task in clerk._router.cluster._tasks:
+        task.cancel()
+
+
+@scenario()
+async def test_a_write_is_applied_once_if_the_clerks_tasks_are_cancelled(node, clerk):
+    async def apply_and_hang(node, request):
+        node.apply(request)
+        await hang(node, request)
+
+    node.faults += [apply_and_hang, refuse(StatusCode.UNAVAILABLE, pb.REASON_NOT_LEADER)]
+    first = asyncio.create_task(clerk.append("k", "1"))
+    await until(lambda: node.batches)
+    cancel_own_tasks(clerk)
+    await asyncio.sleep(0.01)
+    await asyncio.gather(first, clerk.append("k", "2"))
+    assert node.values[b"k"] == b"12"
+
+
+@scenario()
+async def test_calls_continue_if_the_clerks_tasks_are_cancelled_at_their_start(node, _clerk):
+    for steps in range(1, 4):
+        async with kv.AsyncClerk(node.address) as clerk:
+            call = asyncio.create_task(clerk.append("k", "x"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            cancel_own_tasks(clerk)
+            assert (await call).length == steps
