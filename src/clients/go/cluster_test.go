@@ -86,7 +86,7 @@ func TestClusterKeysExpire(t *testing.T) {
 	want(t, do(OpRemoveTTL("{e}b", IfModRevision(1))).Succeeded, false)
 	do(OpRemoveTTL("{e}b"))
 	want(t, ttlOf("{e}b"), 0)
-	do(OpPut("{e}a", nil, WithTTL(time.Nanosecond)))
+	do(OpPut("{e}a", nil, WithTTL(time.Millisecond)))
 	eventually(t, func() bool { return !do(OpGet("{e}a")).KV.Exists() })
 }
 

@@ -88,8 +88,8 @@ func (op *Op) validate() error {
 		return invalid("the key is empty")
 	case len(op.key) > keyBytesMax:
 		return fmt.Errorf("%w: a key of %d bytes: at most %d", ErrLimitExceeded, len(op.key), keyBytesMax)
-	case op.has(withTTL) && op.ttl <= 0:
-		return invalid("the time to live is %v, but must be positive", op.ttl)
+	case op.has(withTTL) && op.ttl < time.Millisecond:
+		return invalid("the time to live is %v, but must be at least 1ms", op.ttl)
 	}
 	return nil
 }

@@ -15,7 +15,7 @@ func TestInvalidOperationsAreNotSent(t *testing.T) {
 	for kind, ops := range map[error][]Op{
 		ErrLimitExceeded: {OpGet(strings.Repeat("k", keyBytesMax+1)), OpPut("a", make([]byte, 4<<20))},
 		ErrInvalidRequest: {
-			{}, OpGet(""), OpGet("a", IfAbsent()), OpPut("a", nil, WithTTL(0)), OpSetTTL("a", -1),
+			{}, OpGet(""), OpGet("a", IfAbsent()), OpPut("a", nil, WithTTL(60)), OpSetTTL("a", -1),
 			OpTxn(Txn{}), inTxn(Op{}), inTxn(OpIncrement("a", 1)), inTxn(OpPut("a", nil, IfAbsent())),
 			inTxn(inTxn(OpGet("a"))),
 		},

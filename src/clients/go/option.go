@@ -28,7 +28,7 @@ var flagNames = [...]string{
 	"WithTTL", "IfModRevision or IfAbsent", "WithPrevious", "WithValue", "Stale", "KeysOnly", "Limit",
 }
 
-// WithTTL lets the key expire. The time must be positive, and is rounded up to milliseconds.
+// WithTTL lets the key expire. The time must be at least a millisecond, and is rounded up.
 func WithTTL(ttl time.Duration) Option { return Option{flag: withTTL, ttl: ttl} }
 
 // IfModRevision writes only if the key has this mod revision, which is 0 for a missing key.
