@@ -27,6 +27,9 @@ use crate::disk::{Crash, Disk, DiskConfig, OpenFile};
 use crate::executor::{Process, WorldHandle};
 use crate::random::{Choices, Random, mix};
 
+/// The microseconds of a raw clock in a simulated second. Expiry assumes a drift below 0.1 %.
+const RAW_CLOCK_RATES: [u64; 3] = [999_001, 1_000_000, 1_000_999];
+
 /// The machine of a node. Its disk survives every crash.
 #[derive(Clone)]
 pub struct Machine {
@@ -81,7 +84,7 @@ impl Machine {
         let Some(process) = self.world.process_of(self.node) else {
             panic!("node {} is not running: it has no environment", self.node);
         };
-        let process_hash = mix(mix(u64::from(self.node.0)) ^ process.incarnation);
+        let process_hash = hash_of(process);
         let label = mix(process_hash ^ u64::from(core.0));
         let random = Rc::new(RefCell::new(self.world.random(label | 1 << 63)));
         let origin = Duration::from_micros(process_hash % 1_000_000);
@@ -104,6 +107,10 @@ impl Machine {
     pub fn disk(&self) -> &Disk {
         &self.disk
     }
+}
+
+fn hash_of(process: Process) -> u64 {
+    mix(mix(u64::from(process.node.0)) ^ process.incarnation)
 }
 
 /// The environment of one core in one process of a node.
@@ -145,6 +152,13 @@ impl Env for SimEnv {
 
     fn now(&self) -> Instant {
         self.world.read_clock(self.process.node) + self.origin
+    }
+
+    /// Unlike `now`, it never jumps. Its rate and its origin differ between processes.
+    fn raw_now(&self) -> Instant {
+        let hash = hash_of(self.process);
+        let rate = RAW_CLOCK_RATES[hash as usize % RAW_CLOCK_RATES.len()];
+        Instant((hash >> 32) + self.world.time().0 * rate / 1_000_000)
     }
 
     fn random(&self) -> u64 {
