@@ -262,7 +262,7 @@ fn key_of_write(write: &Write) -> Bytes {
 
 fn key_of_query(query: &Query) -> Bytes {
     match query {
-        Query::Get { key } => key.clone(),
+        Query::Get { key } | Query::Ttl { key, .. } => key.clone(),
         Query::Scan { start, .. } => start.clone(),
         Query::Txn(_) | Query::Batch(_) => unreachable!("the simulator sends no read-only Txn"),
     }

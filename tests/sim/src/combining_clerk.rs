@@ -12,12 +12,11 @@ use distribkv_base::planted::Planted;
 use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
 use distribkv_client::shard_batch::{self, ShardBatch};
 use distribkv_client::tracker::{Intake, Operation, Pending, Reply, Tracker};
-use distribkv_client::{AttemptId, Config, Error, Event, Kind, Request, Spec, Stamp, Target, Writes};
-use distribkv_shard::route::call::Answered;
+use distribkv_client::{AttemptId, Config, Error, Event, Request, Stamp, Target, Writes};
 use futures_lite::future::{or, poll_once};
 
 use crate::batches;
-use crate::clerk::{Payload, Transport, node_of};
+use crate::clerk::{Transport, node_of};
 use crate::cluster::EdgeCore;
 use crate::edges::{self, Edges, Outcome};
 use crate::marks::Mark;
@@ -60,15 +59,13 @@ impl CombiningClerk {
     }
 
     /// Starts a call. [`Self::next_finished`] sends it.
-    pub(crate) fn start(&mut self, number: u64, spec: Spec<Payload>) {
-        let writes = if spec.kind == Kind::WriteOnce { Writes::Unstamped } else { Writes::ExactlyOnce };
-        let (pending, _) =
-            self.intake.push(self.transport.now(), spec.timeout, writes, batches::operation(spec.payload));
+    pub(crate) fn start(&mut self, number: u64, operation: Operation, writes: Writes, timeout: Duration) {
+        let (pending, _) = self.intake.push(self.transport.now(), timeout, writes, operation);
         self.pending.push((number, pending));
     }
 
     /// Waits until any call has finished.
-    pub(crate) async fn next_finished(&mut self) -> (u64, Result<Answered, Error>) {
+    pub(crate) async fn next_finished(&mut self) -> (u64, Result<Reply, Error>) {
         if let Some(finished) = self.take_finished().await {
             return finished;
         }
@@ -87,10 +84,10 @@ impl CombiningClerk {
         }
     }
 
-    async fn take_finished(&mut self) -> Option<(u64, Result<Answered, Error>)> {
+    async fn take_finished(&mut self) -> Option<(u64, Result<Reply, Error>)> {
         for at in 0..self.pending.len() {
             if let Some(result) = poll_once(&mut self.pending[at].1).await {
-                return Some((self.pending.remove(at).0, result.map(batches::answered)));
+                return Some((self.pending.remove(at).0, result));
             }
         }
         None

@@ -15,10 +15,11 @@ use distribkv_base::ids::{NodeId, Revision};
 use distribkv_base::planted::Planted;
 use distribkv_base::slot;
 use distribkv_client::backoff::Backoff;
-use distribkv_client::{Config, Error, Kind, Route, Spec};
+use distribkv_client::{Config, Error, Kind, Route, Spec, Writes};
 use distribkv_shard::route::call::{Answered, Body, Consistency, FailureKind, Request};
 use distribkv_state::kv::{self, Command, Query, Write};
 
+use crate::batches;
 use crate::clerk::{Payload, SimClerk, Transport};
 use crate::cluster::{Cluster, EdgeCore};
 use crate::combining_clerk::CombiningClerk;
@@ -97,11 +98,9 @@ impl Workload {
         let edges = Rc::new(Edges::new(world, cluster, Follows { policy: false, keyspaces: false }));
         for number in first_combining..running {
             let process = world.start(NodeId(FIRST_CLIENT + number));
-            let transport =
-                Transport::new(world, cluster, process, config.loss, |_| unreachable!("its calls use edges"));
             let client = CombiningClient {
                 client: Client(number),
-                clerk: CombiningClerk::new(transport, Rc::clone(&edges), policy_of(config), config.planted),
+                clerk: combining_clerk(world, cluster, &edges, process, config),
                 world: world.clone(),
                 process,
             };
@@ -155,20 +154,20 @@ impl Workload {
             let width = random.between(2, CONCURRENT_CALLS_MAX);
             let end = step + width + random.below(width);
             // Writes without a session stay open after a loss, which multiplies the states of the check.
-            let kind = if width <= 3 { Kind::WriteOnce } else { Kind::Write };
+            let writes = if width <= 3 { Writes::Unstamped } else { Writes::ExactlyOnce };
             while step < end || !in_flight.is_empty() {
                 while step < end && (in_flight.len() as u64) < width {
                     let key = format!("key-{}", random.below(u64::from(config.keys)));
                     let call = self.draw_call((client, step), &key, &mut random);
                     let history = &mut self.state.borrow_mut().history;
                     let id = history.invoke(client, key.as_bytes(), call.clone(), world.time().0);
-                    clerk.start(step, spec(kind, &key, &call));
+                    clerk.start(step, batches::operation(payload(&key, &call)), writes, CALL_TIMEOUT);
                     in_flight.insert(step, (id, call));
                     step += 1;
                 }
                 let (finished, result) = clerk.next_finished().await;
                 let (id, call) = in_flight.remove(&finished).expect("each call finishes once");
-                self.end(id, &call, result, world.time().0);
+                self.end(id, &call, result.map(batches::answered), world.time().0);
             }
             world.sleep(process, Duration::from_micros(random.below(4 * config.pause_us_max))).await;
         }
@@ -282,6 +281,18 @@ struct CombiningClient {
     clerk: CombiningClerk,
     world: WorldHandle,
     process: Process,
+}
+
+pub(crate) fn combining_clerk(
+    world: &WorldHandle,
+    cluster: &Cluster,
+    edges: &Rc<Edges>,
+    process: Process,
+    config: &WorkloadConfig,
+) -> CombiningClerk {
+    let transport =
+        Transport::new(world, cluster, process, config.loss, |_| unreachable!("its calls use edges"));
+    CombiningClerk::new(transport, Rc::clone(edges), policy_of(config), config.planted)
 }
 
 fn policy_of(config: &WorkloadConfig) -> Config {
