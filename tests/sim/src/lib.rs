@@ -18,6 +18,7 @@
 //! | [`history`], [`linear`] | the history of client operations, and the linearizability checker |
 //! | [`cluster`] | nodes of the product on simulated machines |
 //! | [`clerk`], [`workload`] | the product's Clerk, and the client workload |
+//! | [`expiry`] | clients with keys that expire and with a counter, checked against models |
 //! | [`keyspace`] | clients, watchers and checks of the etcd keyspace; its mirror, and switches to it |
 //! | [`tenants`] | creation, restore and deletion of further keyspaces, each with those clients |
 //! | [`edges`] | the product's edge on every core, and gRPC calls to it |
@@ -48,6 +49,7 @@ pub mod disk;
 pub mod edges;
 pub mod env;
 pub mod executor;
+pub mod expiry;
 pub mod history;
 pub mod inspect;
 pub mod keyspace;

@@ -67,6 +67,20 @@ pub enum Mark {
     /// A follower is the witness of its read of the system group.
     ReadWitnessed,
 
+    // --expiry
+    /// A write is the first call to find its key expired, and creates it again.
+    ExpiredKeyCreated,
+    /// A scan is the first call to find a key expired.
+    ScanOmitsExpiredKey,
+    /// Calls start at the tick after the leader has applied an entry at the time of a clock step.
+    CallsFollowClockStep,
+    TtlRenewed,
+    TtlRemoved,
+    /// An increment of the shared counter is answered.
+    CounterIncremented,
+    /// An Increment overflows, or finds no integer.
+    IncrementRefused,
+
     // --many-shards
     /// A core flushes several groups in one round, because they share its memory or its log.
     SharedFlushRound,

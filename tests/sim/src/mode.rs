@@ -23,6 +23,9 @@ pub struct Mode {
     /// Run Clerks with concurrent calls, which they combine into batches for the product's edge.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
     batches: bool,
+    /// Run Clerks with keys that expire, and with a shared counter.
+    #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
+    expiry: bool,
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]
     many_shards: bool,
@@ -67,6 +70,7 @@ impl Mode {
             disks_fill: self.full_disks,
             is_crowded: self.crowd,
             has_batches: self.batches,
+            has_expiry: self.expiry,
             has_many_shards: self.many_shards,
             uses_keyspace: self.keyspace,
             has_tenants: self.tenants,
@@ -118,6 +122,7 @@ impl fmt::Display for Mode {
             (self.many_shards, "many-shards"),
             (self.crowd, "crowd"),
             (self.batches, "batches"),
+            (self.expiry, "expiry"),
             (self.keyspace, "keyspace"),
             (self.tenants, "tenants"),
             (self.mirrors, "mirrors"),

@@ -17,6 +17,7 @@ use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::{Crash, DiskConfig};
 use crate::edges::{Edges, Follows};
 use crate::executor::{Stop, World, WorldConfig, WorldTime};
+use crate::expiry::ExpiryWorkload;
 use crate::history::{Answer, History, Outcome};
 use crate::inspect;
 use crate::keyspace::KeyspaceWorkload;
@@ -45,6 +46,8 @@ pub struct Options {
     pub is_crowded: bool,
     /// Whether some clients have concurrent calls, and combine them.
     pub has_batches: bool,
+    /// Whether some clients use keys that expire, and a counter.
+    pub has_expiry: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
     pub has_many_shards: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
@@ -94,6 +97,8 @@ pub enum Failure {
     Invariant(InvariantViolation),
     /// The client history is not linearizable, or a stream's operations are out of order.
     History(String),
+    /// A key with a time to live, or a counter, had a wrong answer.
+    Expiry(String),
     /// A node did not obey the access policy.
     Access(String),
     /// A change of members had a wrong answer.
@@ -115,6 +120,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Invariant(violation) => write!(f, "invariant violated: {violation}"),
             Self::History(explanation) => write!(f, "the client history is not linearizable:\n{explanation}"),
+            Self::Expiry(what) => write!(f, "an expiring key or a counter is wrong: {what}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
             Self::Tenants(what) => write!(f, "a created keyspace is wrong: {what}"),
@@ -163,6 +169,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         keyspace: None,
         tenants: None,
         access: None,
+        expiry: None,
         strays: None,
         is_healed: false,
     };
@@ -176,6 +183,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let edges = Rc::new(Edges::new(&run.world, &run.cluster, follows));
     run.tenants = options.has_tenants.then(|| TenantWorkload::start(&run.world, &run.cluster, &edges));
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
+    run.expiry =
+        options.has_expiry.then(|| ExpiryWorkload::start(&run.world, &run.cluster, &edges, &workload_config));
     run.inject_faults(&workload, options)?;
     run.nemesis.heal();
     if options.is_crowded {
@@ -183,10 +192,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
         run.cluster.end_losses();
     }
     run.is_healed = true;
-    run.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
-    run.tenants.iter().for_each(TenantWorkload::stop);
-    run.access.iter().for_each(AccessWorkload::stop);
-    run.operator.iter_mut().for_each(Operator::finish);
+    run.stop_workloads();
     run.converge(&workload)?;
     check_history(&workload, run.cluster.marks())?;
     if let Some(keyspace) = &run.keyspace {
@@ -215,7 +221,9 @@ fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster
     let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
     let cluster = Cluster::with_spares(world, draw_cluster(random, options), spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
-    if options.has_batches || options.changes_policy {
+    if options.has_expiry {
+        cluster.finalize_at_founding();
+    } else if options.has_batches || options.changes_policy {
         cluster.draw_finalization(world.random(0x6669_6e61_6c00));
     }
     cluster
@@ -233,6 +241,7 @@ fn count_operations(run: &Run, workload: &Workload) -> usize {
         + run.keyspace.as_ref().map_or(0, KeyspaceWorkload::operations)
         + run.tenants.as_ref().map_or(0, TenantWorkload::operations)
         + run.operator.as_ref().map_or(0, |operator| operator.revision() as usize)
+        + run.expiry.as_ref().map_or(0, ExpiryWorkload::operations)
         + run.access.as_ref().map_or(0, AccessWorkload::operations)
 }
 
@@ -301,6 +310,16 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         let operations = drawn.operations / if options.has_tenants { 4 } else { 2 };
         return WorkloadConfig { clients: 1, streams: 0, operations, pause_us_max: 300_000, ..drawn };
     }
+    if options.has_expiry {
+        // This client sets the length of the run.
+        return WorkloadConfig {
+            clients: 1,
+            streams: 0,
+            operations: drawn.operations / 3,
+            pause_us_max: 400_000,
+            ..drawn
+        };
+    }
     if options.changes_policy {
         return WorkloadConfig { clients: 1, streams: 0, pause_us_max: 200_000, ..drawn };
     }
@@ -323,6 +342,7 @@ struct Run {
     keyspace: Option<KeyspaceWorkload>,
     tenants: Option<TenantWorkload>,
     access: Option<AccessWorkload>,
+    expiry: Option<ExpiryWorkload>,
     operator: Option<Operator>,
     strays: Option<Strays>,
     is_healed: bool,
@@ -381,12 +401,21 @@ impl Run {
             && lanes.any(|lane| lane.batches().windows(2).any(is_delayed))
     }
 
+    fn stop_workloads(&mut self) {
+        self.keyspace.iter().for_each(KeyspaceWorkload::stop_writing);
+        self.tenants.iter().for_each(TenantWorkload::stop);
+        self.access.iter().for_each(AccessWorkload::stop);
+        self.expiry.iter().for_each(ExpiryWorkload::stop);
+        self.operator.iter_mut().for_each(Operator::finish);
+    }
+
     /// Waits until every client has finished and all replicas are whole and equal.
     fn converge(&mut self, workload: &Workload) -> Result<(), Failure> {
         let mut left = CONVERGENCE_TIME_MAX;
         let step = Duration::from_millis(250);
         while !(workload.is_done()
             && self.access.iter().all(AccessWorkload::is_done)
+            && self.expiry.iter().all(|expiry| expiry.unfinished().is_none())
             && self.replicas_agree()
             && self.operator.iter().all(|operator| operator.unfinished().is_none())
             && self.unfinished_keyspace().is_none())
@@ -437,6 +466,7 @@ impl Run {
             self.cluster.check_invariants().map_err(Failure::Invariant)?;
             self.keyspace.iter().try_for_each(KeyspaceWorkload::check_answers).map_err(Failure::History)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
+            self.expiry.iter().try_for_each(ExpiryWorkload::check).map_err(Failure::Expiry)?;
             self.tenants.iter().try_for_each(TenantWorkload::step).map_err(Failure::Tenants)?;
             if let Some(strays) = &mut self.strays {
                 strays.check().map_err(Failure::Strays)?;
@@ -499,6 +529,7 @@ impl Run {
         let mut text = format!("clients done: {}\n", workload.is_done());
         text.extend(self.unfinished_keyspace().map(|what| format!("keyspace: {what}\n")));
         text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
+        text.extend(self.expiry.iter().filter_map(|it| Some(format!("expiry: {}\n", it.unfinished()?))));
         text.extend(self.operator.iter().filter_map(|it| Some(format!("members: {}\n", it.unfinished()?))));
         for node in self.cluster.nodes() {
             text +=

@@ -21,6 +21,11 @@ pub(super) enum Finalizing {
 }
 
 impl Cluster {
+    /// Lets the founders finalize the cluster. Call it before the first node starts.
+    pub fn finalize_at_founding(&self) {
+        self.inner.finalizing.set(Finalizing::AtFounding);
+    }
+
     /// Decides whether and when the cluster is finalized. Call it before the first node starts.
     pub fn draw_finalization(&self, mut random: Random) {
         use Finalizing::*;
