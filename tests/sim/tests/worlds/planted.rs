@@ -68,6 +68,9 @@ const OF_ACCESS: [(&str, u64); 3] =
 /// The faults that Clerks with combined calls detect.
 const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 20)];
 
+/// The faults that clients with expiring keys detect.
+const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed", 1)];
+
 /// The faults that changes of members detect. `members` has scenarios for the others.
 const OF_MEMBERS: [(&str, u64); 11] = [
     ("RemovedBeforeSettled", 2),
@@ -150,6 +153,11 @@ fn deliberate_faults_of_access_control_are_detected() {
 #[test]
 fn deliberate_faults_of_combined_calls_are_detected() {
     find_all(OF_BATCHES.iter(), &Options { has_batches: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_expiry_are_detected() {
+    find_all(OF_EXPIRY.iter(), &Options { has_expiry: true, ..Options::default() });
 }
 
 #[test]

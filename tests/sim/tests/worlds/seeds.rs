@@ -98,6 +98,25 @@ fn runs_with_combined_calls_are_correct() {
 }
 
 #[test]
+fn runs_with_expiring_keys_are_correct() {
+    let marks = [
+        ExpiredKeyCreated,
+        ScanOmitsExpiredKey,
+        CallsFollowClockStep,
+        TtlRenewed,
+        TtlRemoved,
+        CounterIncremented,
+        IncrementRefused,
+        ShardBatchResent,
+        LeaderChanged,
+        TableSent,
+        NodeRecovered,
+    ];
+    run_seeds("--expiry", 0..30, &marks);
+    run_seeds("--expiry --full-disks", 0..6, &[ExpiredKeyCreated, DiskFull]);
+}
+
+#[test]
 fn runs_with_many_shards_are_correct() {
     run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
@@ -187,11 +206,12 @@ fn a_missed_mark_is_reported_with_the_command_that_searches_it() {
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in 2..12 {
+    for seed in 2..13 {
         let options = Options {
             uses_keyspace: (6..9).contains(&seed),
             has_tenants: seed == 10,
             has_mirrors: seed == 11,
+            has_expiry: seed == 12,
             changes_policy: (9..11).contains(&seed),
             changes_members: seed == 2,
             has_mistakes: seed == 2,
