@@ -316,8 +316,12 @@ proptest! {
         let Ok((revision, QueryAnswer::Scan { kvs, .. })) = state.query(&scan, &Base::default()) else {
             panic!("unexpected answer to a Scan");
         };
+        let base = Base::default();
+        let of_deadline =
+            |key: &Bytes| Some(digest::of_deadline(key, state.reading(&base).find(key)?.deadline));
+        let of_deadlines = kvs.iter().filter_map(|kv| of_deadline(&kv.key)).fold(0, u64::wrapping_add);
         let keys = kvs.into_iter().map(|kv| (kv.key.to_vec(), kv)).collect();
-        prop_assert_eq!(state.digest(), digest_of(&keys, revision));
+        prop_assert_eq!(state.digest(), digest_of(&keys, revision).wrapping_add(of_deadlines));
     }
 
     /// Requests are duplicated and reordered. Each is applied at most once, and all answers to a request are

@@ -106,8 +106,8 @@ fn unknown_formats_and_tags_are_errors() {
     let truncated = DecodeError::Truncated { wanted: 1, left: 0 };
     assert_eq!(Command::decode(Bytes::new()), Err(truncated));
     assert_eq!(Command::decode(Bytes::from_static(&[2, 1])), Err(DecodeError::Format(2)));
-    let unknown = DecodeError::Unknown { what: "command", tag: 9 };
-    assert_eq!(Command::decode(Bytes::from_static(&[1, 9])), Err(unknown));
+    let unknown = DecodeError::Unknown { what: "command", tag: 99 };
+    assert_eq!(Command::decode(Bytes::from_static(&[1, 99])), Err(unknown));
     let unknown = DecodeError::Unknown { what: "flag", tag: 2 };
     assert_eq!(Answer::decode(Bytes::from_static(&[1, 1, 2])), Err(unknown));
     assert_eq!(Refusal::decode(Bytes::from_static(&[1, 1, 0])), Err(DecodeError::Trailing { bytes: 1 }));
