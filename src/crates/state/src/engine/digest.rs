@@ -16,6 +16,8 @@ use distribkv_base::codec::Sink;
 use distribkv_base::ids::{Index, Revision, Sequence, SessionId};
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
+use super::deadlines::NEVER;
+
 /// The seed of a hash, which separates different kinds of data.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
@@ -30,6 +32,8 @@ pub(crate) enum Kind {
     Request = 5,
     Revision = 6,
     Batch = 7,
+    Deadline = 8,
+    Clock = 9,
 }
 
 /// An incremental hash.
@@ -79,6 +83,17 @@ pub(crate) fn of_entry(
     of_numbers(numbers, xxh64(key, Kind::Entry as u64))
 }
 
+/// What a deadline adds to the hash of its entry.
+#[inline]
+pub(crate) fn of_deadline(key: &[u8], deadline: u64) -> u64 {
+    if deadline == NEVER { 0 } else { xxh64(&deadline.to_le_bytes(), xxh64(key, Kind::Deadline as u64)) }
+}
+
+/// What a shard's clock adds to the digest of its state.
+pub(crate) fn of_clock(clock_ms: u64) -> u64 {
+    if clock_ms == 0 { 0 } else { xxh64(&clock_ms.to_le_bytes(), Kind::Clock as u64) }
+}
+
 /// The hash of a session without its answers.
 pub(crate) fn of_session(id: SessionId, ttl_ms: u64, last_active: Index, acknowledged: Sequence) -> u64 {
     of_numbers([id.0, ttl_ms, last_active.0, acknowledged.0], Kind::Session as u64)
@@ -89,9 +104,10 @@ pub(crate) fn of_revision(revision: Revision) -> u64 {
     xxh64(&revision.0.to_le_bytes(), Kind::Revision as u64)
 }
 
-/// Combines the digests of a state's parts: its revision, its keys and its sessions.
-pub(crate) fn of_state(revision: Revision, keys: u64, sessions: u64) -> u64 {
-    of_revision(revision).wrapping_add(keys).wrapping_add(sessions)
+/// Combines the digests of a state's parts: its revision, its keys, and the sum of its sessions and its
+/// clock.
+pub(crate) fn of_state(revision: Revision, keys: u64, rest: u64) -> u64 {
+    of_revision(revision).wrapping_add(keys).wrapping_add(rest)
 }
 
 #[cfg(test)]

@@ -218,7 +218,7 @@ impl<E: Env> Replica<E> {
     }
 
     /// Advances Raft's clock.
-    pub(crate) fn tick(&mut self, ticks: u32, turn: &mut Turn<'_>) {
+    pub(crate) fn tick(&mut self, ticks: u32, raw_now: Instant, turn: &mut Turn<'_>) {
         if self.log.lane().waits_for_room() {
             self.raft.waits_for_room();
         }
@@ -236,10 +236,12 @@ impl<E: Env> Replica<E> {
         }
         self.tick_repair(turn);
         self.send_digests(turn);
+        let may_expire = self.make_room_for_expiry(turn.config);
         let ReplicaCalls { mut cx, service, transfers, lane, is_damaged, .. } = self.calls(turn);
         let has_moved = transfers.settle(service.state().revision(), &mut cx);
         if !is_damaged {
             service.tick(cx.raft, !lane.is_exhausted(), cx.turn.now);
+            service.tick_keys(cx.raft, may_expire && !lane.is_exhausted(), raw_now);
         }
         if has_moved && self.service.kind() == GroupKind::Etcd {
             self.hold.begin(turn.now);
@@ -250,6 +252,18 @@ impl<E: Env> Replica<E> {
             let conditions = LeaderConditions { shard, lane, is_disk_short };
             self.balance.transfer_if_due(&conditions, &mut self.raft, turn.config, turn.now);
         }
+    }
+
+    /// Returns whether keys can expire now. If the memtable prevents that, it requests a flush.
+    fn make_room_for_expiry(&mut self, config: &Config) -> bool {
+        if !self.service.has_expiring_keys() {
+            return false;
+        }
+        let has_room = self.storage.has_room_for_expiry(self.service.state(), &config.snapshots);
+        if !has_room && self.service.state().memtable_bytes() > 0 {
+            self.storage.flushes.request();
+        }
+        has_room
     }
 
     /// Aligns the heartbeats with those of the other cores; see [`Raft::align`].
@@ -657,6 +671,7 @@ impl<E: Env> Replica<E> {
             kind: self.service.kind(),
             repair_from: self.repair.index_min(),
             is_replaying: self.is_replaying(),
+            has_expiring_keys: self.service.has_expiring_keys(),
             may_need_snapshot: self.raft.leader().is_none()
                 || self.reporter.lag.delay(self.applied()).is_none(),
             has_queued_writes: self.log.has_queued(),
@@ -742,6 +757,7 @@ impl<E: Env> Replica<E> {
     /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
+        self.service.measure_expiry(totals);
         self.storage.measure(self.service.state(), totals);
         totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());

@@ -106,8 +106,8 @@ fn unknown_formats_and_tags_are_errors() {
     let truncated = DecodeError::Truncated { wanted: 1, left: 0 };
     assert_eq!(Command::decode(Bytes::new()), Err(truncated));
     assert_eq!(Command::decode(Bytes::from_static(&[2, 1])), Err(DecodeError::Format(2)));
-    let unknown = DecodeError::Unknown { what: "command", tag: 9 };
-    assert_eq!(Command::decode(Bytes::from_static(&[1, 9])), Err(unknown));
+    let unknown = DecodeError::Unknown { what: "command", tag: 99 };
+    assert_eq!(Command::decode(Bytes::from_static(&[1, 99])), Err(unknown));
     let unknown = DecodeError::Unknown { what: "flag", tag: 2 };
     assert_eq!(Answer::decode(Bytes::from_static(&[1, 1, 2])), Err(unknown));
     assert_eq!(Refusal::decode(Bytes::from_static(&[1, 1, 0])), Err(DecodeError::Trailing { bytes: 1 }));
@@ -170,7 +170,7 @@ inverse!(batch_answers_round_trip, Answer, strategies::write_outcomes().prop_map
 #[test]
 fn batches_match_their_documented_format() {
     let delete = Write::Delete { key: "k".into(), if_mod_revision: None, return_previous: Previous::Omit };
-    let command = Command::Batch { id: None, writes: Writes([delete].into()) };
+    let command = Command::Batch { id: None, writes: Writes::from_iter([delete]) };
     assert_eq!(encoded(|out| command.encode(out)), [1, 7, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, b'k', 0]);
     let query = Query::Batch(Reads([Query::Get { key: "k".into() }].into()));
     assert_eq!(encoded(|out| query.encode(out)), [1, 4, 1, 0, 0, 0, 1, 1, 0, 0, 0, b'k']);

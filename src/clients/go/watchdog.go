@@ -1,0 +1,82 @@
+package distribkv
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+)
+
+const (
+	// For each of these sizes in a request, the timeout grows by an eighth.
+	uploadBytes = 64 << 10
+	// Later calls may overtake an upload for this multiple of that time, because they share its link.
+	sharedUploadFactor = 16
+	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
+	timeoutsMax = 32
+)
+
+// A socket records the progress of a connection. Its times count from openedAt.
+type socket struct {
+	net.Conn
+	openedAt      time.Time
+	readAt        atomic.Int64
+	answeredStart atomic.Int64 // the start of the attempt that was answered last
+}
+
+func (s *socket) now() time.Duration { return time.Since(s.openedAt) }
+
+func (s *socket) Read(buffer []byte) (int, error) {
+	count, err := s.Conn.Read(buffer)
+	s.readAt.Store(int64(s.now()))
+	return count, err
+}
+
+// A watchdog is the context of an attempt. It ends the attempt at its timeout, unless a slow link explains
+// the delay. A resend would only add to the load of that link.
+type watchdog struct {
+	context.Context
+	cancel         context.CancelFunc
+	timer          *time.Timer
+	socket         *socket
+	start, timeout time.Duration
+	headStart      time.Duration // over a later attempt whose answer shows that the link is not the cause
+	isTransferring atomic.Bool   // the answer has begun
+}
+
+func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
+	w := &watchdog{socket: s, start: s.now(), timeout: r.timeout}
+	// A node resets the call at this deadline, even while it sends the answer.
+	longest := r.timeout
+	if r.method == wire.KV_ShardBatch || r.method == wire.KV_Scan {
+		longest *= timeoutsMax
+	}
+	w.Context, w.cancel = context.WithTimeout(ctx, longest)
+	// A node may receive for a while before it sends a window update.
+	upload := r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
+	w.headStart = r.timeout/2 + sharedUploadFactor*upload
+	w.timer = time.AfterFunc(r.timeout+upload, w.expire)
+	return w
+}
+
+func (w *watchdog) expire() {
+	defer w.cancel()
+	for w.Err() == nil {
+		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
+		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
+		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start+w.headStart
+		if silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
+			return
+		}
+		sleep(w, w.timeout-silence)
+	}
+}
+
+func (w *watchdog) answered() { w.socket.answeredStart.Store(int64(w.start)) }
+
+func (w *watchdog) stop() {
+	w.timer.Stop()
+	w.cancel()
+}
