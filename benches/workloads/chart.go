@@ -16,7 +16,7 @@ type chartRow struct {
 	detail               string // # stands for the size
 }
 
-// The rows are fixed, so that no run chooses its own best ones. Valkey is expected to win both of its rows.
+// The rows are fixed, so that no run chooses its own best ones.
 var chartRows = []chartRow{
 	{"program-put", etcdName, "Puts a second", "the Clerk; both sync on a quorum"},
 	{"program-put", zooKeeperName, "Puts a second", "the Clerk; both sync on a quorum"},
