@@ -7,6 +7,7 @@
 //! | [`codec`] | the byte reader and writer of the binary formats |
 //! | [`http2`] | frames and HPACK |
 //! | [`input`] | parsers of addresses, durations and paths |
+//! | [`size`] | sizes in texts for people |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | [`planted`] | bugs that tests plant on purpose |
 //!
@@ -18,4 +19,5 @@ pub mod ids;
 pub mod input;
 pub mod keyspace;
 pub mod planted;
+pub mod size;
 pub mod slot;
