@@ -4,12 +4,12 @@
 //! A node may use at most seven tenths of the available memory. The changes of the shards get up to half of
 //! that. The cache follows the node's memory budget, or has a fixed size if the memory is small.
 
+use distribkv_base::size::Size;
 use distribkv_shard::config::{Node, PROFILE_THROUGHPUT, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;
 use super::memory::{cores_with_lanes, memory_bytes_max, replicas};
-use super::units::bytes_text;
 
 /// A recommended setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub fn built_in(host: &Host, settings: &Settings) -> Choice {
     larger.node.snapshot_bytes_max =
         Settings::of_layers(&layer).expect("a built-in profile is valid").node.snapshot_bytes_max;
     let (needed, memory) = (memory_bytes_max(&larger, cores(host).0), node_memory(host, settings));
-    let sizes = format!("`throughput` may need {} of {}", bytes_text(needed), bytes_text(memory));
+    let sizes = format!("`throughput` may need {} of {}", Size(needed), Size(memory));
     if needed <= memory / THROUGHPUT_MEMORY_SHARE {
         let reason = format!("{sizes}. It flushes less often than `balanced`, but a start replays more.");
         return choice("profile", "throughput", reason);
@@ -122,7 +122,7 @@ fn log(host: &Host, settings: &Settings, lanes: u64, disk: Option<&Disk>) -> Vec
     let reason = if segment < wanted {
         format!(
             "With {} free, the logs of {lanes} lanes should use about a tenth of the space.",
-            bytes_text(host.dir.free_bytes)
+            Size(host.dir.free_bytes)
         )
     } else if rate == 0 {
         "The default: segment switches are rare, and preallocation is fast.".into()
@@ -184,12 +184,12 @@ fn memory(host: &Host, settings: &Settings, cores: u64, lanes: u64, disk: Option
     };
     let (shards, groups) = (settings.cluster.shards, replicas(settings));
     let fits = if with(changes, cache) <= budget {
-        format!("The node then needs {} of {}", bytes_text(with(changes, cache)), bytes_text(limit))
+        format!("The node then needs {} of {}", Size(with(changes, cache)), Size(limit))
     } else {
         format!(
             "Even with this minimum, a node with {shards} shards may need {} of {}: add memory",
-            bytes_text(with(changes, cache)),
-            bytes_text(limit)
+            Size(with(changes, cache)),
+            Size(limit)
         )
     };
     (

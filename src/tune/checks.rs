@@ -1,5 +1,6 @@
 //! The checks, one function for each fact: the desired value, the assessment, and how to change it.
 
+use distribkv_base::size::Size;
 use distribkv_shard::config::{CLUSTER_SHARDS_MAX, Cores, Io, Node, Settings};
 
 use super::advice::is_memory_minimal;
@@ -10,7 +11,6 @@ use super::finding::{Finding, Measured};
 use super::memory::{cores_with_lanes, memory_bytes_max};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
-use super::units::bytes_text;
 
 /// The oldest kernel that nodes run on. They open files as `/proc/self/fd/N` through io_uring, whose workers
 /// are threads of the process only from this version on.
@@ -133,9 +133,12 @@ fn locked_memory(host: &Host) -> Finding {
     let executors = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
     let needed = (LOCKED_BYTES_PER_CORE * executors).max(LOCKED_LIMIT_MIN);
     let state = if host.lockable_bytes < needed { Assessment::Needed } else { Assessment::Ok };
-    let found =
-        if host.lockable_bytes == u64::MAX { "no limit".to_owned() } else { bytes_text(host.lockable_bytes) };
-    let wanted = format!("{} ({} per core)", bytes_text(needed), bytes_text(LOCKED_BYTES_PER_CORE));
+    let found = if host.lockable_bytes == u64::MAX {
+        "no limit".to_owned()
+    } else {
+        Size(host.lockable_bytes).to_string()
+    };
+    let wanted = format!("{} ({} per core)", Size(needed), Size(LOCKED_BYTES_PER_CORE));
     Finding::of("locked memory", state, found, &wanted)
         .or_change("ulimit -l, LimitMEMLOCK=infinity, or limits.d (see tuning/host)")
         .logged_at_start()
@@ -239,8 +242,8 @@ fn memory(host: &Host, settings: &Settings) -> Finding {
     } else {
         Assessment::Ok
     };
-    let found = format!("{}{by}, {} available", bytes_text(limit), bytes_text(memory.available));
-    let wanted = format!("{} for these settings", bytes_text(most));
+    let found = format!("{}{by}, {} available", Size(limit), Size(memory.available));
+    let wanted = format!("{} for these settings", Size(most));
     Finding::of("memory", state, found, &wanted).or_change(change).logged_at_start()
 }
 
@@ -249,15 +252,15 @@ fn memory_setting(settings: &Settings, of_host: u64, needed: u64) -> Option<Find
     let set = settings.node.memory_bytes;
     let has_large_memtables = settings.node.snapshot_bytes_max > Node::default().snapshot_bytes_max;
     let (wanted, change) = if set > of_host {
-        let wanted = format!("at most the {} that this process has", bytes_text(of_host));
+        let wanted = format!("at most the {} that this process has", Size(of_host));
         (wanted, "lower memory_bytes. Until then the node assumes that it has all of that memory")
     } else if set > 0 && set < needed && has_large_memtables {
-        let wanted = format!("{} for these settings", bytes_text(needed));
+        let wanted = format!("{} for these settings", Size(needed));
         (wanted, "raise memory_bytes, or lower snapshot_bytes_max, for example with --profile balanced")
     } else {
         return None;
     };
-    let found = format!("memory_bytes is {}", bytes_text(set));
+    let found = format!("memory_bytes is {}", Size(set));
     Some(Finding::of("memory", Assessment::Better, found, &wanted).or_change(change))
 }
 
@@ -269,7 +272,7 @@ fn swap(host: &Host) -> Finding {
         return Finding::of("swap", Assessment::Ok, "none".into(), "none, or swappiness <= 10");
     }
     let state = if swappiness > SWAPPINESS_MAX { Assessment::Better } else { Assessment::Ok };
-    let found = format!("{}, swappiness {swappiness}", bytes_text(host.memory.swap));
+    let found = format!("{}, swappiness {swappiness}", Size(host.memory.swap));
     Finding::of("swap", state, found, "none, or swappiness <= 10")
         .or_change("sysctl -w vm.swappiness=1: reading a swapped-out page stalls a whole core")
 }
@@ -338,8 +341,8 @@ fn free_space(host: &Host, settings: &Settings) -> Finding {
         free if free < wanted => Assessment::Better,
         _ => Assessment::Ok,
     };
-    let wanted = format!("{}, and twice the data", bytes_text(wanted));
-    Finding::of("free space", state, bytes_text(host.dir.free_bytes), &wanted)
+    let wanted = format!("{}, and twice the data", Size(wanted));
+    Finding::of("free space", state, Size(host.dir.free_bytes).to_string(), &wanted)
         .or_change("use a larger disk, or lower segment_bytes and log_segments_max")
 }
 
@@ -350,10 +353,10 @@ fn keyspaces(host: &Host, settings: &Settings) -> Option<Finding> {
     let further = cores.saturating_sub(cores_with_lanes(settings, cores));
     // The log, and the reserve for two segments and the changes.
     let segments = node.segment_bytes.saturating_mul(node.log_segments_max.saturating_add(4));
-    let disk = bytes_text(segments.saturating_add(node.snapshot_bytes_max.saturating_mul(2)));
+    let disk = Size(segments.saturating_add(node.snapshot_bytes_max.saturating_mul(2)));
     let wanted = match node.block_cache_bytes {
         0 => format!("{disk} more free space for each busy one"),
-        cache => format!("{disk} more free space and {} of cache for each busy one", bytes_text(cache)),
+        cache => format!("{disk} more free space and {} of cache for each busy one", Size(cache)),
     };
     let found = format!("may use {further} more executor{}", if further == 1 { "" } else { "s" });
     (further > 0).then(|| Finding::of("keyspaces", Assessment::Ok, found, &wanted))

@@ -22,7 +22,6 @@ pub mod finding;
 mod checks;
 mod memory;
 mod open_files;
-mod units;
 pub mod advice;
 pub mod page;
 

@@ -3,14 +3,21 @@
 
 use std::fmt::Write as _;
 
+use distribkv_base::size::Size;
+
 use super::advice::Choice;
 use super::assessment::Assessment;
 use super::disk::{DEPTHS, Disk, SIZES};
 use super::finding::Finding;
-pub use super::units::bytes_text;
 
 /// The width of the output.
 pub const COLUMNS: usize = 116;
+
+/// Formats a number of bytes.
+#[must_use]
+pub fn bytes_text(bytes: u64) -> String {
+    Size(bytes).to_string()
+}
 
 /// The style of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +147,7 @@ pub fn disk_table(disk: &Disk, style: Style) -> String {
         let alone = disk.cell(bytes, DEPTHS[0]);
         let ms = |us: Option<u64>| us.map_or("-".into(), |us| format!("{}.{:02}", us / 1000, us % 1000 / 10));
         let (p50, p99) = (ms(alone.map(|cell| cell.p50_us)), ms(alone.map(|cell| cell.p99_us)));
-        let mut line = format!("{:8} {p50:>8} {p99:>8} ", bytes_text(u64::from(bytes)));
+        let mut line = format!("{:8} {p50:>8} {p99:>8} ", Size(u64::from(bytes)));
         for depth in DEPTHS {
             let rate = disk.cell(bytes, depth).map_or("-".into(), |cell| rate_text(cell.rate()));
             line += &format!("{rate:>7}");

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use distribkv::host::restore::{Restored, restored_text_with};
-use distribkv::tune::page::bytes_text;
 use distribkv_archive::source::archived::ArchivedCluster;
 use distribkv_archive::source::{BackupFault, Image};
 use distribkv_archive::time::Time;
 use distribkv_base::ids::{ClusterId, NodeId, Revision};
+use distribkv_base::size::Size;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::{KeptHistory, Keyspaces};
 use distribkv_state::auth::Policy;
@@ -136,9 +136,9 @@ fn keyspace(name: &str, keys: u64, revision: Revision, all: &Keyspaces, policy: 
     let settings = created.map(|it| it.settings).unwrap_or_default();
     let mut text = format!("keyspace {name}: {keys} keys of revision {revision}, {users} users");
     text.extend(settings.port.map(|port| format!(", port {port}")));
-    text.extend(settings.quota_bytes.map(|bytes| format!(", quota {}", bytes_text(bytes))));
+    text.extend(settings.quota_bytes.map(|bytes| format!(", quota {}", Size(bytes))));
     text.extend(settings.calls_per_second.map(|calls| format!(", {calls} calls/s")));
-    text.extend(settings.bytes_per_second.map(|bytes| format!(", {}/s", bytes_text(bytes.get()))));
+    text.extend(settings.bytes_per_second.map(|bytes| format!(", {}/s", Size(bytes.get()))));
     text.extend(settings.weight.map(|weight| format!(", weight {weight}")));
     text.extend(settings.retention.map(|kept| match kept {
         KeptHistory::All => ", retention all".into(),

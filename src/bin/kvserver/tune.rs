@@ -20,6 +20,7 @@ use distribkv::tune::advice::{built_in, disk_words};
 use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
+use distribkv_base::size::Size;
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
 
@@ -117,7 +118,7 @@ fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
 /// Benchmarks the disk, with idle and with busy CPUs.
 fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if host.dir.free_bytes < 4 * measure::SCRATCH_BYTES {
-        let free = page::bytes_text(host.dir.free_bytes);
+        let free = Size(host.dir.free_bytes);
         note(format_args!("kvserver tune: disk benchmarks skipped: only {free} are free"));
         return Ok(Measured::default());
     }
