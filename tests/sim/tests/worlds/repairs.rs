@@ -550,6 +550,25 @@ fn an_unused_fetched_table_does_not_remove_the_current_one() {
     wait_until_intact(&story, &wanted);
 }
 
+/// No peer could repair the two nodes that have the latest entries. The error hits each read in turn: of an
+/// entry's blocks, of a flush, and of a merge.
+#[test]
+fn transient_read_errors_on_a_majority_are_no_damage() {
+    let (story, _, lagging, mut wanted) = with_copied_table();
+    story.cluster.crash(lagging, Crash::Process);
+    for after in 0..8 {
+        for node in story.others(lagging) {
+            story.cluster.machine(node).disk().fail(Fault::Once { kind: Kind::Read, after });
+        }
+        wanted += &append(&story, 60);
+    }
+    story.cluster.boot(lagging);
+    wait_until_intact(&story, &wanted);
+    for node in story.others(lagging) {
+        assert_eq!(replica(&story, node).map(|of| of.damages), Some(Damages::default()), "node {node}");
+    }
+}
+
 /// Only one node has the latest entries: the second lags, and the third has lost its disk.
 #[test]
 fn a_restart_ends_the_damage_of_a_read_error_that_no_peer_can_repair() {

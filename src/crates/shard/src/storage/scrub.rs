@@ -13,8 +13,8 @@
 //! - At most `bytes_per_s` are read. The reads bypass all caches, so that they verify the disk and evict no
 //!   blocks that requests use.
 //! - Damage in a table that was replaced meanwhile is ignored.
-//! - A failed read is retried once, as the failure may be transient. A second failure counts as damage,
-//!   like a wrong checksum.
+//! - A failed read is retried, as the failure may be transient. A lasting failure counts as damage, like a
+//!   wrong checksum.
 //!
 //! The scrub repairs nothing itself. It reports damage to the runner, on whose core it runs.
 
@@ -28,7 +28,7 @@ use distribkv_log::{Lane, ScrubStep, SegmentScrub};
 use distribkv_state::engine::table::{Block, BlockHandle, TableIndex};
 
 use crate::runner_config::Scrub;
-use crate::storage::files::file::{RETRY_AFTER, check_frame, read_twice};
+use crate::storage::files::file::{RETRY_AFTER, check_frame};
 use crate::storage::files::{SharedTable, TableFile, TableReadError};
 use crate::storage::shared::{Shared, StateDamage};
 
@@ -50,7 +50,7 @@ struct Round {
     tables: usize,
     segments: usize,
     bytes: u64,
-    /// Failed reads that were retried.
+    /// Failed reads of segments that were retried.
     read_again: usize,
     damaged: usize,
 }
@@ -169,7 +169,7 @@ impl<E: Env> Scrubber<E> {
                 end = end_of(&next);
                 blocks.push(next);
             }
-            let bytes = self.read(async || file.read(first.offset, end - first.offset).await).await?;
+            let bytes = file.read(first.offset, end - first.offset).await?;
             for handle in blocks {
                 let [from, to] =
                     [handle.offset, end_of(&handle)].map(|at| bytes.len().min((at - first.offset) as usize));
@@ -182,19 +182,9 @@ impl<E: Env> Scrubber<E> {
 
     /// Reads a part of a table unverified.
     async fn part(&mut self, file: &TableFile<E>, offset: u64, len: usize) -> Result<Bytes, Left> {
-        let bytes = self.read(async || file.part(offset, len).await).await?;
+        let bytes = file.part(offset, len).await?;
         self.pace(len as u64).await?;
         Ok(bytes)
-    }
-
-    /// Reads, with one retry if the disk fails.
-    async fn read<T>(
-        &mut self,
-        read: impl AsyncFn() -> Result<T, TableReadError>,
-    ) -> Result<T, TableReadError> {
-        let (read, was_again) = read_twice(&self.env, read).await;
-        self.round.read_again += usize::from(was_again);
-        read
     }
 
     /// Verifies a segment of a lane.

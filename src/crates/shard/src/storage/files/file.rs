@@ -59,6 +59,7 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// The file of a table, open for reading.
 pub struct TableFile<E: Env> {
+    env: E,
     file: E::File,
     path: PathBuf,
     named: TableRef,
@@ -136,21 +137,27 @@ pub fn footer_checksum(page: &[u8]) -> u64 {
     u64::from_le_bytes(*first)
 }
 
-/// Reads, and retries once if the disk fails, which may be transient. Returns whether there was a retry.
-pub(crate) async fn read_twice<E: Env, T>(
+/// Retries an operation that the disk fails: at once, and after a pause. A failure marks the replica as
+/// damaged, so transient errors on two nodes would otherwise leave their group without a leader.
+async fn with_retries<E: Env, T>(
     env: &E,
-    read: impl AsyncFn() -> Result<T, TableReadError>,
-) -> (Result<T, TableReadError>, bool) {
-    match read().await {
-        Err(TableReadError::Io { path, source }) => {
-            tracing::warn!(target: LOG_TARGET, path = %path.display(), %source, "a table is read once more");
-            env.sleep(RETRY_AFTER).await;
-            (read().await, true)
+    path: &Path,
+    operation: impl AsyncFn() -> io::Result<T>,
+) -> Result<T, TableReadError> {
+    let mut pauses = [Duration::ZERO, RETRY_AFTER].into_iter();
+    loop {
+        let source = match operation().await {
+            Ok(result) => return Ok(result),
+            Err(source) => source,
+        };
+        let is_missing = matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
+        match pauses.next() {
+            Some(pause) if !is_missing && !is_out_of_file_handles(&source) => {
+                tracing::warn!(target: LOG_TARGET, ?path, %source, ?pause, "cannot read a table, retrying");
+                env.sleep(pause).await;
+            }
+            _ => return Err(TableReadError::failed(path, source)),
         }
-        read @ (Ok(_)
-        | Err(
-            TableReadError::Damaged { .. } | TableReadError::Another { .. } | TableReadError::Doubted { .. },
-        )) => (read, false),
     }
 }
 
@@ -200,9 +207,8 @@ pub(crate) async fn open_table_at<E: Env>(
     shard: ShardId,
     named: &TableRef,
 ) -> Result<OpenTable<E>, TableReadError> {
-    let opened = env.open(&path, OpenMode::Read).await;
-    let file = opened.map_err(|source| TableReadError::failed(&path, source))?;
-    let file = TableFile { file, path, named: *named, salt: 0 };
+    let file = with_retries(env, &path, async || env.open(&path, OpenMode::Read).await).await?;
+    let file = TableFile { env: env.clone(), file, path, named: *named, salt: 0 };
     let page = file.read(Footer::offset(named.bytes), PAGE_BYTES as u64).await?;
     let footer = Footer::decode(&page, named.bytes).map_err(|source| file.damaged(source))?;
     let file = TableFile { salt: footer.header.salt, ..file };
@@ -297,8 +303,8 @@ impl<E: Env> TableFile<E> {
             return Ok(Bytes::new());
         }
         let len = usize::try_from(section.padded_length()).expect("a footer was checked against its file");
-        let options = MapOptions { pos: section.offset, len, fill, lost: Arc::clone(lost) };
-        self.file.map(options).await.map_err(|source| TableReadError::failed(&self.path, source))
+        let options = || MapOptions { pos: section.offset, len, fill, lost: Arc::clone(lost) };
+        with_retries(&self.env, &self.path, async || self.file.map(options()).await).await
     }
 
     /// Reads a section unverified.
@@ -310,8 +316,8 @@ impl<E: Env> TableFile<E> {
     pub(crate) async fn read(&self, offset: u64, len: u64) -> Result<Bytes, TableReadError> {
         let len =
             usize::try_from(len).expect("a part of a file that a footer or an index was checked to have");
-        let read = self.file.read_at(offset, len).await;
-        read.map(Bytes::from).map_err(|source| TableReadError::failed(&self.path, source))
+        let read = async || self.file.read_at(offset, len).await;
+        with_retries(&self.env, &self.path, read).await.map(Bytes::from)
     }
 
     /// Whether a page is the header of this table.

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use distribkv_env::Env;
 use distribkv_state::engine::table::{Block, BlockHandle, PAGE_BYTES, TableIndex};
 
-use crate::storage::files::file::{TableFile, TableReadError, check_frame, read_twice};
+use crate::storage::files::file::{TableFile, TableReadError, check_frame};
 
 /// The polling interval of a request while another one verifies the sections.
 const VERIFYING_WAIT: Duration = Duration::from_millis(1);
@@ -73,7 +73,7 @@ impl<E: Env> TableServer<E> {
             env.sleep(VERIFYING_WAIT).await;
         }
         if self.frame.get() == Frame::Unverified {
-            self.check_frame(env).await?;
+            self.check_frame().await?;
         }
         let end = self.index.footer().file_length.min(offset.saturating_add(bytes_max as u64)).max(offset);
         let blocks = self.blocks_in(offset..end);
@@ -87,7 +87,7 @@ impl<E: Env> TableServer<E> {
         }
         // The read covers the first and the last block whole, so that they can be verified.
         let start = blocks.first().map_or(offset, |first| first.offset.min(offset));
-        let bytes = self.read(env, start, length(blocks.last().map_or(end, end_of).max(end) - start)).await?;
+        let bytes = self.file.part(start, length(blocks.last().map_or(end, end_of).max(end) - start)).await?;
         if start == 0 && bytes.len() >= PAGE_BYTES {
             self.file.check_header(&self.index, &bytes.slice(..PAGE_BYTES))?;
         }
@@ -99,10 +99,10 @@ impl<E: Env> TableServer<E> {
         Ok(bytes.slice(length(offset - start)..length(end - start)))
     }
 
-    async fn check_frame(&self, env: &E) -> Result<(), TableReadError> {
+    async fn check_frame(&self) -> Result<(), TableReadError> {
         self.frame.set(Frame::Verifying);
         let checked =
-            check_frame(&self.file, &self.index, async |offset, len| self.read(env, offset, len).await);
+            check_frame(&self.file, &self.index, async |offset, len| self.file.part(offset, len).await);
         let checked = checked.await;
         self.frame.set(if checked.is_ok() { Frame::Intact } else { Frame::Unverified });
         checked
@@ -121,10 +121,6 @@ impl<E: Env> TableServer<E> {
     /// Fails if the mapped index was lost, in which case the handles read from it may be wrong.
     fn check_index(&self) -> Result<(), TableReadError> {
         if self.index.is_lost() { Err(self.file.lost()) } else { Ok(()) }
-    }
-
-    async fn read(&self, env: &E, offset: u64, len: usize) -> Result<Bytes, TableReadError> {
-        read_twice(env, async || self.file.part(offset, len).await).await.0
     }
 }
 
