@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
-use distribkv_state::kv::{Command, Operation, Previous, Query, QueryAnswer, Txn, Write};
+use distribkv_state::kv::{Change, Command, Operation, Previous, Query, QueryAnswer, Txn, Write, Writes};
 use sim::cluster::{Cluster, ClusterConfig, Ending};
 use sim::disk::{Crash, Disk, DiskConfig};
 use sim::executor::{World, WorldConfig};
@@ -282,6 +282,29 @@ fn growing_writes_are_refused_below_the_watermark_and_deletes_free_space() {
         assert!(after < before - MIB, "{before} bytes were used before the deletes, {after} after");
         story.check();
     }
+}
+
+/// The steps of the shard's clock would otherwise fill the rest of the log, which deletes need.
+#[test]
+fn expiry_pauses_while_no_flush_fits() {
+    let mut story = Story::begin(1, 16 * MIB);
+    let set_ttl = |story: &Story| {
+        let change = Change::SetTtl { key: name(0), ttl_ms: 20_000, if_mod_revision: None };
+        story.call(Request::Command(Command::Batch { id: None, writes: Writes([change].into()) }), LONG)
+    };
+    assert!(story.put(0) && story.put(1), "the disk has space");
+    assert!(matches!(set_ttl(&story), Some(Ok(_))), "the disk has space");
+    story.leave_free(1, 0);
+    story.world.run_for(Duration::from_secs(60));
+    assert_full(set_ttl(&story));
+    assert!(story.value(0).is_some(), "a key that cannot be renewed has expired");
+    assert!(story.delete(1), "the log has no room for a delete");
+
+    story.leave_free(1, 16 * MIB);
+    story.wait_until_serving();
+    story.world.run_for(Duration::from_secs(25));
+    story.expected.insert(0, vec![None]);
+    story.check();
 }
 
 #[test]
