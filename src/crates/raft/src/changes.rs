@@ -102,8 +102,11 @@ impl Raft {
 
     /// Marks the configuration of a new leader with its term.
     pub(super) fn restamp(&mut self) {
+        if self.config.planted.is(PlantedBug::RestampOmitted) {
+            return;
+        }
         let current = self.configuration();
-        if current.stamp.version > 0 && !self.config.planted.is(PlantedBug::RestampOmitted) {
+        if current.stamp.version > 0 {
             let stamp = Stamp { term: self.term, ..current.stamp };
             self.members.store(Configuration { stamp, ..current.clone() });
         }
@@ -130,8 +133,7 @@ impl Raft {
     /// Takes the next step towards the target, if one is possible. Called with every regular heartbeat.
     pub(super) fn advance_configuration(&mut self) {
         let (RoleState::Leader(own), current) = (&self.role, self.configuration()) else { return };
-        let obeys_any = self.config.planted.is(PlantedBug::OutdatedTargetObeyed);
-        let known = self.members.target.as_ref().filter(|it| it.revision >= current.revision || obeys_any);
+        let known = self.current_target();
         let is_fixed = current.stamp.version == 0
             && known.is_none_or(|it| Some(it.revision) == self.members.founding_revision);
         if is_fixed || own.transfer.is_some() || self.writes.is_full() || !self.is_settled(own) {
@@ -148,6 +150,15 @@ impl Raft {
         }
     }
 
+    /// The target, unless the configuration follows a later one already.
+    fn current_target(&self) -> Option<&Target> {
+        let target = self.members.target.as_ref();
+        if self.config.planted.is(PlantedBug::OutdatedTargetObeyed) {
+            return target;
+        }
+        target.filter(|it| it.revision >= self.configuration().revision)
+    }
+
     /// Starts the transfer of a leader that is to be demoted. If it fails, proposals get T before the next.
     fn leave_to(&mut self, to: NodeId) {
         let RoleState::Leader(own) = &mut self.role else { return };
@@ -160,15 +171,27 @@ impl Raft {
 
     /// See the module documentation.
     fn is_settled(&self, own: &Leader) -> bool {
-        let (stamp, planted) = (self.configuration().stamp, self.config.planted);
-        let ignores_term = planted.is(PlantedBug::OlderTermStampSettles);
-        let is_current = |it: Stamp| it == stamp || (ignores_term && it.version == stamp.version);
-        let has_stamp = own.quorum_of(true, |progress| is_current(progress.stamp));
-        let has_commit = self.commit >= own.term_first
-            && own.quorum_of(self.log.persisted(), Progress::counted) >= self.commit;
-        !self.members.is_pending()
-            && (has_stamp || planted.is(PlantedBug::ChangeBeforeStampQuorum))
-            && (has_commit || planted.is(PlantedBug::ChangeBeforeCommitQuorum))
+        !self.members.is_pending() && self.quorum_has_stamp(own) && self.quorum_has_commit(own)
+    }
+
+    /// Whether a quorum stores the configuration, marked with this leader's term.
+    fn quorum_has_stamp(&self, own: &Leader) -> bool {
+        let stamp = self.configuration().stamp;
+        if self.config.planted.is(PlantedBug::ChangeBeforeStampQuorum) {
+            return true;
+        }
+        if self.config.planted.is(PlantedBug::OlderTermStampSettles) {
+            return own.quorum_of(true, |progress| progress.stamp.version == stamp.version);
+        }
+        own.quorum_of(true, |progress| progress.stamp == stamp)
+    }
+
+    /// Whether an entry of this term is committed, and a quorum of the current voters stores every commit.
+    fn quorum_has_commit(&self, own: &Leader) -> bool {
+        if self.config.planted.is(PlantedBug::ChangeBeforeCommitQuorum) {
+            return true;
+        }
+        self.commit >= own.term_first && own.quorum_of(self.log.persisted(), Progress::counted) >= self.commit
     }
 }
 
@@ -250,9 +273,10 @@ impl Planner<'_> {
     /// Whether a member has answered within T, and is not gone.
     fn is_alive(&self, member: &Member) -> bool {
         let Some(progress) = self.own.peers.get(&member.node) else { return true };
-        let is_active = progress.contact_ticks < self.raft.config.election_ticks
-            || self.raft.config.planted.is(PlantedBug::DeadLearnerPromoted);
-        is_active && progress.successor.is_none()
+        if self.raft.config.planted.is(PlantedBug::DeadLearnerPromoted) {
+            return progress.successor.is_none();
+        }
+        progress.contact_ticks < self.raft.config.election_ticks && progress.successor.is_none()
     }
 
     /// Whether a member is alive and whole, and stores the stamp and the previous heartbeat's commit index.
@@ -266,9 +290,12 @@ impl Planner<'_> {
 
     /// The members, if a quorum of their voters is ready.
     fn if_available(&self, members: Vec<Member>) -> Option<Vec<Member>> {
+        if self.raft.config.planted.is(PlantedBug::ChangeWithoutReadyQuorum) {
+            return Some(members);
+        }
         let voters = || members.iter().filter(|member| member.is_voter);
         let is_available = voters().filter(|member| self.is_ready(member)).count() > voters().count() / 2;
-        (is_available || self.raft.config.planted.is(PlantedBug::ChangeWithoutReadyQuorum)).then_some(members)
+        is_available.then_some(members)
     }
 
     fn demoted(&self, member: Member) -> Vec<Member> {

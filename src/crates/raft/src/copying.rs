@@ -118,9 +118,7 @@ impl Raft {
         let end = (end_term, end_index);
         let is_better = end > (self.log.last_term(), self.log.last_index()) && end >= self.copying.best_end;
         let is_new = last > self.commit && self.log.term_at(last) != Some(last_term);
-        let is_voter = is_voter || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
-        let is_allowed =
-            prev_index == self.log.last_index() || (is_voter && !self.may_have_lost_after(end_term));
+        let is_allowed = prev_index == self.log.last_index() || self.copy_may_replace(is_voter, end_term);
         if !is_matching || !is_better || !is_new || !is_allowed {
             return;
         }
@@ -134,6 +132,14 @@ impl Raft {
         self.commit = self.commit.max(commit.min(last));
         self.verified = self.verified.max(self.commit);
         self.send_entries_asks();
+    }
+
+    /// Whether a copy from a log that ends in this term may replace entries, and not only append some.
+    fn copy_may_replace(&self, is_from_voter: bool, end_term: Term) -> bool {
+        if self.config.planted.is(PlantedBug::LearnerCopyReplaces) {
+            return !self.may_have_lost_after(end_term);
+        }
+        is_from_voter && !self.may_have_lost_after(end_term)
     }
 
     /// Whether this replica may have lost entries of a later term.
@@ -166,13 +172,12 @@ impl Raft {
             self.copying.fragments.clear();
         }
         let (log, bytes_max) = (self.log.outline(), self.config.append_bytes_max);
-        let is_voter = self.is_voter() || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
         let fragments = self.copying.fragments.iter().enumerate().map(|(at, source)| (Some(at), source));
         let reads = fragments.chain([(None, &log)]).filter_map(|(fragment, source)| {
             let (prev_index, prev_term) = source.continues(term_ends).filter(|prev| prev.0 >= commit)?;
             let (end, end_term) = source.end();
             let fetch = Fetch { to: from, first: prev_index.next(), last: end, bytes_max };
-            let is_allowed = prev_index == last || (is_voter && !self.may_have_lost_after(end_term));
+            let is_allowed = prev_index == last || self.copy_may_replace(self.is_voter(), end_term);
             is_allowed.then_some(CopyRead { fetch, fragment, prev_term, end_term })
         });
         let end_of = |read: &CopyRead| (read.end_term, read.fetch.last);

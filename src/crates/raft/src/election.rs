@@ -263,9 +263,11 @@ impl Raft {
     /// Answers a pre-vote. This changes neither the term nor the timer.
     pub(super) fn on_pre_vote(&mut self, message: &Message) {
         let Body::PreVote { last_index, last_term } = message.body else { return };
-        let is_good = self.candidate_is_up_to_date(last_index, last_term)
-            || self.config.planted.is(PlantedBug::PreVoteIgnoresLog);
-        let is_good = is_good && self.accepts_configuration_of(message);
+        let mut is_up_to_date = self.candidate_is_up_to_date(last_index, last_term);
+        if self.config.planted.is(PlantedBug::PreVoteIgnoresLog) {
+            is_up_to_date = true;
+        }
+        let is_good = is_up_to_date && self.accepts_configuration_of(message);
         let ballot = if is_good && !self.is_sticky() { Ballot::Granted } else { Ballot::Refused };
         let mut reply = self.message(message.from, Body::PreVoteReply { asked: message.term, ballot });
         // The reply predicts a vote in the next term, in which a recovering replica may count again.
@@ -285,18 +287,23 @@ impl Raft {
 
     /// Whether the vote in a reply counts.
     fn counts_in_elections(&self, reply: &Message) -> bool {
-        let is_intact = reply.voice.counts() || self.config.planted.is(PlantedBug::RecoveringVoteCounted);
-        is_intact && self.is_from_member(reply, true)
+        if self.config.planted.is(PlantedBug::RecoveringVoteCounted) {
+            return self.is_from_member(reply, true);
+        }
+        reply.voice.counts() && self.is_from_member(reply, true)
     }
 
     /// Whether a candidate's configuration is at least as new as this replica's.
     fn accepts_configuration_of(&self, request: &Message) -> bool {
-        let planted = self.config.planted;
+        if self.config.planted.is(PlantedBug::LearnerRefusesVotes) && !self.is_voter() {
+            return false;
+        }
         // Before the activation, a restart accepts only a stored vote for a founder.
         let is_recordable = self.members.is_activated() || self.config.voters.contains(&request.from);
-        is_recordable
-            && (request.envelope.stamp >= self.newest_stamp() || planted.is(PlantedBug::VoteIgnoresStamp))
-            && (self.is_voter() || !planted.is(PlantedBug::LearnerRefusesVotes))
+        if self.config.planted.is(PlantedBug::VoteIgnoresStamp) {
+            return is_recordable;
+        }
+        is_recordable && request.envelope.stamp >= self.newest_stamp()
     }
 
     fn tally_pre_votes(&mut self) {
@@ -320,9 +327,11 @@ impl Raft {
         }
         // A committed entry is on a quorum, which overlaps with the voters of every later leader. So this
         // check keeps a candidate without that entry from winning (Raft paper, §5.4.1).
-        let is_good = self.candidate_is_up_to_date(last_index, last_term)
-            || self.config.planted.is(PlantedBug::VoteIgnoresLog);
-        let is_good = is_good && self.accepts_configuration_of(request);
+        let mut is_up_to_date = self.candidate_is_up_to_date(last_index, last_term);
+        if self.config.planted.is(PlantedBug::VoteIgnoresLog) {
+            is_up_to_date = true;
+        }
+        let is_good = is_up_to_date && self.accepts_configuration_of(request);
         // One vote for each term allows at most one leader (§5.2). The same candidate may get it again.
         let is_free = self.vote.is_none() && self.leader().is_none();
         if !is_good || !self.may_vote_in(self.term) || !(is_free || self.vote == Some(from)) {

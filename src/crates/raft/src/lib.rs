@@ -455,13 +455,13 @@ impl Raft {
 
     /// Marks a persist, and all persists before it, as durable.
     pub fn persisted(&mut self, completion: Completion) {
-        let durable = self.writes.complete(completion);
-        // Only a planted bug uses `written`. An equal index and term do not prove that the present copy of an
-        // entry is durable: see `writes`.
-        let stale = durable.written.filter(|&(index, term)| self.log.term_at(index) == Some(term));
-        let takes_stale = self.config.planted.is(PlantedBug::StaleCompletionTaken);
-        let stale = if takes_stale { stale.map(|(index, _)| index) } else { None };
-        if let Some(index) = stale.max(durable.valid_to) {
+        let mut durable = self.writes.complete(completion);
+        if self.config.planted.is(PlantedBug::StaleCompletionTaken) {
+            // An equal index and term do not prove that the present copy is durable: see `writes`.
+            let stale = durable.written.filter(|&(index, term)| self.log.term_at(index) == Some(term));
+            durable.valid_to = durable.valid_to.max(stale.map(|(index, _)| index));
+        }
+        if let Some(index) = durable.valid_to {
             self.log.mark_persisted(index);
         }
         self.log.evict(self.config.cache_bytes_max);

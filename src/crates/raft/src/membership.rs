@@ -142,14 +142,18 @@ impl Raft {
 
     /// The stamp that votes and offered configurations are compared with.
     pub(super) fn newest_stamp(&self) -> Stamp {
-        let is_ignored = self.config.planted.is(PlantedBug::PendingStampIgnored);
-        (if is_ignored { &self.members.durable } else { &self.members.latest }).configuration.stamp
+        if self.config.planted.is(PlantedBug::PendingStampIgnored) {
+            return self.members.durable.configuration.stamp;
+        }
+        self.members.latest.configuration.stamp
     }
 
     /// The envelope of a message that is sent immediately.
     pub(super) fn envelope(&self, to: NodeId) -> Envelope {
-        let is_early = self.config.planted.is(PlantedBug::StampAcknowledgedEarly);
-        self.envelope_of(if is_early { &self.members.latest } else { &self.members.durable }, to)
+        if self.config.planted.is(PlantedBug::StampAcknowledgedEarly) {
+            return self.envelope_of(&self.members.latest, to);
+        }
+        self.envelope_of(&self.members.durable, to)
     }
 
     /// The envelope of a message from a replica with this membership.
@@ -162,13 +166,11 @@ impl Raft {
     /// Handles what a message says about the members. Returns whether its body is still to be handled.
     pub(super) fn check_envelope(&mut self, message: &Message) -> bool {
         let Message { from, envelope, .. } = *message;
-        let planted = self.config.planted;
         let shows_activation = envelope != Envelope::default();
         if !shows_activation && !self.members.is_activated && !self.config.voters.contains(&from) {
             return false;
         }
-        let is_forgetful = matches!(self.standing(), Standing::Forgetful { .. });
-        if envelope.stamp.version > 0 && is_forgetful && !planted.is(PlantedBug::ForgetfulKeepsId) {
+        if self.needs_new_id(envelope.stamp) {
             self.become_new_replica();
             return false;
         }
@@ -180,25 +182,47 @@ impl Raft {
         if envelope.stamp < self.configuration().stamp && !is_frequent {
             self.send_configuration(from);
         }
-        let is_copy = matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_));
-        // Without a leader, a new replica may have the last copy of an entry.
-        let is_for_any = (is_copy && !planted.is(PlantedBug::CopyingChecksIds))
-            || matches!(message.body, Body::Configuration(_) | Body::Replaced { .. });
-        let is_own =
-            envelope.to == self.members.durable.replica || planted.is(PlantedBug::ReplicaIdUnchecked);
-        if !is_for_any && !is_own {
+        if !self.is_recipient_of(message) {
             self.send(from, Body::Replaced { gone: envelope.to });
+            return false;
         }
-        is_for_any || is_own
+        true
+    }
+
+    /// Whether this replica is forgetful, and a peer's stamp shows that the voters may have changed.
+    fn needs_new_id(&self, seen: Stamp) -> bool {
+        if self.config.planted.is(PlantedBug::ForgetfulKeepsId) {
+            return false;
+        }
+        seen.version > 0 && matches!(self.standing(), Standing::Forgetful { .. })
+    }
+
+    /// Whether a message is for this replica, or for any replica on its node.
+    fn is_recipient_of(&self, message: &Message) -> bool {
+        if self.config.planted.is(PlantedBug::ReplicaIdUnchecked) {
+            return true;
+        }
+        let is_own = message.envelope.to == self.members.durable.replica;
+        // Without a leader, a new replica may have the last copy of an entry.
+        let is_copy = matches!(message.body, Body::EntriesAsk { .. } | Body::EntriesReply(_));
+        if self.config.planted.is(PlantedBug::CopyingChecksIds) && is_copy {
+            return is_own;
+        }
+        is_own || is_copy || matches!(message.body, Body::Configuration(_) | Body::Replaced { .. })
     }
 
     /// Whether a message is from the replica that the configuration lists for its node, or from a voter.
     pub(super) fn is_from_member(&self, message: &Message, must_vote: bool) -> bool {
-        let planted = self.config.planted;
-        self.configuration().member(message.from).is_some_and(|member| {
-            (member.replica == message.envelope.from || planted.is(PlantedBug::ReplicaIdUnchecked))
-                && (member.is_voter || !must_vote || planted.is(PlantedBug::LearnerCounted))
-        })
+        let Some(member) = self.configuration().member(message.from) else { return false };
+        let is_listed = member.replica == message.envelope.from;
+        let has_role = member.is_voter || !must_vote;
+        if self.config.planted.is(PlantedBug::ReplicaIdUnchecked) {
+            return has_role;
+        }
+        if self.config.planted.is(PlantedBug::LearnerCounted) {
+            return is_listed;
+        }
+        is_listed && has_role
     }
 
     /// Replaces a forgetful replica by a new one, if that may be written.
@@ -257,7 +281,10 @@ impl Raft {
             let known = before.remove(&member.node).filter(|progress| progress.replica == member.replica);
             let mut progress = known.unwrap_or_else(|| Progress::new(last));
             progress.replica = member.replica;
-            progress.is_voter = member.is_voter || self.config.planted.is(PlantedBug::LearnerCounted);
+            progress.is_voter = member.is_voter;
+            if self.config.planted.is(PlantedBug::LearnerCounted) {
+                progress.is_voter = true;
+            }
             own.peers.insert(member.node, progress);
         }
     }

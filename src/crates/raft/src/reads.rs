@@ -116,13 +116,15 @@ impl Raft {
     /// See [`Raft::read`].
     pub(super) fn begin_read(&mut self, token: u64) -> Result<(), ReadError> {
         let leader = self.leader();
-        let is_current = self.log.term_at(self.commit) == Some(self.term);
-        let is_early = !is_current && !self.config.planted.is(PlantedBug::ReadBeforeFirstCommit);
+        let mut has_committed_in_term = self.log.term_at(self.commit) == Some(self.term);
+        if self.config.planted.is(PlantedBug::ReadBeforeFirstCommit) {
+            has_committed_in_term = true;
+        }
         let has_lease = self.has_lease();
         let RoleState::Leader(own) = &mut self.role else { return Err(ReadError::NotLeader { leader }) };
         // A new leader has all committed entries, but its commit index may not cover them yet. A read at that
         // index could miss a write that the previous leader acknowledged (Raft paper, §8).
-        if is_early {
+        if !has_committed_in_term {
             return Err(ReadError::NotYet);
         }
         if own.reads.pending >= self.config.reads_pending_max {
@@ -189,11 +191,17 @@ impl Raft {
         if !own.reads.is_due(self.read_rounds_max) {
             return;
         }
+        if self.config.planted.is(PlantedBug::ReadIdReused) && self.round > 0 {
+            return self.send_read_round();
+        }
         // A round in progress cannot confirm these reads. Its replies may have left before a read arrived,
         // and another leader may have been elected in between (dissertation §6.4).
-        if !self.config.planted.is(PlantedBug::ReadIdReused) || self.round == 0 {
-            self.begin_round();
-        }
+        self.begin_round();
+        self.send_read_round();
+    }
+
+    /// Sends the heartbeats of the latest round, and assigns the waiting reads to it.
+    fn send_read_round(&mut self) {
         // The commit index only grows, so this one covers each waiting read, whenever that arrived.
         let (round, commit) = (self.round, self.commit);
         self.send_heartbeats(|_| true);
@@ -225,11 +233,13 @@ impl Raft {
         let RoleState::Leader(own) = &mut self.role else { return };
         // The follower's promise began when it received the heartbeat, and the reply may have taken any time.
         // Only the time of the send is certain to be no later than that.
-        let sent_tick = own.lease.tick_of(round);
-        let is_late = self.config.planted.is(PlantedBug::LeaseFromReceipt) && sent_tick.is_some();
+        let mut sent_tick = own.lease.tick_of(round);
+        if self.config.planted.is(PlantedBug::LeaseFromReceipt) && sent_tick.is_some() {
+            sent_tick = Some(self.now_tick);
+        }
         let Some(progress) = own.peers.get_mut(&from) else { return };
         progress.round_acked = progress.round_acked.max(round);
-        progress.lease_tick = progress.lease_tick.max(if is_late { Some(self.now_tick) } else { sent_tick });
+        progress.lease_tick = progress.lease_tick.max(sent_tick);
         self.confirm_reads();
     }
 }

@@ -127,9 +127,10 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn new(config: &Config, standing: Standing) -> Self {
-        let standing =
-            if config.planted.is(PlantedBug::WipedVotesInForgottenTerm) { Standing::Whole } else { standing };
+    pub(super) fn new(config: &Config, mut standing: Standing) -> Self {
+        if config.planted.is(PlantedBug::WipedVotesInForgottenTerm) {
+            standing = Standing::Whole;
+        }
         Self { standing, told: BTreeMap::new(), asked_ticks: 0 }
     }
 
@@ -196,9 +197,10 @@ impl Raft {
     /// replica that knows two may have missed a third.
     fn has_one_peer(&self) -> bool {
         let configuration = &self.members.latest.configuration;
-        let is_fixed =
-            configuration.stamp.version == 0 || self.config.planted.is(PlantedBug::TwoVoterShortcutKept);
-        is_fixed && configuration.voters().count() == 2
+        if self.config.planted.is(PlantedBug::TwoVoterShortcutKept) {
+            return configuration.voters().count() == 2;
+        }
+        configuration.stamp.version == 0 && configuration.voters().count() == 2
     }
 
     /// Whether this replica may vote in a term.

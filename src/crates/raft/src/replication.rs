@@ -150,10 +150,13 @@ impl Raft {
         own.heartbeat_elapsed += 1;
         own.peers.values_mut().for_each(Progress::tick);
         let is_heartbeat_due = own.heartbeat_is_due(self.now_tick, self.config.heartbeat_ticks);
-        let is_cut_off = own.contact_ticks() >= self.config.election_ticks;
+        let mut is_cut_off = own.contact_ticks() >= self.config.election_ticks;
+        if self.config.planted.is(PlantedBug::QuorumNeverChecked) {
+            is_cut_off = false;
+        }
         // A leader without a quorum commits nothing, and steps down so that its callers try another node
         // (dissertation §6.2). With a stalled disk, its heartbeats would keep a healthy node from leading.
-        if (is_cut_off && !self.config.planted.is(PlantedBug::QuorumNeverChecked)) || self.disk_stalled() {
+        if is_cut_off || self.disk_stalled() {
             return self.become_follower(None);
         }
         self.tick_transfer();
@@ -188,17 +191,20 @@ impl Raft {
 
     /// Sends a heartbeat with the latest round to the followers that `is_chosen` selects.
     pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(&Progress) -> bool) {
-        let (from, term, round, commit) = (self.config.id, self.term, self.round, self.commit);
+        let from = self.config.id;
+        let term = self.term;
         let (status, own_end) = (self.quorum_status_in(term), self.envelope(from));
         let RoleState::Leader(own) = &mut self.role else { return };
         for (&to, progress) in own.peers.iter_mut().filter(|(_, progress)| is_chosen(progress)) {
-            let is_unbounded = self.config.planted.is(PlantedBug::CommitBeyondMatch);
             // Beyond `matched`, the follower may have other entries at the committed indexes.
-            let commit = if is_unbounded { commit } else { commit.min(progress.matched()) };
+            let mut commit = self.commit.min(progress.matched());
+            if self.config.planted.is(PlantedBug::CommitBeyondMatch) {
+                commit = self.commit;
+            }
             progress.commit_sent = progress.commit_sent.max(commit);
             progress.retry_fetch();
             let commit_term = self.log.term_at(commit).unwrap_or(Term(0));
-            let body = Body::Heartbeat { commit, commit_term, round };
+            let body = Body::Heartbeat { commit, commit_term, round: self.round };
             let envelope = Envelope { to: progress.replica, ..own_end };
             self.out.messages.push(Message { from, to, term, voice: status, envelope, body });
         }
@@ -355,7 +361,10 @@ impl Raft {
 
     /// How a reply counts on this leader.
     fn counted_status(&self, status: QuorumStatus) -> QuorumStatus {
-        if self.config.planted.is(PlantedBug::RecoveringAckCounted) { QuorumStatus::Whole } else { status }
+        if self.config.planted.is(PlantedBug::RecoveringAckCounted) {
+            return QuorumStatus::Whole;
+        }
+        status
     }
 
     /// Advances the commit index to the last entry that a quorum stores, if that entry is of the current
@@ -364,17 +373,20 @@ impl Raft {
         let RoleState::Leader(own) = &mut self.role else { return };
         // The leader writes in parallel with its followers (dissertation §10.2.1), so its own copy may not be
         // durable yet. If that counted, a crash could leave a committed entry on a minority.
-        let is_early = self.config.planted.is(PlantedBug::OwnCopyCountedEarly);
-        let own_copy = if is_early { self.log.last_index() } else { self.log.persisted() };
+        let mut own_copy = self.log.persisted();
+        if self.config.planted.is(PlantedBug::OwnCopyCountedEarly) {
+            own_copy = self.log.last_index();
+        }
         let reached = own.quorum_of(own_copy, Progress::counted);
         // An entry of an older term is not safe even on a quorum: a candidate whose last entry has a newer
         // term can still win, and replace it (Raft paper, §5.4.2 and figure 8). An entry of this term on a
         // quorum rules that out, and commits all entries before it.
-        let is_current = self.log.term_at(reached) == Some(self.term);
+        let mut is_current = self.log.term_at(reached) == Some(self.term);
+        if self.config.planted.is(PlantedBug::CommitOlderTermByCounting) {
+            is_current = true;
+        }
         // `reached` can fall, if a follower loses entries or the voters change. A commit is final.
-        if reached <= self.commit
-            || !(is_current || self.config.planted.is(PlantedBug::CommitOlderTermByCounting))
-        {
+        if reached <= self.commit || !is_current {
             return;
         }
         // `uncommitted_bytes` has only the entries of this term.
@@ -483,8 +495,10 @@ impl Raft {
 
     /// Advances the commit index to the leader's, up to the last index that is known to match.
     pub(super) fn follow_commit(&mut self, commit: Index) {
-        let is_unbounded = self.config.planted.is(PlantedBug::CommitBeyondMatch);
-        let limit = if is_unbounded { self.log.last_index() } else { self.verified };
+        let mut limit = self.verified;
+        if self.config.planted.is(PlantedBug::CommitBeyondMatch) {
+            limit = self.log.last_index();
+        }
         self.commit = self.commit.max(commit.min(limit));
         assert!(
             self.commit <= self.log.last_index(),

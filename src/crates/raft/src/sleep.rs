@@ -49,9 +49,10 @@ impl Raft {
 
     /// Prepares for a time without ticks, which ends with [`Self::wake`].
     pub fn sleep(&mut self) {
-        if let RoleState::Leader(own) = &mut self.role
-            && !self.config.planted.is(PlantedBug::ReadLeaseKeptThroughSleep)
-        {
+        if self.config.planted.is(PlantedBug::ReadLeaseKeptThroughSleep) {
+            return;
+        }
+        if let RoleState::Leader(own) = &mut self.role {
             own.lease = LeaseClock::default();
             for peer in own.peers.values_mut() {
                 peer.lease_tick = None;

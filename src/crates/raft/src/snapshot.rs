@@ -113,9 +113,10 @@ impl Raft {
         if self.config.planted.is(PlantedBug::SnapshotAckBeforeDurable) {
             self.acknowledge(from, index);
         }
-        let is_older =
-            index <= self.commit && !self.config.planted.is(PlantedBug::SnapshotOlderThanLogTruncates);
-        if is_older || (index > self.commit && self.log.term_at(index) == Some(term)) {
+        if self.config.planted.is(PlantedBug::SnapshotOlderThanLogTruncates) && index <= self.commit {
+            return self.accept_offer(SnapshotOffer { from, index, term });
+        }
+        if index <= self.commit || self.log.term_at(index) == Some(term) {
             self.verified = self.verified.max(index.min(self.log.last_index()));
             self.follow_commit(index);
             return self.acknowledge(from, self.verified);
@@ -163,9 +164,11 @@ impl Raft {
         if !is_valid || term > self.writes.durable_ballot().0 {
             return false;
         }
-        let is_ahead =
-            index > self.commit || self.config.planted.is(PlantedBug::SnapshotOlderThanLogTruncates);
-        is_ahead && !matches!(self.role, RoleState::Leader(_))
+        let leads = matches!(self.role, RoleState::Leader(_));
+        if self.config.planted.is(PlantedBug::SnapshotOlderThanLogTruncates) {
+            return !leads;
+        }
+        index > self.commit && !leads
     }
 
     /// Whether a table that ends with an entry of this index and term may replace a state machine that the

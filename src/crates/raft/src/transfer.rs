@@ -93,10 +93,14 @@ impl Raft {
             own.transfer = None;
             return;
         }
-        let is_caught_up =
-            progress.matched() == last || self.config.planted.is(PlantedBug::TransferWithoutCatchUp);
-        let has_stamp = progress.stamp == self.members.latest.configuration.stamp
-            || self.config.planted.is(PlantedBug::TransferBeforeStamp);
+        let mut is_caught_up = progress.matched() == last;
+        let mut has_stamp = progress.stamp == self.members.latest.configuration.stamp;
+        if self.config.planted.is(PlantedBug::TransferWithoutCatchUp) {
+            is_caught_up = true;
+        }
+        if self.config.planted.is(PlantedBug::TransferBeforeStamp) {
+            has_stamp = true;
+        }
         if is_caught_up && has_stamp && !transfer.is_requested {
             transfer.is_requested = true;
             own.is_lease_void = true;
