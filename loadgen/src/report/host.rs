@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use distribkv_base::size::Size;
+
 /// The machine; `None` for what the kernel does not report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
@@ -44,8 +46,7 @@ impl Host {
             (Some(cpus), _) | (None, Some(cpus)) => format!("{cpus} CPUs"),
             (None, None) => "CPUs unknown".to_owned(),
         };
-        let gib = |bytes| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
-        let memory = self.memory_bytes.map_or_else(unknown, gib);
+        let memory = self.memory_bytes.map_or_else(unknown, |bytes| Size(bytes).to_string());
         format!("{}, {cpus}, memory {memory}", self.cpu.clone().unwrap_or_else(unknown))
     }
 }

@@ -15,6 +15,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use distribkv_base::input::text::without_mark;
+use distribkv_base::size::Size;
 
 use crate::args::VALUE_BYTES_MAX;
 use crate::protocol::method::Method;
@@ -60,7 +61,10 @@ pub enum TraceError {
     Line(u64, LineFault),
     #[error("it has no operations")]
     Empty,
-    #[error("it exceeds the limit of {LINES_MAX} operations and {} MiB of keys", KEY_BYTES_TOTAL_MAX >> 20)]
+    #[error(
+        "it exceeds the limit of {LINES_MAX} operations and {} of keys",
+        Size(KEY_BYTES_TOTAL_MAX as u64)
+    )]
     TooLong,
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv_base::size::Size;
 use distribkv_client::keyspace::{Keyspace, Snapshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -54,7 +55,7 @@ impl SnapshotUpload {
             copied = self.bytes.min(copied + blob.len() as u64);
             if shown_at.elapsed() >= PROGRESS_INTERVAL {
                 shown_at = Instant::now();
-                on_progress(format!("copied {} of {} MiB of the snapshot", copied >> 20, self.bytes >> 20));
+                on_progress(format!("copied {} of {} of the snapshot", Size(copied), Size(self.bytes)));
             }
             if !spread.is_zero() {
                 sleep_until(started + spread.mul_f64(copied as f64 / self.bytes.max(1) as f64)).await;

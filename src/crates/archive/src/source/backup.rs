@@ -4,6 +4,7 @@ use std::fs::File;
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_base::size::Size;
 use distribkv_shard::members::{Keyspace, Keyspaces};
 use distribkv_state::auth::{Head, POLICY_KEY, Policy, part_key};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
@@ -78,7 +79,7 @@ impl Backup {
     pub(super) fn read(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
         let (mut reader, mut offset) = (BackupReader::default(), 0);
         loop {
-            on_progress(&|| format!("verified {} MiB", offset >> 20));
+            on_progress(&|| format!("verified {}", Size(offset)));
             let piece = from.read_at(offset, PIECE_BYTES).map_err(BackupFault::Read)?;
             if piece.is_empty() {
                 let is_finalized = reader.is_finalized();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
+use distribkv_base::size::Size;
 use prost::Message;
 
 use super::roles::role_of;
@@ -44,7 +45,7 @@ impl Step {
     #[must_use]
     pub fn describe(self, length: u64) -> String {
         match self {
-            Self::Hashed(bytes) => format!("verified {} of {} MiB", bytes >> 20, length >> 20),
+            Self::Hashed(bytes) => format!("verified {} of {}", Size(bytes), Size(length)),
             Self::Read(revision) => format!("read the changes up to revision {revision}"),
         }
     }
