@@ -122,7 +122,7 @@ impl Application {
         // replicas. It is dropped before anything is written.
         if store.layers.is_lost() {
             *self = Self::default();
-            return Err(Stop::Budget);
+            return Err(Stop::IndexLost);
         }
         let ledger = &mut store.ledger;
         match decision? {

@@ -81,7 +81,7 @@ impl QueryRun {
         let result = self.work.run(reader, store, query, history);
         if readable.layers.is_lost() {
             *self = Self::default();
-            return Err(Stop::Budget);
+            return Err(Stop::IndexLost);
         }
         if let Some(revisions) = self.needed_later(query, &result) {
             let pin = if let Query::Pinned(pin, _) = query { pin } else { self.pin.get_or_insert_default() };
@@ -117,7 +117,7 @@ impl QueryRun {
         query: &Query,
         result: &Result<(Revision, Answer), Stop>,
     ) -> Option<RangeInclusive<Revision>> {
-        let is_unfinished = matches!(result, Err(Stop::Missing | Stop::Budget));
+        let is_unfinished = matches!(result, Err(Stop::Missing | Stop::Budget | Stop::Writing));
         let has_more = matches!(result, Ok((_, Answer::Op(OpResult::Range(page)))) if page.has_more);
         let named = match query {
             Query::Range { range, .. } if is_unfinished => range.revision,

@@ -109,7 +109,7 @@ impl Work {
             Query::Hash(revision) => hash(reader, store, *revision)?,
             Query::Summary => summary(store),
             // The number of keys is that of no revision.
-            Query::Mirror(MirrorQuery::Status(_)) if store.is_writing() => return Err(Stop::Budget),
+            Query::Mirror(MirrorQuery::Status(_)) if store.is_writing() => return Err(Stop::Writing),
             Query::Mirror(MirrorQuery::Status(leases)) => mirror_status(store, leases.as_deref()),
             Query::Mirror(MirrorQuery::Keys { start, bytes_max }) => {
                 let keys = KeyRange { key: start.clone(), ..KeyRange::all() };
@@ -218,7 +218,7 @@ impl Work {
     ) -> Result<Vec<Bytes>, Stop> {
         store.ledger.leases.get(lease)?;
         if store.is_writing() {
-            return Err(Stop::Budget);
+            return Err(Stop::Writing);
         }
         let (scan, keys) = &mut **self.lease_keys.get_or_insert_default();
         scan.attached(reader, lease, |_, key| {
@@ -246,7 +246,7 @@ fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> R
         Some(revision) if revision < compacted => return Err(Refusal::Compacted { compacted }.into()),
         Some(revision) if revision > ledger.revision => return Err(Refusal::FutureRevision.into()),
         Some(revision) => reader.checkpoint(revision)?.map_or(0, |checkpoint| checkpoint.hash),
-        None if store.is_writing() => return Err(Stop::Budget),
+        None if store.is_writing() => return Err(Stop::Writing),
         None => ledger.hash,
     };
     // Inverted, because clients take 0, the hash of an empty history, for a missing field.

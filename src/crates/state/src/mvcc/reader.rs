@@ -39,6 +39,10 @@ pub(super) enum Stop {
     Missing,
     /// The budget is used up.
     Budget,
+    /// A revision is only partly written.
+    Writing,
+    /// A page of an index is unreadable, so the operation may have missed keys.
+    IndexLost,
     /// The operation has failed.
     Refused(Refusal),
 }

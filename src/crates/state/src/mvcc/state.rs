@@ -50,7 +50,7 @@ fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refus
         Ok(done) => Progress::Done(Ok(done)),
         Err(Stop::Refused(refusal)) => Progress::Done(Err(refusal)),
         Err(Stop::Missing) => Progress::Missing(held.request()),
-        Err(Stop::Budget) => Progress::Again,
+        Err(Stop::Budget | Stop::Writing | Stop::IndexLost) => Progress::Again,
     }
 }
 

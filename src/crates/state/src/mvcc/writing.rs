@@ -107,7 +107,7 @@ impl Writing {
             }),
         };
         if store.layers.is_lost() {
-            return Err(Stop::Budget);
+            return Err(Stop::IndexLost);
         }
         assert!(writes.len() <= sweep.left, "a delete finds {} keys of {}", writes.len(), sweep.left);
         sweep.left -= writes.len();
