@@ -128,18 +128,19 @@ impl<P> Combiner<P> {
         let is_paused = matches!(support, Some(Support::PausedUntil(until)) if now < until);
         let is_write = matches!(id.kind, Kind::Write | Kind::WriteOnce);
         let needs_proof = is_write && support != Some(Support::Proven);
-        let is_alone = is_paused || needs_proof;
-        let bytes = if is_alone { BYTES_MAX } else { OPERATION_BYTES + bytes + queue.answer_bytes };
+        let bytes = OPERATION_BYTES + bytes + queue.answer_bytes;
         let expires_at = outgoing.expires_at;
-        let slack = expires_at.saturating_sub(now) / TIMEOUT_PARTS;
-        let new = OpenGroup { members: Vec::new(), bytes, expires_at, leaves_at: now + slack.min(HOLD_MAX) };
+        let timeout = expires_at.saturating_sub(now);
         if needs_proof && !is_paused && queue.in_flight >= IN_FLIGHT_MAX {
+            // An empty Batch tests whether the node serves that method.
             self.support.insert(id.target, Support::PausedUntil(now + PAUSE));
-            queue.send(now, id, OpenGroup { members: Vec::new(), ..new }, &mut self.ready);
+            queue.send(Group { queue: id, members: Vec::new(), timeout }, &mut self.ready);
         }
-        if bytes > BYTES_MAX / 2 {
-            return queue.send(now, id, OpenGroup { members: vec![outgoing], ..new }, &mut self.ready);
+        let is_alone = is_paused || needs_proof || bytes > BYTES_MAX / 2;
+        if is_alone {
+            return queue.send(Group { queue: id, members: vec![outgoing], timeout }, &mut self.ready);
         }
+        let slack = timeout / TIMEOUT_PARTS;
         let fits = |open: &OpenGroup<P>| (open.expires_at..=open.expires_at + slack).contains(&expires_at);
         if let Some(at) = queue.open.iter().position(fits) {
             let open = &mut queue.open[at];
@@ -147,14 +148,13 @@ impl<P> Combiner<P> {
                 open.bytes += bytes;
                 return open.members.push(outgoing);
             }
-            let full = queue.open.remove(at);
-            queue.send(now, id, full, &mut self.ready);
+            queue.send_open(now, id, at, &mut self.ready);
         }
         if queue.open.len() >= OPEN_MAX {
-            let oldest = queue.open.remove(0);
-            queue.send(now, id, oldest, &mut self.ready);
+            queue.send_open(now, id, 0, &mut self.ready);
         }
-        queue.open.push(OpenGroup { members: vec![outgoing], ..new });
+        let leaves_at = now + slack.min(HOLD_MAX);
+        queue.open.push(OpenGroup { members: vec![outgoing], bytes, expires_at, leaves_at });
     }
 
     /// The groups to send now. Call it after all attempts that are ready were pushed, and at
@@ -164,8 +164,7 @@ impl<P> Combiner<P> {
             while let Some(at) =
                 queue.open.iter().position(|open| queue.in_flight < IN_FLIGHT_MAX || open.leaves_at <= now)
             {
-                let open = queue.open.remove(at);
-                queue.send(now, *id, open, &mut self.ready);
+                queue.send_open(now, *id, at, &mut self.ready);
             }
         }
         std::mem::take(&mut self.ready)
@@ -199,10 +198,16 @@ impl<P> Combiner<P> {
 }
 
 impl<P> Queue<P> {
-    fn send(&mut self, now: Duration, id: QueueId, open: OpenGroup<P>, ready: &mut VecDeque<Group<P>>) {
+    fn send(&mut self, group: Group<P>, ready: &mut VecDeque<Group<P>>) {
         self.in_flight += 1;
+        ready.push_back(group);
+    }
+
+    /// Sends the open group at this position. The oldest one is the first.
+    fn send_open(&mut self, now: Duration, id: QueueId, at: usize, ready: &mut VecDeque<Group<P>>) {
+        let open = self.open.remove(at);
         let timeout = open.expires_at.saturating_sub(now);
-        ready.push_back(Group { queue: id, members: open.members, timeout });
+        self.send(Group { queue: id, members: open.members, timeout }, ready);
     }
 }
 
