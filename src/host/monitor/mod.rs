@@ -21,6 +21,7 @@ use distribkv_edge::scope::source::{Gathering, NodeView, Source};
 use distribkv_env::backend::Backend;
 use distribkv_env::metrics::summary::{NodeSummary, ReplicaSummary, SHARDS_LISTED};
 use distribkv_env::metrics::{Metric, Problem, Readings};
+use distribkv_env::occupancy::Occupancy;
 use distribkv_env::os::time::unix_time_ms;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::Questions;
@@ -62,10 +63,10 @@ struct Inner<E: Env> {
     peer_questions: RefCell<Questions<Bytes>>,
     node_rounds: Rounds<Result<NodeState, String>>,
     cluster_rounds: Rounds<Result<Vec<NodeView>, String>>,
-    /// One reference for each request of another node in progress, plus this one.
-    peer_requests: Rc<()>,
-    /// Has a second reference while a thread asks the kernel. A hanging file system blocks only that thread.
-    kernel_reader: Arc<()>,
+    /// The requests of other nodes in progress.
+    peer_requests: Occupancy,
+    /// The thread that asks the kernel. A hanging file system blocks only that thread.
+    kernel_reader: Occupancy,
 }
 
 /// The link of this core to another node.
@@ -96,8 +97,8 @@ impl<E: Env> Monitor<E> {
             peer_questions: RefCell::default(),
             node_rounds: Rounds::new(),
             cluster_rounds: Rounds::new(),
-            peer_requests: Rc::default(),
-            kernel_reader: Arc::default(),
+            peer_requests: Occupancy::default(),
+            kernel_reader: Occupancy::default(),
             env,
             node,
             config,
@@ -149,9 +150,9 @@ impl<E: Env> Monitor<E> {
                 inner.peer_questions.borrow_mut().answer(report.number, summary);
             }
             Some(_) => inner.node.mesh.send_to_monitor(report.core, MonitorItem::Peer(report)),
-            None if Rc::strong_count(&inner.peer_requests) > PEER_REQUESTS_MAX => {}
+            None if inner.peer_requests.count() >= PEER_REQUESTS_MAX => {}
             None => {
-                let slot = Rc::clone(&inner.peer_requests);
+                let slot = inner.peer_requests.acquire();
                 self.0.env.spawn(async move {
                     inner.answer_peer(report).await;
                     drop(slot);
@@ -288,7 +289,7 @@ impl<E: Env> Inner<E> {
     }
 
     async fn ask_kernel(&self) -> Option<Readings> {
-        let slot = (Arc::strong_count(&self.kernel_reader) == 1).then(|| Arc::clone(&self.kernel_reader))?;
+        let slot = self.kernel_reader.try_acquire(1)?;
         let data_dir = self.config.settings.data_dir();
         let read = move || {
             let _slot = slot;

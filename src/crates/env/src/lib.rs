@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub mod signal;
+pub mod occupancy;
 pub mod stages;
 pub mod ring;
 pub mod backend;

@@ -29,6 +29,7 @@ use std::time::Duration;
 use std::{fs, io, net, thread};
 
 use distribkv_env::Env;
+use distribkv_env::occupancy::Occupancy;
 use distribkv_env::os::net::{BoundSocket, Sharing, set_keepalive};
 use distribkv_env::socket::{Listener, Socket};
 
@@ -179,8 +180,8 @@ pub(super) struct Acceptor<E: Env, S: Store> {
     entrance: Entrance,
     handshakes: Rc<Handshakes>,
     on_peer: Rc<dyn Fn(TcpIo)>,
-    /// One reference for each handshake of this listener, plus this one.
-    own: Rc<()>,
+    /// The handshakes of this listener.
+    own: Occupancy,
 }
 
 impl<E: Env, S: Store> Acceptor<E, S> {
@@ -190,7 +191,7 @@ impl<E: Env, S: Store> Acceptor<E, S> {
         handshakes: Rc<Handshakes>,
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) -> Self {
-        Self { edge: edge.clone(), entrance, handshakes, on_peer, own: Rc::default() }
+        Self { edge: edge.clone(), entrance, handshakes, on_peer, own: Occupancy::default() }
     }
 
     /// Accepts connections until it is dropped.
@@ -226,7 +227,7 @@ impl<E: Env, S: Store> Acceptor<E, S> {
             let fit = if !self.edge.slots().has_socket_for(self.entrance, scope.limits()) {
                 handshakes.evict_silent(scope.env().now());
                 Fit::No { retry_after: SOCKET_PAUSE }
-            } else if is_of_keyspace && Rc::strong_count(&self.own) <= GUARANTEED_HANDSHAKES {
+            } else if is_of_keyspace && self.own.count() < GUARANTEED_HANDSHAKES {
                 Fit::Yes
             } else {
                 handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), scope.env().now())
@@ -245,7 +246,7 @@ impl<E: Env, S: Store> Acceptor<E, S> {
     fn start_handshake(&self, (stream, from): (Socket, Option<SocketAddr>)) {
         let (scope, entrance) = (self.edge.scope(), self.entrance);
         let (edge, on_peer) = (self.edge.clone(), Rc::clone(&self.on_peer));
-        let (handshake, of_listener) = (self.handshakes.begin(scope.env().now()), Rc::clone(&self.own));
+        let (handshake, of_listener) = (self.handshakes.begin(scope.env().now()), self.own.acquire());
         let accepted = Accepted { from, _place: Box::new(edge.slots().take_socket()) };
         scope.env().spawn(async move {
             // The client of a Unix socket is on this host.

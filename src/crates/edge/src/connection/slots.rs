@@ -4,10 +4,10 @@
 //! first request to the gateway on, a connection counts as a gRPC connection instead.
 
 use std::cell::Cell;
-use std::rc::Rc;
 
 use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
+use distribkv_env::occupancy::{Occupancy, Place};
 use distribkv_env::signal::Signal;
 use distribkv_shard::share::Share;
 
@@ -16,27 +16,21 @@ use crate::limits::EdgeLimits;
 use crate::scope::Scope;
 use crate::scope::port::{Entrance, Role};
 
-/// Each `Rc` is a counter: see [`count`].
 #[derive(Default)]
 pub(super) struct Slots {
-    grpc: Rc<()>,
-    http: Rc<()>,
+    grpc: Occupancy,
+    http: Occupancy,
     /// The accepted sockets that are no admitted links.
-    sockets: Rc<()>,
+    sockets: Occupancy,
     /// Raised when a connection or a guest ends.
     pub(super) ended: Signal,
     /// The refused connections that wait until their client has read its GOAWAY.
     pub(super) go_aways: Cell<usize>,
 }
 
-/// The value of a counter that has one reference for each counted thing, plus that of its owner.
-pub(super) fn count(counter: &Rc<()>) -> usize {
-    Rc::strong_count(counter) - 1
-}
-
 impl Slots {
     pub(super) fn connections(&self) -> usize {
-        count(&self.grpc)
+        self.grpc.count()
     }
 
     /// Created keyspaces leave sockets to the other clients, and those to the ports for peers and probes.
@@ -47,18 +41,18 @@ impl Slots {
             Role::All | Role::Clients | Role::Http => spare / 4,
             Role::Metrics | Role::Peers => 0,
         };
-        count(&self.sockets) + left_free < limits.sockets_max()
+        self.sockets.count() + left_free < limits.sockets_max()
     }
 
-    pub(super) fn take_socket(&self) -> Rc<()> {
-        Rc::clone(&self.sockets)
+    pub(super) fn take_socket(&self) -> Place {
+        self.sockets.acquire()
     }
 
     /// Counts a connection for its core and its keyspace, if the core then has at most `max`.
-    fn take_within(&self, max: usize, [all, own]: [&Rc<()>; 2], is_tenant: bool) -> Option<Slot> {
-        let free = max.saturating_sub(count(all));
-        let has_room = if is_tenant { Share::THREE_QUARTERS.admits(count(own), 1, free) } else { free > 0 };
-        has_room.then(|| Slot { _counters: [all, own].map(Rc::clone), ended: self.ended.clone() })
+    fn take_within(&self, max: usize, [all, own]: [&Occupancy; 2], is_tenant: bool) -> Option<Slot> {
+        let free = max.saturating_sub(all.count());
+        let has_room = if is_tenant { Share::THREE_QUARTERS.admits(own.count(), 1, free) } else { free > 0 };
+        has_room.then(|| Slot { _places: [all.acquire(), own.acquire()], ended: self.ended.clone() })
     }
 
     pub(super) fn take<E: Env, S: Store>(&self, scope: &Scope<E, S>) -> Option<Slot> {
@@ -81,19 +75,19 @@ impl Slots {
         if let Some(slot) = self.take_within(max, [&self.http, &scope.served().http_connections], is_tenant) {
             return Ok(slot);
         }
-        let reason = format!("{} HTTP connections on this core: no more are accepted", count(&self.http));
+        let reason = format!("{} HTTP connections on this core: no more are accepted", self.http.count());
         scope.log_refusal(reason.clone());
         Err(reason)
     }
 
     /// Whether an HTTP connection may keep its place between requests.
     pub(super) fn may_http_idle(&self, limits: &EdgeLimits) -> bool {
-        count(&self.http) <= limits.http_connections_max / 2
+        self.http.count() <= limits.http_connections_max / 2
     }
 
     pub(super) fn measure(&self, limits: &EdgeLimits, readings: &mut Readings) {
         readings.add(Metric::Connections, &["grpc"], self.connections() as u64);
-        readings.add(Metric::Connections, &["http"], count(&self.http) as u64);
+        readings.add(Metric::Connections, &["http"], self.http.count() as u64);
         readings.add(Metric::ConnectionsLimit, &["grpc"], limits.connections_max as u64);
         readings.add(Metric::ConnectionsLimit, &["http"], limits.http_connections_max as u64);
     }
@@ -101,7 +95,7 @@ impl Slots {
 
 /// The place of one gRPC or HTTP connection, counted for its core and for its keyspace.
 pub(super) struct Slot {
-    _counters: [Rc<()>; 2],
+    _places: [Place; 2],
     ended: Signal,
 }
 

@@ -17,8 +17,8 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
+use super::Edge;
 use super::keyspace_ports::Ports;
-use super::{Edge, slots};
 use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::heap_level;
@@ -175,7 +175,7 @@ impl<E: Env, S: Store> Tenants<E, S> {
             if let Some(created) = created {
                 own.watchers = created.watches().watchers() as u64;
                 own.work = created.scope.tenant().map(|it| *it.meter.work.borrow()).unwrap_or_default();
-                own.connections = slots::count(&created.scope.served().connections) as u64;
+                own.connections = created.scope.served().connections.count() as u64;
             }
         }
     }

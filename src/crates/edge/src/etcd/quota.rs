@@ -5,10 +5,10 @@
 //! A core reads it only from time to time, so other cores and nodes may exceed the quota meanwhile.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_env::metrics::Metric;
+use distribkv_env::occupancy::Occupancy;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::Consistency;
 use distribkv_state::mvcc::{Alarm, Answer, Command, LEASE_SIZE_BYTES, Query, Refusal};
@@ -31,8 +31,8 @@ pub(crate) struct Usage {
     /// The last size that was read, plus the commands since.
     bytes: Cell<u64>,
     valid_until: Cell<Instant>,
-    /// One reference for each call that is raising the alarm, plus this one.
-    raising: Rc<()>,
+    /// The calls that are raising the alarm.
+    raising: Occupancy,
     /// The calls that have raised it.
     raised: Cell<u64>,
     disk_quota: Cell<u64>,
@@ -85,8 +85,8 @@ impl Usage {
             self.valid_until.set(now + SIZE_AGE_MAX);
             if bytes + added > quota && alarms.is_empty() {
                 // Of the calls that miss the same alarm, only the first one logs it.
-                let raising = Rc::clone(&self.raising);
-                let is_first = Rc::strong_count(&raising) == 2 && self.raised.get() == raised_before;
+                let _raising = self.raising.acquire();
+                let is_first = self.raising.count() == 1 && self.raised.get() == raised_before;
                 let audit = is_first.then(|| {
                     tracing::warn!(target: LOG_TARGET, bytes, quota, "quota exceeded: raising NOSPACE");
                     scope.auditor().quota_alarm(scope.store().identity().node)

@@ -7,7 +7,6 @@
 //! - A Backup is sent at the client's pace: at most one chunk is buffered.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
 use bytes::Bytes;
 use distribkv_base::ids::ShardId;
@@ -65,8 +64,7 @@ pub(crate) async fn backup<E: Env, S: Store>(
     if let Err(error) = requested.flatten() {
         return reply.abort(scope, error);
     }
-    let has_room = Rc::strong_count(&service.backups) <= scope.limits().backups_max;
-    let Some(_slot) = has_room.then(|| Rc::clone(&service.backups)) else {
+    let Some(_place) = service.backups.try_acquire(scope.limits().backups_max) else {
         let text = format!(
             "{} backups are running on this core, the maximum; try again later",
             scope.limits().backups_max

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, ShardId};
+use distribkv_env::occupancy::Occupancy;
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request};
@@ -49,8 +50,8 @@ const ANSWER_BYTES_SHORT: usize = 16 << 10;
 /// The state of the native API for one keyspace on one core.
 pub(crate) struct Service {
     reflection: Rc<Reflection>,
-    /// One reference for each running backup, plus this one. Only the keyspace `etcd` has backups.
-    backups: Rc<()>,
+    /// The running backups. Only the keyspace `etcd` has backups.
+    backups: Occupancy,
     /// One report of an archiver is stored at a time.
     archiver_turn: tokio::sync::Mutex<()>,
 }
@@ -66,7 +67,7 @@ impl Service {
     }
 
     fn with(reflection: Rc<Reflection>) -> Self {
-        Self { reflection, backups: Rc::default(), archiver_turn: tokio::sync::Mutex::default() }
+        Self { reflection, backups: Occupancy::default(), archiver_turn: tokio::sync::Mutex::default() }
     }
 }
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use distribkv_env::Env;
+use distribkv_env::occupancy::Occupancy;
 
 use super::drain::Drain;
 use crate::access::Access;
@@ -23,10 +24,9 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) drain: Drain,
     /// The quota that the catalog sets.
     pub(crate) quota_bytes: Cell<Option<u64>>,
-    /// One reference for each of its gRPC connections, plus this one.
-    pub(crate) connections: Rc<()>,
-    /// The same for its HTTP connections.
-    pub(crate) http_connections: Rc<()>,
+    /// Its gRPC connections.
+    pub(crate) connections: Occupancy,
+    pub(crate) http_connections: Occupancy,
     /// The bytes that are stuck in its connections.
     pub(crate) backlog: Rc<Cell<usize>>,
 }
