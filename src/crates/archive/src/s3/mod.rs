@@ -1,11 +1,11 @@
 //! Single requests to a bucket, in the forms that most servers accept. The caller retries them.
 
 mod connections;
+mod errors;
 pub(crate) mod listing;
 mod transport;
 pub(crate) mod variables;
 
-use std::error::Error;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 
@@ -15,7 +15,6 @@ use futures_lite::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue};
 use md5::{Digest as _, Md5};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::client::{HttpError, HttpErrorKind};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::multipart::{MultipartStore as _, PartId};
 use object_store::path::Path as ObjectPath;
@@ -23,29 +22,11 @@ use object_store::{
     Attribute, Attributes, ClientOptions, GetOptions, ObjectMeta, ObjectStore as _, ObjectStoreExt as _,
 };
 
-use self::listing::element;
 use self::transport::Transport;
-use self::variables::{Variables, status_in};
+use self::variables::Variables;
 use crate::backend::{Fault, FaultKind, Listed, Page, blocking};
 use crate::time::Time;
 
-/// Errors that pass, whatever their status is. The clock of a host is often wrong just after its boot. STS
-/// reports `InvalidIdentityToken` also if it cannot fetch the keys of the identity provider.
-const TRANSIENT_CODES: [&str; 12] = [
-    "BadDigest",
-    "IDPCommunicationError",
-    "IncompleteBody",
-    "InternalError",
-    "InvalidIdentityToken",
-    "OperationAborted",
-    "RequestLimitExceeded",
-    "RequestTimeTooSkewed",
-    "RequestTimeout",
-    "ServiceUnavailable",
-    "SlowDown",
-    "XAmzContentSHA256Mismatch",
-];
-const REFUSALS: [&str; 3] = ["NoSuchBucket", "AuthorizationHeaderMalformed", "configured region"];
 const UPLOAD_TAG: Attribute = Attribute::Metadata(std::borrow::Cow::Borrowed("upload"));
 
 pub(crate) struct Bucket {
@@ -108,7 +89,7 @@ impl Bucket {
     pub(crate) async fn open(&self, path: &str, range: Option<Range<u64>>) -> Result<Body, Fault> {
         let path = self.full(path);
         let answer = match self.client.get_opts(&path, GetOptions::new().with_range(range)).await {
-            Err(error) if error.to_string().contains("non-partial response") => self.client.get(&path).await,
+            Err(error) if errors::is_range_ignored(&error) => self.client.get(&path).await,
             answer => answer,
         };
         let answer = answer.map_err(|it| self.fault(&it))?;
@@ -223,29 +204,9 @@ impl Bucket {
     }
 
     fn fault(&self, error: &object_store::Error) -> Fault {
-        let text = error.to_string();
-        let mut causes = std::iter::successors(error.source(), |&it| it.source());
-        let is_of_network = causes
-            .find_map(|it| it.downcast_ref::<HttpError>())
-            .is_some_and(|it| it.kind() != HttpErrorKind::InvalidRequest);
-        let kind = match status_in(&text).and_then(|it| it.get(..3)?.parse::<u16>().ok()) {
-            _ if element(&text, "Code").is_some_and(is_transient) => FaultKind::Transient,
-            _ if REFUSALS.iter().any(|it| text.contains(it)) => FaultKind::Refused,
-            Some(401 | 403) => FaultKind::Refused,
-            // The status alone could come from the source of the credentials.
-            _ if matches!(error, object_store::Error::NotFound { .. }) => FaultKind::Missing,
-            Some(408 | 429 | 500 | 502..) => FaultKind::Transient,
-            None if is_of_network && self.transport.has_answered() => FaultKind::Transient,
-            None if is_of_network => FaultKind::Unreachable,
-            _ => FaultKind::Other,
-        };
+        let kind = errors::kind_of(error, self.transport.has_answered());
         Fault { kind, cause: self.variables.cause_of(error) }
     }
-}
-
-/// STS and KMS have several codes for their rate limits, such as `KMS.ThrottlingException`.
-fn is_transient(code: &str) -> bool {
-    TRANSIENT_CODES.contains(&code) || code.contains("Throttl")
 }
 
 fn listed_of(object: &ObjectMeta) -> Listed {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 
-use super::listing::element;
+use super::errors;
 use crate::key_file::read_keys;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
@@ -137,15 +137,9 @@ impl Variables {
         Ok(options)
     }
 
-    /// The cause of an error in one line. The body of a refusal may repeat the signed request with its token,
-    /// so only its code and its message are kept.
+    /// The cause of an error in one line, without secrets, and with a remedy if one is known.
     pub(crate) fn cause_of(&self, error: &object_store::Error) -> String {
-        let text = error.to_string();
-        let mut cause = match (element(&text, "Code"), status_in(&text)) {
-            (Some(code), _) => format!("{code}: {}", element(&text, "Message").unwrap_or_default()),
-            (None, Some(status)) => format!("the server answered {status}"),
-            (None, None) => without_retries(&text, root_of(error)),
-        };
+        let mut cause = errors::cause_of(error);
         for name in SECRETS {
             if let Some(secret) = self.0.get(name) {
                 // The letters and digits between its other characters survive any escaping.
@@ -158,14 +152,10 @@ impl Variables {
             }
         }
         let mut cause: String = cause.chars().filter(|it| !it.is_control()).take(CAUSE_CHARS_MAX).collect();
-        if self.uses_instance_role() && text.contains("/latest/") {
+        if self.uses_instance_role() && errors::is_of_metadata_service(error) {
             cause += &format!("; this host has no role of an instance, so {SET_KEYS}");
-        } else if cause.contains("RequestTimeTooSkewed") {
-            cause += "; check the clock of this host";
-        } else if cause.contains("UnknownIssuer") {
-            cause += "; name the server's CA in AWS_CA_BUNDLE";
-        } else if cause.contains("InvalidContentType") {
-            cause += "; a server without TLS needs http:// in AWS_ENDPOINT_URL";
+        } else if let Some(remedy) = errors::remedy_for(&cause) {
+            cause += &format!("; {remedy}");
         }
         cause
     }
@@ -174,26 +164,4 @@ impl Variables {
 /// The spellings that `object_store` accepts.
 pub(super) fn is_true(value: &str) -> bool {
     ["1", "true", "on", "yes", "y"].iter().any(|it| value.eq_ignore_ascii_case(it))
-}
-
-/// The innermost cause of an error.
-fn root_of(error: &object_store::Error) -> &(dyn std::error::Error + 'static) {
-    let mut root: &(dyn std::error::Error + 'static) = error;
-    while let Some(source) = root.source() {
-        root = source;
-    }
-    root
-}
-
-/// The server and the failure, which stay the same from one attempt to the next.
-fn without_retries(text: &str, root: &dyn std::error::Error) -> String {
-    match text.split_once("://").and_then(|(_, rest)| rest.split(['/', ' ']).next()) {
-        Some(server) => format!("{}: {root}", server.rsplit('@').next().unwrap_or_default()),
-        None => root.to_string(),
-    }
-}
-
-/// The status in the text of an error, such as `403 Forbidden`. The library exports no type that has it.
-pub(super) fn status_in(text: &str) -> Option<&str> {
-    text.split_once("status code: ")?.1.split(':').next()
 }
