@@ -86,7 +86,7 @@ pub fn origin_of(cluster: &Cluster) -> ClusterId {
 /// and new value, and the remedy.
 pub fn explain(store: &Path, node: &Stored, asked: &Cluster, what: &Disagreement) -> Option<Exit> {
     let is_of_settings = matches!(what, Disagreement::Cluster { .. } | Nodes { .. } | Shards { .. });
-    let differences = match &node.founding.cluster {
+    let Differences { text: differences, may_be_of_peers } = match &node.founding.cluster {
         _ if !is_of_settings => return None,
         Some(known) => differences(known, asked),
         None => differences_by_identity(&node.identity, asked),
@@ -100,26 +100,34 @@ pub fn explain(store: &Path, node: &Stored, asked: &Cluster, what: &Disagreement
         text += ". To take the data over into a cluster with the new settings, make a backup with the old \
                  ones (kvctl backup) and restore it into empty directories (kvserver restore)";
     }
-    if differences.contains("--peers") {
+    if may_be_of_peers {
         text +=
             ". If `kvctl member` has changed the members while this node was stopped, name one with --join";
     }
     Some(Refusal::foreign(text).into())
 }
 
+/// How the cluster settings differ from those of a store.
+struct Differences {
+    text: String,
+    may_be_of_peers: bool,
+}
+
 /// Names the settings that differ, if all old values are known.
-fn differences(old: &Cluster, new: &Cluster) -> String {
+fn differences(old: &Cluster, new: &Cluster) -> Differences {
     let settings = [
         ("--cluster-name", old.name.clone(), new.name.clone()),
         ("--peers", old.peers.join(","), new.peers.join(",")),
         ("--shards", old.shards.to_string(), new.shards.to_string()),
     ];
     let differing = settings.into_iter().filter(|(_, old, new)| old != new);
-    Vec::from_iter(differing.map(|(flag, old, new)| format!("{flag} was {old} and is now {new}"))).join(", ")
+    let texts =
+        Vec::from_iter(differing.map(|(flag, old, new)| format!("{flag} was {old} and is now {new}")));
+    Differences { text: texts.join(", "), may_be_of_peers: old.peers != new.peers }
 }
 
 /// Names what differs if only the identity is known, which has two numbers and a hash.
-fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
+fn differences_by_identity(kept: &Identity, asked: &Cluster) -> Differences {
     let (mut texts, peers, nodes) = (Vec::new(), asked.peers.join(","), asked.peers.len());
     if kept.nodes as usize != nodes {
         texts.push(format!("--peers had {} addresses and has now {nodes} ({peers})", kept.nodes));
@@ -128,16 +136,17 @@ fn differences_by_identity(kept: &Identity, asked: &Cluster) -> String {
         texts.push(format!("--shards was {} and is now {}", kept.shards, asked.shards));
     }
     if !texts.is_empty() {
-        return texts.join(", ");
+        return Differences { text: texts.join(", "), may_be_of_peers: kept.nodes as usize != nodes };
     }
     let default = Cluster { name: Cluster::default().name, ..asked.clone() };
     if origin_of(&default) == kept.origin {
         return differences(&default, asked);
     }
     let (name, old, new) = (&asked.name, kept.origin, origin_of(asked));
-    format!(
+    let text = format!(
         "--cluster-name or --peers has changed, now {name} and {peers}. This directory has no record of the \
          old values: cluster id {old} is a hash of them, the new ones have {new}. The other nodes of the \
          cluster still have them"
-    )
+    );
+    Differences { text, may_be_of_peers: true }
 }
