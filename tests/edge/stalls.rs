@@ -65,8 +65,7 @@ fn status(conn: &mut Conn, stream: u32) -> String {
 fn a_call_with_an_unread_response_ends_at_its_deadline() {
     let edge = TestEdge::start_with(EdgeLimits { backups_max: 2, ..EdgeLimits::DEFAULT });
     let mut conn = Conn::open_with(&edge, &[(INITIAL_WINDOW_SIZE, 0)]);
-    let get = v1::GetRequest { key: Bytes::from_static(b"k"), consistency: 0 };
-    let operation = v1::Operation { operation: Some(v1::operation::Operation::Get(get)) };
+    let operation = v1::Operation::get("k");
     let pipelined = message(&v1::PipelineRequest { tag: 1, operation: Some(operation) });
     let watched = message(&health::HealthCheckRequest::default());
     let asked = message(&v1::BackupRequest {});

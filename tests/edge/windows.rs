@@ -345,8 +345,7 @@ fn unread_streams_do_not_block_the_data_of_others() {
 fn half_a_window(window: u32) -> Vec<u8> {
     let slow = message(&v1::PipelineRequest { tag: 2, operation: Some(slow_operation()) });
     let put = |length: usize| {
-        let put = v1::PutRequest { key: "k".into(), value: vec![7; length].into(), ..Default::default() };
-        let operation = v1::Operation { operation: Some(v1::operation::Operation::Put(put)) };
+        let operation = v1::Operation::put("k", vec![7; length]);
         message(&v1::PipelineRequest { tag: 1, operation: Some(operation) })
     };
     let length = window as usize / 2 - slow.len();
@@ -357,9 +356,7 @@ fn half_a_window(window: u32) -> Vec<u8> {
 }
 
 fn slow_operation() -> v1::Operation {
-    let key = "slow:x".into();
-    let get = v1::GetRequest { key, consistency: 0 };
-    v1::Operation { operation: Some(v1::operation::Operation::Get(get)) }
+    v1::Operation::get("slow:x")
 }
 
 #[test]

@@ -35,10 +35,8 @@ async fn use_everything(node: &Node) -> tonic::Streaming<etcd::WatchResponse> {
         node.kv().put(put(&key_of(shard, "k"), "v")).await.expect("the put succeeds");
     }
     node.kv().put(put("", "v")).await.expect_err("the key is empty");
-    let operations = ["a", "b", ""].map(|key| {
-        let operation = Some(v1::operation::Operation::Put(put(key, "v")));
-        v1::PipelineRequest { tag: 1, operation: Some(v1::Operation { operation }) }
-    });
+    let operations = ["a", "b", ""]
+        .map(|key| v1::PipelineRequest { tag: 1, operation: Some(v1::Operation::put(key, "v")) });
     let mut answers = node.kv().pipeline(stream::iter(operations)).await.expect("it opens").into_inner();
     while answers.message().await.expect("the stream ends in order").is_some() {}
     node.maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("tables are written");

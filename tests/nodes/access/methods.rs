@@ -43,7 +43,7 @@ pub fn paths() -> Vec<String> {
 /// A valid request for this key or lease. `None`: the method names neither.
 pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
     let (key, end) = (Bytes::from(text.to_owned()), Bytes::from(format!("{text}z")));
-    let operation = v1::Operation { operation: Some(v1::operation::Operation::Get(get(text))) };
+    let operation = v1::Operation::get(text);
     let range = etcd::RangeRequest { key: key.clone(), ..Default::default() };
     let leader = Some(election::LeaderKey { name: "app/x".into(), key: key.clone(), rev: 1, lease: 1 });
     Some(match (path.starts_with("/distribkv."), path.rsplit('/').next()?) {
