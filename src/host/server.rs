@@ -280,8 +280,11 @@ async fn serve_core(
         StartRole::First(identity_senders, stop_signal) => {
             // Reported before the senders are dropped: the other cores then fail too, and the first reason
             // wins.
-            let (store, identity) =
-                open_identity(&shared.node, &env).await.inspect_err(|exit| shared.fail(exit))?;
+            let opened = open_identity(&shared.node, &env).await;
+            if let Err(exit) = &opened {
+                shared.fail(exit);
+            }
+            let (store, identity) = opened?;
             log_recovery(shared.node.recovery, &identity);
             for sender in &identity_senders {
                 // Fails if the core has ended. It has reported the reason.

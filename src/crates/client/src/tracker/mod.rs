@@ -126,7 +126,7 @@ impl Tracker {
     pub fn wake_at(&self) -> Option<Duration> {
         let of_lanes = self.lanes.values().filter_map(Lane::expires_at);
         let of_held = self.held.iter().map(|batch| batch.deadline);
-        let search = self.search_at.filter(|_| !self.held.is_empty());
+        let search = if self.held.is_empty() { None } else { self.search_at };
         of_lanes.chain(of_held).chain(search).chain(self.intake_due).chain(self.policy.wake_at()).min()
     }
 

@@ -40,7 +40,10 @@ pub(super) async fn serve<E: Env, S: Store>(call: &Call<'_, E, S>, mut messages:
     let interrupted = async { Err(call.interrupted().await) };
     let answering = or(interrupted, answer_all(call, &mut messages, &mut answers));
     let outcome = call.while_permitted(|rights| rights.any_key(Action::Write), answering).await;
-    answers.finish(outcome.inspect_err(|status| call.scope.log_if_overloaded(status)));
+    if let Err(status) = &outcome {
+        call.scope.log_if_overloaded(status);
+    }
+    answers.finish(outcome);
 }
 
 /// Answers requests until the client ends or cancels the stream.

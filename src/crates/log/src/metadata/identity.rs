@@ -385,7 +385,7 @@ impl<E: Env> IdentityStore<E> {
         if self.identity == before {
             return Ok(());
         }
-        self.write().await.inspect_err(|_| self.identity = before)
+        self.write_or_undo(|store| store.identity = before).await
     }
 
     /// The starts of this directory and of its peers.
@@ -454,9 +454,7 @@ impl<E: Env> IdentityStore<E> {
         if !self.identity.upgraded.insert(node) {
             return Ok(());
         }
-        self.write().await.inspect_err(|_| {
-            self.identity.upgraded.remove(&node);
-        })
+        self.write_or_undo(|store| _ = store.identity.upgraded.remove(&node)).await
     }
 
     /// Durably records that a recorded peer knows a minor version of at least 3, and so has the additional
@@ -473,14 +471,14 @@ impl<E: Env> IdentityStore<E> {
         self.identity.upgraded.insert(node);
         self.identity.minors.insert(node, minor);
         self.identity.format = before.format.max(FORMAT_WITH_MINORS);
-        self.write().await.inspect_err(|_| self.identity = before)
+        self.write_or_undo(|store| store.identity = before).await
     }
 
     /// Durably raises the directory to the newest version. Earlier programs refuse it from then on.
     pub async fn upgrade(&mut self) -> Result<(), LogFailure> {
         let before = self.identity.format;
         self.identity.format = before.max(DIRECTORY_FORMAT);
-        self.write().await.inspect_err(|_| self.identity.format = before)
+        self.write_or_undo(|store| store.identity.format = before).await
     }
 
     /// Durably raises a directory with the file `members` to version 6. Idempotent.
@@ -491,7 +489,7 @@ impl<E: Env> IdentityStore<E> {
         if before == FORMAT_WITH_KEYSPACES {
             return Ok(());
         }
-        self.write().await.inspect_err(|_| self.identity.format = before)
+        self.write_or_undo(|store| store.identity.format = before).await
     }
 
     /// Whether a keyspace of the directory is or was a mirror.
@@ -505,7 +503,7 @@ impl<E: Env> IdentityStore<E> {
     #[doc(hidden)]
     pub async fn allow_mirrors(&mut self) -> Result<(), LogFailure> {
         let before = std::mem::replace(&mut self.has_mirrors, true);
-        self.write().await.inspect_err(|_| self.has_mirrors = before)
+        self.write_or_undo(|store| store.has_mirrors = before).await
     }
 
     /// Whether the directory lists its features, and may have batches.
@@ -519,7 +517,7 @@ impl<E: Env> IdentityStore<E> {
     #[doc(hidden)]
     pub async fn finalize(&mut self) -> Result<(), LogFailure> {
         let before = std::mem::replace(&mut self.is_finalized, true);
-        self.write().await.inspect_err(|_| self.is_finalized = before)
+        self.write_or_undo(|store| store.is_finalized = before).await
     }
 
     /// Durably records that this directory may vote.
@@ -528,7 +526,7 @@ impl<E: Env> IdentityStore<E> {
             return Ok(());
         }
         self.identity.entitled = true;
-        self.write().await.inspect_err(|_| self.identity.entitled = false)
+        self.write_or_undo(|store| store.identity.entitled = false).await
     }
 
     /// The path of the first copy, for messages.
@@ -539,6 +537,15 @@ impl<E: Env> IdentityStore<E> {
 
     async fn write(&mut self) -> Result<(), LogFailure> {
         self.file.write(&self.payload(), Copies::Both).await
+    }
+
+    /// Writes a change, and undoes it in memory if the write fails.
+    async fn write_or_undo(&mut self, undo: impl FnOnce(&mut Self)) -> Result<(), LogFailure> {
+        let written = self.write().await;
+        if written.is_err() {
+            undo(self);
+        }
+        written
     }
 
     fn payload(&self) -> Vec<u8> {

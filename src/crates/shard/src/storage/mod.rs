@@ -339,9 +339,10 @@ impl<E: Env> Storage<E> {
 
     async fn check_disk(self: Rc<Self>, dir: PathBuf) {
         let Shared { env, config, lanes, replicas, .. } = &*self.shared;
-        let free = env.free_bytes(&dir).await.inspect_err(|source| {
+        let free = env.free_bytes(&dir).await;
+        if let Err(source) = &free {
             tracing::debug!(target: LOG_TARGET, ?dir, %source, "cannot read the free disk space");
-        });
+        }
         let own = self.reserve().bytes();
         if self.gauge.borrow_mut().set_own(own) {
             replicas.borrow_mut().publish_reserve(own);

@@ -69,7 +69,7 @@ impl TestFiles {
         let marks =
             frozen.is_full().then(|| Marks::new(self.values.iter().map(|file| file.ids().start), ids.start));
         self.next_id = ids.end;
-        let value_bytes_min = self.value_bytes_min.filter(|_| !frozen.is_spill());
+        let value_bytes_min = if frozen.is_spill() { None } else { self.value_bytes_min };
         let mut merge = Merge::new(frozen, None, salt);
         marks.into_iter().for_each(|marks| merge.mark(marks));
         if let Some(value_bytes_min) = value_bytes_min {

@@ -153,12 +153,18 @@ impl Scan {
                 (Some(found), _) if self.ignores_versions => Some(found),
                 _ => {
                     let version = reader.ended_version_at(key, revision);
-                    ended = version.inspect_err(|_| request_versions(reader, &mut cursor, revision))?;
+                    if version.is_err() {
+                        request_versions(reader, &mut cursor, revision);
+                    }
+                    ended = version?;
                     ended.as_ref()
                 }
             };
             let loaded = found.map_or(Ok(None), |found| self.load(reader, found));
-            let loaded = loaded.inspect_err(|_| request_values(reader, &mut cursor))?;
+            if loaded.is_err() {
+                request_values(reader, &mut cursor);
+            }
+            let loaded = loaded?;
             self.absent = if found.is_some() { 0 } else { self.absent + 1 };
             if self.absent == 1 {
                 self.absent_from.clone_from(&self.next);
