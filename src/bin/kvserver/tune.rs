@@ -109,10 +109,15 @@ fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if io::stderr().is_terminal() {
         note(format_args!("Measuring interruptions of a CPU for {} s ...", args.seconds));
     }
-    let pace = measure::pace(Duration::from_secs(args.seconds))
-        .inspect_err(|error| note(format_args!("kvserver tune: CPU benchmark failed: {error}")))
-        .ok();
+    let pace = skip_if_failed("CPU benchmark", measure::pace(Duration::from_secs(args.seconds)));
     Ok(Measured { pace, ..measured })
+}
+
+fn skip_if_failed<T>(benchmark: &str, result: io::Result<T>) -> Option<T> {
+    if let Err(error) = &result {
+        note(format_args!("kvserver tune: {benchmark} failed: {error}"));
+    }
+    result.ok()
 }
 
 /// Benchmarks the disk, with idle and with busy CPUs.
@@ -137,17 +142,11 @@ fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
         ));
     }
     let time = Duration::from_secs(seconds);
-    let disk = measure::disk(&scratch, time)
-        .inspect_err(|error| note(format_args!("kvserver tune: disk benchmark failed: {error}")))
-        .ok();
+    let disk = skip_if_failed("disk benchmark", measure::disk(&scratch, time));
     // Under a lower CPU quota, the second benchmark would only measure how the quota throttles this process.
     let has_full_cpus = host.cpus.quota_milli.is_none_or(|quota| quota >= host.cpus.allowed * 1000);
     let disk_pace = (disk.is_some() && has_full_cpus).then(|| measure::disk_pace(&scratch, time)).transpose();
-    let disk_pace = disk_pace
-        .inspect_err(|error| {
-            note(format_args!("kvserver tune: disk benchmark with busy CPUs failed: {error}"))
-        })
-        .ok();
+    let disk_pace = skip_if_failed("disk benchmark with busy CPUs", disk_pace);
     match std::fs::remove_file(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             note(format_args!("kvserver tune: cannot remove {}: {error}", scratch.display()));
