@@ -141,7 +141,9 @@ fn finish(report: &Report<'_>) -> ExitCode {
         }
     };
     failures.extend(printed.err());
-    failures.iter().for_each(output::log);
+    for failure in failures.iter() {
+        output::log(failure);
+    }
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) }
 }
 

@@ -230,7 +230,9 @@ impl<E: Env> Mesh<E> {
                 self.env.spawn(async move {
                     let Some(decision) = decision.await else { return };
                     // Close the links first: admission relies on that, even if the verdict is not awaited.
-                    decision.closes.into_iter().for_each(|link| mesh.close(link));
+                    for link in decision.closes {
+                        mesh.close(link);
+                    }
                     let text = peers.borrow_mut().hello_judged(&hello, &decision.verdict);
                     if let Some(text) = text {
                         tracing::warn!("{text}");
@@ -251,7 +253,9 @@ impl<E: Env> Mesh<E> {
 
     /// Core 0: puts a stored catalog into effect on every core, and closes the links of departed nodes.
     pub(super) fn set_members(&self, catalog: &Arc<Catalog>, closes: Vec<LinkPlace>) {
-        closes.into_iter().for_each(|link| self.close(link));
+        for link in closes {
+            self.close(link);
+        }
         self.broadcast(|| NodeItem::Members(Arc::clone(catalog)));
         self.receive(NodeItem::Members(Arc::clone(catalog)));
     }

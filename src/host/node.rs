@@ -83,8 +83,8 @@ impl<E: Env> NodeCore<E> {
         report.log(core);
         let admission = first.map(|(store, on_failure)| run_admission(env, config, store, on_failure));
         let mesh = Mesh::connect(env.clone(), ends, runner.clone(), admission.clone());
-        let (started, report) =
-            (Self { env: env.clone(), core, identity, runner, mesh, admission }, Rc::new(report));
+        let started = Self { env: env.clone(), core, identity, runner, mesh, admission };
+        let report = Rc::new(report);
         started.report_catch_up(Rc::clone(&report));
         started.grant_votes();
         if core == CoreId(0) {

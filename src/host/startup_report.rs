@@ -114,8 +114,12 @@ impl StartupReport {
                     table.index.meta().applied
                 }
                 StartTable::Snapshot(snapshot) => {
-                    snapshot.runs.iter().for_each(|run| self.add_table(run));
-                    snapshot.values.iter().for_each(|values| self.add_file(values.table.index()));
+                    for run in &snapshot.runs {
+                        self.add_table(run);
+                    }
+                    for values in &snapshot.values {
+                        self.add_file(values.table.index());
+                    }
                     snapshot.runs.first().map_or(Index(0), |newest| newest.index.meta().applied)
                 }
                 StartTable::Lost { named, .. } => {
@@ -143,7 +147,9 @@ impl StartupReport {
     pub fn log(&self, core: CoreId) {
         let Self { lanes, segments, batches, bytes, .. } = *self;
         tracing::info!(%core, lanes, segments, batches, bytes, took = ?self.log_time, "log recovered");
-        self.damages.iter().for_each(|damage| tracing::error!(%core, "{damage}"));
+        for damage in &self.damages {
+            tracing::error!(%core, "{damage}");
+        }
         for note in &self.notes {
             match note {
                 Note::Expected(text) => tracing::info!(%core, "{text}"),

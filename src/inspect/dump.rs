@@ -474,7 +474,9 @@ impl<F: Files> Dump<'_, F> {
             match reader.block(index, at) {
                 Ok(block) => {
                     self.emit(fact.number("keys", block.len() as u64))?;
-                    block.rows().try_for_each(|row| self.row(file, index.footer(), &row, values))?;
+                    for row in block.rows() {
+                        self.row(file, index.footer(), &row, values)?;
+                    }
                 }
                 Err(what) => {
                     self.emit(fact)?;

@@ -39,7 +39,8 @@ impl<'a, F: Files> TableReader<'a, F> {
 
     /// Reads the index and the filter.
     pub(super) fn index(&self, footer: Footer) -> Result<TableIndex, Problem> {
-        let (index, filter) = (self.section(&footer.index)?, self.section(&footer.filter)?);
+        let index = self.section(&footer.index)?;
+        let filter = self.section(&footer.filter)?;
         TableIndex::open(footer, &index, &filter).map_err(Problem::Table)
     }
 
@@ -112,10 +113,14 @@ pub(super) fn check_snapshot<F: Files>(
         state: None,
         has_older_runs: true,
     };
-    named.values.iter().for_each(|named| check.table(files, dir, named, true));
+    for named in &named.values {
+        check.table(files, dir, named, true);
+    }
     check.values.sort_unstable_by_key(BlockHandle::value_id);
     check.has_all_values = check.findings.len() == before;
-    named.runs.iter().rev().for_each(|named| check.table(files, dir, named, false));
+    for named in named.runs.iter().rev() {
+        check.table(files, dir, named, false);
+    }
     check.state.map_or(0, |state| state.keys())
 }
 

@@ -146,7 +146,8 @@ pub fn disk_table(disk: &Disk, style: Style) -> String {
     for bytes in SIZES {
         let alone = disk.cell(bytes, DEPTHS[0]);
         let ms = |us: Option<u64>| us.map_or("-".into(), |us| format!("{}.{:02}", us / 1000, us % 1000 / 10));
-        let (p50, p99) = (ms(alone.map(|cell| cell.p50_us)), ms(alone.map(|cell| cell.p99_us)));
+        let p50 = ms(alone.map(|cell| cell.p50_us));
+        let p99 = ms(alone.map(|cell| cell.p99_us));
         let mut line = format!("{:8} {p50:>8} {p99:>8} ", Size(u64::from(bytes)));
         for depth in DEPTHS {
             let rate = disk.cell(bytes, depth).map_or("-".into(), |cell| rate_text(cell.rate()));

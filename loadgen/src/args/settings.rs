@@ -233,7 +233,10 @@ impl Settings {
     pub fn for_preload(&self) -> Self {
         let closed = IN_FLIGHT_CLOSED.max(self.threads).min(self.in_flight);
         let in_flight = if self.rate.is_some() { closed } else { self.in_flight };
-        let (preload, audit, rate, workload) = (false, false, None, Workload::Load);
+        let preload = false;
+        let audit = false;
+        let rate = None;
+        let workload = Workload::Load;
         let plain = Self { watchers: 0, compact: None, ..self.without_files() };
         Self { workload, preload, audit, rate, in_flight, warmup: Duration::ZERO, ..plain }
     }

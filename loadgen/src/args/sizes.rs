@@ -96,7 +96,8 @@ fn size(text: &str) -> Result<u32, String> {
 
 fn range_of(text: &str) -> Result<SizeRange, String> {
     let (min, max) = text.split_once("..").ok_or_else(|| format!("'{text}' is no range: {SPELLINGS}"))?;
-    let (min, max) = (size(min)?, size(max)?);
+    let min = size(min)?;
+    let max = size(max)?;
     if min > max {
         return Err(format!("the range {text} ends before it starts"));
     }

@@ -175,7 +175,8 @@ impl Recorder {
 
     /// Adds the recorded operations to the shared history.
     pub fn finish(&mut self) {
-        let (keys, events) = (std::mem::take(&mut self.keys), std::mem::take(&mut self.events));
+        let keys = std::mem::take(&mut self.keys);
+        let events = std::mem::take(&mut self.events);
         self.shared.collector.add(keys, events, self.started);
     }
 }

@@ -191,7 +191,9 @@ fn etcd_cas(salt: u64, message: &[u8]) -> Option<Outcome> {
 /// Decodes a KeyValue of etcd.
 fn etcd_value(salt: u64, kv: &[u8]) -> Option<ObservedValue> {
     let of_value = value(salt, bytes_in(kv, 5).unwrap_or_default());
-    let (mod_revision, create_revision, version) = (number_in(kv, 3)?, number_in(kv, 2)?, number_in(kv, 4)?);
+    let mod_revision = number_in(kv, 3)?;
+    let create_revision = number_in(kv, 2)?;
+    let version = number_in(kv, 4)?;
     Some(ObservedValue { mod_revision, create_revision, version, ..of_value })
 }
 

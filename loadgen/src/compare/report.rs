@@ -32,8 +32,8 @@ pub fn header(settings: &Settings, compare_settings: &CompareSettings) -> String
             text.push_str(&header::row(name, &value));
         }
     }
-    let (run, rounds) =
-        (settings.warmup + settings.duration + compare_settings.pause, compare_settings.rounds);
+    let run = settings.warmup + settings.duration + compare_settings.pause;
+    let rounds = compare_settings.rounds;
     let all_s = 2.0 * run.as_secs_f64() * rounds as f64;
     let all = if all_s < 120.0 { format!("{all_s:.0} s") } else { format!("{:.0} minutes", all_s / 60.0) };
     text.push_str(&header::row(

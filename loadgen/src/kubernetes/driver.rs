@@ -241,7 +241,9 @@ impl<'a> Driver<'a> {
             self.call_links.advance_past(link);
             self.send(link, call, now_ns);
         }
-        self.links.iter_mut().for_each(|link| link.flush(context));
+        for link in &mut self.links {
+            link.flush(context);
+        }
     }
 
     /// Queues a call on a link that has room for it.

@@ -64,7 +64,9 @@ pub fn run(settings: &Settings, options: &KubernetesSettings) -> ExitCode {
     };
     let mut failures = report.failures(settings);
     failures.extend(output::write_stdout(&text).err());
-    failures.iter().for_each(output::log);
+    for failure in failures.iter() {
+        output::log(failure);
+    }
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) }
 }
 

@@ -146,8 +146,9 @@ fn phase_text(phase: &PhaseResult) -> String {
             continue;
         }
         let [p50, p99] = [0.5, 0.99].map(|quantile| time(quantile_ns(&calls.latency_ns, quantile)));
-        let (succeeded, failed, longest) =
-            (count(calls.succeeded()), count(calls.failed()), time(calls.longest()));
+        let succeeded = count(calls.succeeded());
+        let failed = count(calls.failed());
+        let longest = time(calls.longest());
         text +=
             &row(name, &format!("{succeeded} ok, {failed} failed; p50 {p50}, p99 {p99}, longest {longest}"));
         text.extend(calls.errors.iter().map(|(kind, errors)| row("", &format!("{} {kind}", count(*errors)))));
@@ -161,8 +162,8 @@ fn phase_text(phase: &PhaseResult) -> String {
         text += &row("watch events", &format!("{} read of {} due", count(*delivered), count(*expected)));
         text += &row("watch lag", &format!("p99 {p99}, max {max}"));
     }
-    let (cpu, percent) =
-        (time(cpu_us_per_operation(&[phase.usage]) * 1e3), digits(phase.usage.busy_percent()));
+    let cpu = time(cpu_us_per_operation(&[phase.usage]) * 1e3);
+    let percent = digits(phase.usage.busy_percent());
     text + &row("own CPU", &format!("{cpu} per call, {percent} % of a core"))
 }
 

@@ -75,8 +75,8 @@ impl Report<'_> {
 
     /// Appends the statistics of latency and service time, side by side.
     fn write_times(&self, text: &mut String) {
-        let (latency_ns, service_ns) =
-            (self.measurement.total.latency_ns(), self.measurement.total.service_ns());
+        let latency_ns = self.measurement.total.latency_ns();
+        let service_ns = self.measurement.total.service_ns();
         line(text, &format!("{:<12} {:>12}    {:>12}", "", "latency", "service time"));
         let mut add_row = |name: &str, of: &dyn Fn(&Histogram<u64>) -> f64| {
             let (latency, service) = (stat_ns(&latency_ns, of), stat_ns(&service_ns, of));
@@ -175,8 +175,8 @@ impl Report<'_> {
             let missing = self.settings.keys - operations.min(self.settings.keys);
             return if missing == 0 { Ok(()) } else { Err(format!("{missing} keys could not be written")) };
         }
-        let (percent, percent_max) =
-            (self.measurement.total.errors_percent(), self.settings.errors_max_percent);
+        let percent = self.measurement.total.errors_percent();
+        let percent_max = self.settings.errors_max_percent;
         if percent > percent_max {
             return Err(format!("{percent:.3} % of the measured calls failed, more than {percent_max} %"));
         }

@@ -155,7 +155,9 @@ impl<'a> Monitor<'a> {
         output::write_stderr(progress(elapsed_s, self.point.span_s(), &self.sum) + "\n");
         let warnings = warnings::of_point(&self.point);
         if !self.is_warned {
-            warnings.iter().for_each(|why| output::log(format!("warning: {why}")));
+            for why in warnings.iter() {
+                output::log(format!("warning: {why}"));
+            }
         }
         self.is_warned = !warnings.is_empty();
     }

@@ -289,7 +289,9 @@ fn installed_command(name: &str, path: &OsStr, own: &Path) -> String {
 /// Sends SIGTERM to every running node, and kills those that do not stop in time. Returns whether all stopped
 /// in time.
 fn stop(children: &mut [Child]) -> bool {
-    running(children).for_each(|child| process::terminate(child.id()));
+    for child in running(children) {
+        process::terminate(child.id());
+    }
     let mut waited = Duration::ZERO;
     let step = Duration::from_millis(20);
     while running(children).next().is_some() {

@@ -19,13 +19,15 @@ use distribkv_shard::config::{Cores, Settings};
 
 /// The number of cores that a node with these settings runs on.
 pub fn cores_of(settings: &Settings) -> Result<u32, Exit> {
-    let (cores, allowed) = (configured_cores(settings)?, AllowedCpus::of_this_process()?);
+    let cores = configured_cores(settings)?;
+    let allowed = AllowedCpus::of_this_process()?;
     Ok(u32::try_from(allowed.executors(&cores)).expect("validated to be few"))
 }
 
 /// The placement of each executor of a node with these settings.
 pub fn placements(settings: &Settings) -> Result<Vec<CorePlacement>, Exit> {
-    let (cores, allowed) = (configured_cores(settings)?, AllowedCpus::of_this_process()?);
+    let cores = configured_cores(settings)?;
+    let allowed = AllowedCpus::of_this_process()?;
     if !settings.node.pin {
         return Ok(vec![CorePlacement::Anywhere; allowed.executors(&cores)]);
     }

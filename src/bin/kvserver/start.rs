@@ -47,7 +47,8 @@ pub fn run(args: &NodeArgs) -> Result<(), Exit> {
     log(&std::mem::take(&mut given.warnings));
     let store = Directory::store_of(&given);
     let placements = placements(&given.settings)?;
-    let (mut lock, mut bound) = (Lock::open(&store)?, Bound::new(placements.len()));
+    let mut lock = Lock::open(&store)?;
+    let mut bound = Bound::new(placements.len());
     let mut directory = Directory::peek(&store, sources.wal_dir());
     sources.check_directory(&directory).map_err(Exit::Usage)?;
     log(directory.forced_notice(&given).as_slice());

@@ -239,8 +239,8 @@ impl<E: Env> Inner<E> {
         readings.add(Metric::EtcdIsLearner, &[], is_learner.into());
         // Each core has a link to each member. Any process may have the address of an unstarted one.
         if self.node.core == CoreId(0) {
-            let (links, started) =
-                (self.links.borrow(), catalog.listed().filter(|it| catalog.has_started(it)));
+            let links = self.links.borrow();
+            let started = catalog.listed().filter(|it| catalog.has_started(it));
             let refused = started.filter(|member| links.get(&member.id).is_some_and(|link| link.is_refused));
             readings.add_problem(Problem::RefusedLink, "links", refused.count() as u64);
         }

@@ -116,8 +116,8 @@ impl<'a, E: Env> Import<'a, E> {
         self.next_value_id = ids.end;
         let mut merge = Merge::new(frozen, None, salt);
         // Files of the default size, so that their number stays within the limit of any node.
-        let (value_bytes_min, file_bytes_max) =
-            (self.config.value_bytes_min(), Snapshots::default().value_file_bytes_max());
+        let value_bytes_min = self.config.value_bytes_min();
+        let file_bytes_max = Snapshots::default().value_file_bytes_max();
         merge.separate(Separation { value_bytes_min, file_bytes_max, ids });
         let sink = FileSink::new(self.env, self.dir, self.shard);
         for named in write(sink, self.shard, merge, async |_| unreachable!("a flush reads no block")).await? {

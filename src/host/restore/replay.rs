@@ -364,7 +364,9 @@ impl<'a, E: Env> Replay<'a, E> {
         let named =
             write_run(self.env, self.dir, frozen, lost_ids, async |handle| self.block(handle).await).await?;
         self.check_index()?;
-        self.state.tables().for_each(|run| self.cache.borrow_mut().remove_table(run.salt()));
+        for run in self.state.tables() {
+            self.cache.borrow_mut().remove_table(run.salt());
+        }
         self.remove_intermediate().await?;
         Ok(TableSet::of_run(named))
     }

@@ -196,8 +196,8 @@ pub(super) async fn open<E: Env>(
     shard: ShardId,
     named: &TableSet,
 ) -> Result<(GroupState, GroupFiles<E>), TableReadError> {
-    let (mut state, mut files) =
-        (GroupState::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT)), GroupFiles::default());
+    let mut state = GroupState::new(kind, kv::Config::new(shard, kv::Limits::DEFAULT));
+    let mut files = GroupFiles::default();
     for named in named.runs.iter().rev() {
         let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
         state = state.with_any_run(index, &sessions).map_err(|source| file.damaged(source))?;

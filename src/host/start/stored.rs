@@ -95,7 +95,8 @@ impl Stored {
     /// The cluster and the id of a founder.
     #[must_use]
     pub fn founded(&self) -> Option<(&Cluster, NodeId)> {
-        let (cluster, id) = (self.founding.cluster.as_ref()?, self.identity.node);
+        let cluster = self.founding.cluster.as_ref()?;
+        let id = self.identity.node;
         (id.0 as usize <= cluster.peers.len()).then_some((cluster, id))
     }
 

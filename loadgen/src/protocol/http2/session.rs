@@ -389,7 +389,9 @@ impl Session {
                 frame::SETTING_WINDOW => {
                     let more = i64::from(value) - self.stream_window;
                     self.stream_window = i64::from(value);
-                    self.streams.iter_mut().for_each(|stream| stream.send_window += more);
+                    for stream in &mut self.streams {
+                        stream.send_window += more;
+                    }
                 }
                 // Larger frames would only delay the other streams.
                 _ => {}

@@ -165,7 +165,10 @@ fn cells_of(kind: &OperationTimes) -> Vec<String> {
     let latency = |quantile| units::time(kind.latency_ns.value_at_quantile(quantile) as f64);
     let service = |quantile| units::time(kind.service_ns.value_at_quantile(quantile) as f64);
     let count = units::count(kind.latency_ns.len());
-    let (p50, p99, p99_9, max) = (latency(0.5), latency(0.99), latency(0.999), latency(1.0));
+    let p50 = latency(0.5);
+    let p99 = latency(0.99);
+    let p99_9 = latency(0.999);
+    let max = latency(1.0);
     vec![count, p50, p99, p99_9, max, service(0.5), service(0.99)]
 }
 

@@ -40,7 +40,8 @@ impl RecordName {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix("record-")?.split('-');
-        let (time, version) = (Time::of_name(parts.next()?)?, parts.next()?.parse().ok()?);
+        let time = Time::of_name(parts.next()?)?;
+        let version = parts.next()?.parse().ok()?;
         let previous = Time(parts.next()?.parse().ok()?);
         let name = Self { time, version, previous, has_all_keyspaces: parts.next().is_some() };
         (name.to_string() == text).then_some(name)
@@ -176,7 +177,8 @@ impl ClusterObjects {
     /// listed after the records, because a snapshot expires before its record.
     #[must_use]
     pub fn lost_first(&self, timeline: &Timeline) -> Option<Time> {
-        let (first, start) = (self.records.first()?, timeline.spans().last()?.start);
+        let first = self.records.first()?;
+        let start = timeline.spans().last()?.start;
         (first.time > start.time && first.previous > Time::default()).then_some(first.previous)
     }
 

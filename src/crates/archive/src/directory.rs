@@ -49,7 +49,8 @@ pub(crate) struct Unfinished {
 impl Directory {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         fs::read_dir(path)?;
-        let (id, path) = (id_of(&fs::metadata(path)?), fs::canonicalize(path)?);
+        let id = id_of(&fs::metadata(path)?);
+        let path = fs::canonicalize(path)?;
         Ok(Self(Arc::new(Root { path, id, creating: Mutex::default() })))
     }
 

@@ -97,7 +97,8 @@ fn parse_additional(timeline: TimelineId, name: &str) -> Option<NativeBackup> {
 fn parse_seal(folder: &str, name: &str) -> Option<(String, Seal)> {
     let (backup, facts) = name.split_once(".end-")?;
     let (end, revisions) = facts.split_once('-')?;
-    let (end, revisions) = (Time::of_name(end)?, revisions.parse().ok()?);
+    let end = Time::of_name(end)?;
+    let revisions = revisions.parse().ok()?;
     Some((backup.into(), Seal { path: format!("{folder}/{name}"), end, revisions }))
 }
 

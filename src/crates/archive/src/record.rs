@@ -99,7 +99,8 @@ impl Record {
     /// As [`Self::decode`].
     pub fn decode_content(content: &[u8]) -> Result<Self, Damage> {
         let mut reader = sealed::fields_of(content, MAGIC)?;
-        let (timeline, version) = (TimelineId(reader.u64()?), reader.u64()?);
+        let timeline = TimelineId(reader.u64()?);
+        let version = reader.u64()?;
         let exported = ExportedSettings::decode(reader.into_rest());
         Self::new(timeline, version, exported.map_err(|_| Damage::Invalid("its settings are invalid"))?)
     }

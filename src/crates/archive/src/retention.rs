@@ -31,7 +31,8 @@ struct Setting {
 impl Setting {
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
-        let (number, seconds) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let number = parts.next()?.parse().ok()?;
+        let seconds = parts.next()?.parse().ok()?;
         let setting = Self { number, seconds, keyspace: parts.next().map(str::to_owned) };
         let is_valid = seconds > 0 && setting.keyspace.as_deref().is_none_or(is_name);
         (is_valid && setting.path() == format!("{FOLDER}/{text}")).then_some(setting)

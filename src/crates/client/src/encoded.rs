@@ -135,8 +135,8 @@ impl Outcomes {
         visit_fields(&bytes, 0..bytes.len(), |tag, field| {
             match (tag, field) {
                 (1, Field::Bytes(range)) => {
-                    let (outcome, wanted) =
-                        (Outcome::parse(&bytes, range)?, operations.tags.get(outcomes.len())?);
+                    let outcome = Outcome::parse(&bytes, range)?;
+                    let wanted = operations.tags.get(outcomes.len())?;
                     if outcome.tag != *wanted {
                         outcome.refusal(&bytes, &address)?;
                     }

@@ -42,8 +42,9 @@ impl Clerk {
         let timeout = self.options.timeout;
         let request = v1::SnapshotRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let asked = self.endpoints.iter().map(|address| {
-            let (channel, request, address) =
-                (self.channels.to_named(address), request.clone(), address.clone());
+            let channel = self.channels.to_named(address);
+            let request = request.clone();
+            let address = address.clone();
             async move {
                 let outcome = match channel {
                     Ok(channel) => {

@@ -140,7 +140,9 @@ impl FirstContact {
             Event::Answered { .. } | Event::Refused { .. } | Event::Unknown { .. } => *self = Self::new(&[]),
         }
         let mismatch = self.mismatch.take_if(|_| self.has_failed.values().all(|has_failed| *has_failed))?;
-        self.has_failed.values_mut().for_each(|has_failed| *has_failed = false);
+        for has_failed in self.has_failed.values_mut() {
+            *has_failed = false;
+        }
         Some(mismatch)
     }
 }

@@ -143,7 +143,9 @@ impl Message {
             Body::EntriesAsk { commit, term_ends } => {
                 put(out, &[commit.0]);
                 out.extend_from_slice(&length(term_ends.len()));
-                term_ends.iter().for_each(|(index, term)| put(out, &[index.0, term.0]));
+                for (index, term) in term_ends.iter() {
+                    put(out, &[index.0, term.0]);
+                }
             }
             Body::EntriesReply(copied) => {
                 let CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries } = &**copied;
@@ -164,10 +166,13 @@ impl Message {
             return Err(DecodeError::OverLimit);
         }
         let mut reader = Reader::new(bytes);
-        let (kind, detail) = (reader.u8()?, reader.u8()?);
+        let kind = reader.u8()?;
+        let detail = reader.u8()?;
         let status = quorum_status_of(reader.u8()?)?;
         let has_envelope = two(reader.u8()?, false, true).map_err(|_| DecodeError::ReservedSet)?;
-        let (from, to, term) = (NodeId(reader.u32()?), NodeId(reader.u32()?), Term(reader.u64()?));
+        let from = NodeId(reader.u32()?);
+        let to = NodeId(reader.u32()?);
+        let term = Term(reader.u64()?);
         let envelope = if has_envelope { decode_envelope(&mut reader)? } else { Envelope::default() };
         let body = decode_body(kind, detail, &mut reader)?;
         reader.end()?;
@@ -302,7 +307,8 @@ impl Membership {
     /// Decodes a record.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let (replica, configuration) = (ReplicaId(reader.u64()?), decode_configuration(&mut reader)?);
+        let replica = ReplicaId(reader.u64()?);
+        let configuration = decode_configuration(&mut reader)?;
         reader.end()?;
         Ok(Self { replica, configuration })
     }
@@ -319,19 +325,22 @@ fn encode_configuration(Configuration { stamp, revision, members }: &Configurati
 }
 
 fn decode_envelope(reader: &mut Reader) -> Result<Envelope, DecodeError> {
-    let (from, to) = (ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
+    let from = ReplicaId(reader.u64()?);
+    let to = ReplicaId(reader.u64()?);
     let envelope = Envelope { from, to, stamp: Stamp { term: Term(reader.u64()?), version: reader.u64()? } };
     if envelope == Envelope::default() { Err(DecodeError::ReservedSet) } else { Ok(envelope) }
 }
 
 fn decode_configuration(reader: &mut Reader) -> Result<Configuration, DecodeError> {
     let stamp = Stamp { term: Term(reader.u64()?), version: reader.u64()? };
-    let (revision, count) = (reader.u64()?, reader.u32()?);
+    let revision = reader.u64()?;
+    let count = reader.u32()?;
     if count as usize > MEMBERS_MAX {
         return Err(DecodeError::OverLimit);
     }
     let member = |_| {
-        let (node, replica) = (NodeId(reader.u32()?), ReplicaId(reader.u64()?));
+        let node = NodeId(reader.u32()?);
+        let replica = ReplicaId(reader.u64()?);
         Ok(Member { node, replica, is_voter: two(reader.u8()?, false, true)? })
     };
     let members = (0..count).map(member).collect::<Result<_, _>>()?;
@@ -360,7 +369,9 @@ fn decode_body(kind: u8, detail: u8, reader: &mut Reader) -> Result<Body, Decode
         APPEND_REJECTED => Body::AppendReply { willing: willing()?, outcome: decode_rejected(reader)? },
         HEARTBEAT => {
             none()?;
-            let (commit, commit_term, round) = (Index(reader.u64()?), Term(reader.u64()?), reader.u64()?);
+            let commit = Index(reader.u64()?);
+            let commit_term = Term(reader.u64()?);
+            let round = reader.u64()?;
             Body::Heartbeat { commit, commit_term, round }
         }
         HEARTBEAT_REPLY => Body::HeartbeatReply {
@@ -403,12 +414,15 @@ fn decode_rejected(reader: &mut Reader) -> Result<AppendOutcome, DecodeError> {
 }
 
 fn decode_append(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (prev_index, prev_term, commit) = (Index(reader.u64()?), Term(reader.u64()?), Index(reader.u64()?));
+    let prev_index = Index(reader.u64()?);
+    let prev_term = Term(reader.u64()?);
+    let commit = Index(reader.u64()?);
     Ok(Body::Append { prev_index, prev_term, commit, entries: decode_entries(reader, prev_index)? })
 }
 
 fn decode_entries_ask(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (commit, count) = (Index(reader.u64()?), reader.u32()?);
+    let commit = Index(reader.u64()?);
+    let count = reader.u32()?;
     if count as usize > TERM_ENDS_MAX {
         return Err(DecodeError::OverLimit);
     }
@@ -418,8 +432,11 @@ fn decode_entries_ask(reader: &mut Reader) -> Result<Body, DecodeError> {
 }
 
 fn decode_entries_reply(reader: &mut Reader) -> Result<Body, DecodeError> {
-    let (end_index, end_term) = (Index(reader.u64()?), Term(reader.u64()?));
-    let (prev_index, prev_term, commit) = (Index(reader.u64()?), Term(reader.u64()?), Index(reader.u64()?));
+    let end_index = Index(reader.u64()?);
+    let end_term = Term(reader.u64()?);
+    let prev_index = Index(reader.u64()?);
+    let prev_term = Term(reader.u64()?);
+    let commit = Index(reader.u64()?);
     let entries = decode_entries(reader, prev_index)?;
     let copied = CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries };
     Ok(Body::EntriesReply(Box::new(copied)))
@@ -435,7 +452,8 @@ fn decode_entries(reader: &mut Reader, prev_index: Index) -> Result<Vec<Entry>, 
     let mut index = prev_index;
     for _ in 0..count {
         index = Index(index.0.checked_add(1).ok_or(DecodeError::OverLimit)?);
-        let (term, len) = (Term(reader.u64()?), reader.u32()? as usize);
+        let term = Term(reader.u64()?);
+        let len = reader.u32()? as usize;
         if len > ENTRY_BYTES_MAX {
             return Err(DecodeError::OverLimit);
         }

@@ -103,11 +103,13 @@ impl Config {
             assert!(voter.0 != 0, "voter id 0 is invalid: {voters:?}");
             assert!(!voters[..position].contains(voter), "duplicate voter {voter}: {voters:?}");
         }
-        let (election, heartbeat) = (self.election_ticks, self.heartbeat_ticks);
+        let election = self.election_ticks;
+        let heartbeat = self.heartbeat_ticks;
         assert!(heartbeat >= 1, "heartbeat_ticks is {heartbeat}, must be at least 1");
         assert!(election >= 2 * heartbeat, "election_ticks {election} < 2 * heartbeat_ticks {heartbeat}");
         assert!(election <= 1 << 20, "election_ticks {election} is too large");
-        let (append, append_max) = (self.append_bytes_max, crate::ENTRY_BYTES_MAX);
+        let append = self.append_bytes_max;
+        let append_max = crate::ENTRY_BYTES_MAX;
         assert!(append <= append_max, "append_bytes_max {append} exceeds {append_max}");
         assert!(
             self.window_messages_max >= 1,

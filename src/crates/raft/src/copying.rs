@@ -77,7 +77,8 @@ impl Raft {
 
     /// Asks after the pending writes, so that the disk paces a long copy.
     fn send_entries_asks(&mut self) {
-        let (commit, log) = (self.commit, self.log.outline());
+        let commit = self.commit;
+        let log = self.log.outline();
         let mut term_ends: Vec<_> = log.term_ends().iter().copied().filter(|end| end.0 >= commit).collect();
         // The oldest term always matches, and the newest ones show the progress.
         term_ends.drain(1..=term_ends.len().saturating_sub(TERM_ENDS_MAX));
@@ -171,7 +172,8 @@ impl Raft {
         if self.standing() == Standing::Whole && self.is_voter() {
             self.copying.fragments.clear();
         }
-        let (log, bytes_max) = (self.log.outline(), self.config.append_bytes_max);
+        let log = self.log.outline();
+        let bytes_max = self.config.append_bytes_max;
         let fragments = self.copying.fragments.iter().enumerate().map(|(at, source)| (Some(at), source));
         let reads = fragments.chain([(None, &log)]).filter_map(|(fragment, source)| {
             let (prev_index, prev_term) = source.continues(term_ends).filter(|prev| prev.0 >= commit)?;
@@ -187,7 +189,8 @@ impl Raft {
         } else if self.log.start() > commit {
             let (prev_index, (end_index, end_term)) = (self.log.start(), log.end());
             let prev_term = self.log.term_at(prev_index).expect("the term of the log's start is known");
-            let (commit, entries) = (prev_index, Vec::new());
+            let commit = prev_index;
+            let entries = Vec::new();
             let table = CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries };
             self.send(from, Body::EntriesReply(Box::new(table)));
         }
@@ -204,7 +207,8 @@ impl Raft {
         if entries.first().is_none_or(|entry| entry.index != first) || (fragment.is_none() && !is_in_log) {
             return;
         }
-        let (prev_index, commit) = (Index(first.0 - 1), if is_in_log { self.commit } else { Index(0) });
+        let prev_index = Index(first.0 - 1);
+        let commit = if is_in_log { self.commit } else { Index(0) };
         let copied = CopiedEntries { prev_index, prev_term, commit, end_index: last, end_term, entries };
         if to == self.config.id {
             self.on_entries_reply(to, self.term, self.is_voter(), copied);

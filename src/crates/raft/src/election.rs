@@ -162,7 +162,8 @@ impl Raft {
         let mut votes = Votes::default();
         votes.insert(self.config.id, Ballot::Granted);
         self.role = RoleState::PreCandidate(votes);
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         self.send_to_all(|_| Body::PreVote { last_index, last_term });
         // A single voter gets no reply, and is a quorum already.
         self.tally_pre_votes();
@@ -177,7 +178,8 @@ impl Raft {
         // The own vote is not counted yet: see `count_own_vote`.
         self.role = RoleState::Candidate(Votes::default());
         self.reset_timer();
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         for peer in self.other_nodes() {
             self.send_after_writes(peer, Body::Vote { last_index, last_term, cause });
         }

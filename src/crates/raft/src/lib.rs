@@ -348,7 +348,8 @@ impl Raft {
 
     /// Handles a message of the current term, or a pre-vote reply, which may be of an older one.
     fn dispatch(&mut self, message: Message) {
-        let (from, status) = (message.from, message.voice);
+        let from = message.from;
+        let status = message.voice;
         if matches!(message.body, Body::AppendReply { .. } | Body::HeartbeatReply { .. }) {
             if !self.is_from_member(&message, false) {
                 return;
@@ -533,7 +534,9 @@ impl Raft {
 
     /// Asserts the invariants that hold whatever a peer sends. Runs before every [`Ready`].
     fn check_invariants(&self) {
-        let (last, commit, applied) = (self.log.last_index(), self.commit, self.log.applied());
+        let last = self.log.last_index();
+        let commit = self.commit;
+        let applied = self.log.applied();
         assert!(commit <= last, "commit index {commit} is beyond last index {last}");
         assert!(applied <= commit, "applied index {applied} is beyond commit index {commit}");
         assert!(
@@ -575,7 +578,9 @@ impl Raft {
     }
 
     fn check_own_vote(&self) {
-        let (id, vote, term) = (self.config.id, self.vote, self.term);
+        let id = self.config.id;
+        let vote = self.vote;
+        let term = self.term;
         assert!(vote == Some(id), "node {id} campaigns in term {term}, but voted for {vote:?}");
     }
 
@@ -612,8 +617,8 @@ impl Raft {
         if is_changed {
             self.out.hard_state = hard_state;
         }
-        let (entries, membership) =
-            (self.log.take_unsubmitted(), self.members.take_unwritten().map(Box::new));
+        let entries = self.log.take_unsubmitted();
+        let membership = self.members.take_unwritten().map(Box::new);
         let last = entries.last().map(|entry| (entry.index, entry.term));
         let ballot = is_changed.then_some((self.term, self.vote));
         Some(Persist {
@@ -629,7 +634,8 @@ impl Raft {
 
     /// Builds a message of the current term.
     fn message(&self, to: NodeId, body: Body) -> Message {
-        let (voice, envelope) = (self.quorum_status_in(self.term), self.envelope(to));
+        let voice = self.quorum_status_in(self.term);
+        let envelope = self.envelope(to);
         Message { from: self.config.id, to, term: self.term, voice, envelope, body }
     }
 

@@ -275,7 +275,8 @@ impl Raft {
     /// predecessor.
     pub(super) fn follow_members(&mut self) {
         let RoleState::Leader(own) = &mut self.role else { return };
-        let (mut before, last) = (std::mem::take(&mut own.peers), self.log.last_index());
+        let mut before = std::mem::take(&mut own.peers);
+        let last = self.log.last_index();
         let members = &self.members.durable.configuration.members;
         for member in members.iter().filter(|member| member.node != self.config.id) {
             let known = before.remove(&member.node).filter(|progress| progress.replica == member.replica);

@@ -203,7 +203,8 @@ impl Raft {
     /// Sends the heartbeats of the latest round, and assigns the waiting reads to it.
     fn send_read_round(&mut self) {
         // The commit index only grows, so this one covers each waiting read, whenever that arrived.
-        let (round, commit) = (self.round, self.commit);
+        let round = self.round;
+        let commit = self.commit;
         self.send_heartbeats(|_| true);
         if let RoleState::Leader(own) = &mut self.role {
             own.reads.begin(round, commit);

@@ -59,7 +59,8 @@ impl Leader {
             self.term_first
         );
         for (id, progress) in &self.peers {
-            let (matched, next) = (progress.matched(), progress.next());
+            let matched = progress.matched();
+            let next = progress.next();
             assert!(matched <= last, "node {id}: match index {matched} is beyond last index {last}");
             let counted = progress.counted();
             assert!(counted <= matched, "node {id}: counted index {counted} is beyond match index {matched}");
@@ -97,7 +98,8 @@ impl Leader {
 
     /// The greatest value that a quorum of the voters has reached, given the leader's own.
     pub(super) fn quorum_of<T: Ord + Copy>(&self, own: T, value_of: impl Fn(&Progress) -> T) -> T {
-        let (mut values, mut count) = ([own; VOTERS_MAX], 1);
+        let mut values = [own; VOTERS_MAX];
+        let mut count = 1;
         for progress in self.peers.values().filter(|progress| progress.is_voter) {
             values[count] = value_of(progress);
             count += 1;
@@ -148,7 +150,9 @@ impl Raft {
     pub(super) fn tick_leader(&mut self) {
         let RoleState::Leader(own) = &mut self.role else { return };
         own.heartbeat_elapsed += 1;
-        own.peers.values_mut().for_each(Progress::tick);
+        for progress in own.peers.values_mut() {
+            progress.tick();
+        }
         let is_heartbeat_due = own.heartbeat_is_due(self.now_tick, self.config.heartbeat_ticks);
         let mut is_cut_off = own.contact_ticks() >= self.config.election_ticks;
         if self.config.planted.is(PlantedBug::QuorumNeverChecked) {
@@ -193,7 +197,8 @@ impl Raft {
     pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(&Progress) -> bool) {
         let from = self.config.id;
         let term = self.term;
-        let (status, own_end) = (self.quorum_status_in(term), self.envelope(from));
+        let status = self.quorum_status_in(term);
+        let own_end = self.envelope(from);
         let RoleState::Leader(own) = &mut self.role else { return };
         for (&to, progress) in own.peers.iter_mut().filter(|(_, progress)| is_chosen(progress)) {
             // Beyond `matched`, the follower may have other entries at the committed indexes.
@@ -297,7 +302,9 @@ impl Raft {
         outcome: AppendOutcome,
         willing: Willingness,
     ) {
-        let (last, start, round) = (self.log.last_index(), self.log.start(), self.round);
+        let last = self.log.last_index();
+        let start = self.log.start();
+        let round = self.round;
         let counted = self.counted_status(status);
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(progress) = own.peers.get_mut(&from) else { return };
@@ -333,9 +340,11 @@ impl Raft {
     /// Handles a reply to a heartbeat. It shows that the follower is alive, acknowledges a round, and reports
     /// how far the logs match.
     pub(super) fn on_heartbeat_reply(&mut self, message: &Message) {
-        let (from, status) = (message.from, message.voice);
+        let from = message.from;
+        let status = message.voice;
         let Body::HeartbeatReply { round, verified, durable, willing } = message.body else { return };
-        let (last, start) = (self.log.last_index(), self.log.start());
+        let last = self.log.last_index();
+        let start = self.log.start();
         let counted = self.counted_status(status);
         let RoleState::Leader(own) = &mut self.role else { return };
         let Some(progress) = own.peers.get_mut(&from) else { return };
@@ -529,7 +538,8 @@ impl Raft {
         // in an older term, another leader could replace these entries.
         let is_term_durable = self.writes.durable_ballot().0 == self.term;
         let durable = if is_term_durable { self.verified.min(self.log.persisted()) } else { Index(0) };
-        let (verified, willing) = (self.verified, self.willingness);
+        let verified = self.verified;
+        let willing = self.willingness;
         self.send(from, Body::HeartbeatReply { round, verified, durable, willing });
     }
 }

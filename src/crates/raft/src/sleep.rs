@@ -69,7 +69,9 @@ impl Raft {
         let silent_ticks = silent_ticks.min(self.config.election_ticks / 4 * 3);
         if let RoleState::Leader(own) = &mut self.role {
             for _ in 0..silent_ticks {
-                own.peers.values_mut().for_each(Progress::tick);
+                for progress in own.peers.values_mut() {
+                    progress.tick();
+                }
             }
             self.begin_round();
             self.send_heartbeats(|_| true);

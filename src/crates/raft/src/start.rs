@@ -69,7 +69,8 @@ fn check_recovered(recovered: &Recovered) -> Result<(), RecoverError> {
         return Err(RecoverError::TermsDisordered);
     }
     let last_term = terms.last().map_or(table.1, |last| last.1.max(table.1));
-    let (term, is_forgetful) = (hard_state.term, matches!(standing, Standing::Forgetful { .. }));
+    let term = hard_state.term;
+    let is_forgetful = matches!(standing, Standing::Forgetful { .. });
     if (term < last_term && !is_forgetful) || term.max(last_term) >= TERM_MAX {
         return Err(RecoverError::TermBehindLog { term, last_term });
     }

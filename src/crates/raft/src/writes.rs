@@ -79,7 +79,8 @@ impl Writes {
         since_tick: u64,
     ) -> u64 {
         self.number += 1;
-        let (number, valid_to) = (self.number, last.map(|(index, _)| index));
+        let number = self.number;
+        let valid_to = last.map(|(index, _)| index);
         self.pending.push_back(Write { number, last, valid_to, ballot, standing, membership, since_tick });
         number
     }

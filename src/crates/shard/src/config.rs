@@ -189,7 +189,8 @@ impl Settings {
     #[must_use]
     pub fn older_origins(&self) -> Vec<String> {
         let plain = self.cluster.peers.join(",");
-        let (spaced, without_brackets) = (plain.replace(',', ", "), plain.replace(['[', ']'], ""));
+        let spaced = plain.replace(',', ", ");
+        let without_brackets = plain.replace(['[', ']'], "");
         let texts = [self.node.peers_as_written.clone(), Some(spaced), Some(without_brackets)];
         let others = texts.into_iter().flatten().filter(|text| *text != plain);
         others.map(|text| self.cluster.origin_with(&text)).collect()

@@ -82,7 +82,8 @@ impl Sources {
             urls.into_iter().filter(|url| !url.is_tls).collect::<Vec<_>>()
         };
         ["listen-client-urls", "listen-client-http-urls"].into_iter().find_map(|name| {
-            let (used, allowed) = (self.get(name)?, self.of_yaml(name).map(plain_urls).unwrap_or_default());
+            let used = self.get(name)?;
+            let allowed = self.of_yaml(name).map(plain_urls).unwrap_or_default();
             let added = plain_urls(used).into_iter().find(|url| !allowed.contains(url))?;
             Some(format!("{used} serves {} without the TLS of --config-file", added.text))
         })

@@ -136,7 +136,8 @@ impl Batch {
         self.time = marks.last().map_or(self.time, |it| it.time);
         let name = EventsName { first: self.first, last: self.last, time: self.time };
         self.first = self.last + 1;
-        let (leases, changes) = (take(&mut self.leases), take(&mut self.changes).into());
+        let leases = take(&mut self.leases);
+        let changes = take(&mut self.changes).into();
         let memory = Memory { total: Rc::clone(&self.memory.total), bytes: take(&mut self.memory.bytes) };
         (Events { timeline, name, marks, leases, changes }, memory)
     }

@@ -187,7 +187,8 @@ impl Task<'_> {
     /// The backup that is due, with the sum of the revisions.
     async fn check(&self, is_last: bool) -> Result<Option<(Kind, u64)>, End> {
         let archiver = self.session.archiver;
-        let (time, revisions) = (archiver.now(), sum_of_revisions(&archiver.for_backups).await?);
+        let time = archiver.now();
+        let revisions = sum_of_revisions(&archiver.for_backups).await?;
         // The thinner runs even if the upload fails, because it may free the space for that.
         self.session.native.checks.update(|it| it + 1);
         self.session.notify();

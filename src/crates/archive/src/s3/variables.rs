@@ -49,7 +49,8 @@ impl Variables {
     /// Returns the settings of the bucket, and those of the connections to it.
     pub(super) fn configure(&self, bucket: &str) -> Result<(AmazonS3Builder, ClientOptions), String> {
         self.check()?;
-        let (mut builder, mut options) = (AmazonS3Builder::new(), self.options()?);
+        let mut builder = AmazonS3Builder::new();
+        let mut options = self.options()?;
         for (name, value) in &self.0 {
             match name.to_ascii_lowercase().parse() {
                 Ok(AmazonS3ConfigKey::Client(key)) => options = options.with_config(key, value),

@@ -44,7 +44,8 @@ pub fn mirror_warning(name: &str, stage: Stage) -> Option<String> {
 impl Backup {
     /// Verifies every checksum and every block of the tables.
     pub fn verify(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
-        let (backup, mut warnings) = (Self::read(from, on_progress)?, Vec::new());
+        let backup = Self::read(from, on_progress)?;
+        let mut warnings = Vec::new();
         let created = backup.keyspaces.restored_groups();
         for (number, (part, _)) in backup.summary.parts.iter().enumerate() {
             on_progress(&|| {

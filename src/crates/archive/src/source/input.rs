@@ -84,7 +84,8 @@ impl Input {
         if self.is_regular && !is_encrypted(&start) {
             return file.rewind().and_then(|()| file.try_clone()).map_err(unread);
         }
-        let (stream, spool) = (start.chain(file), spool::create(spool_dir)?);
+        let stream = start.chain(file);
+        let spool = spool::create(spool_dir)?;
         if is_encrypted(&start) {
             decrypt(&self.name, key, stream, &spool)?;
         } else {

@@ -78,7 +78,9 @@ impl<'a> OpenPart<'a> {
     /// Verifies every block.
     pub(super) fn check(&self) -> Result<(), BackupFault> {
         for index in self.state.tables().chain(self.values.iter().map(|values| values.index())) {
-            (0..index.blocks()).try_for_each(|block| self.files.block(index.handle(block)).map(drop))?;
+            for block in 0..index.blocks() {
+                self.files.block(index.handle(block)).map(drop)?;
+            }
         }
         Ok(())
     }
@@ -220,7 +222,8 @@ impl PartFiles<'_> {
 
     /// Opens the file at offset `at`. Returns its index and the pages of its trailer.
     fn open(&mut self, at: u64, named: &TableRef) -> Result<(TableIndex, Bytes), BackupFault> {
-        let (shard, page) = (self.part.shard, self.read(at + Footer::offset(named.bytes), PAGE)?);
+        let shard = self.part.shard;
+        let page = self.read(at + Footer::offset(named.bytes), PAGE)?;
         let footer = Footer::decode(&page, named.bytes).map_err(|source| self.damaged(source))?;
         let header = Header::decode(&self.read(at, PAGE)?).map_err(|source| self.damaged(source))?;
         let is_named = header == Header { shard, salt: named.generation }
@@ -230,8 +233,9 @@ impl PartFiles<'_> {
         }
         self.offsets.insert(header.salt, at);
         let section = |section: &Section| self.read(at + section.offset, section.padded_length());
-        let (trailer, filter, index) =
-            (section(&footer.sessions)?, section(&footer.filter)?, section(&footer.index)?);
+        let trailer = section(&footer.sessions)?;
+        let filter = section(&footer.filter)?;
+        let index = section(&footer.index)?;
         Ok((TableIndex::open(footer, &index, &filter).map_err(|source| self.damaged(source))?, trailer))
     }
 

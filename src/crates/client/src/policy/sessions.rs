@@ -228,7 +228,9 @@ impl<P: Clone, A> Policy<P, A> {
         let (refused, others): (BTreeSet<CallId>, BTreeSet<CallId>) =
             waiting.into_iter().partition(is_refused);
         self.fail_queued(refused, failed);
-        others.into_iter().for_each(|id| self.advance(id));
+        for id in others {
+            self.advance(id);
+        }
     }
 
     /// Schedules another Open: at once if the node named the leader, otherwise after a delay.

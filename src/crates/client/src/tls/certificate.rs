@@ -92,7 +92,8 @@ fn host_of(name: &GeneralName<'_>) -> Option<String> {
 /// The earliest expiry in the future. Bundles often keep certificates that have expired.
 pub(super) fn next_expiry(certificates: &[CertificateDer<'_>]) -> Result<u64, String> {
     let parsed = certificates.iter().filter_map(|der| Certificate::parse(der).ok());
-    let (times, now) = (parsed.map(|parsed| parsed.not_after).collect::<Vec<_>>(), now());
+    let times = parsed.map(|parsed| parsed.not_after).collect::<Vec<_>>();
+    let now = now();
     let last = times.iter().max().ok_or(MALFORMED)?;
     let next = times.iter().copied().filter(|time| *time >= now).min();
     next.ok_or_else(|| format!("the certificate expired on {}", date(*last)))

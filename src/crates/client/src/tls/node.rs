@@ -173,8 +173,8 @@ impl NodeTls {
         let mut tls = Self { client_cert_auth, peer_policy, are_peers_unverified, ..Self::default() };
         if options.clients != Files::default() {
             let explainer = Arc::new(Explainer::new("client", options.clients.clone()));
-            let (more, rules) =
-                (NodeFiles { crl: rules.client_crl.clone(), ..NodeFiles::default() }, rules.clone());
+            let more = NodeFiles { crl: rules.client_crl.clone(), ..NodeFiles::default() };
+            let rules = rules.clone();
             let build = move |contents: &Contents| client_configs(contents, &rules);
             let configs = Reloadable::load(&explainer.files, &more, Box::new(build))?;
             tls.clients = Some(Arc::new(Side { configs, explainer, workers: Workers::start("tls-clients") }));
@@ -387,8 +387,8 @@ impl PeerRules {
         };
         let separate = contents.client_cert.as_ref().zip(contents.client_key.as_ref());
         let separate = separate.map(|(cert, key)| KeyPair::parse(cert, key, Holder::Node)).transpose()?;
-        let (client, client_cert) =
-            (separate.as_ref().unwrap_or(&own), contents.client_cert.as_ref().unwrap_or(cert));
+        let client = separate.as_ref().unwrap_or(&own);
+        let client_cert = contents.client_cert.as_ref().unwrap_or(cert);
         let subject_of = |pair: &KeyPair| {
             Certificate::parse(presented(pair).leaf)
                 .ok()

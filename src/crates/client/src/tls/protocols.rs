@@ -24,7 +24,8 @@ impl Protocols {
     /// # Errors
     /// A version is unknown, or nothing remains.
     pub fn new(min: &str, max: &str, suites: &[String]) -> Result<Self, TlsError> {
-        let (min, max) = (version("min", min, &TLS12)?, version("max", max, &TLS13)?);
+        let min = version("min", min, &TLS12)?;
+        let max = version("max", max, &TLS13)?;
         if min == &TLS13 && max == &TLS12 {
             return Err(TlsError::new("--tls-min-version is above --tls-max-version"));
         }

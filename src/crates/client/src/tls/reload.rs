@@ -31,7 +31,9 @@ pub fn start_reloading(tls: &NodeTls) -> io::Result<()> {
     let (tls, mut logged) = (tls.clone(), Vec::new());
     let run = move || {
         loop {
-            watched.iter_mut().for_each(|(side, reports)| check(side, reports));
+            for (side, reports) in watched.iter_mut() {
+                check(side, reports);
+            }
             let warnings = tls.warnings();
             for new in warnings.iter().filter(|new| !logged.contains(*new)) {
                 tracing::warn!(target: LOG_TARGET, "{new}");

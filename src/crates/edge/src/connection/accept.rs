@@ -246,7 +246,8 @@ impl<E: Env, S: Store> Acceptor<E, S> {
     fn start_handshake(&self, (stream, from): (Socket, Option<SocketAddr>)) {
         let (scope, entrance) = (self.edge.scope(), self.entrance);
         let (edge, on_peer) = (self.edge.clone(), Rc::clone(&self.on_peer));
-        let (handshake, of_listener) = (self.handshakes.begin(scope.env().now()), self.own.acquire());
+        let handshake = self.handshakes.begin(scope.env().now());
+        let of_listener = self.own.acquire();
         let accepted = Accepted { from, _place: Box::new(edge.slots().take_socket()) };
         scope.env().spawn(async move {
             // The client of a Unix socket is on this host.

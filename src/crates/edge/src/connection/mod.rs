@@ -378,7 +378,9 @@ where
         drop(session);
         let mut new_streams = std::mem::take(&mut self.new_streams);
         let has_new = !new_streams.is_empty();
-        new_streams.drain(..).for_each(|stream| self.start_stream(stream, context));
+        for stream in new_streams.drain(..) {
+            self.start_stream(stream, context);
+        }
         self.new_streams = new_streams;
         if has_new && self.is_brief {
             self.channel.session().start_shutdown();

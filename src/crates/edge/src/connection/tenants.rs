@@ -66,7 +66,8 @@ impl<E: Env, S: Store> Tenants<E, S> {
         let default = &self.default.scope;
         let (env, catalog) = (default.env(), default.store().catalog());
         let keyspace = catalog.keyspaces().named(name)?;
-        let (group, start) = (keyspace.served_group()?, keyspace.group.as_ref()?.start);
+        let group = keyspace.served_group()?;
+        let start = keyspace.group.as_ref()?.start;
         let open = || {
             let handle = Keyspace::of_group(env.clone(), default.store().clone(), group, Planted::NONE);
             handle.set_start(Revision(start));

@@ -260,7 +260,8 @@ impl<E: Env, S: Store> Service<'_, E, S> {
 
     /// An operator who adds a user without a password, or with that of its namesake, means the same client.
     async fn sharing_of(&self, name: &str, password: Option<&str>) -> Result<Sharing, Status> {
-        let (scope, policy) = (self.call.scope, self.store().read().await.map_err(of_access)?.policy);
+        let scope = self.call.scope;
+        let policy = self.store().read().await.map_err(of_access)?.policy;
         let operator =
             |rights: Rights<'_>| policy.is_operator(rights.name()).then_some(()).ok_or(Denied::NotRoot);
         if self.call.caller.check(&scope.access().enforced(&policy), operator).is_err() {

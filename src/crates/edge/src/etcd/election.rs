@@ -174,7 +174,8 @@ impl<E: Env, S: Store> Observer<'_, E, S> {
     }
 
     fn apply(&mut self, event: mvccpb::Event) -> Option<pb::LeaderResponse> {
-        let (kind, kv) = (event.r#type(), event.kv?);
+        let kind = event.r#type();
+        let kv = event.kv?;
         // The first key of an empty queue leads.
         if *self.leader.get_or_insert_with(|| kv.key.to_vec()) != kv.key {
             return None;

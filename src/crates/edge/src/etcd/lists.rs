@@ -100,7 +100,8 @@ pub(super) async fn delete<E: Env, S: Store>(
     call: &Call<'_, E, S>,
     keys: KeyRange,
 ) -> Result<KvResponse, Status> {
-    let (pin, page_memory) = (call.pin(), Some(pages::reserve(call).await?));
+    let pin = call.pin();
+    let page_memory = Some(pages::reserve(call).await?);
     call.read(PinnedRead::Follow.with(&pin), Consistency::Linearizable).await?;
     let delete = DeleteRange { keys: keys.clone(), wants_previous: false };
     let served = call.change(Command::DeleteRange(delete)).await?;

@@ -130,7 +130,8 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     let Answer::Summary { bytes, stored_bytes, alarms, .. } = served.value else {
         return Err(error::mismatch());
     };
-    let (node, identity) = (node_status(call).await?, call.scope.store().identity());
+    let node = node_status(call).await?;
+    let identity = call.scope.store().identity();
     let replica = node.groups.iter().find(|replica| replica.shard == call.scope.keyspace().group());
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);

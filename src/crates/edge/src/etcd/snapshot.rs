@@ -271,7 +271,9 @@ impl<E: Env, S: Store> Export<'_, E, S> {
         }
         writer.end_keys(self.revision);
         for batch in leases.chunks(BATCH_KEYS_MAX) {
-            batch.iter().for_each(|(lease, ttl)| writer.push_lease(*lease, *ttl));
+            for (lease, ttl) in batch.iter() {
+                writer.push_lease(*lease, *ttl);
+            }
             self.send(writer.take_output(BLOB_BYTES)).await?;
         }
         let (plan, rest) = writer.finish(self.revision, policy);

@@ -254,8 +254,8 @@ async fn submit<E: Env, S: Store>(
         Some(RequestUnion::CreateRequest(create)) if create.start_revision < 0 => watches.reject(NEGATIVE),
         Some(RequestUnion::CreateRequest(create)) => {
             let create = create_of(create);
-            let (access, reads) =
-                (call.scope.access(), |rights: Rights<'_>| rights.range(Action::Read, &create.keys));
+            let access = call.scope.access();
+            let reads = |rights: Rights<'_>| rights.range(Action::Read, &create.keys);
             access.renew(&call.caller);
             if access.check(&call.caller, reads).is_err() {
                 // The permission may be new. Without a leader, the node's policy decides.
@@ -347,7 +347,9 @@ fn encode<E: Env, S: Store>(call: &Call<'_, E, S>, response: Response) -> Result
     head.encode(&mut first).expect("a BytesMut grows as needed");
     let mut parts = events.into_parts();
     if joined > 0 {
-        parts.drain(..).for_each(|part| first.put_slice(&part));
+        for part in parts.drain(..) {
+            first.put_slice(&part);
+        }
     }
     parts.insert(0, first.freeze());
     Ok(parts)

@@ -124,7 +124,9 @@ impl Pipe {
         poll_fn(|context| {
             let mut state = self.0.borrow_mut();
             if let Some(chunk) = state.chunk.take() {
-                state.writer.take().into_iter().for_each(Waker::wake);
+                if let Some(waker) = state.writer.take() {
+                    waker.wake();
+                }
                 return Poll::Ready(Ok(Some(chunk)));
             }
             match state.end.clone() {
@@ -149,7 +151,9 @@ impl Pipe {
     fn update(&self, change: impl FnOnce(&mut PipeState)) {
         let mut state = self.0.borrow_mut();
         change(&mut state);
-        state.reader.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = state.reader.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -157,7 +161,9 @@ impl Drop for Pipe {
     fn drop(&mut self) {
         self.update(|state| {
             state.is_closed = true;
-            state.writer.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = state.writer.take() {
+                waker.wake();
+            }
         });
     }
 }

@@ -139,7 +139,8 @@ impl Streams {
         let Some(stream) = self.open_mut(id) else { return };
         stream.is_gone = true;
         stream.wake();
-        let (was_used, was_long_lived) = (stream.was_used, std::mem::take(&mut stream.is_long_lived));
+        let was_used = stream.was_used;
+        let was_long_lived = std::mem::take(&mut stream.is_long_lived);
         self.long_lived -= usize::from(was_long_lived);
         self.open -= 1;
         self.reset_unused += usize::from(!was_used);
@@ -157,7 +158,9 @@ impl Streams {
     /// Marks all streams as reset.
     pub(super) fn disconnect(&mut self) {
         let ids: Vec<u32> = self.by_id.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.mark_gone(id));
+        for id in ids {
+            self.mark_gone(id);
+        }
     }
 
     /// Wakes the streams that a new initial window may block, so that their next read enlarges it.

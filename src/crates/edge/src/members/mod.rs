@@ -34,8 +34,9 @@ pub fn described(store: &impl Store, catalog: Arc<Catalog>) -> Arc<Catalog> {
     if catalog.is_activated() {
         return catalog;
     }
-    let (mut catalog, published, own) =
-        (Arc::unwrap_or_clone(catalog), store.members(), store.identity().node);
+    let mut catalog = Arc::unwrap_or_clone(catalog);
+    let published = store.members();
+    let own = store.identity().node;
     for founder in &mut catalog.members {
         if let Some(Member { name, peer_urls, client_urls }) = published.get(founder.id, own) {
             (founder.name, founder.client_urls) = (name, Some(client_urls));

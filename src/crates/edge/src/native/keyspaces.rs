@@ -62,7 +62,8 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             message.decode()?;
         self.require_operator().await?;
         let change = change.ok_or_else(|| Status::invalid("the request names no change"))?;
-        let (settings, id) = (settings_of(settings.unwrap_or_default())?, self.scope.env().random().max(1));
+        let settings = settings_of(settings.unwrap_or_default())?;
+        let id = self.scope.env().random().max(1);
         let new = NewGroup { request: if request_id == 0 { id } else { request_id }, id, settings };
         let (admin, catalog) = (self.admin(), self.scope.store().catalog());
         if let Change::Check(_) | Change::Create(_) | Change::Update(_) | Change::BeginRestore(_) = change {
@@ -111,8 +112,8 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         if keyspace.group.is_none() {
             let accounts =
                 if finish.users.is_empty() { Ok(Policy::default()) } else { Policy::decode(&finish.users) };
-            let (id, accounts) =
-                (keyspace.id, accounts.map_err(|_| Status::invalid("invalid users and roles"))?);
+            let id = keyspace.id;
+            let accounts = accounts.map_err(|_| Status::invalid("invalid users and roles"))?;
             let policies = self.policies();
             if !accounts.users.is_empty() {
                 policies.read().await.map_err(of_access)?;

@@ -86,8 +86,8 @@ fn methods() -> BTreeMap<String, MethodLabels> {
                 (true, true) => "bidi_stream",
             };
             let row = Row(OPERATIONS.len() + methods.len());
-            let (service, name) =
-                (format!("{}.{}", file.package(), service.name()), method.name().to_owned());
+            let service = format!("{}.{}", file.package(), service.name());
+            let name = method.name().to_owned();
             methods.insert(format!("/{service}/{name}"), MethodLabels { row, service, name, kind });
         }
     }
@@ -313,7 +313,9 @@ impl CallCounters {
         readings.add(Metric::EtcdClientReceivedBytes, &[], self.received_bytes.get());
         let rows = self.rows.borrow();
         for (name, counts) in OPERATIONS.into_iter().zip(rows.iter()) {
-            counts.by_code().for_each(|(code, count)| readings.add(Metric::Operations, &[code, name], count));
+            for (code, count) in counts.by_code() {
+                readings.add(Metric::Operations, &[code, name], count);
+            }
             if counts.ended() > 0 {
                 counts.add_latency(Metric::OperationSeconds, &[name], readings);
             }

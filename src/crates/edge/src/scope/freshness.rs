@@ -297,7 +297,9 @@ async fn read_for<E: Env, S: Store>(scope: &Scope<E, S>, mut covered: Vec<Waiter
             release_due(&mut covered, node, env.now());
         } else {
             waiters.latency.set(env.now().since(began));
-            covered.drain(..).for_each(|waiter| waiter.sender.send(outcome.clone()));
+            for waiter in covered.drain(..) {
+                waiter.sender.send(outcome.clone());
+            }
         }
     }
 }

@@ -37,7 +37,8 @@ impl Coverage {
 
     /// The events of some watchers. `None` if there are none.
     pub(super) fn of(scopes: &[&Scope]) -> Option<Self> {
-        let (mut span, mut has_previous) = (scopes.first()?.span.clone(), false);
+        let mut span = scopes.first()?.span.clone();
+        let mut has_previous = false;
         for scope in scopes {
             span.widen(&scope.span);
             has_previous |= scope.has_previous;

@@ -156,7 +156,9 @@ fn publish<E: Env, K: Source>(shared: &Shared<E, K>, page: Page) {
     shared.throttle.record_writes(&page);
     shared.watchers.borrow_mut().wake_matching(&page);
     shared.pages.borrow_mut().extend_window(page, &shared.limits);
-    shared.awaiting_feed.take().values().for_each(|signal| signal.raise());
+    for signal in shared.awaiting_feed.take().values() {
+        signal.raise();
+    }
 }
 
 async fn read_history<E: Env, K: Source>(shared: Rc<Shared<E, K>>) {

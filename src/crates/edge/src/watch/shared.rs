@@ -81,8 +81,8 @@ impl<E: Env, K> Shared<E, K> {
         let (mut pages, feeds) = (self.pages.borrow_mut(), self.core.feeds.get());
         let others = self.core.page_bytes.get() - self.page_bytes.get();
         if feeds > 1 {
-            let (bytes_max, now) =
-                (self.limits.window_bytes_max + self.limits.cache_bytes_max, self.env.now());
+            let bytes_max = self.limits.window_bytes_max + self.limits.cache_bytes_max;
+            let now = self.env.now();
             pages.shrink(bytes_max.saturating_sub(others).max(bytes_max / feeds));
             if self.aged_at.get() <= now {
                 self.aged_at.set(now + PAGES_KEPT_FOR);

@@ -384,7 +384,9 @@ impl<E: Env, K: Source> WatchStream<E, K> {
                 quiet.push(id);
             }
         }
-        quiet.into_iter().for_each(|id| self.respond(id, before(end), Body::Progress));
+        for id in quiet {
+            self.respond(id, before(end), Body::Progress);
+        }
         self.set_notify_timer();
     }
 

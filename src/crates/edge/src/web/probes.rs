@@ -223,7 +223,8 @@ async fn node_state<E: Env, S: Store>(scope: &Scope<E, S>) -> NodeState {
         return scope.gatherer().source()?.readings().await;
     }
     let status = scope.store().group_status(scope.keyspace().group()).await;
-    let (replica, mut readings) = (status.groups.first().ok_or("the keyspace is gone")?, Readings::default());
+    let replica = status.groups.first().ok_or("the keyspace is gone")?;
+    let mut readings = Readings::default();
     for (problem, applies) in [
         (Problem::NoLeader, !scope.keyspace().leader().is_serving),
         (Problem::DiskFull, status.lanes.iter().any(|lane| lane.is_disk_full)),

@@ -88,7 +88,8 @@ async fn status_page<E: Env, S: Store>(
     if request.path == "/" {
         return Ok(page::document());
     }
-    let (identity, nodes) = (scope.store().identity(), scope.gatherer().source()?.nodes().await?);
+    let identity = scope.store().identity();
+    let nodes = scope.gatherer().source()?.nodes().await?;
     let catalog = scope.store().catalog();
     let has_keyspaces = is_operator && !catalog.keyspaces().all().is_empty();
     let readings = if has_keyspaces { Some(scope.gatherer().source()?.readings().await?) } else { None };

@@ -131,7 +131,9 @@ fn group_dir(memberships: &str, mounts: &str, controller: Option<&str>) -> Optio
     })?;
     let root = mounts.lines().find_map(|line| {
         let parts: Vec<&str> = line.split(' ').collect();
-        let (at, kind, options) = (parts.get(1)?, parts.get(2)?, parts.get(3)?);
+        let at = parts.get(1)?;
+        let kind = parts.get(2)?;
+        let options = parts.get(3)?;
         let matches = match controller {
             None => *kind == "cgroup2",
             Some(controller) => *kind == "cgroup" && options.split(',').any(|option| option == controller),

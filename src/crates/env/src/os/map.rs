@@ -190,8 +190,8 @@ impl Region {
         // SAFETY: the mapping that is being read owns the flag.
         unsafe { &*self.lost.load(Ordering::Relaxed) }.store(true, Ordering::SeqCst);
         let page = ptr::without_provenance_mut::<libc::c_void>(address & !(page_bytes - 1));
-        let (flags, access) =
-            (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED, libc::PROT_READ | libc::PROT_WRITE);
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
+        let access = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: the page is unreadable and belongs to a mapping of this module, so no code can hold its
         // contents.
         let replaced = unsafe { libc::mmap(page, page_bytes, access, flags, -1, 0) };

@@ -212,7 +212,9 @@ impl<'a> Record<'a> {
     /// Decodes the next record.
     pub fn decode(reader: &mut Reader<&'a [u8], RecordError>) -> Result<Self, RecordError> {
         let [kind, zeros @ ..] = reader.u32()?.to_le_bytes();
-        let (shard, index, term) = (ShardId(reader.u32()?), Index(reader.u64()?), Term(reader.u64()?));
+        let shard = ShardId(reader.u32()?);
+        let index = Index(reader.u64()?);
+        let term = Term(reader.u64()?);
         let data = reader.blob()?;
         if zeros != [0; 3] {
             return Err(RecordError::Field);

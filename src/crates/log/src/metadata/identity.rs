@@ -331,7 +331,9 @@ impl<E: Env> IdentityStore<E> {
         let recovered_at = config.recovery.map_or(RecoveredAt::NEVER, |lost| lost.at);
         let identity = Identity { cluster, recovered_at, format: FORMAT_WITH_MEMBERS, ..fresh };
         let mut recorded = StartsStore::open(env.clone(), dir, &identity).await?;
-        starts.iter().for_each(|(node, start)| recorded.set_peer(*node, *start));
+        for (node, start) in starts.iter() {
+            recorded.set_peer(*node, *start);
+        }
         recorded.save().await?;
         new_members_file(env.clone(), dir).await?.write(members, Copies::Both).await?;
         let mut file = TwoCopyFile::replacing(env, dir, TwoCopyKind::Identity);

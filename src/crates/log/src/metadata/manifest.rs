@@ -378,15 +378,20 @@ impl Manifest {
         }
         let mut manifest =
             Self { start: Mark { sequence, chain }, next_segment, segments, ..Self::new(lane) };
-        (0..tables).try_for_each(|_| manifest.decode_table(&mut fields))?;
+        for _ in 0..tables {
+            manifest.decode_table(&mut fields)?;
+        }
         Some(manifest)
     }
 
     fn decode_table(&mut self, fields: &mut SliceReader<'_>) -> Option<()> {
-        let (shard, flag) = (ShardId(fields.u32().ok()?), fields.u32().ok()?);
-        let (generation, index) = (fields.u64().ok()?, Index(fields.u64().ok()?));
-        let (term, bytes, footer_checksum) =
-            (Term(fields.u64().ok()?), fields.u64().ok()?, fields.u64().ok()?);
+        let shard = ShardId(fields.u32().ok()?);
+        let flag = fields.u32().ok()?;
+        let generation = fields.u64().ok()?;
+        let index = Index(fields.u64().ok()?);
+        let term = Term(fields.u64().ok()?);
+        let bytes = fields.u64().ok()?;
+        let footer_checksum = fields.u64().ok()?;
         let table = TableRef { generation, index, term, bytes, footer_checksum };
         let last = self
             .tables

@@ -159,7 +159,8 @@ impl Starts {
         let directory = DirectoryId(fields.u64().ok()?);
         let by = NodeId(u32::try_from(fields.u64().ok()?).ok()?);
         let superseded = Superseded { by, unknown_start: fields.u64().ok()?, own_start: fields.u64().ok()? };
-        let (peer_count, start_count) = (fields.u32().ok()?, fields.u32().ok()?);
+        let peer_count = fields.u32().ok()?;
+        let start_count = fields.u32().ok()?;
         if peer_count > FORMAT_NODES_MAX || start_count as usize > HISTORY_MAX {
             return None;
         }

@@ -306,8 +306,9 @@ impl<'a> RecoveryScan<'a> {
         covered_by: BatchSequence,
     ) -> Result<(), OpenError> {
         let sequence = self.log.last.sequence.next();
-        let (segment, file, offset) =
-            (end_candidate.segment, end_candidate.file.clone(), end_candidate.offset);
+        let segment = end_candidate.segment;
+        let file = end_candidate.file.clone();
+        let offset = end_candidate.offset;
         let damage = match end_candidate.found {
             NoBatch::Invalid(found) => {
                 Damage { file, offset, kind: DamageKind::Batch { sequence, covered_by, found } }
@@ -554,8 +555,8 @@ impl<'a> RecoveryScan<'a> {
             notes.add(&record);
             Ok::<(), RecordError>(())
         });
-        let (before, mark) =
-            (self.log.last, Mark { sequence: self.log.last.sequence.next(), chain: batch.chain });
+        let before = self.log.last;
+        let mark = Mark { sequence: self.log.last.sequence.next(), chain: batch.chain };
         self.log.last = mark;
         // The checksum is valid, so an interrupted write cannot explain a malformed record.
         if let Err(error) = read {

@@ -29,7 +29,8 @@ pub(super) fn check(recorded: Option<PeerStart>, hello: &Hello) -> Option<Reject
     // A recovered directory descends from no earlier start.
     let applies =
         |it: &PeerStart| it.of.directory == hello.directory && it.of.recovered_at >= hello.recovered_at;
-    let (newest, theirs) = (recorded.filter(applies)?.start, hello.incarnation);
+    let newest = recorded.filter(applies)?.start;
+    let theirs = hello.incarnation;
     let is_descendant = theirs > newest && hello.predecessor == newest;
     (theirs != newest && !is_descendant).then_some(Rejection::Incarnation { newest, theirs })
 }

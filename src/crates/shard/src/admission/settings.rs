@@ -62,7 +62,9 @@ impl PeerSettings {
     pub fn encode(&self, out: &mut impl BufMut) {
         out.put_u32_le(self.shards);
         out.put_u32_le(self.name);
-        self.peers.iter().for_each(|peer| out.put_u32_le(*peer));
+        for peer in &self.peers {
+            out.put_u32_le(*peer);
+        }
         out.put_u16_le(self.election_timeout_ms);
         out.put_u16_le(self.heartbeat_ms);
         out.put_u32_le(self.lease_reads.into());

@@ -209,14 +209,16 @@ fn encode_digests(message: &DigestReport, out: &mut Vec<u8>) {
 }
 
 fn decode_digests(mut reader: Reader) -> Result<DigestReport, DecodeError> {
-    let (shard, node) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let shard = ShardId(reader.u32()?);
+    let node = NodeId(reader.u32()?);
     let count = reader.u8()?;
     if usize::from(count) > DIGESTS_MAX {
         return Err(unknown("count of digests", count));
     }
     let mut digests = Vec::with_capacity(usize::from(count));
     for _ in 0..count {
-        let (index, digest) = (Index(reader.u64()?), reader.u64()?);
+        let index = Index(reader.u64()?);
+        let digest = reader.u64()?;
         digests.push(Digest { index, digest });
     }
     reader.end()?;
@@ -256,8 +258,10 @@ fn encode_lease_times(times: &LeaseTimes, out: &mut Vec<u8>) {
 }
 
 fn decode_lease_times(mut reader: Reader) -> Result<LeaseTimes, DecodeError> {
-    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
-    let (term, count) = (Term(reader.u64()?), reader.u32()?);
+    let shard = ShardId(reader.u32()?);
+    let from = NodeId(reader.u32()?);
+    let term = Term(reader.u64()?);
+    let count = reader.u32()?;
     if count as usize > LEASE_TIMES_MAX {
         return Err(DecodeError::Unknown { field: "count of leases", value: count.into() });
     }
@@ -271,7 +275,8 @@ fn decode_lease_times(mut reader: Reader) -> Result<LeaseTimes, DecodeError> {
 }
 
 fn decode_apply_lag(mut reader: Reader) -> Result<ApplyLag, DecodeError> {
-    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let shard = ShardId(reader.u32()?);
+    let from = NodeId(reader.u32()?);
     let lag = Duration::from_micros(reader.u64()?);
     reader.end()?;
     Ok(ApplyLag { shard, from, lag })
@@ -297,7 +302,8 @@ fn encode_hint(hint: &Hint, out: &mut Vec<u8>) {
 }
 
 fn decode_hint(mut reader: Reader) -> Result<Hint, DecodeError> {
-    let (shard, from) = (ShardId(reader.u32()?), NodeId(reader.u32()?));
+    let shard = ShardId(reader.u32()?);
+    let from = NodeId(reader.u32()?);
     let round = |reader: &mut Reader| -> Result<Round, DecodeError> {
         Ok(Round { term: Term(reader.u64()?), number: reader.u64()? })
     };
@@ -324,8 +330,10 @@ fn encode_report(report: &Report, out: &mut Vec<u8>) {
 }
 
 fn decode_report(mut reader: Reader) -> Result<Report, DecodeError> {
-    let (from, core) = (NodeId(reader.u32()?), CoreId(reader.u32()?));
-    let (number, bytes) = (reader.u64()?, reader.into_rest());
+    let from = NodeId(reader.u32()?);
+    let core = CoreId(reader.u32()?);
+    let number = reader.u64()?;
+    let bytes = reader.into_rest();
     if bytes.len() > SUMMARY_BYTES_MAX {
         return Err(DecodeError::Long { bytes: bytes.len() - SUMMARY_BYTES_MAX });
     }
@@ -354,7 +362,8 @@ fn decode_part(mut reader: Reader) -> Result<TablePart, DecodeError> {
         bytes: reader.u64()?,
         footer_checksum: reader.u64()?,
     };
-    let (offset, bytes) = (reader.u64()?, reader.into_rest());
+    let offset = reader.u64()?;
+    let bytes = reader.into_rest();
     if bytes.len() > PART_BYTES_MAX || !bytes.len().is_multiple_of(PART_BLOCK_BYTES) {
         return Err(DecodeError::Unknown { field: "length of a part", value: bytes.len() as u64 });
     }
@@ -520,7 +529,9 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
 
 fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
     out.push(kind);
-    fields.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
+    for field in fields.iter() {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
 }
 
 fn encode_etcd_request(request: &etcd::Request, out: &mut Vec<u8>) {
@@ -578,7 +589,8 @@ fn decode_etcd_body(kind: u8, mut reader: Reader) -> Result<etcd::Body, DecodeEr
         5 => etcd::Body::ReadIndex(Index(reader.u64()?)),
         6 => etcd::Body::Lease(None),
         7 => {
-            let (granted, remaining) = (reader.u64()?, reader.u64()?);
+            let granted = reader.u64()?;
+            let remaining = reader.u64()?;
             etcd::Body::Lease(Some(LeaseTime { granted, remaining }))
         }
         8 => {

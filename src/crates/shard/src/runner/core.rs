@@ -310,7 +310,9 @@ impl<E: Env> Core<E> {
     fn sweep(&mut self, now: Instant) {
         if now.since(self.swept_at) >= SWEEP_EVERY {
             self.swept_at = now;
-            self.shards.iter_mut().for_each(|(_, replica)| replica.sweep(now));
+            for (_, replica) in self.shards.iter_mut() {
+                replica.sweep(now);
+            }
         }
     }
 

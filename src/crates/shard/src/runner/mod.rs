@@ -453,7 +453,9 @@ impl<E: Env> Runner<E> {
         let mut core = self.core.borrow_mut();
         core.is_draining = true;
         core.routes.directory_mut().touch();
-        core.shards.iter_mut().for_each(|(_, replica)| replica.drain());
+        for (_, replica) in core.shards.iter_mut() {
+            replica.drain();
+        }
         core.shards.check_sleepers();
         drop(core);
         self.wake.raise();
@@ -483,7 +485,9 @@ impl<E: Env> Runner<E> {
         let mut core = self.core.borrow_mut();
         core.has_stopped = true;
         core.stalls.publish(Instant::MAX);
-        core.shards.lanes().for_each(Lane::close);
+        for lane in core.shards.lanes() {
+            lane.close();
+        }
         drop(core);
         self.wake.raise();
     }
@@ -520,7 +524,8 @@ impl<E: Env> Runner<E> {
         let resumes = core.shards.are_held_back() && !std::mem::replace(&mut core.is_resuming, true);
 
         self.storage.set_shared(core.shards.fair_queue.has_light(now));
-        let (end, is_idle) = (core.end.take().or(out.end), core.is_idle());
+        let end = core.end.take().or(out.end);
+        let is_idle = core.is_idle();
         drop(core);
         for read in out.reads {
             self.read_log(read);

@@ -170,9 +170,13 @@ fn measure_replicas<E: Env>(
             listed.push(summary_of(status, is_serving));
         }
     }
-    groups.iter().for_each(|(group, totals)| readings.add_totals(group, totals));
+    for (group, totals) in groups.iter() {
+        readings.add_totals(group, totals);
+    }
     readings.add_totals(KEYSPACES, core.shards.deleted_counters());
-    peers.iter().for_each(|(peer, totals)| readings.add_totals(&peer.to_string(), totals));
+    for (peer, totals) in peers.iter() {
+        readings.add_totals(&peer.to_string(), totals);
+    }
     listed
 }
 

@@ -239,7 +239,9 @@ impl<E: Env> Runner<E> {
         core.routes.note_members(catalog);
         core.windows.retain(|node| catalog.node(node).is_some());
         if catalog.target() != core.config.members.get().target() {
-            core.shards.iter_mut().for_each(|(_, replica)| replica.set_target(catalog));
+            for (_, replica) in core.shards.iter_mut() {
+                replica.set_target(catalog);
+            }
             core.shards.change_all();
         }
         // A copy of its own keeps the count of references off the other cores.

@@ -211,7 +211,9 @@ impl<E: Env> Shards<E> {
     pub(super) fn set_node_stalled(&mut self, is_stalled: bool) -> bool {
         let has_changed = std::mem::replace(&mut self.is_node_stalled, is_stalled) != is_stalled;
         if has_changed {
-            self.replicas.values_mut().for_each(|replica| replica.set_node_stalled(is_stalled));
+            for replica in self.replicas.values_mut() {
+                replica.set_node_stalled(is_stalled);
+            }
             self.change_all();
         }
         has_changed
@@ -243,7 +245,9 @@ impl<E: Env> Shards<E> {
     /// count.
     pub(super) fn align(&mut self, ticks: u64) {
         let ticks = phase_of(ticks, &self.config);
-        self.replicas.values_mut().for_each(|replica| replica.align(ticks));
+        for replica in self.replicas.values_mut() {
+            replica.align(ticks);
+        }
         if self.has_awake() {
             self.ticks_until_due = 1;
         }

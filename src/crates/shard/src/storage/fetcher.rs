@@ -151,7 +151,10 @@ impl<E: Env> Fetcher<E> {
     /// Fetches a snapshot and installs it, or reports the failure to the replica. The permit is released in
     /// both cases.
     async fn run(self: Rc<Self>, fetch: Fetch<E>, permit: Permit) {
-        let (shard, group, from, began) = (fetch.shard, &fetch.group, fetch.from, self.env.now());
+        let shard = fetch.shard;
+        let group = &fetch.group;
+        let from = fetch.from;
+        let began = self.env.now();
         let outcome = match self.receive(&fetch).await {
             Ok(receiver) => self.install_fetched(&fetch, receiver).await,
             Err(failure) => Err(failure),
@@ -160,8 +163,9 @@ impl<E: Env> Fetcher<E> {
         match outcome {
             Ok((files, retired, replaced)) => {
                 drop(permit);
-                let (index, bytes, ms) =
-                    (files.runs[0].index, files.bytes(), self.env.now().since(began).as_millis());
+                let index = files.runs[0].index;
+                let bytes = files.bytes();
+                let ms = self.env.now().since(began).as_millis();
                 tracing::info!(
                     target: LOG_TARGET,
                     %shard, %group, %from, %index, bytes, ms, "fetched and installed a table"
@@ -283,7 +287,8 @@ impl<E: Env> Fetcher<E> {
                 |offset| self.request_part(fetch, Requested::File { salt: named.generation }, offset);
             // With a limited rate, the parts are spread evenly: a burst would delay the calls of clients.
             let rest = fetch.settings.part_rest;
-            let (part_time, began) = (fetch.pace.get().map(|pace| pace.part_time()), self.env.now());
+            let part_time = fetch.pace.get().map(|pace| pace.part_time());
+            let began = self.env.now();
             let parts = part_time
                 .map_or(PARTS_MAX, |time| (rest.div_duration_f32(time) as usize).clamp(1, PARTS_MAX));
             let due = part_time.map(|time| began + time * parts as u32);

@@ -193,8 +193,8 @@ impl FlushSchedule {
         let in_memory = state.memtable_bytes() / factor;
         let bytes = self.bytes.max(in_memory).max(usize::try_from(deleted).unwrap_or(usize::MAX));
         let table = usize::try_from(stored.table_bytes()).unwrap_or(usize::MAX);
-        let (age, is_requested) =
-            (self.age(now), self.is_requested || self.wanted_full > Some(stored.table_end()));
+        let age = self.age(now);
+        let is_requested = self.is_requested || self.wanted_full > Some(stored.table_end());
         let is_due = stored.state.applied() > stored.table_end()
             && state.runs().len() < RUNS_MAX
             && (settings.is_due(bytes, age, table, self.stagger)

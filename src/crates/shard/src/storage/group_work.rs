@@ -174,12 +174,10 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// The merge or collection that is due, beside those that are `running` on the core.
     pub(crate) fn job_due(&self, config: &Config, running: &[JobKind], now: Instant) -> Option<Due> {
-        let (wants_full, idle) =
-            (self.storage.flushes.wants_full_merge(&self.stored()), self.storage.flushes.age(now));
-        let (has_place, log_bytes) = (
-            &|kind: JobKind| kind.has_place(running, self.storage.disk.is_short()),
-            self.storage.lane.wanted_bytes(),
-        );
+        let wants_full = self.storage.flushes.wants_full_merge(&self.stored());
+        let idle = self.storage.flushes.age(now);
+        let has_place = &|kind: JobKind| kind.has_place(running, self.storage.disk.is_short());
+        let log_bytes = self.storage.lane.wanted_bytes();
         let conditions = merges::Conditions {
             config,
             disk: &self.storage.disk,
@@ -448,8 +446,9 @@ impl<E: Env> GroupWork<'_, E> {
     /// Takes the files of a fetched snapshot, which is in the manifest. Returns the state to continue with.
     pub(crate) fn replace_files(&mut self, snapshot: FetchedSnapshot<E>, now: Instant) -> GroupState {
         let FetchedSnapshot { named: TableRef { index: at, term, .. }, files, state } = snapshot;
-        let (shard, applied, reserved) =
-            (self.storage.shard, self.state.applied(), self.storage.flushes.installing());
+        let shard = self.storage.shard;
+        let applied = self.state.applied();
+        let reserved = self.storage.flushes.installing();
         assert!(reserved == Some(at), "shard {shard}: installed a table to {at}, reserved was {reserved:?}");
         let is_repair = self.is_damaged();
         let is_later = applied < at || (is_repair && applied == at);

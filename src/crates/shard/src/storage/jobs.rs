@@ -47,7 +47,8 @@ pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
         Ok(written) => written,
         Err(error) => return failed(&shared, &job, kind, error),
     };
-    let (index, bytes) = (files.iter().next().map(|file| file.index), files.bytes());
+    let index = files.iter().next().map(|file| file.index);
+    let bytes = files.bytes();
     let is_spill =
         kind == JobKind::Flush && shared.with(shard, |it| it.state.frozen().is_some_and(Frozen::is_spill));
     if is_spill {

@@ -282,8 +282,8 @@ impl Merges {
             if config.planted.is(PlantedBug::MarksAppliedToNewerFile) { u64::MAX } else { job.mark_limit };
         let marks =
             frozen.is_full().then(|| Marks::new(files.iter().map(|file| file.table.ids().start), limit));
-        let (value_bytes_min, file_bytes_max) =
-            (config.snapshots.value_bytes_min(), config.snapshots.value_file_bytes_max());
+        let value_bytes_min = config.snapshots.value_bytes_min();
+        let file_bytes_max = config.snapshots.value_file_bytes_max();
         // Beyond this number the manifest could overflow, so new values stay in their run.
         let has_room = files.len() < value_files_max(config) * 3 / 2;
         (has_room.then_some(Separation { value_bytes_min, file_bytes_max, ids }), marks)

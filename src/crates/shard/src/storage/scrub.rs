@@ -116,7 +116,9 @@ impl<E: Env> Scrubber<E> {
         for shard in shards {
             self.tables(shard).await?;
         }
-        self.shared.lanes.values().for_each(Lane::scrub_manifest);
+        for lane in self.shared.lanes.values() {
+            lane.scrub_manifest();
+        }
         let segments: Vec<_> = self.shared.lanes.iter().map(|(id, lane)| (*id, lane.scrubs())).collect();
         for (lane, scrubs) in segments {
             for scrub in scrubs {

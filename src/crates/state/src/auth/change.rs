@@ -115,7 +115,9 @@ impl Change {
                 require(policy.mode == Mode::Enabling, Refusal::EnableAborted)?;
                 Self::PrepareEnable { has_root_certificate }.edit(policy, generation)?;
                 (policy.mode, policy.secret) = (Mode::On, secret);
-                policy.users.values_mut().for_each(|user| user.set_generation(generation));
+                for user in policy.users.values_mut() {
+                    user.set_generation(generation);
+                }
             }
             Self::AbortEnable | Self::Disable => policy.mode = Mode::Off,
             Self::AddUser { user, password } => {
@@ -148,7 +150,9 @@ impl Change {
             Self::DeleteRole { role } => {
                 require(role != ROOT || !policy.is_enabled(), Refusal::RootIsProtected)?;
                 policy.roles.remove(&role).ok_or(Refusal::RoleNotFound)?;
-                policy.users.values_mut().for_each(|user| user.roles.retain(|name| *name != role));
+                for user in policy.users.values_mut() {
+                    user.roles.retain(|name| *name != role);
+                }
             }
             Self::GrantPermission { role, keys, permission } => {
                 let role = policy.roles.get_mut(&role).ok_or(Refusal::RoleNotFound)?;

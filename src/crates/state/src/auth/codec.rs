@@ -84,7 +84,9 @@ impl Policy {
                 out.put(&password.hash);
             }
             out.count(user.roles.len());
-            user.roles.iter().for_each(|role| out.blob(role.as_bytes()));
+            for role in &user.roles {
+                out.blob(role.as_bytes());
+            }
         }
         out.count(self.roles.len());
         for (name, role) in &self.roles {
@@ -102,7 +104,9 @@ impl Policy {
     pub fn decode(bytes: &[u8]) -> Result<Self, UnreadablePolicy> {
         let reader = &mut Reader::new(bytes);
         let format = reader.u8()?;
-        let (revision, mode, secret) = (reader.u64()?, choice(reader, &MODES)?, Secret(array(reader)?));
+        let revision = reader.u64()?;
+        let mode = choice(reader, &MODES)?;
+        let secret = Secret(array(reader)?);
         let mut policy = Self { revision, mode, secret, ..accounts(reader)? };
         if format != FORMAT {
             let tenants = reader.list(|reader| Ok((reader.u64()?, Tenant::from(part(reader)?))))?;
@@ -196,7 +200,8 @@ fn password(reader: &mut Reader<'_>) -> Result<Option<PasswordHash>, UnreadableP
 
 fn role(reader: &mut Reader<'_>) -> Result<Role, UnreadablePolicy> {
     let granted = reader.list(|reader| {
-        let (key, end) = (Bytes::copy_from_slice(reader.blob()?), Bytes::copy_from_slice(reader.blob()?));
+        let key = Bytes::copy_from_slice(reader.blob()?);
+        let end = Bytes::copy_from_slice(reader.blob()?);
         Ok((KeyRange { key, end }, choice(reader, &PERMISSIONS)?))
     })?;
     Ok(Role::new(granted.into_iter().collect()))

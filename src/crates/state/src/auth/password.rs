@@ -110,7 +110,8 @@ impl PasswordHash {
     pub fn of_text(text: &str) -> Option<Self> {
         if let Some((salt, hash)) = text.strip_prefix(ARGON2_PREFIX).and_then(|rest| rest.split_once('$')) {
             let decode = |text| BASE64_STANDARD_NO_PAD.decode(text).ok();
-            let (salt, hash) = (decode(salt)?.try_into().ok()?, decode(hash)?.try_into().ok()?);
+            let salt = decode(salt)?.try_into().ok()?;
+            let hash = decode(hash)?.try_into().ok()?;
             return Some(Self { salt, hash, bcrypt_cost: None });
         }
         let (cost, rest) =

@@ -190,7 +190,9 @@ impl<'a> Rights<'a> {
             }
             kv::Write::Append { key, if_mod_revision, .. } => self.write(key, if_mod_revision.is_some()),
             kv::Write::Txn(kv::Txn { conditions, then, otherwise }) => {
-                conditions.iter().try_for_each(|condition| self.key(Action::Read, &condition.key))?;
+                for condition in conditions.iter() {
+                    self.key(Action::Read, &condition.key)?;
+                }
                 then.iter().chain(otherwise).try_for_each(|operation| self.native_operation(operation))
             }
         }
@@ -239,7 +241,9 @@ impl<'a> Rights<'a> {
 
     /// Checks a transaction of the etcd keyspace, with all nested ones.
     pub fn txn(self, txn: &mvcc::Txn) -> Result<(), Denied> {
-        txn.compares.iter().try_for_each(|compare| self.range(Action::Read, &compare.keys))?;
+        for compare in &txn.compares {
+            self.range(Action::Read, &compare.keys)?;
+        }
         txn.then.iter().chain(&txn.otherwise).try_for_each(|op| match op {
             mvcc::Op::Range(range) => self.range(Action::Read, &range.keys),
             mvcc::Op::Put(put) => self.write(&put.key, put.wants_previous),

@@ -86,9 +86,12 @@ impl Counts {
     }
 
     pub(crate) fn decode(reader: &mut Reader, has_deltas: bool) -> Result<Self, DecodeError> {
-        let (entries, starts) = (reader.u64()?, reader.list(Reader::u64)?);
+        let entries = reader.u64()?;
+        let starts = reader.list(Reader::u64)?;
         let mut counts = Self { entries, starts, ..Self::new(has_deltas) };
-        reader.blob()?.iter().for_each(|delta| counts.push_delta(*delta));
+        for delta in reader.blob()?.iter() {
+            counts.push_delta(*delta);
+        }
         Ok(counts)
     }
 }

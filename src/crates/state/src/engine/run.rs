@@ -72,7 +72,9 @@ impl RunFacts {
             return Vec::new();
         }
         let (mut out, Sums { keys, bytes, digest }) = (vec![PREFIX_FORMAT], self.state);
-        [below, self.referenced_bytes, keys, bytes, digest].into_iter().for_each(|number| out.u64(number));
+        for number in [below, self.referenced_bytes, keys, bytes, digest] {
+            out.u64(number);
+        }
         if has_deadlines {
             out[0] = PREFIX_WITH_DEADLINES;
             self.deadlines.encode(&mut out);
@@ -81,7 +83,9 @@ impl RunFacts {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (format, below, referenced_bytes) = (reader.u8()?, reader.u64()?, reader.u64()?);
+        let format = reader.u8()?;
+        let below = reader.u64()?;
+        let referenced_bytes = reader.u64()?;
         let state = Sums { keys: reader.u64()?, bytes: reader.u64()?, digest: reader.u64()? };
         let below = below.checked_sub(1).map_or(Below::Nothing, |index| Below::Index(Index(index)));
         let deadlines =

@@ -166,7 +166,8 @@ impl RunMerge {
 
     /// Merges entries. Returns `None` after the last one.
     fn step_entries(&mut self, budget_bytes: usize) -> Result<Option<MergeStep>, MergeError> {
-        let (content, start) = (Rc::clone(self.frozen().content()), self.next.take());
+        let content = Rc::clone(self.frozen().content());
+        let start = self.next.take();
         let from = |start| content.memtables().iter().flat_map(move |memtable| memtable.iter_from(start));
         let mut records = start.as_deref().into_iter().flat_map(from).peekable();
         let mut ahead = start.as_deref().into_iter().flat_map(from).map(|(_, record)| record);
@@ -190,7 +191,8 @@ impl RunMerge {
             let is_in_runs = in_runs.is_some_and(|other| in_memory.is_none_or(|(key, _)| key == other));
             // Of the entries with this key, the newest wins: that in memory, else that of the first run. The
             // others are still counted, so that `check_inputs` can prove that none was missed.
-            let (mut newest, mut delta) = (in_memory.map(|(key, record)| record.row(key)), 0_i8);
+            let mut newest = in_memory.map(|(key, record)| record.row(key));
+            let mut delta = 0_i8;
             for (block, at, of_run) in is_in_runs.then(|| self.cursor.heads()).into_iter().flatten() {
                 let row = block.row(at);
                 self.read = self.read.map(|read| read.plus(row.sums()));

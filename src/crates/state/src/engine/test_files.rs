@@ -71,7 +71,9 @@ impl TestFiles {
         self.next_id = ids.end;
         let value_bytes_min = if frozen.is_spill() { None } else { self.value_bytes_min };
         let mut merge = Merge::new(frozen, None, salt);
-        marks.into_iter().for_each(|marks| merge.mark(marks));
+        for marks in marks {
+            merge.mark(marks);
+        }
         if let Some(value_bytes_min) = value_bytes_min {
             merge.separate(Separation { value_bytes_min, file_bytes_max: 20_000, ids });
         }

@@ -285,7 +285,8 @@ fn verify(
     if !has_hash && check == HashCheck::Required {
         return Err(SnapshotError::NoHash);
     }
-    let (end, mut context) = (length - if has_hash { HASH_BYTES as u64 } else { 0 }, Context::new(&SHA256));
+    let end = length - if has_hash { HASH_BYTES as u64 } else { 0 };
+    let mut context = Context::new(&SHA256);
     for offset in (0..end).step_by(PIECE_BYTES) {
         on_step(Step::Hashed(offset));
         context.update(

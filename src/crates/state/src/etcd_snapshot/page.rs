@@ -87,7 +87,9 @@ impl Meta {
     /// Appends the content of a meta page.
     pub(super) fn encode(self, out: &mut Vec<u8>) {
         let start = out.len();
-        [MAGIC, VERSION, self.page_bytes, 0].into_iter().for_each(|field| out.put_u32_le(field));
+        for field in [MAGIC, VERSION, self.page_bytes, 0] {
+            out.put_u32_le(field);
+        }
         for field in [self.root, 0, self.free_list, self.pages, self.transaction] {
             out.put_u64_le(field);
         }

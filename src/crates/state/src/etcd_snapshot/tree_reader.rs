@@ -83,7 +83,8 @@ impl<'a> TreeReader<'a> {
 
     /// The entries that are the buckets of the file.
     pub(super) fn buckets(&mut self) -> Result<Vec<Entry>, SnapshotError> {
-        let (root, mut buckets) = (self.node(self.meta.root)?, Vec::new());
+        let root = self.node(self.meta.root)?;
+        let mut buckets = Vec::new();
         self.walk(root, |entry| {
             buckets.extend(entry.is_bucket.then_some(entry));
             Ok(())
@@ -180,8 +181,8 @@ impl Node {
         let [position, key_bytes, value_bytes] = [(); 3].map(|()| element.get_u32_le() as usize);
         let (key_at, value_at) = (start + position, start + position + key_bytes);
         self.bytes.get(..value_at + value_bytes)?;
-        let (key, value) =
-            (self.bytes.slice(key_at..value_at), self.bytes.slice(value_at..value_at + value_bytes));
+        let key = self.bytes.slice(key_at..value_at);
+        let value = self.bytes.slice(value_at..value_at + value_bytes);
         Some(Entry { key, value, offset: self.offset + value_at as u64, is_bucket })
     }
 }

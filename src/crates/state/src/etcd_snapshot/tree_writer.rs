@@ -98,11 +98,15 @@ impl TreeWriter {
         let id = self.page(BRANCH, count, |out| {
             let mut position = count * ELEMENT_BYTES;
             for (key, child) in &children {
-                [position, key.len()].into_iter().for_each(|field| out.put_u32_le(field as u32));
+                for field in [position, key.len()] {
+                    out.put_u32_le(field as u32);
+                }
                 out.put_u64_le(*child);
                 position = position + key.len() - ELEMENT_BYTES;
             }
-            children.iter().for_each(|(key, _)| out.put_slice(key));
+            for (key, _) in children.iter() {
+                out.put_slice(key);
+            }
         });
         self.add_child(level + 1, children[0].0.clone(), id);
     }
@@ -112,10 +116,14 @@ impl TreeWriter {
             let mut position = entries.len() * ELEMENT_BYTES;
             for (key, value) in entries {
                 out.put_u32_le(flags);
-                [position, key.len(), value.len()].into_iter().for_each(|field| out.put_u32_le(field as u32));
+                for field in [position, key.len(), value.len()] {
+                    out.put_u32_le(field as u32);
+                }
                 position = position + key.len() + value.len() - ELEMENT_BYTES;
             }
-            entries.iter().flat_map(|(key, value)| [key, value]).for_each(|part| out.put_slice(part));
+            for part in entries.iter().flat_map(|(key, value)| [key, value]) {
+                out.put_slice(part);
+            }
         })
     }
 
@@ -126,8 +134,8 @@ impl TreeWriter {
         content(&mut self.out);
         let pages = (self.out.len() - start).div_ceil(PAGE_BYTES);
         self.out.resize(start + pages * PAGE_BYTES, 0);
-        let (count, mut header) =
-            (count.try_into().expect("a leaf of short entries ends at its page"), Vec::new());
+        let count = count.try_into().expect("a leaf of short entries ends at its page");
+        let mut header = Vec::new();
         Header { id, kind, count, overflow: pages as u32 - 1 }.encode(&mut header);
         self.out[start..start + HEADER_BYTES].copy_from_slice(&header);
         self.pages += pages as u64;

@@ -84,7 +84,9 @@ impl SnapshotWriter {
         self.tree.end_bucket(schema::LEASES);
         self.write_policy(policy);
         self.write_meta(revision);
-        schema::UNUSED.into_iter().for_each(|name| self.tree.end_bucket(name));
+        for name in schema::UNUSED {
+            self.tree.end_bucket(name);
+        }
         let plan = Plan(self.tree.finish());
         let mut rest = self.take_output(0).unwrap_or_default();
         if let Some(hash) = self.hash {

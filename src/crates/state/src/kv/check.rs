@@ -27,7 +27,9 @@ impl Command {
             }
             Self::Batch { id, writes } => {
                 id.map_or(Ok(()), RequestId::check)?;
-                writes.0.iter().try_for_each(|change| check_change(limits, change))?;
+                for change in &writes.0 {
+                    check_change(limits, change)?;
+                }
             }
             Self::OpenSession { ttl_ms } => return check_ttl(limits, *ttl_ms),
             Self::KeepAlive { .. }

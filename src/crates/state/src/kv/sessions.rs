@@ -219,8 +219,8 @@ impl Sessions {
             self.answer_bytes -= before.bytes;
             self.digest = self.digest.wrapping_sub(before.digest);
         }
-        let (count, count_max) =
-            (session.answers.len() as u64, self.config.limits.session_unacknowledged_max);
+        let count = session.answers.len() as u64;
+        let count_max = self.config.limits.session_unacknowledged_max;
         let is_planted = self.config.planted.is(PlantedBug::WindowIgnored)
             || self.config.planted.is(PlantedBug::ForgottenReapplied);
         assert!(count <= count_max || is_planted, "session {} stores {count} answers", id.session);

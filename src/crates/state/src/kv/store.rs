@@ -312,7 +312,8 @@ impl KeysMut<'_> {
     /// Removes a key. Returns whether it existed, and its last entry if that is wanted.
     pub(super) fn remove(&mut self, key: &[u8], wanted: Previous) -> (bool, Option<KeyValue>) {
         let Some(view) = self.read().find(key) else { return (false, None) };
-        let (before, removed) = (view.summand(), (wanted == Previous::Return).then(|| view.key_value(key)));
+        let before = view.summand();
+        let removed = (wanted == Previous::Return).then(|| view.key_value(key));
         self.erase(key, before);
         (true, removed)
     }

@@ -62,14 +62,18 @@ pub(super) fn run(
 /// Checks the limits of a branch without its values. Returns the size of its answer.
 pub(super) fn plan(keys: Keys<'_>, limits: &Limits, branch: &[Operation]) -> Result<usize, Refusal> {
     let mut plan = Plan { keys, limits, lengths: BTreeMap::new(), answer_bytes: 0 };
-    branch.iter().try_for_each(|operation| plan.step(operation))?;
+    for operation in branch.iter() {
+        plan.step(operation)?;
+    }
     Ok(plan.answer_bytes)
 }
 
 /// The same for a branch that only reads.
 pub(super) fn plan_reads(keys: Keys<'_>, limits: &Limits, branch: &[Bytes]) -> Result<usize, Refusal> {
     let mut plan = Plan { keys, limits, lengths: BTreeMap::new(), answer_bytes: 0 };
-    branch.iter().try_for_each(|key| plan.add_entry(key, keys.length(key)))?;
+    for key in branch.iter() {
+        plan.add_entry(key, keys.length(key))?;
+    }
     Ok(plan.answer_bytes)
 }
 

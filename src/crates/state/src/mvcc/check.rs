@@ -118,7 +118,9 @@ fn check_txn(txn: &Txn, ops_max: usize) -> Result<(), Refusal> {
 fn check_parts(txn: &Txn, ops_max: usize) -> Result<usize, Refusal> {
     let lengths = [txn.compares.len(), txn.then.len(), txn.otherwise.len()];
     let left = ops_max.checked_sub(lengths.into_iter().fold(0, usize::max)).ok_or(Refusal::TooManyOps)?;
-    txn.compares.iter().try_for_each(|compare| check_range(&compare.keys))?;
+    for compare in &txn.compares {
+        check_range(&compare.keys)?;
+    }
     let mut parts = lengths.into_iter().sum();
     for op in txn.then.iter().chain(&txn.otherwise) {
         match op {

@@ -252,7 +252,9 @@ impl<'a> Change<'a> {
             Vec::with_capacity(1 + self.checkpoint.map_or(0, |_| CHECKPOINT_BYTES) + self.key.len());
         data.u8(self.effect as u8);
         if let Some(Checkpoint { obsolete, hash }) = self.checkpoint {
-            [obsolete.keys, obsolete.bytes, obsolete.digest, hash].into_iter().for_each(|n| data.u64(n));
+            for n in [obsolete.keys, obsolete.bytes, obsolete.digest, hash] {
+                data.u64(n);
+            }
         }
         data.put(self.key);
         let Position { revision, sub } = self.at;

@@ -93,7 +93,9 @@ impl EventsRun {
                 if previous.is_err() {
                     // Requests the values of the next events together with the missing one.
                     let later = events.clone().take(WINDOW_LOOK_AHEAD).filter(|later| is_wanted(later));
-                    later.filter_map(Recent::reference).for_each(|value| drop(reader.value(value)));
+                    for value in later.filter_map(Recent::reference) {
+                        drop(reader.value(value));
+                    }
                 }
                 let event = Event { previous: previous?, ..recent.event.clone() };
                 self.bytes += event.weight();

@@ -181,7 +181,8 @@ impl Execution {
         may_be_cut: bool,
     ) -> Result<OpResult, Stop> {
         self.step.range.may_be_cut = may_be_cut;
-        let (revision, known) = (self.revision_of(range)?, &mut self.step.range.known_count);
+        let revision = self.revision_of(range)?;
+        let known = &mut self.step.range.known_count;
         *known = known.or_else(|| counts.get(&range.keys, revision));
         let result = self.range(reader, range).map_err(|stop| match stop {
             Stop::Refused(Refusal::AnswerTooLarge { bytes }) if !may_be_cut => {

@@ -122,7 +122,9 @@ impl KeySet {
 impl<'a> FromIterator<&'a KeyRange> for KeySet {
     fn from_iter<I: IntoIterator<Item = &'a KeyRange>>(ranges: I) -> Self {
         let mut set = Self::default();
-        ranges.into_iter().for_each(|keys| set.insert(keys));
+        for keys in ranges {
+            set.insert(keys);
+        }
         set
     }
 }

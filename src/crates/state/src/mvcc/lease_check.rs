@@ -50,7 +50,9 @@ impl LeaseCheck {
         permitted: &KeySet,
     ) -> Result<Vec<LeaseId>, Stop> {
         let mut rest = ledger.leases.ids_after(self.passed.last().copied());
-        rest.try_for_each(|lease| self.check(reader, ledger, lease, permitted))?;
+        for lease in rest {
+            self.check(reader, ledger, lease, permitted)?;
+        }
         Ok(std::mem::take(&mut self.passed))
     }
 

@@ -133,13 +133,19 @@ impl Ledger {
         out.u64(self.keys);
         out.u64(self.hash);
         for sums in [self.live, self.written, self.dropped] {
-            [sums.keys, sums.bytes, sums.digest].into_iter().for_each(|number| out.u64(number));
+            for number in [sums.keys, sums.bytes, sums.digest] {
+                out.u64(number);
+            }
         }
         out.count(self.alarms.len());
-        self.alarms.iter().for_each(|alarm| out.u64(alarm.member));
+        for alarm in &self.alarms {
+            out.u64(alarm.member);
+        }
         out.count(self.leases.by_id.len());
         for (id, lease) in &self.leases.by_id {
-            [id.0.cast_unsigned(), lease.ttl, lease.load].into_iter().for_each(|number| out.u64(number));
+            for number in [id.0.cast_unsigned(), lease.ttl, lease.load] {
+                out.u64(number);
+            }
         }
     }
 
@@ -228,7 +234,9 @@ impl Leases {
     }
 
     pub(super) fn clear_loads(&mut self) {
-        self.by_id.values_mut().for_each(|lease| lease.load = 0);
+        for lease in self.by_id.values_mut() {
+            lease.load = 0;
+        }
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {

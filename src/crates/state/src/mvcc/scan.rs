@@ -241,8 +241,8 @@ impl Count {
         revision: Revision,
         meter: &Meter,
     ) -> Result<Option<Self>, Stop> {
-        let (start, end) =
-            (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
+        let start = reader.keys_below(&current_key(&range.key));
+        let end = reader.keys_below(&current_end(range));
         let keys = end?.wrapping_sub(start?).max(0);
         let mut changes = change_key(revision.next(), 0).to_vec()..Vec::new();
         let newest = reader.of.newest.revision;

@@ -105,7 +105,9 @@ impl MvccState {
     ) -> Result<Self, Refusal> {
         let mut ledger = Ledger::default();
         ledger.restart_at(revision);
-        leases.try_for_each(|(lease, ttl)| ledger.leases.grant(lease, ttl))?;
+        for (lease, ttl) in leases {
+            ledger.leases.grant(lease, ttl)?;
+        }
         Ok(Self::of_ledger(config, ledger, Index(0)))
     }
 

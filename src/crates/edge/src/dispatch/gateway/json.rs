@@ -145,8 +145,8 @@ fn write_message(descriptor: &MessageDescriptor, mut bytes: &[u8], out: &mut Vec
 }
 
 fn write_whole(descriptor: &MessageDescriptor, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (message, options) =
-        (DynamicMessage::decode(descriptor.clone(), bytes).ok()?, SerializeOptions::new());
+    let message = DynamicMessage::decode(descriptor.clone(), bytes).ok()?;
+    let options = SerializeOptions::new();
     message
         .serialize_with_options(&mut serde_json::Serializer::new(out), &options.use_proto_field_name(true))
         .ok()

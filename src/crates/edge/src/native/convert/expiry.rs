@@ -29,7 +29,8 @@ pub(crate) fn increment(message: v1::IncrementRequest, bounds: &Bounds<'_>) -> R
 }
 
 pub(crate) fn set_ttl(message: v1::SetTtlRequest, bounds: &Bounds<'_>) -> Result<ShardRequest, Status> {
-    let (key, ttl_ms) = (message.key, ttl(message.ttl_ms)?);
+    let key = message.key;
+    let ttl_ms = ttl(message.ttl_ms)?;
     let if_mod_revision = message.if_mod_revision.map(Revision);
     Ok(batch_of(bounds.shard_of(&key), None, Change::SetTtl { key, ttl_ms, if_mod_revision }))
 }

@@ -28,7 +28,9 @@ pub(super) fn encode_with(identity: &Identity, has_mirrors: bool, is_finalized: 
             .encode();
     out.reserve(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
     let small = [identity.node.0, identity.nodes, identity.shards, identity.lanes];
-    small.iter().for_each(|field| out.extend_from_slice(&field.to_le_bytes()));
+    for field in small.iter() {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
     out.extend_from_slice(&u32::from(identity.entitled).to_le_bytes());
     let large = [identity.directory.0, identity.cluster.0, identity.cluster_hash, identity.start_id];
     let last = [identity.recovered_at.0, u64::from(count), identity.origin.0];

@@ -111,7 +111,9 @@ impl LaneIndex {
 
     /// Drops all detached fragments: a planted bug.
     pub fn drop_fragments(&mut self) {
-        self.shards.values_mut().for_each(|index| index.detached.clear());
+        for index in self.shards.values_mut() {
+            index.detached.clear();
+        }
     }
 
     /// Recovers the shards with a hole in their log, after the whole log was read. `tables` are those in

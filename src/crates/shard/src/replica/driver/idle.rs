@@ -45,7 +45,10 @@ impl<E: Env> Replica<E> {
         present: &BTreeSet<NodeId>,
         turn: &mut Turn<'_>,
     ) -> Option<Instant> {
-        let (shard, from, config, now) = (self.shard, turn.config.node(), turn.config, turn.now);
+        let shard = self.shard;
+        let from = turn.config.node();
+        let config = turn.config;
+        let now = turn.now;
         let idle_until = |raft: &Raft| {
             let is_known = |node: NodeId| node == from || present.contains(&node);
             let are_present = match raft.role() {

@@ -638,8 +638,9 @@ impl<E: Env> Replica<E> {
     fn calls<'a, 't>(&'a mut self, turn: &'a mut Turn<'t>) -> ReplicaCalls<'a, 't, E> {
         let Self { raft, streams, service, proposals, transfers, throttle, applying, storage, .. } = self;
         let cx = Context { shard: self.shard, raft, streams, storage, turn };
-        let (lag, lane, is_damaged) =
-            (&mut self.reporter.lag, self.log.lane(), self.repair.is_state_damaged());
+        let lag = &mut self.reporter.lag;
+        let lane = self.log.lane();
+        let is_damaged = self.repair.is_state_damaged();
         ReplicaCalls { cx, service, proposals, transfers, throttle, applying, lag, storage, lane, is_damaged }
     }
 
@@ -715,8 +716,8 @@ impl<E: Env> Replica<E> {
     /// The status of the replica. `fetch` is the progress of a table that is being fetched for it.
     pub(crate) fn report(&self, fetch: Option<FetchProgress>) -> ReplicaStatus {
         let (raft, state) = (&self.raft, self.service.state());
-        let (is_whole, is_state_damaged) =
-            (raft.standing() == Standing::Whole, self.repair.is_state_damaged());
+        let is_whole = raft.standing() == Standing::Whole;
+        let is_state_damaged = self.repair.is_state_damaged();
         let commit_index = self.applying.committed();
         ReplicaStatus {
             shard: self.shard,

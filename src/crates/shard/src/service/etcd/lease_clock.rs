@@ -122,7 +122,9 @@ impl LeaseClock {
             }
         }
         if self.planted.is(PlantedBug::LeaseRevokedEarlyAfterFailover) {
-            self.leases.values_mut().for_each(|lease| lease.deadline = at);
+            for lease in self.leases.values_mut() {
+                lease.deadline = at;
+            }
         }
         let unrevoked = self.leases.iter().filter(|(id, _)| !self.revokes.contains_key(id));
         self.by_deadline = unrevoked.map(|(id, lease)| (lease.deadline, *id)).collect();

@@ -170,7 +170,9 @@ impl LocalReads {
             reads.retain(|waiting| is_kept(&waiting.read));
             self.waiting += reads.len();
         }
-        self.queues.iter_mut().for_each(|queue| queue.retain(is_kept));
+        for queue in &mut self.queues {
+            queue.retain(is_kept);
+        }
     }
 
     /// Ends the waits that are overdue.

@@ -67,8 +67,8 @@ impl<'a, E: Env> FileSink<'a, E> {
             sender.send(written);
         });
         if is_last {
-            let (length, page) =
-                (offset + chunk.bytes.len() as u64, &chunk.bytes[chunk.bytes.len() - PAGE_BYTES..]);
+            let length = offset + chunk.bytes.len() as u64;
+            let page = &chunk.bytes[chunk.bytes.len() - PAGE_BYTES..];
             self.close(salt, length, &Bytes::copy_from_slice(page)).await?;
         }
         Ok(())
@@ -102,8 +102,9 @@ impl<'a, E: Env> FileSink<'a, E> {
         file.close().await.map_err(|source| self.failed(salt, source))?;
         let footer =
             Footer::decode(last_page, bytes).map_err(|error| self.failed(salt, io::Error::other(error)))?;
-        let (index, term, footer_checksum) =
-            (footer.meta.applied, footer.meta.applied_term, footer_checksum(last_page));
+        let index = footer.meta.applied;
+        let term = footer.meta.applied_term;
+        let footer_checksum = footer_checksum(last_page);
         self.complete.push(TableRef { generation: salt, index, term, bytes, footer_checksum });
         Ok(())
     }

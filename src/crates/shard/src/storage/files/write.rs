@@ -135,7 +135,9 @@ async fn write<E: Env>(
                 }
                 while let Some(output) = merge.take_chunk() {
                     job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
-                    job.cache_fill.iter().for_each(|cache_fill| cache_fill.take(&output.chunk));
+                    if let Some(cache_fill) = &job.cache_fill {
+                        cache_fill.take(&output.chunk);
+                    }
                     sink.write(&output).await.map_err(WriteError::Write)?;
                 }
             }

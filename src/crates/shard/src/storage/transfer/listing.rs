@@ -31,7 +31,9 @@ pub fn encode(files: &TableSet) -> Bytes {
     out.count(files.values.len());
     for file in files.iter() {
         let fields = [file.generation, file.index.0, file.term.0, file.bytes, file.footer_checksum];
-        fields.into_iter().for_each(|field| out.u64(field));
+        for field in fields {
+            out.u64(field);
+        }
     }
     let last_page = out.len().next_multiple_of(PAGE_BYTES);
     out.resize(last_page + 8, 0);
@@ -60,7 +62,8 @@ pub fn length_of(last_page: &[u8]) -> Option<u64> {
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<TableSet> {
     let mut reader = SliceReader::new(bytes.get(16..)?);
-    let (runs, values) = (reader.u32().ok()?, reader.u32().ok()?);
+    let runs = reader.u32().ok()?;
+    let values = reader.u32().ok()?;
     let mut take = |count| (0..count).map(|_| decode_file(&mut reader)).collect::<Option<Vec<_>>>();
     let files = TableSet { runs: take(runs)?, values: take(values)? };
     let is_stack = (1..=RUNS_MAX).contains(&files.runs.len())
@@ -73,7 +76,8 @@ fn decode_file(reader: &mut SliceReader<'_>) -> Option<TableRef> {
     let [generation, index, term, bytes, footer_checksum] = [(); 5].map(|()| reader.u64().ok());
     let [generation, index, term, bytes] = [generation, index, term, bytes].map(|it| it.filter(|it| *it > 0));
     let bytes = bytes.filter(|bytes| bytes.is_multiple_of(PAGE_BYTES as u64))?;
-    let (index, term) = (Index(index?), Term(term?));
+    let index = Index(index?);
+    let term = Term(term?);
     Some(TableRef { generation: generation?, index, term, bytes, footer_checksum: footer_checksum? })
 }
 

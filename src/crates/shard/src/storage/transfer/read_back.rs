@@ -33,7 +33,8 @@ impl ReadBack {
 
     /// The bytes to read from that offset on, if the file has enough for a further block.
     pub(crate) fn wanted(&self, file_bytes: u64) -> Option<usize> {
-        let (needed, left) = (self.needed?, file_bytes.saturating_sub(self.verified));
+        let needed = self.needed?;
+        let left = file_bytes.saturating_sub(self.verified);
         (left >= needed).then_some(left.min(needed.max(READ_BYTES)) as usize)
     }
 

@@ -242,7 +242,9 @@ impl Memtable {
             let cells = cells.iter().flatten().map(|cell| self.cells.get(*cell));
             let fetched = cells.clone().map(|cell| cell.key.as_slice().len() + cell.record.length());
             black_box(fetched.sum::<usize>());
-            cells.for_each(|cell| cell.record.warm_value());
+            for cell in cells {
+                cell.record.warm_value();
+            }
             if count < WARM_KEYS {
                 return;
             }
@@ -289,7 +291,9 @@ pub(crate) fn warm_records<'a>(records: impl Iterator<Item = &'a Record>) {
         *place = record;
     }
     black_box(batch.iter().map(|record| record.length()).sum::<usize>());
-    batch.into_iter().for_each(Record::warm_value);
+    for record in batch {
+        record.warm_value();
+    }
 }
 
 /// The remaining content of a memtable that is being dropped.
@@ -304,7 +308,9 @@ impl RetiredMemtable {
     pub(crate) fn drop_some(&mut self, count: usize) -> bool {
         self.order.by_ref().take(count).for_each(drop);
         let dropped = self.cells.iter().rev().chain(self.appended.iter().rev()).take(count);
-        dropped.filter_map(|cell| cell.record.view()?.value).for_each(prefetch_for_drop);
+        for value in dropped.filter_map(|cell| cell.record.view()?.value) {
+            prefetch_for_drop(value);
+        }
         let has_cells = self.cells.drop_some(count) || self.appended.drop_some(count);
         has_cells || self.order.len() > 0
     }

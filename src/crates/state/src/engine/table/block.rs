@@ -212,7 +212,9 @@ impl Block {
             let end = block.starts.get(at + 1).map_or(block.bytes.len(), |next| *next as usize);
             entries.push(&block.bytes[block.starts[at] as usize..end]);
         }
-        entries.into_iter().for_each(prefetch);
+        for entry in entries {
+            prefetch(entry);
+        }
     }
 
     /// Iterates over all entries in either direction.
@@ -344,8 +346,9 @@ fn decode_entries(table: u64, used: &[u8], entries: u32) -> Result<(Vec<u32>, Ve
         if last.is_some_and(|last| last >= key) {
             return Err(TableErrorKind::Order { at: number });
         }
-        let (create, modified, version) =
-            (u64_at(used, at + 8), u64_at(used, at + 16), u64_at(used, at + 24));
+        let create = u64_at(used, at + 8);
+        let modified = u64_at(used, at + 16);
+        let version = u64_at(used, at + 24);
         if create > modified {
             return Err(TableErrorKind::Bound { what: "a create revision", value: create, bound: modified });
         }

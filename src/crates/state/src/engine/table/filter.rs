@@ -66,7 +66,9 @@ impl FilterBuilder {
         for hash in self.pending.drain(..) {
             let (line, probes) = line_and_probes(hash, self.bits.len());
             let line = &mut self.bits[line..line + LINE_BYTES];
-            probes.for_each(|(byte, bit)| line[byte] |= bit);
+            for (byte, bit) in probes {
+                line[byte] |= bit;
+            }
         }
     }
 }

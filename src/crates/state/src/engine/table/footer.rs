@@ -167,7 +167,9 @@ impl Footer {
         page.u64(meta.digest);
         page.u64(self.blocks);
         assert!(page.len() == SECTIONS_AT, "the sections are at offset {}", page.len());
-        [self.sessions, self.filter, self.index].iter().for_each(|section| section.put(&mut page));
+        for section in [self.sessions, self.filter, self.index].iter() {
+            section.put(&mut page);
+        }
         assert!(page.len() == MEMBERSHIP_AT, "the membership is at offset {}", page.len());
         let length = meta.membership.len();
         assert!(length <= MEMBERSHIP_BYTES_MAX, "a membership of {length} bytes is too long");

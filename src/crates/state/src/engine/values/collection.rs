@@ -56,7 +56,8 @@ impl Collection {
                 return Ok(Some(MergeStep::Block(input.index.handle(self.next_block))));
             }
             let live = self.marks.as_ref().and_then(|marks| marks.live_in(&input.ids));
-            let (wanted, found) = (live.unwrap_or(input.content()).values, std::mem::take(&mut self.copied));
+            let wanted = live.unwrap_or(input.content()).values;
+            let found = std::mem::take(&mut self.copied);
             if wanted != found && !self.is_lossy {
                 let [wanted, found] = [wanted, found].map(|keys| Sums { keys, ..Sums::default() });
                 return Err(MergeError { wanted, found });

@@ -45,7 +45,9 @@ impl ValueWriter {
     /// Ends a file that covers these ids. Its footer gets the position of `meta`.
     pub(super) fn finish(&mut self, ids: Range<u64>, meta: &TableMeta) {
         let mut trailer = vec![FORMAT];
-        [ids.start, ids.end, self.raw_bytes].into_iter().for_each(|number| trailer.u64(number));
+        for number in [ids.start, ids.end, self.raw_bytes] {
+            trailer.u64(number);
+        }
         self.table.push_session(&trailer);
         self.table.finish(TableMeta {
             sums: self.table.sums(),

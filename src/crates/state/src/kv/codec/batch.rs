@@ -174,7 +174,9 @@ impl ReadOutcomes {
         let reader: &mut Reader = match self {
             Self::Encoded(bytes) => &mut Reader::new(bytes),
             Self::Shared(outcomes) => {
-                outcomes.into_iter().for_each(visit);
+                for outcome in outcomes {
+                    visit(outcome);
+                }
                 return Ok(());
             }
         };

@@ -82,8 +82,10 @@ pub(in crate::kv) fn take_sessions(
 }
 
 fn take_session(reader: &mut Reader) -> Result<SessionImage, DecodeError> {
-    let (id, ttl_ms) = (SessionId(reader.u64()?), reader.u64()?);
-    let (last_active, acknowledged) = (Index(reader.u64()?), Sequence(reader.u64()?));
+    let id = SessionId(reader.u64()?);
+    let ttl_ms = reader.u64()?;
+    let last_active = Index(reader.u64()?);
+    let acknowledged = Sequence(reader.u64()?);
     let answers = reader.list(take_answer)?;
     let mut last = acknowledged;
     for answer in &answers {
@@ -96,7 +98,8 @@ fn take_session(reader: &mut Reader) -> Result<SessionImage, DecodeError> {
 }
 
 fn take_answer(reader: &mut Reader) -> Result<SessionAnswer, DecodeError> {
-    let (sequence, request_hash) = (Sequence(reader.u64()?), reader.u64()?);
+    let sequence = Sequence(reader.u64()?);
+    let request_hash = reader.u64()?;
     let mut own = Reader::new(Bytes::copy_from_slice(&reader.blob()?));
     let outcome = answer::take_outcome(&mut own)?;
     own.end()?;

@@ -51,7 +51,8 @@ impl Command {
             tag @ 9..=11 => {
                 let deletes = (tag >= 11).then(|| reader.u32()).transpose()?;
                 let answer = (tag >= 10).then(|| reader.u32()).transpose()?;
-                let (work, writable) = (reader.u64()?, reader.option(take_key_set)?);
+                let work = reader.u64()?;
+                let writable = reader.option(take_key_set)?;
                 let limits = Limits { work, writable, answer, deletes };
                 Ok(Self::take_plain(reader.u8()?, reader)?.with_limits(limits))
             }
@@ -187,7 +188,9 @@ fn take_key_set(reader: &mut Reader) -> Result<KeySet, DecodeError> {
     let take_end = |reader: &mut Reader| Ok(reader.option(Reader::blob)?.map_or(End::Unbounded, End::Before));
     let spans = reader.list(|reader| Ok((reader.blob()?, take_end(reader)?)))?;
     let mut keys = KeySet::default();
-    spans.iter().for_each(|(start, end)| keys.insert_span(start.clone(), end.clone()));
+    for (start, end) in spans.iter() {
+        keys.insert_span(start.clone(), end.clone());
+    }
     let is_canonical = keys.spans().eq(spans.iter().map(|(start, end)| (start, end)));
     if is_canonical { Ok(keys) } else { unknown("order of key ranges", 0) }
 }

@@ -89,7 +89,8 @@ fn take_result(reader: &mut Reader, depth: u8) -> Result<OpResult, DecodeError> 
             previous: Body::take(reader)?,
         },
         3 => {
-            let (depth, succeeded) = (deeper(depth)?, reader.flag()?);
+            let depth = deeper(depth)?;
+            let succeeded = reader.flag()?;
             OpResult::Txn(TxnResult { succeeded, results: reader.list(|reader| take_result(reader, depth))? })
         }
         tag => return unknown("result", tag),
