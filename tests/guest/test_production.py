@@ -5,7 +5,6 @@ in for the other hosts.
 """
 
 import os
-import re
 import shlex
 import shutil
 import time
@@ -16,16 +15,12 @@ from pathlib import Path
 import pytest
 
 from guest import WAIT_SECONDS, Guest, Result, make_system
+from transcript import Step, steps
 
 PAGE = Path(__file__).parents[2] / "tuning/production.md"
 UNIT = "distribkv@1"
 KEY = "/etc/cryptsetup-keys.d/distribkv.key"
 USERS = {"each node": "kv1", "the admin host": "admin"}
-# A command continues in a here-document or in indented lines. Its output follows.
-STEP = re.compile(
-    r"^# On (?P<host>.+)|^\$ (?P<command>.*<<END\n(?:.*\n)*?END|.*(?:\n  .*)*)(?P<shown>(?:\n[^$#`].*)*)",
-    re.MULTILINE,
-)
 # All differences from the page.
 SUBSTITUTIONS = {
     "apt install": "apt install --yes",
@@ -65,33 +60,26 @@ done
 """
 
 
-def matches(shown: str, output: str) -> bool:
-    """Whether a command has printed what the page shows. `...` is any text, and words with digits may vary."""
-    shown, output = (" ".join(re.sub(r"[\w.]*\d[\w.]*", "N", text).split()) for text in (shown, output))
-    pattern = ".*".join(re.escape(part.strip()) for part in shown.split("..."))
-    return not shown or re.fullmatch(pattern, output) is not None
-
-
 class Hosts:
     def __init__(self, guest: Guest) -> None:
         self.guest = guest
         # Each command gets a new shell, which first repeats its user's earlier assignments and `cd`.
         self.preludes = dict.fromkeys(USERS.values(), "set -e -o pipefail\n")
 
-    def attempt(self, user: str, command: str) -> Result:
+    def attempt(self, step: Step) -> Result:
+        user, command = USERS[step.host], step.command
         for old, new in SUBSTITUTIONS.items():
             command = command.replace(old, new)
         script = self.preludes[user] + command
-        if re.match(r"(export|cd) |\w+=", command):
+        if step.changes_the_shell():
             self.preludes[user] += f"{command}\n"
         return self.guest.attempt(f"su - {user} -c {shlex.quote(script)}")
 
-    def check(self, user: str, command: str, shown: str) -> None:
+    def check(self, step: Step) -> None:
         """Runs a command as on the page, and compares its exit code and its output."""
-        code = 2 if shown.startswith("kvctl: not executed") else 0
-        deadline = time.monotonic() + (WAIT_SECONDS if "# repeat" in command else 0)
-        while (result := self.attempt(user, command)).code != code or not matches(shown, result.output):
-            assert time.monotonic() < deadline, f"$ {command}\n{shown}\nbut: {result}"
+        deadline = time.monotonic() + (WAIT_SECONDS if step.is_repeated() else 0)
+        while not step.accepts((result := self.attempt(step)).code, result.output):
+            assert time.monotonic() < deadline, f"{step}\nbut: {result}"
             time.sleep(2)
 
     def start_stand_in(self, node: int) -> None:
@@ -129,16 +117,9 @@ def hosts(booted: Hosts) -> Iterator[Hosts]:
 
 
 def test_every_command_prints_what_the_page_shows(hosts: Hosts) -> None:
-    page = PAGE.read_text()
-    steps = list(STEP.finditer(page))
-    assert sum(1 for step in steps if step["command"]) == page.count("\n$ ") > 0
-    user = ""
-    for step in steps:
-        if step["host"]:
-            user = USERS[step["host"]]
-            continue
-        hosts.check(user, step["command"], step["shown"].strip())
-        if step["command"].endswith(UNIT):
+    for step in steps(PAGE.read_text()):
+        hosts.check(step)
+        if step.command.endswith(UNIT):
             hosts.start_stand_in(2)
             hosts.start_stand_in(3)
 
@@ -147,8 +128,8 @@ def test_the_node_and_the_archiver_return_after_a_reboot(hosts: Hosts) -> None:
     hosts.reboot()
     # Without node 3, a quorum needs the node on the encrypted disk.
     hosts.start_stand_in(2)
-    hosts.check("admin", "kvctl get orders/1  # repeat", "paid")
-    hosts.check("admin", "kvctl --keyspace etcd put orders/2 paid  # repeat", "ok ...")
+    hosts.check(Step("the admin host", "kvctl get orders/1  # repeat", "paid"))
+    hosts.check(Step("the admin host", "kvctl --keyspace etcd put orders/2 paid  # repeat", "ok ..."))
     hosts.guest.wait_until(
         "kvctl archive verify /var/lib/distribkv-archive --encryption-key-file /etc/distribkv/encryption-key.txt"
         " | grep 'up to revision [2-9]'"
@@ -166,4 +147,4 @@ def test_the_host_boots_without_the_disk_key_and_the_node_waits_for_it(hosts: Ho
 
     guest.run(f"mv /root/distribkv.key {KEY}; systemctl start --no-block {UNIT}")
     hosts.start_stand_in(2)
-    hosts.check("admin", "kvctl get orders/1  # repeat", "paid")
+    hosts.check(Step("the admin host", "kvctl get orders/1  # repeat", "paid"))
