@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses clients."
-          description: The log names the limit. See performance/refused-clients.md.
+          description: The log names the limit. See gates.md.
 
       - alert: DistribKVOpenFilesHigh
         expr: |

@@ -1,4 +1,5 @@
-//! The manual: its links work after the installation, and its reference pages agree with the code.
+//! The installed manual has working links and a complete table of contents. Its reference pages agree with
+//! the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,7 +15,7 @@ const SETTINGS: &str = include_str!("../../tuning/settings.md");
 const UNIT: &str = include_str!("../../tuning/host/distribkv@.service");
 
 #[test]
-fn no_link_breaks_in_the_installed_manual() {
+fn the_installed_manual_has_working_links_and_complete_contents() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/tuning/host/install-manual.sh");
     let status = Command::new(installer).arg("the manual").current_dir(&dir).status();
@@ -25,9 +26,22 @@ fn no_link_breaks_in_the_installed_manual() {
     let index =
         UNIT.lines().find_map(|line| line.strip_prefix("Documentation=file:/usr/share/doc/distribkv/"));
     assert!(pages.contains(&manual.join(index.expect("the unit names the manual"))));
-    for page in pages {
-        assert_eq!(broken_links(&page), [""; 0], "in {}", page.display());
+    for page in &pages {
+        assert_eq!(broken_links(page), [""; 0], "in {}", page.display());
     }
+    let unlisted = unlisted_pages(&manual.join("tuning/contents.md"), pages);
+    assert!(unlisted.is_empty(), "tuning/contents.md lacks {unlisted:?}");
+}
+
+#[test]
+fn a_page_that_the_contents_lack_is_found() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::create_dir(dir.path().join("sub")).expect("the directory is created");
+    for (name, text) in [("sub/contents.md", "[a](../a.md)"), ("a.md", "[a](sub/a.md)"), ("sub/a.md", "")] {
+        fs::write(dir.path().join(name), text).expect("the page is written");
+    }
+    let unlisted = unlisted_pages(&dir.path().join("sub/contents.md"), pages_below(dir.path()));
+    assert_eq!(unlisted, [dir.path().join("sub/a.md")]);
 }
 
 #[test]
@@ -120,22 +134,46 @@ fn pages_below(dir: &Path) -> Vec<PathBuf> {
     pages
 }
 
-/// The relative links of a page whose file or heading does not exist.
-fn broken_links(page: &Path) -> Vec<String> {
-    let mut broken = Vec::new();
+/// A relative link.
+struct Link {
+    /// As written between the parentheses.
+    text: String,
+    target: PathBuf,
+    anchor: String,
+}
+
+fn links(page: &Path) -> Vec<Link> {
+    let mut links = Vec::new();
     for rest in prose(page).split("](").skip(1) {
-        let (link, _) = rest.split_once(')').expect("a link ends with a parenthesis");
-        if link.contains("://") {
+        let (text, _) = rest.split_once(')').expect("a link ends with a parenthesis");
+        if text.contains("://") {
             continue;
         }
-        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+        let (file, anchor) = text.split_once('#').unwrap_or((text, ""));
         let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
-        let works = target.exists() && (anchor.is_empty() || anchors(&target).contains(anchor));
+        links.push(Link { text: text.to_owned(), target, anchor: anchor.to_owned() });
+    }
+    links
+}
+
+/// The links of a page whose file or heading does not exist.
+fn broken_links(page: &Path) -> Vec<String> {
+    let mut broken = Vec::new();
+    for Link { text, target, anchor } in links(page) {
+        let works = target.exists() && (anchor.is_empty() || anchors(&target).contains(&anchor));
         if !works {
-            broken.push(link.to_owned());
+            broken.push(text);
         }
     }
     broken
+}
+
+/// The other pages to which `contents` has no link.
+fn unlisted_pages(contents: &Path, mut pages: Vec<PathBuf>) -> Vec<PathBuf> {
+    let resolve = |path: &Path| path.canonicalize().expect("an existing file");
+    let listed: BTreeSet<_> = links(contents).iter().map(|link| resolve(&link.target)).collect();
+    pages.retain(|page| page != contents && !listed.contains(&resolve(page)));
+    pages
 }
 
 /// The anchors that GitHub gives to the headings of a page.
