@@ -9,7 +9,7 @@ use distribkv_shard::config::{Node, PROFILE_THROUGHPUT, Settings};
 
 use super::disk::Disk;
 use super::facts::Host;
-use super::memory::{cores_with_lanes, memory_bytes_max, replicas};
+use super::memory::{CACHE_BYTES_MIN, cores_with_lanes, memory_bytes_max, replicas};
 
 /// A recommended setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,6 @@ pub struct Choice {
 
 /// The limits of recommended values, in bytes.
 const CHANGES_BYTES_MIN: u64 = 1 << 20;
-const CACHE_BYTES_MIN: u64 = 8 << 20;
 const READY_BYTES_MAX: u64 = 512 << 20;
 const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;

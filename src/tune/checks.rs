@@ -8,7 +8,7 @@ use super::assessment::Assessment;
 use super::disk::Disk;
 use super::facts::{Device, FileSystemKind, Host, IoUring};
 use super::finding::{Finding, Measured};
-use super::memory::{cores_with_lanes, memory_bytes_max};
+use super::memory::{cores_with_lanes, needed_bytes};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
 
@@ -218,7 +218,7 @@ fn evenness(what: &'static str, pace: &Pace) -> Finding {
 
 fn memory(host: &Host, settings: &Settings) -> Finding {
     let cores = host.cpus.executors.as_ref().map_or(host.cpus.allowed, |executors| *executors);
-    let most = memory_bytes_max(settings, cores);
+    let most = needed_bytes(settings, cores, settings.memory_bytes(|| host.memory.limit()));
     let memory = &host.memory;
     let (by, limit) = match memory.cgroup_max {
         Some(limit) if limit < memory.total => (" by cgroup", limit),

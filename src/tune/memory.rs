@@ -1,11 +1,14 @@
 //! The memory that a node may need with its settings.
 
 use distribkv_shard::config::Settings;
+use distribkv_shard::route::place::FULL_SHARES;
 
 /// The memory of an idle process.
 const PROCESS_BYTES: u64 = 32 << 20;
 /// The recent entries that each shard caches.
 const RECENT_BYTES: u64 = 8 << 20;
+/// The least cache of a core.
+pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 /// Read batches and appends in flight, per core.
 const IN_FLIGHT_BYTES: u64 = 32 << 20;
 
@@ -21,7 +24,7 @@ pub fn cores_with_lanes(settings: &Settings, cores: u64) -> u64 {
     cores.min(u64::from(settings.cluster.shards) + 1).max(1)
 }
 
-/// The memory that a node may use under load, regardless of its data: the changes of its replicas up to the
+/// The memory that a node may use under load if it has plenty: the changes of its replicas up to the
 /// limit at which writes are refused, the frozen changes that are being written to tables, cached blocks,
 /// and data in flight. Memory that is prefaulted at the start is used for these. This does not include a
 /// follower that falls behind its leader, which may have twice the changes (see
@@ -45,9 +48,34 @@ pub fn memory_bytes_max(settings: &Settings, cores: u64) -> u64 {
     PROCESS_BYTES.saturating_add(of_shards).saturating_add(of_cores)
 }
 
+/// The memory that a node may use under load if it has `memory_bytes`. A node with little memory stays far
+/// below [`memory_bytes_max`]: the groups of a core share one limit for their changes and one for their
+/// recent entries, and a cache without a fixed size gives way.
+pub(super) fn needed_bytes(settings: &Settings, cores: u64, memory_bytes: u64) -> u64 {
+    let node = &settings.node;
+    let lanes = cores_with_lanes(settings, cores);
+    let shares = lanes.min(FULL_SHARES.into());
+    // The cores flush at half of this sum, and refuse writes when they reach it.
+    let changes = 2 * (memory_bytes / 8).max(node.snapshot_bytes_max * shares);
+    let frozen = changes / lanes * node.snapshots_at_once_max.min(lanes);
+    let recent = (memory_bytes / 16).max(RECENT_BYTES * shares);
+    let caches = node.block_cache_bytes.saturating_mul(lanes).max(CACHE_BYTES_MIN * shares);
+    let in_flight = (memory_bytes / 8).max(IN_FLIGHT_BYTES * cores);
+    let sum = caches.saturating_add(PROCESS_BYTES + changes + frozen + recent + in_flight);
+    sum.min(memory_bytes_max(settings, cores))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_small_node_needs_less_until_its_cores_reach_their_minimums() {
+        let mib = |cores, memory: u64| needed_bytes(&Settings::default(), cores, memory << 20) >> 20;
+        assert_eq!([mib(1, 256), mib(1, 512), mib(2, 512), mib(4, 1024)], [216, 392, 400, 768]);
+        assert_eq!([mib(2, 256), mib(4, 512)], [384, 736], "these do not fit");
+        assert_eq!(mib(1, 65_536), memory_bytes_max(&Settings::default(), 1) >> 20);
+    }
 
     #[test]
     fn memory_grows_with_shards_and_cores() {

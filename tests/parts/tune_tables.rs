@@ -221,7 +221,7 @@ fn a_cgroup_of_512_mib() {
     let uneven = |slow| (0..400).map(|slot| if slot % 50 < slow { 20 } else { 100 }).collect();
     (measured.pace, measured.disk_pace) = (Some(Pace { slots: uneven(9) }), Some(Pace { slots: uneven(5) }));
     let settings = check("cgroup_of_512_mib", &host, &measured);
-    assert_eq!(worst(&host), State::Needed, "the default settings may exceed the memory limit");
+    assert_eq!(worst(&host), State::Ok, "the default settings adapt to the memory limit");
     assert_eq!(settings.node.block_cache_bytes, 64 << 20, "little memory gets a fixed cache");
     let with_profile = findings(&host, &settings, &Measured::default());
     let memory = with_profile.iter().find(|finding| finding.what == "memory").expect("the memory is checked");

@@ -118,7 +118,7 @@ pub fn legend(group: ShardId, shards: u32) -> Option<String> {
 }
 
 /// The number of cores and lanes that get the full minimum of memory and disk space for created keyspaces.
-pub(crate) const FULL_SHARES: u32 = 8;
+pub const FULL_SHARES: u32 = 8;
 
 /// The placement of a node's shards on its lanes and cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
