@@ -7,7 +7,8 @@
 //! | `LIST` | the listed CPUs; exit code 14 if one of them is not allowed | the length of the list |
 //!
 //! If a CPU quota covers fewer CPUs than are allowed, only a `LIST` pins. The allowed CPUs are then shared
-//! with other containers, and all nodes of the host would choose the same ones.
+//! with other containers, and all nodes of the host would choose the same ones. The same holds in a pod of
+//! Kubernetes that may use every CPU of its host.
 //!
 //! The kernel would let a process leave the CPU affinity that `taskset` has set. This module respects it,
 //! because it was set on purpose.
@@ -31,12 +32,18 @@ pub fn placements(settings: &Settings) -> Result<Vec<CorePlacement>, Exit> {
     if !settings.node.pin {
         return Ok(vec![CorePlacement::Anywhere; allowed.executors(&cores)]);
     }
-    let is_shared = allowed.quota < allowed.cpus.len() && !matches!(cores, Cores::List(_));
+    let is_shared = allowed.are_shared() && !matches!(cores, Cores::List(_));
     let cpus = allowed.choose(cores).map_err(|reason| Exit::Executor(ExecutorError::Cpu(reason)))?;
     if is_shared {
         return Ok(vec![CorePlacement::Anywhere; cpus.len()]);
     }
     Ok(cpus.into_iter().map(CorePlacement::Pinned).collect())
+}
+
+/// The number of CPUs of the host, or 0 if that is unknown.
+pub fn online_cpus() -> usize {
+    let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count()
 }
 
 fn configured_cores(settings: &Settings) -> Result<Cores, Exit> {
@@ -57,6 +64,12 @@ impl AllowedCpus {
         let cpus = cpu::allowed().map_err(failed)?;
         let quota = std::thread::available_parallelism().map_or(cpus.len(), usize::from);
         Ok(Self { cpus, quota })
+    }
+
+    /// Whether other containers run on the same CPUs. A kubelet never reserves all CPUs for one pod.
+    fn are_shared(&self) -> bool {
+        let is_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+        self.quota < self.cpus.len() || (is_pod && self.cpus.len() >= online_cpus())
     }
 
     /// The number of executors.

@@ -21,15 +21,23 @@ use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
 use distribkv_base::size::Size;
+use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
 
 use crate::args::{NodeArgs, TuneArgs, setup_of};
-use crate::placement::cores_of;
+use crate::placement::{cores_of, placements};
 
 /// Runs the command. A requirement that the host does not meet is an error.
 pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
-    let settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
+    if let Some(running) = node_of_container(&node) {
+        note("kvserver tune: using the flags of the node that runs as process 1");
+        node = running;
+    }
+    let mut settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
+    if placements(&settings).is_ok_and(|all| all.contains(&CorePlacement::Anywhere)) {
+        settings.node.pin = false;
+    }
     if let Some(file) = args.write.as_deref().filter(|file| file.exists() && !args.force) {
         return Err(Exit::Usage(format!(
             "--write {}: the file exists; --force overwrites it",
@@ -71,6 +79,22 @@ pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
     written?;
     let needed = found.iter().filter(|finding| finding.state == State::Needed).count();
     if needed > 0 { Err(Exit::Unfit { needed }) } else { Ok(()) }
+}
+
+/// The flags of the node that is process 1 of this container, followed by the given ones. `None` if there is
+/// no such node, or if the given flags describe a node themselves.
+fn node_of_container(given: &NodeArgs) -> Option<NodeArgs> {
+    let naming = ["data-dir", "config", "config-file", "name", "id", "peers"];
+    if given.flags.iter().any(|it| naming.iter().any(|flag| it.value_of(flag).is_some())) {
+        return None;
+    }
+    let line = std::fs::read_to_string("/proc/1/cmdline").ok()?;
+    let (words, mut flags) = split_flags(line.split_terminator('\0').map(Into::into).collect());
+    // A further word would be a subcommand.
+    let [program] = &words[..] else { return None };
+    let is_named_etcd = Path::new(program).ends_with("etcd");
+    flags.extend_from_slice(&given.flags);
+    (is_named_etcd || Path::new(program).ends_with("kvserver")).then_some(NodeArgs { flags, is_named_etcd })
 }
 
 /// The settings of the node with another profile. `None` if a source is a pipe or a terminal, which cannot be

@@ -6,9 +6,11 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::local::in_container_or_skip;
 use crate::processes::cgroup::{Cgroup, Limit};
+use crate::processes::skip::skip;
 use crate::processes::small_disk::{SmallDisk, Unsuitable};
-use crate::processes::{Cluster, KVSERVER, Process, new_dir};
+use crate::processes::{Cluster, KVSERVER, Process, die_with_parent_flag, new_dir};
 
 fn check(dir: &Path) -> Command {
     let mut command = Command::new(KVSERVER);
@@ -50,6 +52,39 @@ async fn executors_are_not_pinned_under_a_quota_below_the_allowed_cpus() {
     assert!(threads.iter().all(|cpus| *cpus == allowed), "{threads:?}");
 }
 
+#[tokio::test]
+async fn a_pod_without_a_cpu_limit_pins_no_executor() {
+    let mut cluster = Cluster::new(1, &["--profile", "balanced", "--cores", "1"]);
+    cluster.start_all_with(|_, command| _ = command.env("KUBERNETES_SERVICE_HOST", "127.0.0.1")).await;
+    let online = fs::read_to_string("/sys/devices/system/cpu/online").expect("this is Linux");
+    let all = format!("Cpus_allowed_list:\t{}", online.trim());
+    if cpus_of_threads("self")[0] != all {
+        return skip("the tests may not use all CPUs");
+    }
+    let threads = cpus_of_threads(&cluster.node(1).process().id().to_string());
+    assert!(threads.iter().all(|cpus| *cpus == all), "{threads:?}");
+}
+
+#[tokio::test]
+async fn a_check_in_a_container_takes_the_flags_of_its_node() {
+    let cluster = Cluster::new(1, &["--shards", "3"]);
+    let mut node = Command::new(KVSERVER);
+    node.args(cluster.command(1).get_args().filter(|arg| **arg != *die_with_parent_flag()));
+    let Some(container) = in_container_or_skip(&node).map(Process::start) else { return };
+    container.wait_for_line("kvserver ready").await;
+    let first = fs::read_to_string(format!("/proc/{0}/task/{0}/children", container.id())).expect("it runs");
+    let found = |flags: &[&str], what| {
+        let mut check = Command::new("nsenter");
+        check.args(["--user", "--preserve-credentials", "--pid", "--mount", "--target", first.trim()]);
+        check.args([KVSERVER, "tune", "--check", "--json"]).args(flags);
+        finding(check, what).1
+    };
+    assert!(found(&[], "file system").ends_with("/node-1"));
+    assert_eq!(found(&["--cores", "2"], "shards"), "3, for 2 of 2 executors");
+    let other = cluster.dir().to_str().expect("a plain name");
+    assert!(found(&["--data-dir", other], "shards").starts_with("8, "));
+}
+
 #[test]
 fn the_page_cache_of_a_cgroup_is_available_memory() {
     let Some(cgroup) = Cgroup::or_skip(Limit::MemoryBytes, 128 << 20) else { return };
@@ -73,7 +108,7 @@ fn a_small_host_is_judged_by_the_profile_that_is_written_for_it() {
         fs::write(&config, format!("[cluster]\npeers = [\"a:1\"]\n[node]\nid = 1\n{settings}"))
             .expect("writable");
         let mut command = check(dir.path());
-        command.args(["--cores", "1", "--config"]).arg(config);
+        command.args(["--profile", "throughput", "--cores", "1", "--config"]).arg(config);
         if write {
             command.args(["--force", "--write"]).arg(dir.path().join("profile.toml"));
         }

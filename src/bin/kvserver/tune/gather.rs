@@ -12,6 +12,8 @@ use distribkv_env::os::cgroup::{Cgroups, meminfo_bytes};
 use distribkv_env::os::{cpu, disk, process, uring};
 use distribkv_shard::config::Settings;
 
+use crate::placement::online_cpus;
+
 const _: () = assert!(
     distribkv::tune::LOCKED_BYTES_PER_CORE == distribkv_env::executor::LOCKED_BYTES_PER_CORE,
     "the check and the executor must use the same limit"
@@ -85,10 +87,8 @@ fn field(path: &str, name: &str) -> Option<String> {
 
 fn cpus(settings: &Settings, groups: &Cgroups) -> io::Result<Cpus> {
     let allowed = cpu::allowed()?.len() as u64;
-    let text = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let online = text.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
     Ok(Cpus {
-        online: (online as u64).max(allowed),
+        online: (online_cpus() as u64).max(allowed),
         allowed,
         quota_milli: groups.quota_milli(),
         executors: super::executors(settings),

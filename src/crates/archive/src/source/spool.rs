@@ -24,8 +24,8 @@ pub fn create(data_dir: Option<&Path>) -> Result<File, ArchiveError> {
     match (data_dir, std::env::var_os("TMPDIR").filter(|it| !it.is_empty())) {
         (Some(dir), _) => create_in_locked(dir).map_err(ArchiveError::Spool),
         (None, Some(dir)) => create_in(dir.into()),
-        // Many hosts keep /tmp in memory.
-        (None, None) => create_in("/var/tmp".into()).or_else(|_| create_in("/tmp".into())),
+        // Many hosts keep /tmp in memory, so an error names the other directory.
+        (None, None) => create_in("/var/tmp".into()).or_else(|error| create_in("/tmp".into()).or(Err(error))),
     }
 }
 
