@@ -3,7 +3,8 @@
 //! Each message is one line: what failed, on which object, and what to do. The codes are stable, so that
 //! scripts can rely on them.
 
-pub(crate) mod code;
+#[doc(hidden)]
+pub mod code;
 
 use std::fmt;
 use std::path::PathBuf;

@@ -98,6 +98,19 @@ async fn wipe_and_recover() {
 }
 
 #[tokio::test]
+async fn the_procedure_of_a_deployment_replaces_the_command() {
+    let mut cluster = Cluster::elastic(3).await;
+    cluster.wipe(3);
+    for flags in [&["--join", cluster.address(1)][..], &[]] {
+        let mut command = cluster.command(3);
+        command.args(flags).env("DISTRIBKV_RECOVERY_ADVICE", "replace its volume");
+        let exit = Process::run(command).await;
+        exit.assert_error(20, &["To recover this node: replace its volume"]);
+        assert!(!exit.output.contains("--recover"), "{}", exit.output);
+    }
+}
+
+#[tokio::test]
 async fn recover_is_refused_if_the_directory_is_intact() {
     let mut cluster = Cluster::quick(3).await;
     cluster.node(1).kv().put(put("k", "v")).await.expect("the call succeeds");

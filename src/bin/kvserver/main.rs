@@ -66,7 +66,7 @@ fn main() {
         Some(Command::Dump(args)) => inspect::dump(&args).map(|()| 0),
         Some(Command::Tune(args)) => tune::run(&args, node).map(|()| 0),
         None if cli.dry_run => start::dry_run(&node).map(|()| 0),
-        None => start::run(&node).map(|()| 0),
+        None => start::run(&node).map(|()| 0).map_err(recover::with_remedy),
     };
     output::exit(code.unwrap_or_else(|exit| exit_with(&exit)));
 }

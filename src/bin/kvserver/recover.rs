@@ -1,6 +1,7 @@
 //! The flag `--recover`, messages about a lost data directory, and the command that recovers its node.
 
 use distribkv::host::exit::Exit;
+use distribkv::host::exit::code::{DAMAGED, LOST_STATE};
 use distribkv::host::start::settings::Sources;
 use distribkv_base::ids::ClusterId;
 use distribkv_base::input::text::shell_word;
@@ -11,6 +12,8 @@ use distribkv_log::{LostDirectory, RecoveredAt};
 const PARENT_FLAG: &str = "die-with-parent";
 /// Added to the command.
 const RECOVER_FLAG: &str = "recover";
+/// Replaces the command in a deployment that cannot give a flag to a single node, such as the Helm chart.
+const ADVICE_VARIABLE: &str = "DISTRIBKV_RECOVERY_ADVICE";
 
 /// The declaration that the data directory is lost, with the current time, if `--recover` is given.
 pub fn declaration(sources: &Sources) -> Result<Option<LostDirectory>, String> {
@@ -22,19 +25,31 @@ pub fn declaration(sources: &Sources) -> Result<Option<LostDirectory>, String> {
     })
 }
 
-/// The text of an exit, with the recovery command if a lost data directory may be the reason.
+/// The deployment's procedure, as the end of a message.
+fn procedure() -> Option<String> {
+    let text = std::env::var(ADVICE_VARIABLE).ok().filter(|text| !text.is_empty())?;
+    Some(format!("To recover this node: {text}"))
+}
+
+/// The text of an exit, with the remedy if this may be a restored node that has lost its directory.
 pub fn exit_text(exit: &Exit) -> String {
-    if exit.asks_for_recovery() {
-        let args = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-        format!("{exit}. If the directory is lost for good, recover this node with: {}", command(args))
-    } else if let Some(ClusterId(others)) = exit.cluster_of_others() {
-        format!(
-            "{exit}. If this is a restored node whose directory is lost for good, recover it with \
-             --{RECOVER_FLAG}={others:016x}"
-        )
-    } else {
-        exit.to_string()
-    }
+    let Some(ClusterId(others)) = exit.cluster_of_others() else { return exit.to_string() };
+    let remedy =
+        procedure().map_or_else(|| format!(" with --{RECOVER_FLAG}={others:016x}"), |it| format!(". {it}"));
+    format!("{exit}. If this is a restored node whose directory is lost for good, recover it{remedy}")
+}
+
+/// Adds the remedy to the exit of a node whose data directory is lost or damaged.
+pub fn with_remedy(exit: Exit) -> Exit {
+    let remedy = match (exit.code(), procedure()) {
+        (LOST_STATE | DAMAGED, Some(procedure)) => procedure,
+        (LOST_STATE, None) => {
+            let args = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+            format!("If the directory is lost for good, recover this node with: {}", command(args))
+        }
+        _ => return exit,
+    };
+    Exit::Message { code: exit.code(), text: format!("{exit}. {remedy}") }
 }
 
 /// Turns the command line of this process into one that recovers its node.

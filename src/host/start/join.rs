@@ -40,8 +40,8 @@ pub(super) fn decide(setup: &mut Setup, answers: &Answers) -> Decision {
             return Ok(Step::Wait(reason));
         }
         let text = format!(
-            "member {id} at {address} has started with another data directory than {}. If that is lost for \
-             good, add --recover, or run `kvctl member replace` first",
+            "member {id} at {address} has started with another data directory than {}. This node can \
+             join in its place after `kvctl member replace`",
             setup.settings.data_dir().display()
         );
         return Err(Exit::Message { code: code::LOST_STATE, text }.into());

@@ -131,7 +131,7 @@ fn catalog_of(store: &Path, copies: &FileCopies) -> Result<Catalog, Refusal> {
     check_readable(store, copies)?;
     let text = format!(
         "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
-         directory away, and start this node with --join and --recover",
+         directory away, and recover this node (tuning/recovery/lost-node.md)",
         store.display()
     );
     copies.newest().and_then(Catalog::decode).ok_or(Refusal { code: code::DAMAGED, text })

@@ -420,10 +420,11 @@ impl Rejection {
             Self::Directory { noted, theirs } => format!(
                 "{refuser} knows {refused} with data directory {:016x}, but it came with {:016x}. The \
                  directory was replaced or wiped, so {refused} has forgotten its votes and acknowledged \
-                 writes. If the old directory still exists, put it back. Otherwise start {refused} with \
-                 --recover: it then copies all data from the other nodes, and neither votes nor acknowledges \
-                 writes until that is safe. After that, the old directory must never be used again. Only if \
-                 the cluster never held data, you can instead stop all nodes and delete all data directories",
+                 writes. If the old directory still exists, put it back. Otherwise recover {refused} \
+                 (tuning/recovery/lost-node.md): it then copies all data from the other nodes, and \
+                 neither votes nor acknowledges writes until that is safe. After that, the old directory \
+                 must never be used again. Only if the cluster never held data, you can instead stop all \
+                 nodes and delete all data directories",
                 noted.0, theirs.0
             ),
             Self::Incarnation { newest, theirs } => format!(
@@ -431,15 +432,15 @@ impl Rejection {
                  descend from it: \
                  an older copy of the data directory is in use, or two processes have a copy each. \
                  An older copy lacks votes and writes that {refused} has acknowledged: put the newest \
-                 directory back. If that is lost or refused too, move the directory away and start \
-                 {refused} with --recover"
+                 directory back. If that is lost or refused too, move the directory away and recover \
+                 {refused} (tuning/recovery/lost-node.md)"
             ),
             Self::Recovery { newest, theirs } => format!(
                 "{refuser} knows {refused} with a data directory that was recovered at {} (in milliseconds \
                  since 1970), it came with one that was recovered at {}: that one was given up. Put the \
-                 newer one back. Where it is lost, too, or the clock of this machine was behind, start \
-                 {refused} with --recover and the right time, on an empty data directory if this one has \
-                 voted",
+                 newer one back. Where it is lost, too, or the clock of this machine was behind, recover \
+                 {refused} with the right time, on an empty data directory if this one has voted \
+                 (tuning/recovery/lost-node.md)",
                 newest.0, theirs.0
             ),
             Self::NoWitness { ours: RecoveredAt::NEVER, .. } => format!(
@@ -449,7 +450,7 @@ impl Rejection {
             Self::NoWitness { theirs, .. } => format!(
                 "{refuser} was recovered itself: it does not remember whether {refused} had another data \
                  directory before {:016x}, which is new, and cannot vouch for it. Where too few others can, \
-                 start {refused} with --recover: it then gets from them what it may have forgotten",
+                 recover {refused} (tuning/recovery/lost-node.md): it then copies their data",
                 theirs.0
             ),
             Self::Members { ours } => {

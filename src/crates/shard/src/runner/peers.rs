@@ -161,7 +161,7 @@ impl<E: Env> Runner<E> {
         let members: Vec<_> = catalog.listed().map(Member::address).collect();
         let advice = match catalog.has_removed(self.node()) {
             true => "run `kvctl member add`, and start it with --join",
-            false => "and start it with --join and --recover",
+            false => "and recover it (tuning/recovery/lost-node.md)",
         };
         tracing::error!(
             target: LOG_TARGET, ?members,

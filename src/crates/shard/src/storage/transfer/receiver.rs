@@ -94,7 +94,7 @@ pub(crate) enum FetchError {
     Disk { path: PathBuf, r#source: io::Error },
     #[error(
         "disk full: {free} bytes are free, the table and two log segments need {needed}; free space, or \
-         start this node with an empty directory and --recover"
+         recover this node with an empty directory (tuning/recovery/lost-node.md)"
     )]
     DiskFull { needed: u64, free: u64 },
     /// The received file is not a valid table.
