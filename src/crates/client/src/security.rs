@@ -2,6 +2,7 @@
 
 use std::io;
 
+use distribkv_base::input::address::are_same;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use tokio::net::TcpStream;
 
@@ -31,6 +32,8 @@ pub struct Security {
     pub(super) tls: Option<Result<ClientTls, TlsError>>,
     pub(super) credentials: Option<Credentials>,
     keyspace: Option<String>,
+    /// Addresses of nodes, each with the address that its connections go to.
+    connect_to: Vec<(String, String)>,
 }
 
 impl Security {
@@ -57,6 +60,19 @@ impl Security {
     pub fn with_keyspace(mut self, name: impl Into<String>) -> Self {
         self.keyspace = Some(name.into()).filter(|name| name != DEFAULT_NAME);
         self
+    }
+
+    /// Opens the connections for the node at `address` to `target`, such as a forwarded port. Both are
+    /// `host:port`. The host of `address` is not resolved, but the certificate must still be valid for it.
+    #[must_use]
+    pub fn with_connect_to(mut self, address: impl Into<String>, target: impl Into<String>) -> Self {
+        self.connect_to.push((address.into(), target.into()));
+        self
+    }
+
+    /// The last target that [`Self::with_connect_to`] has set for an address.
+    pub(super) fn target_of(&self, address: &str) -> Option<&str> {
+        self.connect_to.iter().rfind(|(named, _)| are_same(named, address)).map(|(_, target)| target.as_str())
     }
 
     /// The created keyspace that connections select by name.

@@ -54,11 +54,14 @@ impl Connector {
     }
 
     // The time limits are here, because tonic does not mark its own timeout as a failure to connect.
-    async fn connect(self, uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
+    async fn connect(self, mut uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
         if self.is_spent.as_ref().is_some_and(|is_spent| is_spent.load(Ordering::Acquire)) {
             return Err(Spent.into());
         }
         let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
+        if let Some(target) = self.security.target_of(&self.address) {
+            uri = format!("http://{target}").parse()?;
+        }
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
@@ -102,6 +105,15 @@ pub(super) fn is_mismatch(status: &Status) -> bool {
     is_tls_required(status)
         || SelectionError::of_status(status).is_some()
         || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
+}
+
+impl FailedAttempt {
+    /// Whether the TLS settings of the client and the node do not fit each other.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_tls_mismatch(&self) -> bool {
+        ["TLS: ", "this node requires TLS"].iter().any(|text| self.detail.contains(text))
+    }
 }
 
 /// Ends the retries of a client that has never reached a node, once each endpoint is down or has other TLS

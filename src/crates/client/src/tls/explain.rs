@@ -68,7 +68,11 @@ impl Explainer {
             }
             CertificateError::NotValidForNameContext { expected, presented } => {
                 let (host, names) = (expected.to_str(), presented.join(", "));
-                format!("is not valid for the host {host}: its subjectAltName has [{names}]{reissue}")
+                let is_local = self.remote == "server" && matches!(&*host, "localhost" | "127.0.0.1" | "::1");
+                let forward = if is_local { "; for a forwarded port, see kvctl's --connect-to" } else { "" };
+                format!(
+                    "is not valid for the host {host}: its subjectAltName has [{names}]{reissue}{forward}"
+                )
             }
             CertificateError::InvalidPurposeContext { required, .. } => {
                 format!("does not allow {required} in its extendedKeyUsage{reissue}")
