@@ -195,8 +195,11 @@ pub(crate) fn accept<E: Env, S: Store>(
     let reply = Reply::new(sender, timer);
     match check(scope, found.map(|(method, _)| method), headers) {
         Ok((method, deadline, encoding)) => {
-            let requires =
-                Requires { leader: headers.requires_leader, root_login: headers.requires_root_login };
+            let requires = Requires {
+                leader: headers.requires_leader,
+                root_login: headers.requires_root_login,
+                forwarding: headers.requires_forwarding,
+            };
             let stream = Unchecked { method, body, encoding, reply, deadline, requires, caller };
             // Most calls pass with the policy and the catalog that the node has. Any other call waits in a
             // task, and its request stays unread, so a client without a login takes no memory for it.

@@ -37,6 +37,7 @@ pub(crate) struct Requires {
     /// Whether the client sent `hasleader`.
     pub(crate) leader: bool,
     pub(crate) root_login: bool,
+    pub(crate) forwarding: bool,
 }
 
 /// One call of the etcd API.

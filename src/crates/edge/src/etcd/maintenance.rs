@@ -214,7 +214,8 @@ async fn move_leader<E: Env, S: Store>(
     request: pb::MoveLeaderRequest,
 ) -> Result<(), Status> {
     let (keyspace, own) = (call.scope.keyspace(), call.scope.store().identity().node);
-    if keyspace.leader().leader != Some(own) {
+    let is_leader = keyspace.leader().leader == Some(own);
+    if !is_leader && !call.requires.forwarding {
         return Err(error::etcd(Code::FailedPrecondition, "not leader"));
     }
     let Some(target) =
@@ -222,7 +223,7 @@ async fn move_leader<E: Env, S: Store>(
     else {
         return Err(error::etcd(Code::FailedPrecondition, "bad leader transferee"));
     };
-    if target != own {
+    if !is_leader || target != own {
         keyspace.transfer(target, call.due()).await.map_err(|error| call.status_of(&error))?;
     }
     Ok(())

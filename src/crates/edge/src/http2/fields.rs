@@ -25,6 +25,8 @@ pub struct RequestFields {
     pub requires_leader: bool,
     /// Whether `distribkv-require-root-login` is true: AuthEnable has to fail if root could not log in.
     pub(crate) requires_root_login: bool,
+    /// Whether `distribkv-forward` is true: a follower forwards MoveLeader, which etcd refuses.
+    pub(crate) requires_forwarding: bool,
     /// `distribkv-instance`: the call is only for this instance of the cluster. 0: the value is no number.
     pub(crate) instance: Option<u64>,
     /// `distribkv-shard`: the connection carries the calls of this shard.
@@ -112,6 +114,7 @@ impl HeaderFields for RequestFields {
             b"authorization" => Name::Authorization,
             b"hasleader" => Name::HasLeader,
             b"distribkv-require-root-login" => Name::RootLogin,
+            b"distribkv-forward" => Name::Forward,
             b"distribkv-shard" => Name::Shard,
             b"distribkv-instance" => Name::Instance,
             b"grpc-metadata-token" => Name::WebToken,
@@ -174,9 +177,9 @@ impl HeaderFields for RequestFields {
             Name::Instance => ParsedField::Instance(text().parse().unwrap_or(0)),
             Name::Shard => text().parse().map(ShardId).map_or(ParsedField::Ignored, ParsedField::Shard),
             Name::RootLogin if value == b"true" => ParsedField::RequiresRootLogin,
-            Name::HasLeader | Name::WebHasLeader | Name::Expect | Name::RootLogin | Name::Other => {
-                ParsedField::Ignored
-            }
+            Name::Forward if value == b"true" => ParsedField::RequiresForwarding,
+            Name::HasLeader | Name::WebHasLeader | Name::RootLogin | Name::Forward => ParsedField::Ignored,
+            Name::Expect | Name::Other => ParsedField::Ignored,
         }
     }
 
@@ -216,6 +219,7 @@ impl HeaderFields for RequestFields {
             ParsedField::ExpectsContinue => self.web.expects_continue = true,
             ParsedField::RequiresLeader => self.requires_leader = true,
             ParsedField::RequiresRootLogin => self.requires_root_login = true,
+            ParsedField::RequiresForwarding => self.requires_forwarding = true,
             ParsedField::Instance(instance) => self.instance = Some(*instance),
             ParsedField::Shard(shard) => self.shard = Some(*shard),
             ParsedField::Malformed => self.is_malformed = true,
@@ -237,6 +241,7 @@ pub enum Name {
     Timeout,
     HasLeader,
     RootLogin,
+    Forward,
     Shard,
     Instance,
     Token,
@@ -265,6 +270,7 @@ pub enum ParsedField<Text = Rc<str>> {
     Timeout(Result<Duration, Text>),
     RequiresLeader,
     RequiresRootLogin,
+    RequiresForwarding,
     Shard(ShardId),
     Instance(u64),
     Token(Text),
@@ -294,6 +300,7 @@ impl<Text: AsRef<str>> ParsedField<Text> {
             Self::RequiresLeader => ParsedField::RequiresLeader,
             Self::Instance(instance) => ParsedField::Instance(instance),
             Self::Shard(shard) => ParsedField::Shard(shard),
+            Self::RequiresForwarding => ParsedField::RequiresForwarding,
             Self::RequiresRootLogin => ParsedField::RequiresRootLogin,
             Self::Token(text) => ParsedField::Token(copy(text)),
             Self::Authorization { whole, token } => {
