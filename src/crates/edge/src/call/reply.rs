@@ -11,6 +11,8 @@
 //! - An answer larger than the client's flow control windows is sent as they open.
 //! - An answer waits for its client until the call's deadline, but not longer than `stall_timeout` without
 //!   progress. A client cannot keep its memory in use. Watches have a memory limit instead.
+//! - A unary answer or a Scan outlasts its deadline once the client accepts it, because the link may be slow.
+//!   A client that no longer waits cancels the call.
 //! - A slow answer ends much earlier if others wait for its memory or its turn.
 //! - Nothing is sent after the trailers. A client that has gone is not an error.
 
@@ -180,10 +182,11 @@ pub(crate) struct BlockedReply {
 }
 
 impl BlockedReply {
-    /// Sends the message as the client's windows open, and then the trailers. It is dropped after the
-    /// deadline or the stall timeout. The caller holds its reservation.
+    /// Sends the message as the client's windows open, and then the trailers. The caller holds its
+    /// reservation.
     pub(crate) async fn send<E: Env, S: Store>(self, scope: &Scope<E, S>, deadline: Instant, frame: Bytes) {
         let mut answers = Answers::new(self.stream, self.timer, scope, Some(deadline));
+        answers.outlast_deadline(scope);
         if answers.send(frame).await.is_ok() {
             answers.finish(Ok(()));
         }
@@ -196,6 +199,8 @@ pub(crate) struct Answers<E: Env> {
     timer: CallTimer,
     env: E,
     deadline: Option<Instant>,
+    /// Replaces the deadline when the client accepts the first bytes.
+    late_deadline: Option<Instant>,
     stall_timeout: Duration,
     rivals: Option<Rivals>,
 }
@@ -209,12 +214,20 @@ impl<E: Env> Answers<E> {
         deadline: Option<Instant>,
     ) -> Self {
         let (env, stall_timeout) = (scope.env().clone(), scope.limits().stall_timeout);
-        let mut answers = Self { stream, timer, env, deadline, stall_timeout, rivals: None };
+        let mut answers =
+            Self { stream, timer, env, deadline, late_deadline: deadline, stall_timeout, rivals: None };
         if let Some(tenant) = scope.tenant() {
             let (pool, keyspace) = (scope.memory().answers.clone(), tenant.id);
             answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
         }
         answers
+    }
+
+    /// Allows the longest timeout of a call for an answer that the client has begun to accept.
+    pub(crate) fn outlast_deadline<S: Store>(&mut self, scope: &Scope<E, S>) {
+        if self.deadline.is_some() {
+            self.late_deadline = Some(self.env.now() + scope.limits().deadline_max);
+        }
     }
 
     /// Ends the answer if its client is slow while others wait.
@@ -268,6 +281,7 @@ impl<E: Env> Answers<E> {
         while !frames.is_empty() {
             let capacity = self.wait_for_capacity(frames.len()).await?;
             self.stream.data(frames.split_to(capacity.min(frames.len())))?;
+            self.deadline = self.late_deadline;
         }
         Ok(())
     }

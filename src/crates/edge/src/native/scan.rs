@@ -72,13 +72,14 @@ pub(crate) async fn serve<E: Env, S: Store>(
         Err(error) => return reply.abort(scope, error),
     };
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
+    answers.outlast_deadline(scope);
     let sending = async {
         while !page.headers.is_empty() {
             let frame = encode(scope, &std::mem::take(&mut page))?;
             let reserved = budget.force_reserve(frame.len());
             answers.send(frame).await?;
             drop(reserved);
-            let due = page_deadline();
+            let due = scope.deadline(deadline.filter(|deadline| *deadline > scope.env().now()));
             let next = scan.permitted_page(scope, caller, due);
             page =
                 guard(scope.env(), Some(due), |context| answers.poll_gone(context), next).await.flatten()?;
