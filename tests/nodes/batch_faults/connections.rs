@@ -16,7 +16,7 @@ async fn slow_uploads_are_not_cancelled_and_resent() {
     let (cluster, relay) = Relay::with_node(Speed::BytesPerSecond(2_500_000)).await;
     let clerk = connect(cluster.address(1), Config::default());
     put_all(&clerk, (0..PUTS).map(|number| format!("key/{number}")), &noise(0, VALUE_BYTES)).await;
-    let (uploaded, needed) = (relay.uploaded_bytes(), PUTS * VALUE_BYTES);
+    let (uploaded, needed) = (relay.moved_bytes(), PUTS * VALUE_BYTES);
     assert!(uploaded < needed * 5 / 4, "the Clerk uploaded {uploaded} bytes for values of {needed} bytes");
 }
 

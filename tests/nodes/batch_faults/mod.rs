@@ -1,6 +1,7 @@
 //! Batches, Scans and the Clerk with little memory, slow links, proxies, pauses and wiped clusters.
 
 mod connections;
+mod go_aways;
 pub mod http2_proxy;
 mod memory;
 mod outcomes;
@@ -8,6 +9,7 @@ mod relay;
 mod runtimes;
 mod scans;
 mod sessions;
+mod slow_links;
 
 use distribkv::client::{Clerk, Config, Options};
 

@@ -19,13 +19,12 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A throttled relay catches up by this time after a late timer.
 const BURST: Duration = Duration::from_millis(50);
 
-/// The speed towards the node. The other direction always has full speed.
 #[derive(Clone, Copy)]
 pub enum Speed {
     Full,
-    /// Each chunk waits for this time.
+    /// Each chunk towards the node waits for this time.
     Delayed(Duration),
-    /// All connections share this rate.
+    /// All connections and both directions share this rate.
     BytesPerSecond(u32),
 }
 
@@ -34,7 +33,7 @@ pub struct Relay {
     backend: String,
     speed: Speed,
     busy_until: Mutex<Instant>,
-    uploaded_bytes: AtomicUsize,
+    moved_bytes: AtomicUsize,
     freeze: Notify,
     close: Notify,
 }
@@ -49,7 +48,7 @@ impl Relay {
             backend: hide_node(cluster, id),
             speed,
             busy_until: Mutex::new(Instant::now()),
-            uploaded_bytes: AtomicUsize::new(0),
+            moved_bytes: AtomicUsize::new(0),
             freeze: Notify::new(),
             close: Notify::new(),
         });
@@ -75,8 +74,8 @@ impl Relay {
         self.close.notify_waiters();
     }
 
-    pub fn uploaded_bytes(&self) -> usize {
-        self.uploaded_bytes.load(Ordering::Relaxed)
+    pub fn moved_bytes(&self) -> usize {
+        self.moved_bytes.load(Ordering::Relaxed)
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
@@ -89,29 +88,29 @@ impl Relay {
         let mut node = TcpStream::connect(&self.backend).await?;
         client.set_nodelay(true)?;
         node.set_nodelay(true)?;
-        let (requests, mut to_client) = client.split();
-        let (mut answers, to_node) = node.split();
-        let download = async { tokio::io::copy(&mut answers, &mut to_client).await.map(drop) };
+        let (requests, to_client) = client.split();
+        let (answers, to_node) = node.split();
+        let back = if matches!(self.speed, Speed::Delayed(_)) { Speed::Full } else { self.speed };
         tokio::select! {
             biased;
             () = self.close.notified() => Ok(()),
             () = self.freeze.notified() => std::future::pending().await,
-            ended = or(download, self.upload(requests, to_node)) => ended,
+            ended = or(self.copy(answers, to_client, back), self.copy(requests, to_node, self.speed)) => ended,
         }
     }
 
-    async fn upload(&self, mut requests: ReadHalf<'_>, mut to_node: WriteHalf<'_>) -> io::Result<()> {
+    async fn copy(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, speed: Speed) -> io::Result<()> {
         let mut chunk = vec![0; CHUNK_BYTES];
-        while let bytes @ 1.. = requests.read(&mut chunk).await? {
-            self.throttle(bytes).await;
-            self.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
-            to_node.write_all(&chunk[..bytes]).await?;
+        while let bytes @ 1.. = from.read(&mut chunk).await? {
+            self.throttle(bytes, speed).await;
+            self.moved_bytes.fetch_add(bytes, Ordering::Relaxed);
+            to.write_all(&chunk[..bytes]).await?;
         }
         Ok(())
     }
 
-    async fn throttle(&self, bytes: usize) {
-        match self.speed {
+    async fn throttle(&self, bytes: usize, speed: Speed) {
+        match speed {
             Speed::Full => {}
             Speed::Delayed(delay) => sleep(delay).await,
             Speed::BytesPerSecond(rate) => {

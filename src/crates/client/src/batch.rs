@@ -4,6 +4,7 @@
 //! - The outcome of an operation is judged like the status of its own call.
 //! - An attempt is [repeated alone](End::Repeat) only if the Batch has certainly not executed it.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tonic::{Code, Status};
@@ -15,6 +16,7 @@ use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{Operation, Payload, Reply};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
 use crate::status::{self, TRAILER};
+use crate::transfer::idle_timeout;
 use crate::wire::v1;
 use crate::wire::v1::batch_outcome::Outcome;
 use crate::wire::v1::kv_client::KvClient;
@@ -32,11 +34,11 @@ pub(super) async fn attempt(
     let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
     let request = v1::BatchRequest { operations, unordered: true };
     let mut kv = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let call = kv.batch(rpc::with_deadline(request, timeout));
-    let (_, v1::BatchResponse { outcomes }, extensions) = match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(response)) => response.into_parts(),
-        Ok(Err(status)) => return failed(&attempts, &status),
-        Err(_) => {
+    let call = pin!(kv.batch(rpc::with_deadline(request, timeout)));
+    let (_, v1::BatchResponse { outcomes }, extensions) = match idle_timeout(timeout, call).await {
+        Some(Ok(response)) => response.into_parts(),
+        Some(Err(status)) => return failed(&attempts, &status),
+        None => {
             let lost = Ended::lost(&attempts, "no answer in time");
             return Ended { batch: Some(BatchReport::Intercepted), ..lost };
         }

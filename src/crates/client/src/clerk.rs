@@ -35,7 +35,7 @@ use crate::wire::v1;
 pub use crate::channels::EndpointFault;
 pub use crate::operation::Writes;
 
-/// Bytes of keys and values after which one part of a scan ends. The last page may exceed it.
+/// Bytes of keys and values in one part of a scan. A part with unexpectedly large values has twice as many.
 const SCAN_PART_BYTES: usize = 4 * 1024 * 1024;
 
 /// The options of a Clerk.
@@ -322,7 +322,7 @@ impl Clerk {
     /// Reads a range of keys in order, one part at a time: see [`Scan::next`].
     #[must_use]
     pub fn scan(&self, request: v1::ScanRequest) -> Scan {
-        Scan { clerk: self.clone(), request, state: ScanState::More }
+        Scan { clerk: self.clone(), request, state: ScanState::More, part_keys: None }
     }
 
     /// Starts operations whose timeout counts from this time.
@@ -396,6 +396,9 @@ pub struct Scan {
     clerk: Clerk,
     request: v1::ScanRequest,
     state: ScanState,
+    /// The keys that fill a part, judging by the previous one. With this limit a stream ends by itself.
+    /// Dropping it would waste the bytes in flight.
+    part_keys: Option<u64>,
 }
 
 /// Whether there may be more keys.
@@ -407,6 +410,7 @@ enum ScanState {
 
 impl Scan {
     /// Returns the next keys in order, and `None` after the last. After an error, the call can be repeated.
+    /// The Clerk's timeout limits the time without progress.
     ///
     /// # Errors
     /// See [`Error`]; never [`Error::CheckOutcome`].
@@ -414,14 +418,21 @@ impl Scan {
         if self.state == ScanState::Done {
             return Ok(None);
         }
-        let operation = Operation::ScanPart { request: self.request.clone(), bytes_max: SCAN_PART_BYTES };
+        let part_keys = self.part_keys.filter(|keys| self.request.limit == 0 || *keys < self.request.limit);
+        let request =
+            v1::ScanRequest { limit: part_keys.unwrap_or(self.request.limit), ..self.request.clone() };
+        let bytes_max = if part_keys.is_some() { 2 * SCAN_PART_BYTES } else { SCAN_PART_BYTES };
+        let operation = Operation::ScanPart { request, bytes_max };
         let (mut kvs, ended) = match self.clerk.call(operation).await? {
             Reply::ScanPart { kvs, ended } => (kvs, ended),
             other => mismatch(&other),
         };
-        if ended == StreamEnd::Exhausted {
+        let keys = kvs.len() as u64;
+        if ended == StreamEnd::Exhausted && part_keys.is_none_or(|limit| keys < limit) {
             self.state = ScanState::Done;
         }
+        let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        self.part_keys = Some((keys * SCAN_PART_BYTES as u64).div_ceil(bytes.max(1) as u64).max(1));
         self.apply_limit(&mut kvs);
         if let Some(last) = kvs.last() {
             self.request.start = [&last.key[..], &[0]].concat().into();

@@ -29,6 +29,10 @@ use crate::shard_batch::ShardBatch;
 use crate::shared::Shared;
 use crate::tls_connector::FirstContact;
 use crate::tracker::{Tracker, lock};
+use crate::transfer;
+
+/// How often a slow answer locks the tracker. A fast one never does.
+const EXTENSIONS_PER_TIMEOUT: u32 = 8;
 
 /// The result of the task of a call of gRPC.
 struct Returned {
@@ -223,7 +227,8 @@ impl Driver {
             expires_at: self.shared.started_at + expires_at,
             is_proven: self.proven.get(&target) == Some(&true),
         };
-        self.calls.spawn(async move { Returned { target, address, queue, ended: call.run().await } });
+        let shared = Arc::clone(&self.shared);
+        self.calls.spawn(async move { Returned { target, address, queue, ended: call.run(&shared).await } });
     }
 
     fn scope_of(&self, request: &Request<Payload>) -> Scope {
@@ -247,19 +252,40 @@ struct Call {
 }
 
 impl Call {
-    async fn run(self) -> Ended {
+    /// Sends it, and moves the policy's timers while its answer arrives.
+    async fn run(self, shared: &Shared) -> Ended {
+        let attempts: Vec<AttemptId> = self.members.iter().map(|member| member.attempt).collect();
+        let mut extended_at = Instant::now();
+        let timeout = self.expires_at.saturating_duration_since(extended_at);
+        let mut sending = pin!(self.send(&attempts, timeout));
+        loop {
+            if let Some(ended) = transfer::step(sending.as_mut()).await {
+                return ended;
+            }
+            if extended_at.elapsed() < timeout / EXTENSIONS_PER_TIMEOUT {
+                continue;
+            }
+            extended_at = Instant::now();
+            let is_scan = |payload: &Payload| matches!(**payload, Operation::ScanPart { .. });
+            let policy = &mut lock(&shared.tracker).policy;
+            let mut is_awaited = false;
+            for attempt in &attempts {
+                is_awaited |= policy.extend(shared.now(), *attempt, timeout, is_scan);
+            }
+            if !is_awaited {
+                return Ended::lost(&attempts, "no answer in time");
+            }
+        }
+    }
+
+    async fn send(self, attempts: &[AttemptId], timeout: Duration) -> Ended {
         let Self { channel, address, members, expires_at, is_proven } = self;
-        let timeout = expires_at.saturating_duration_since(Instant::now());
         let channel = match channel {
             Ok(channel) if !timeout.is_zero() => channel,
             unsent => {
                 let detail =
                     unsent.err().map_or_else(|| "no time was left".into(), |fault| fault.to_string());
-                let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
-                return Ended::each(&attempts, |attempt| Event::Unreached {
-                    attempt,
-                    detail: detail.clone(),
-                });
+                return Ended::each(attempts, |attempt| Event::Unreached { attempt, detail: detail.clone() });
             }
         };
         let Outgoing { attempt, request, .. } = match <[_; 1]>::try_from(members) {

@@ -1,6 +1,7 @@
 //! Sends each request of a Clerk, after [`Home`] has admitted its connection. Logins pass here as well.
 //!
 //! A rejected connection looks like a failure to connect: the request was not sent, and may go elsewhere.
+//! A request that its connection has left [unprocessed](crate::unprocessed) is resent once, on a new one.
 
 use std::error::Error as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +23,8 @@ use crate::replay::Recorder;
 use crate::rpc::verdict_of;
 use crate::status::{TRAILER, Verdict};
 use crate::tls_connector::{is_spent, is_tls_required};
+use crate::transfer::Counted;
+use crate::unprocessed::{is_refused, is_unreached, mark, mark_if_lost};
 use crate::wire::v1;
 
 /// The time that a server has to report its identity, in addition to the time for connecting.
@@ -100,19 +103,32 @@ impl Gate {
         scope: Scope,
         request: Request<Body>,
     ) -> Result<Response<Body>, StdError> {
-        let (head, body) = request.into_parts();
-        let (recorder, connection) = (Recorder::new(body), link.connection());
-        let first = Request::from_parts(head.clone(), Body::new(recorder.clone()));
-        let result = self.send_on(&link, &connection, scope, first).await;
-        // The connection had ended before the request was sent.
-        if result.as_ref().is_err_and(|error| is_spent(&**error))
-            && let Some(body) = recorder.rewind()
-        {
+        let (head, mut body) = request.into_parts();
+        let mut is_resent = false;
+        loop {
+            let (recorder, connection) = (Recorder::new(body), link.connection());
+            let request = Request::from_parts(head.clone(), Body::new(recorder.clone()));
+            let error = match self.send_on(&link, &connection, scope, request).await {
+                Ok(response) => {
+                    recorder.stop();
+                    return Ok(response.map(|body| Body::new(Counted(body))));
+                }
+                Err(error) => error,
+            };
+            let rewound = recorder.rewind();
+            // The connection has ended while the request waited in a queue of hyper.
+            let is_unwritten =
+                error.is::<tonic::transport::Error>() && !is_unreached(&*error) && recorder.is_unread();
+            if !is_unwritten && !is_spent(&*error) && !is_refused(&*error) {
+                return Err(error);
+            }
             link.discard(&connection);
-            return self.send_on(&link, &link.connection(), scope, Request::from_parts(head, body)).await;
+            match rewound {
+                Some(rewound) if !is_resent => body = rewound,
+                _ => return Err(mark_if_lost(Status::from_error(error))),
+            }
+            is_resent = true;
         }
-        recorder.stop();
-        result
     }
 
     async fn send_on(
@@ -180,7 +196,7 @@ impl Gate {
         }
         // Any program may have this address. Its failure must not leave the outcome of a write open.
         match timeout(self.identify_timeout, connection.identity()).await {
-            Ok(answer) => answer.map_err(|status| ConnectError(Unidentified(status).into()).into()),
+            Ok(answer) => answer.map_err(mark),
             Err(_) => Err(ConnectError("no answer in time".into()).into()),
         }
     }
@@ -218,16 +234,12 @@ impl Gate {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{}", .0.message())]
-struct Unidentified(#[source] Status);
-
 /// Keeps the errors of the transport and of TLS, because callers explain those by their causes.
 fn not_identified(status: Status) -> StdError {
     if status.source().is_some() || is_tls_required(&status) {
-        return status.into();
+        return mark_if_lost(status);
     }
-    ConnectError(Unidentified(status).into()).into()
+    mark(status)
 }
 
 fn is_of_other_instance(response: &Response<Body>) -> bool {

@@ -110,6 +110,8 @@ pub mod status;
 pub mod tls;
 #[doc(hidden)]
 pub mod tracker;
+#[doc(hidden)]
+pub mod transfer;
 pub mod window;
 pub mod wire;
 
@@ -131,6 +133,7 @@ mod rpc;
 mod security;
 mod shared;
 mod tls_connector;
+mod unprocessed;
 
 pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};

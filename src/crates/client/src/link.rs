@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::identify::identify;
 use crate::identity::{Identity, Instance, Origin};
 use crate::tls_connector::{Connector, is_spent};
+use crate::unprocessed::is_refused;
 
 /// The time after which a server that revealed no identity is asked again.
 const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(3);
@@ -112,7 +113,7 @@ impl Link {
     pub(crate) async fn identify_again(&self) -> Option<Identity> {
         let mut connection = self.connection();
         let mut answer = identify(&mut connection.channel.clone()).await;
-        if answer.as_ref().is_err_and(|status| is_spent(status)) {
+        if answer.as_ref().is_err_and(|status| is_spent(status) || is_refused(status)) {
             self.discard(&connection);
             connection = self.connection();
             answer = identify(&mut connection.channel.clone()).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::future::Future;
+use std::pin::pin;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
@@ -19,6 +20,8 @@ use crate::login::UserChannel;
 use crate::message::Refusal;
 use crate::rpc;
 use crate::status::Verdict;
+use crate::transfer::idle_timeout;
+use crate::unprocessed::detail_of;
 use crate::wire::health::HealthCheckRequest;
 use crate::wire::health::health_check_response::ServingStatus;
 use crate::wire::health::health_client::HealthClient;
@@ -349,7 +352,7 @@ pub(super) fn invalid_endpoint(address: &str, fault: &EndpointFault) -> Error {
 /// The error for a failed request to one node. The request is read-only, so "not executed" is always true.
 pub(super) fn error_of_status(address: &str, status: &Status) -> Error {
     if rpc::is_connect_error(status) {
-        return error_of(address, Cause::Unreached, status.message());
+        return error_of(address, Cause::Unreached, &detail_of(status));
     }
     match rpc::verdict_of(status) {
         Verdict::Refused(Refusal { reason, detail, .. }) => {
@@ -370,14 +373,14 @@ pub(super) fn error_of(address: &str, cause: Cause, detail: &str) -> Error {
     }
 }
 
-/// Waits for the answer of a node, at most for `timeout`.
+/// Waits for the answer of a node, until it is silent for `timeout`.
 pub(super) async fn in_time<T>(
     address: &str,
     timeout: Duration,
     asked: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Error> {
-    match tokio::time::timeout(timeout, asked).await {
-        Ok(answer) => answer.map_err(|status| error_of_status(address, &status)),
-        Err(_) => Err(error_of(address, Cause::Unanswered, "no answer in time")),
+    match idle_timeout(timeout, pin!(asked)).await {
+        Some(answer) => answer.map_err(|status| error_of_status(address, &status)),
+        None => Err(error_of(address, Cause::Unanswered, "no answer in time")),
     }
 }

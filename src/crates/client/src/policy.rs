@@ -52,6 +52,11 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The longest timeout of a call: one day.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
+/// For each of these sizes, an attempt gets a quarter more time, so that a slow link can carry it.
+const TRANSFER_BYTES: usize = 128 << 10;
+/// The attempts whose progress renews the deadline of a bulk read. A proxy may cut off each of them.
+pub(crate) const RENEWING_ATTEMPTS_MAX: u32 = 4;
+
 /// A map whose keys are consecutive numbers. No decision may depend on the order of its entries.
 pub(crate) type ById<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
 
@@ -66,7 +71,8 @@ pub struct Config {
     /// The most calls in progress. Further ones end in [`Error::SlowDown`]. Default 65536. A Clerk starts
     /// about 16,384 at a time, and the others wait within their deadlines.
     pub calls_max: usize,
-    /// The timeout of the first attempt. Default 2 s. A Clerk adds a quarter for each 128 KiB of a call.
+    /// The timeout of the first attempt. Default 2 s. A Clerk adds a quarter for each 128 KiB of a call,
+    /// and restarts it while a large answer arrives.
     pub attempt_timeout: Duration,
     /// The delays between attempts.
     pub backoff: Backoff,
@@ -109,6 +115,11 @@ impl Config {
             planted_bug: PLANTED_BUGS.into_iter().find(|(_, bug)| planted.is(*bug)).map(|(name, _)| name),
             ..Self::default()
         }
+    }
+
+    /// The additional time of an attempt of this size.
+    pub(crate) fn transfer_time(&self, bytes: usize) -> Duration {
+        (self.attempt_timeout / 4).saturating_mul((bytes / TRANSFER_BYTES) as u32)
     }
 
     fn has_bug(&self, bug: planted::PlantedBug) -> bool {

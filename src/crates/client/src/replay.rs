@@ -49,6 +49,11 @@ impl Recorder {
         Some(Body::new(Replay { sent: recording.sent.take()?, rest: std::mem::take(&mut recording.rest) }))
     }
 
+    /// Whether the transport has taken none of it. That is final after [`Self::rewind`].
+    pub(super) fn is_unread(&self) -> bool {
+        self.lock().sent_bytes == 0
+    }
+
     fn lock(&self) -> MutexGuard<'_, Recording> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

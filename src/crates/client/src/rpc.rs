@@ -3,14 +3,14 @@
 //! Invariants:
 //! - [`status::judge`] alone interprets a status. The one exception is an error of the connector, which means
 //!   that the request was not sent.
-//! - The stream of a scan is read until enough bytes have arrived, or until half of the attempt's time has
-//!   passed and there is at least one key. Then the stream is dropped.
+//! - An attempt times out only while no part of its answer arrives.
+//! - A scan keeps the keys that it has received, also if its stream fails or falls silent.
 
 use std::error::Error as _;
+use std::pin::pin;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, SessionId, ShardId};
-use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use crate::combiner::BatchReport;
@@ -21,6 +21,8 @@ use crate::operation::{BoxedReply, Operation, Payload, Reply, StreamEnd};
 use crate::routing::{ShardPlace, Table};
 use crate::status::{self, Verdict};
 use crate::tls_connector as tls;
+use crate::transfer::idle_timeout;
+use crate::unprocessed::{detail_of, is_unreached};
 use crate::wire::v1;
 use crate::wire::v1::cluster_client::ClusterClient;
 use crate::wire::v1::kv_client::KvClient;
@@ -69,7 +71,7 @@ impl Ended {
 
     pub(super) fn failed(attempts: &[AttemptId], status: &Status) -> Self {
         let ended = if is_connect_error(status) {
-            Self::each(attempts, |attempt| Event::Unreached { attempt, detail: status.message().to_owned() })
+            Self::each(attempts, |attempt| Event::Unreached { attempt, detail: detail_of(status) })
         } else {
             let verdict = verdict_of(status);
             Self::each(attempts, |attempt| event_of(attempt, verdict.clone()))
@@ -95,10 +97,10 @@ pub(super) async fn attempt(
     request: Request<Payload>,
     timeout: Duration,
 ) -> Ended {
-    match tokio::time::timeout(timeout, send(channel, request, timeout)).await {
-        Ok(Ok(answer)) => Ended::of(vec![End::Event(Event::Answered { attempt, answer })]),
-        Ok(Err(status)) => Ended::failed(&[attempt], &status),
-        Err(_) => Ended::lost(&[attempt], "no answer in time"),
+    match idle_timeout(timeout, pin!(send(channel, request, timeout))).await {
+        Some(Ok(answer)) => Ended::of(vec![End::Event(Event::Answered { attempt, answer })]),
+        Some(Err(status)) => Ended::failed(&[attempt], &status),
+        None => Ended::lost(&[attempt], "no answer in time"),
     }
 }
 
@@ -122,14 +124,7 @@ pub(super) fn verdict_of(status: &Status) -> Verdict {
 
 /// Whether the connection failed or was refused as a whole, so that no node has read the request.
 pub(super) fn is_connect_error(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    tls::is_tls_required(status)
+    is_unreached(status) || tls::is_tls_required(status)
 }
 
 /// Converts the refusal of a server that lacks the call to `None`.
@@ -199,9 +194,8 @@ async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration
         }
         Operation::Txn(request) => Reply::Txn(kv.txn(with_deadline(request, timeout)).await?.into_inner()),
         Operation::ScanPart { request, bytes_max } => {
-            let stop_at = Instant::now() + timeout / 2;
             let pages = kv.scan(with_deadline(request, timeout)).await?.into_inner();
-            read_pages(pages, bytes_max, stop_at).await?
+            read_pages(pages, bytes_max, timeout / 2).await?
         }
 
         Operation::Shards => Reply::Shards(shards(channel, timeout).await?),
@@ -214,20 +208,21 @@ async fn send_call(channel: UserChannel, operation: Operation, timeout: Duration
     })
 }
 
-/// Reads pages until the stream ends, `bytes_max` is reached, or `stop_at` has passed and there is a key.
+/// Reads pages until the stream ends, `bytes_max` is reached, or there is a key and the node is silent.
 async fn read_pages(
     mut pages: tonic::Streaming<v1::ScanResponse>,
     bytes_max: usize,
-    stop_at: Instant,
+    silence_max: Duration,
 ) -> Result<Reply, Status> {
     let mut kvs: Vec<v1::KeyValue> = Vec::new();
     let mut bytes = 0_usize;
     loop {
         let page = match kvs.is_empty() {
             true => pages.message().await?,
-            false => match tokio::time::timeout_at(stop_at, pages.message()).await {
-                Ok(page) => page?,
-                Err(_) => return Ok(Reply::ScanPart { kvs, ended: StreamEnd::Cut }),
+            false => match idle_timeout(silence_max, pin!(pages.message())).await {
+                Some(Ok(page)) => page,
+                // A lasting error also ends the next part.
+                Some(Err(_)) | None => return Ok(Reply::ScanPart { kvs, ended: StreamEnd::Cut }),
             },
         };
         let Some(page) = page else { break };

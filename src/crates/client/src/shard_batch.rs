@@ -4,11 +4,12 @@
 //! method would otherwise leave the outcome unknown. A single operation is sent at once, because it has no
 //! other method.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut, Bytes};
 use prost::encoding;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -21,6 +22,7 @@ use crate::message::{Answer, AttemptId, Event, Stamp};
 use crate::operation::{BoxedReply, Operation, Payload, Reply, request_id};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
 use crate::status::Verdict;
+use crate::transfer::idle_timeout;
 
 pub const PATH: &str = "/distribkv.v1.KV/ShardBatch";
 
@@ -105,13 +107,14 @@ async fn call(
     message: Option<ShardBatch>,
     expires_at: Instant,
 ) -> Option<Result<Bytes, Status>> {
-    let mut request = rpc::with_deadline(message, expires_at.checked_duration_since(Instant::now())?);
+    let timeout = expires_at.checked_duration_since(Instant::now())?;
+    let mut request = rpc::with_deadline(message, timeout);
     if request.get_ref().is_none() {
         request.extensions_mut().insert(Probe);
     }
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let answer = timeout_at(expires_at, grpc.unary(request, PathAndQuery::from_static(PATH), Encoded)).await;
-    Some(answer.ok()?.map(tonic::Response::into_inner))
+    let answer = pin!(grpc.unary(request, PathAndQuery::from_static(PATH), Encoded));
+    Some(idle_timeout(timeout, answer).await?.map(tonic::Response::into_inner))
 }
 
 /// The codec for messages that stay encoded.

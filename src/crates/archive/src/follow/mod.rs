@@ -3,14 +3,16 @@
 pub mod received;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
 use distribkv_client::Error;
 use distribkv_client::keyspace::{KeyRange, Keyspace, Watcher};
+use distribkv_client::transfer::idle_timeout;
 use distribkv_client::wire::etcdserverpb::WatchCreateRequest;
 use futures_lite::future::poll_once;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use received::{Mismatch, Received};
 
@@ -51,12 +53,12 @@ impl Stream {
         Ok(Self { watcher, received, alive_at: Instant::now(), round_bytes_max: ROUND_BYTES_DEFAULT })
     }
 
-    /// Waits up to two seconds for responses, and adds those that have arrived. `check` gets the cluster id
-    /// of each.
+    /// Waits up to two seconds for a response to begin, and adds those that have arrived. `check` gets the
+    /// cluster id of each.
     pub async fn read<E>(&mut self, check: impl Fn(u64) -> Result<(), E>) -> Result<Round, E> {
-        let mut next = match timeout(CHECK_INTERVAL, self.watcher.next_of_stream()).await {
-            Ok(None) => return Ok(Round::Closed),
-            waited => waited.ok().flatten(),
+        let mut next = match idle_timeout(CHECK_INTERVAL, pin!(self.watcher.next_of_stream())).await {
+            Some(None) => return Ok(Round::Closed),
+            waited => waited.flatten(),
         };
         let mut round = Round::Idle;
         while let Some(response) = next.take() {

@@ -156,7 +156,7 @@ impl Keyspaces {
     }
 
     /// Sends an idempotent change to the first node that has the call. `None`: no node has it.
-    async fn call_if_known<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+    async fn call_if_known<M: prost::Message + Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         request: M,
         send: impl Fn(UserChannel, Request<M>) -> F,

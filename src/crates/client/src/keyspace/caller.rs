@@ -2,9 +2,11 @@
 
 use std::error::Error as _;
 use std::hash::{BuildHasher as _, RandomState};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -15,8 +17,10 @@ use crate::identity::Identity;
 use crate::keyspace_nodes::KeyspaceNodes;
 use crate::login::{NOT_FOR_LEARNER, UserChannel, is_outdated};
 use crate::nodes::invalid_endpoint;
+use crate::policy::RENEWING_ATTEMPTS_MAX;
 use crate::preamble::SelectionError;
 use crate::status::Verdict;
+use crate::transfer::{self, idle_timeout};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::health::HealthCheckRequest;
 use crate::wire::health::health_client::HealthClient;
@@ -43,6 +47,8 @@ pub(super) enum Access {
 #[derive(Clone)]
 pub(super) struct Caller {
     clerk: Clerk,
+    /// Whether the timeout limits the time without progress, instead of the whole call.
+    is_bulk: bool,
 }
 
 /// A response with the node that sent it.
@@ -54,11 +60,15 @@ pub(super) struct Answered<T> {
 
 impl Caller {
     pub(super) fn new(clerk: Clerk) -> Self {
-        Self { clerk }
+        Self { clerk, is_bulk: false }
+    }
+
+    pub(super) fn for_bulk(&self) -> Self {
+        Self { is_bulk: true, ..self.clone() }
     }
 
     pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { clerk: self.clerk.with_timeout(timeout) }
+        Self { clerk: self.clerk.with_timeout(timeout), is_bulk: self.is_bulk }
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -156,10 +166,10 @@ impl Caller {
         address: &str,
         answer: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Error> {
-        let (cause, detail) = match timeout(self.timeout(), answer).await {
-            Ok(Ok(message)) => return Ok(message),
-            Ok(Err(status)) => (cause_of(&status), status.message().to_owned()),
-            Err(_) => (Cause::Unanswered, "no answer in time".to_owned()),
+        let (cause, detail) = match idle_timeout(self.timeout(), pin!(answer)).await {
+            Some(Ok(message)) => return Ok(message),
+            Some(Err(status)) => (cause_of(&status), status.message().to_owned()),
+            None => (Cause::Unanswered, "no answer in time".to_owned()),
         };
         self.avoid(address);
         Err(error_of(FailedAttempt { address: address.into(), cause, detail }, Access::Read))
@@ -182,7 +192,7 @@ impl Caller {
     }
 
     /// Calls `send` for each attempt, until the Clerk's timeout.
-    pub(super) async fn call<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+    pub(super) async fn call<M: Message + Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         access: Access,
         message: M,
@@ -191,44 +201,39 @@ impl Caller {
         Ok(self.call_with_address(access, message, send).await?.response)
     }
 
-    pub(super) async fn call_with_address<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+    pub(super) async fn call_with_address<
+        M: Message + Clone,
+        T,
+        F: Future<Output = Result<Response<T>, Status>>,
+    >(
         &self,
         access: Access,
         message: M,
         send: impl Fn(UserChannel, Request<M>) -> F,
     ) -> Result<Answered<T>, Error> {
-        let (options, started) = (&self.clerk.options, Instant::now());
-        let remaining = || options.timeout.saturating_sub(started.elapsed());
-        let mut read_timeout = match access {
-            Access::Idempotent => options.timeout / 2,
-            _ => options.policy.attempt_timeout.min(options.timeout / 3),
-        };
+        let options = &self.clerk.options;
+        let mut limits = Limits::new(self, access, message.encoded_len());
         let mut failures = 0;
         let (mut has_reached, mut may_be_executed) = (false, false);
         while !self.clerk.is_closed() {
             let address = Arc::clone(&self.nodes().addresses[0]);
-            let limit = if access == Access::Write { remaining() } else { read_timeout.min(remaining()) };
             let attempt =
                 self.clerk.channels.to(&address).map(|to| send(to, request_of(message.clone(), access)));
             let (mut is_mismatch, mut selection) = (false, None);
             let (cause, detail) = match attempt {
                 Err(fault) => (Cause::Unreached, fault.to_string()),
-                Ok(attempt) => match timeout(limit, attempt).await {
-                    Ok(Ok(response)) => {
+                Ok(attempt) => match limits.run(pin!(attempt)).await {
+                    Some(Ok(response)) => {
                         self.follow_members(&address);
                         let identity = response.extensions().get().copied();
                         return Ok(Answered { address, identity, response: response.into_inner() });
                     }
-                    Ok(Err(status)) => {
+                    Some(Err(status)) => {
                         is_mismatch = tls::is_mismatch(&status);
                         selection = SelectionError::of_status(&status).cloned();
                         (cause_of(&status), status.message().to_owned())
                     }
-                    Err(_) => {
-                        // A large answer may need more time on every node.
-                        read_timeout = read_timeout.saturating_mul(2);
-                        (Cause::Unanswered, "no answer in time".to_owned())
-                    }
+                    None => (Cause::Unanswered, "no answer in time".to_owned()),
                 },
             };
             let error = error_of(FailedAttempt { address: Arc::clone(&address), cause, detail }, access);
@@ -249,7 +254,8 @@ impl Caller {
             }
             let delay = options.policy.backoff.delay(round, RandomState::new().hash_one(failures));
             // An attempt just before the deadline could only turn "not executed" into an unknown outcome.
-            if !matches!(error, Error::TryAgain { .. } | Error::SlowDown { .. }) || delay * 2 >= remaining() {
+            let is_late = delay * 2 >= limits.remaining();
+            if !matches!(error, Error::TryAgain { .. } | Error::SlowDown { .. }) || is_late {
                 let last = error.last().cloned();
                 return Err(if may_be_executed { Error::CheckOutcome { last } } else { error });
             }
@@ -257,6 +263,57 @@ impl Caller {
             sleep(delay).await;
         }
         Err(Error::Reconnect)
+    }
+}
+
+/// The time limits of a call.
+struct Limits {
+    started: Instant,
+    total: Duration,
+    /// The longest time without a part of the answer.
+    silence: Duration,
+    /// The remaining attempts whose progress restarts `total`.
+    renewals: u32,
+}
+
+impl Limits {
+    fn new(caller: &Caller, access: Access, request_bytes: usize) -> Self {
+        let (total, policy) = (caller.timeout(), &caller.clerk.options.policy);
+        let silence = match access {
+            Access::Write => total,
+            Access::Idempotent => total / 2,
+            Access::Read | Access::StaleRead => policy.attempt_timeout.min(total / 3),
+        };
+        Self {
+            started: Instant::now(),
+            total,
+            silence: silence.saturating_add(policy.transfer_time(request_bytes)),
+            renewals: if caller.is_bulk { RENEWING_ATTEMPTS_MAX } else { 0 },
+        }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.total.saturating_sub(self.started.elapsed())
+    }
+
+    /// Runs an attempt. `None`: it has timed out.
+    async fn run<F: Future>(&mut self, mut attempt: Pin<&mut F>) -> Option<F::Output> {
+        let renewals = self.renewals;
+        loop {
+            match timeout(self.silence.min(self.remaining()), transfer::step(attempt.as_mut())).await {
+                Ok(Some(output)) => return Some(output),
+                Ok(None) if renewals > 0 => {
+                    self.started = Instant::now();
+                    self.renewals = renewals - 1;
+                }
+                Ok(None) if !self.remaining().is_zero() => {}
+                Ok(None) | Err(_) => {
+                    // A large answer may need more time on every node.
+                    self.silence = self.silence.saturating_mul(2);
+                    return None;
+                }
+            }
+        }
     }
 }
 

@@ -37,7 +37,7 @@ impl MirrorCalls {
             if_known(client.max_decoding_message_size(usize::MAX).mirror(request).await)
         };
         // Each call may be repeated, and a node that has stopped must not use up the timeout.
-        self.0.call(Access::Read, request, send).await
+        self.0.for_bulk().call(Access::Read, request, send).await
     }
 
     /// `None`: the server does not report it, as etcd before 3.5.

@@ -97,14 +97,14 @@ impl Keyspace {
     /// Reads a range in pages, all at one revision. The order is by key, whatever the request asks for.
     #[must_use]
     pub fn scan(&self, request: pb::RangeRequest) -> Pages {
-        Pages::new(self.caller.clone(), request)
+        Pages::new(self.caller.for_bulk(), request)
     }
 
     /// Reads a range in parts, all at the current revision. Unlike [`Self::scan`], it survives a compaction,
     /// but not the failure of its node. With a server that lacks RangeStream, it is a scan.
     pub async fn stream(&self, keys: KeyRange) -> Result<Parts, Error> {
         let KeyRange { key, range_end } = keys;
-        Parts::start(self.caller.clone(), pb::RangeRequest { key, range_end, ..Default::default() }).await
+        Parts::start(self.caller.for_bulk(), pb::RangeRequest { key, range_end, ..Default::default() }).await
     }
 
     /// Writes a key.

@@ -13,12 +13,9 @@ use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use distribkv_base::planted::PlantedBug;
 
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
-use crate::message::{Action, Answer, CallId, Kind, Refusal, Request, Route, Stamp, Target};
+use crate::message::{Action, Answer, AttemptId, CallId, Kind, Refusal, Request, Route, Stamp, Target};
 use crate::policy::state::{Phase, ShardSession};
-use crate::policy::{Attempt, Outcome, Policy, Purpose, Timer, delay_after};
-
-/// For each of these sizes, an attempt gets a quarter more time, so that a slow link can carry it.
-const TRANSFER_BYTES: usize = 128 << 10;
+use crate::policy::{Attempt, Outcome, Policy, Purpose, RENEWING_ATTEMPTS_MAX, Timer, delay_after};
 
 /// State transitions of calls.
 impl<P: Clone, A> Policy<P, A> {
@@ -94,8 +91,7 @@ impl<P: Clone, A> Policy<P, A> {
         let shard = if call.spec.kind == Kind::ReadAnywhere { None } else { call.shard };
         let target = self.routing.pick(shard, call.retry.avoid, self.now, random);
         let attempt_timeout = self.config.attempt_timeout.saturating_mul(1 << call.retry.lost.min(10));
-        let transfer =
-            (self.config.attempt_timeout / 4).saturating_mul((call.extent.bytes / TRANSFER_BYTES) as u32);
+        let transfer = self.config.transfer_time(call.extent.bytes);
         let timeout = attempt_timeout.saturating_add(transfer).min(call.deadline.saturating_sub(self.now));
         let payload = call.spec.payload.clone();
         let mut stamp = call.stamp;
@@ -109,6 +105,30 @@ impl<P: Clone, A> Policy<P, A> {
         }
         self.set_call_timer(id, Some(self.now + timeout));
         self.probe(shard);
+    }
+
+    /// Restarts the timeout of an attempt whose answer is arriving, and for a bulk read also that of its
+    /// call. Returns whether the attempt is still awaited.
+    pub(crate) fn extend(
+        &mut self,
+        now: Duration,
+        attempt: AttemptId,
+        timeout: Duration,
+        is_bulk: impl Fn(&P) -> bool,
+    ) -> bool {
+        let Some(attempt) = self.attempts.get(&attempt) else { return false };
+        let now = now.max(self.now);
+        if let Purpose::Call(id) = attempt.purpose
+            && let Some(call) = self.calls.get_mut(&id)
+            && call.deadline > now
+        {
+            if is_bulk(&call.spec.payload) && call.retry.lost < RENEWING_ATTEMPTS_MAX {
+                call.deadline = now + call.spec.timeout;
+            }
+            let at = call.wake_at.max(Some(now + timeout));
+            self.set_call_timer(id, at);
+        }
+        true
     }
 
     /// Handles the outcome of the call's attempt.
