@@ -145,11 +145,17 @@ func (c *connection) invoke(ctx context.Context, r request, token string) (wire.
 // exchange returns the concatenated messages of the answer, which protobuf reads as one message.
 func (c *connection) exchange(watch *watchdog, r request) (wire.Message, *failure) {
 	isStream := r.method == wire.KV_Scan
-	stream, err := c.channel.NewStream(watch, &grpc.StreamDesc{ServerStreams: isStream}, r.method)
+	var body any = r.body
+	var options []grpc.CallOption
+	if len(r.body) >= uploadBytes {
+		body = wire.Upload{Message: r.body, OnProgress: watch.sent}
+		options = append(options, grpc.MaxRetryRPCBufferSize(0))
+	}
+	stream, err := c.channel.NewStream(watch, &grpc.StreamDesc{ServerStreams: isStream}, r.method, options...)
 	if err != nil {
 		return nil, unavailable("%s", status.Convert(err).Message())
 	}
-	if err := stream.SendMsg(r.body); err != nil && err != io.EOF {
+	if err := stream.SendMsg(body); err != nil && err != io.EOF {
 		return nil, failureOfStatus(err, nil)
 	}
 	// RecvMsg reports the error too.

@@ -12,8 +12,6 @@ import (
 const (
 	// For each of these sizes in a request, the timeout grows by an eighth.
 	uploadBytes = 64 << 10
-	// Later calls may overtake an upload for this multiple of that time, because they share its link.
-	sharedUploadFactor = 16
 	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
 	timeoutsMax = 32
 )
@@ -42,8 +40,8 @@ type watchdog struct {
 	timer          *time.Timer
 	socket         *socket
 	start, timeout time.Duration
-	headStart      time.Duration // over a later attempt whose answer shows that the link is not the cause
-	isTransferring atomic.Bool   // the answer has begun
+	sentAt         atomic.Int64 // when gRPC last sent a part of a large request, or the start
+	isTransferring atomic.Bool  // the answer has begun
 }
 
 func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
@@ -56,7 +54,7 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 	w.Context, w.cancel = context.WithTimeout(ctx, longest)
 	// A node may receive for a while before it sends a window update.
 	upload := r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
-	w.headStart = r.timeout/2 + sharedUploadFactor*upload
+	w.sentAt.Store(int64(w.start))
 	w.timer = time.AfterFunc(r.timeout+upload, w.expire)
 	return w
 }
@@ -66,13 +64,16 @@ func (w *watchdog) expire() {
 	for w.Err() == nil {
 		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
 		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
-		isOvertaken := time.Duration(w.socket.answeredStart.Load()) > w.start+w.headStart
+		// The answer to an attempt that began after the last sent part shows that the link is not the cause.
+		isOvertaken := time.Duration(w.socket.answeredStart.Load()-w.sentAt.Load()) > w.timeout/2
 		if silence >= w.timeout || (isOvertaken && !w.isTransferring.Load()) {
 			return
 		}
 		sleep(w, w.timeout-silence)
 	}
 }
+
+func (w *watchdog) sent() { w.sentAt.Store(int64(w.socket.now())) }
 
 func (w *watchdog) answered() { w.socket.answeredStart.Store(int64(w.start)) }
 

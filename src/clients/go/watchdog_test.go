@@ -1,6 +1,7 @@
 package distribkv
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,16 +13,17 @@ import (
 func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 	const timeout, step = 2 * time.Second, 100 * time.Millisecond
 	for name, c := range map[string]struct {
-		bytes           int
-		isOvertaken     bool
-		receives, lasts time.Duration
+		bytes                  int
+		isOvertaken            bool
+		sends, receives, lasts time.Duration
 	}{
 		"silent node":                 {lasts: timeout},
+		"silent node, 1 MiB":          {bytes: 1 << 20, lasts: 6 * time.Second},
 		"silent node, busy proxy":     {isOvertaken: true, receives: time.Minute, lasts: timeout},
 		"behind other transfers":      {receives: 9 * time.Second, lasts: 11 * time.Second},
 		"endless trickle":             {receives: time.Hour, lasts: timeoutsMax * timeout},
-		"silent node after an upload": {100_000, true, time.Minute, 6 * time.Second},
-		"upload beside smaller calls": {250_000, true, 9 * time.Second, 11 * time.Second},
+		"silent node after an upload": {1 << 20, true, step, time.Minute, 6 * time.Second},
+		"upload beside smaller calls": {250_000, true, 9 * time.Second, 9 * time.Second, 11 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -29,8 +31,11 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 				w := newWatchdog(t.Context(), s, request{wire.KV_ShardBatch, make([]byte, c.bytes), timeout})
 				for ; w.Err() == nil; synctest.Wait() {
 					s.readAt.Store(int64(min(s.now(), c.receives)))
+					if s.now() <= c.sends {
+						w.sent()
+					}
 					if c.isOvertaken {
-						s.answeredStart.Store(int64(s.now()))
+						s.answeredStart.Store(s.readAt.Load())
 					}
 					time.Sleep(step)
 				}
@@ -38,4 +43,21 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestUploadReportsProgressBeforeItsAnswer(t *testing.T) {
+	f := newFake(t)
+	f.inject(func(ctx context.Context, _ execution) (wire.Message, error) {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	})
+	conn, failed := connect(t.Context(), f.address, &Config{AttemptTimeout: patience})
+	want(t, failed, nil)
+	defer conn.close()
+	body := wire.Message{}.AddBytes(wire.ShardBatchRequest_Operations, make([]byte, uploadBytes))
+	r := request{wire.KV_ShardBatch, body, time.Hour}
+	w := newWatchdog(t.Context(), conn.socket, r)
+	defer w.stop()
+	go conn.exchange(w, r)
+	eventually(t, func() bool { return w.sentAt.Load() > int64(w.start) })
 }
