@@ -389,7 +389,7 @@ impl Session {
                 frame::SETTING_WINDOW => {
                     let more = i64::from(value) - self.stream_window;
                     self.stream_window = i64::from(value);
-                    for stream in &mut self.streams {
+                    for stream in self.streams.iter_mut() {
                         stream.send_window += more;
                     }
                 }

@@ -27,7 +27,7 @@ impl Command {
             }
             Self::Batch { id, writes } => {
                 id.map_or(Ok(()), RequestId::check)?;
-                for change in &writes.0 {
+                for change in writes.0.iter() {
                     check_change(limits, change)?;
                 }
             }

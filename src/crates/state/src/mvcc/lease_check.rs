@@ -49,7 +49,7 @@ impl LeaseCheck {
         ledger: &Ledger,
         permitted: &KeySet,
     ) -> Result<Vec<LeaseId>, Stop> {
-        let mut rest = ledger.leases.ids_after(self.passed.last().copied());
+        let rest = ledger.leases.ids_after(self.passed.last().copied());
         for lease in rest {
             self.check(reader, ledger, lease, permitted)?;
         }

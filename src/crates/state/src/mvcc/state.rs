@@ -101,7 +101,7 @@ impl MvccState {
     pub fn imported(
         config: Config,
         revision: Revision,
-        mut leases: impl Iterator<Item = (LeaseId, u64)>,
+        leases: impl Iterator<Item = (LeaseId, u64)>,
     ) -> Result<Self, Refusal> {
         let mut ledger = Ledger::default();
         ledger.restart_at(revision);
