@@ -81,12 +81,14 @@ pub(super) struct Waiter<'a, E: Env, S: Store> {
     writing: Option<Change<'a>>,
     /// The version of the key to withdraw.
     written: Option<Revision>,
+    /// The key was deleted while this call waited. A missing lease then means that it has expired.
+    has_lost_key: bool,
     timer_stop: TimerStop,
 }
 
 impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
     pub(super) fn new(call: &'a Call<'a, E, S>, timer_stop: TimerStop) -> Self {
-        Self { call, key: Bytes::new(), writing: None, written: None, timer_stop }
+        Self { call, key: Bytes::new(), writing: None, written: None, has_lost_key: false, timer_stop }
     }
 
     /// Waits for the first place. [`Self::finish`] has to follow, also if this future is dropped.
@@ -173,10 +175,8 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
                 return Err(queue::unknown(EXPIRED));
             }
         }
-        let no_lease = error::of_refusal(Refusal::LeaseNotFound);
-        self.enqueue(put).await.map_err(|status| {
-            if status.error().message == no_lease.error().message { queue::unknown(EXPIRED) } else { status }
-        })
+        self.has_lost_key = true;
+        self.enqueue(put).await
     }
 
     fn read_own(&self) -> Op {
@@ -209,7 +209,10 @@ impl<'a, E: Env, S: Store> Waiter<'a, E, S> {
         // The waiter needs the revision of its key to withdraw it, even if the local replica lags.
         self.writing = Some(Box::pin(self.call.scope.keyspace().execute(command, writable, self.due())));
         let outcome = self.complete_write().await.expect("a write was started above");
-        outcome.map_err(|error| queue::status_of(self.call, &error))
+        outcome.map_err(|error| match error {
+            KeyspaceError::Refused(Refusal::LeaseNotFound) if self.has_lost_key => queue::unknown(EXPIRED),
+            _ => queue::status_of(self.call, &error),
+        })
     }
 
     async fn complete_write(&mut self) -> Option<Result<Served<Answer>, KeyspaceError>> {
