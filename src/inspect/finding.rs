@@ -53,7 +53,10 @@ impl fmt::Display for Finding {
             [shard] => write!(f, "; shard {shard}"),
             shards => {
                 f.write_str("; shards")?;
-                shards.iter().try_for_each(|shard| write!(f, " {shard}"))
+                for shard in shards {
+                    write!(f, " {shard}")?;
+                }
+                Ok(())
             }
         }
     }

@@ -137,11 +137,8 @@ pub fn disk_table(disk: &Disk, style: Style) -> String {
     let head =
         format!("{:8} {:17}  {:^41}  {:^41}", "", "ms at depth 1", "writes/s at depth", "MB/s at depth");
     out += &(style.bold(head.trim_end()) + "\n");
-    let depths = |out: &mut String| DEPTHS.iter().for_each(|depth| *out += &format!("{depth:>7}"));
-    let mut head = format!("{:8} {:>8} {:>8} ", "write", "p50", "p99");
-    depths(&mut head);
-    head.push_str("  ");
-    depths(&mut head);
+    let depths = DEPTHS.map(|depth| format!("{depth:>7}")).concat();
+    let head = format!("{:8} {:>8} {:>8} {depths}  {depths}", "write", "p50", "p99");
     out += &(style.bold(&head) + "\n");
     for bytes in SIZES {
         let alone = disk.cell(bytes, DEPTHS[0]);

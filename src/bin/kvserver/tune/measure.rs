@@ -67,11 +67,12 @@ pub fn disk_pace(scratch: &Path, time: Duration) -> io::Result<Pace> {
         let pace = busy.and_then(|busy| Ok((busy, pace_of_writes(scratch, time)?)));
         is_over.store(true, Ordering::Relaxed);
         let (busy, pace) = pace?;
-        let ended: io::Result<()> = busy.into_iter().try_for_each(|thread| match thread.join() {
-            Ok(ended) => ended,
-            Err(_) => Err(io::Error::other("a busy thread panicked")),
-        });
-        ended.map(|()| pace)
+        for thread in busy {
+            let ended: io::Result<()> =
+                thread.join().map_err(|_| io::Error::other("a busy thread panicked"))?;
+            ended?;
+        }
+        Ok(pace)
     })
 }
 

@@ -59,7 +59,10 @@ impl Directory {
         let path = std::path::absolute(path)?;
         let missing: Vec<_> = path.ancestors().take_while(|it| !it.exists()).collect();
         DirBuilder::new().recursive(true).mode(PRIVATE).create(&path)?;
-        missing.into_iter().try_for_each(sync_parent)
+        for created in missing {
+            sync_parent(created)?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn stat(&self, path: &str) -> Result<Listed, Fault> {

@@ -95,7 +95,9 @@ impl Reply {
 
     /// Exempts the call from the connection's limit of concurrent streams.
     pub(crate) fn mark_long_lived(&mut self) {
-        self.stream.http2().into_iter().for_each(Sender::mark_long_lived);
+        if let Some(sender) = self.stream.http2() {
+            sender.mark_long_lived();
+        }
     }
 
     pub(crate) fn library(&mut self) -> Library {

@@ -69,5 +69,8 @@ pub fn write(dir: &Path) -> io::Result<()> {
     file.write_all(TEXT.as_bytes())?;
     file.sync_all()?;
     fs::rename(&fresh, &path)?;
-    path.ancestors().skip(1).take(3).try_for_each(|parent| File::open(parent)?.sync_all())
+    for parent in path.ancestors().skip(1).take(3) {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }

@@ -93,9 +93,7 @@ impl EventsRun {
                 if previous.is_err() {
                     // Requests the values of the next events together with the missing one.
                     let later = events.clone().take(WINDOW_LOOK_AHEAD).filter(|later| is_wanted(later));
-                    for value in later.filter_map(Recent::reference) {
-                        drop(reader.value(value));
-                    }
+                    request_previous_values(reader, later);
                 }
                 let event = Event { previous: previous?, ..recent.event.clone() };
                 self.bytes += event.weight();
@@ -205,5 +203,11 @@ impl EventsRun {
                 drop(self.event(reader, query, &change));
             }
         }
+    }
+}
+
+fn request_previous_values<'a>(reader: &mut Reader<'_>, events: impl Iterator<Item = &'a Recent>) {
+    for value in events.filter_map(Recent::reference) {
+        drop(reader.value(value));
     }
 }

@@ -39,7 +39,10 @@ impl LeaseCheck {
         permitted: &KeySet,
     ) -> Result<(), Stop> {
         let rest = &leases[self.passed.len()..];
-        rest.iter().try_for_each(|lease| self.check(reader, ledger, *lease, permitted))
+        for lease in rest {
+            self.check(reader, ledger, *lease, permitted)?;
+        }
+        Ok(())
     }
 
     /// Continues to check all leases. Returns their ids, each of which has passed at one of the steps.

@@ -129,20 +129,28 @@ async fn write<E: Env>(
                 // A step that ends for a block does not report its work.
                 slice.worked(handle.length as usize).await;
             }
-            MergeStep::Output => {
-                for value in merge.take_separated() {
-                    job.cache.borrow_mut().insert(job.shard, value);
-                }
-                while let Some(output) = merge.take_chunk() {
-                    job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
-                    if let Some(cache_fill) = &job.cache_fill {
-                        cache_fill.take(&output.chunk);
-                    }
-                    sink.write(&output).await.map_err(WriteError::Write)?;
-                }
-            }
+            MergeStep::Output => write_output(job, merge, sink).await?,
             MergeStep::Done => return Ok(()),
         }
     }
     Err(WriteError::Cancelled)
+}
+
+/// Writes and caches the output that a merge has ready.
+async fn write_output<E: Env>(
+    job: &WriteJob<E>,
+    merge: &mut Merge,
+    sink: &mut FileSink<'_, E>,
+) -> Result<(), WriteError> {
+    for value in merge.take_separated() {
+        job.cache.borrow_mut().insert(job.shard, value);
+    }
+    while let Some(output) = merge.take_chunk() {
+        job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
+        if let Some(cache_fill) = &job.cache_fill {
+            cache_fill.take(&output.chunk);
+        }
+        sink.write(&output).await.map_err(WriteError::Write)?;
+    }
+    Ok(())
 }
