@@ -206,6 +206,10 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
+    /// With --from: restore nothing unless the node gets this cluster id, which the first node has printed.
+    #[arg(long, value_name = "ID", conflicts_with = "from_data_dir")]
+    #[arg(value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    pub expect_cluster_id: Option<u64>,
     /// With --from: verify the source and print what would be restored, but change nothing.
     ///
     /// The temporary files are in TMPDIR, or else in /var/tmp.

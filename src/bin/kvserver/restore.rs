@@ -16,6 +16,7 @@ use distribkv::host::start::directory::{Directory, LOCK_FILE, Lock, refuse_etcd,
 use distribkv::host::start::setup::{Origin, Setup};
 use distribkv_archive::source::spool::SPOOL_FILE;
 use distribkv_archive::source::{Image, Source};
+use distribkv_base::ids::ClusterId;
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
 use distribkv_log::metadata::etcd_guard;
@@ -51,6 +52,20 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
 pub struct Changes {
     without_ports: bool,
     redistribute: bool,
+    /// The id that the new cluster must get.
+    cluster: Option<ClusterId>,
+}
+
+impl Changes {
+    fn check_cluster(self, found: ClusterId) -> Result<(), Exit> {
+        let Some(expected) = self.cluster.filter(|it| *it != found) else { return Ok(()) };
+        Err(Exit::Usage(format!(
+            "this node would get the cluster id {found} instead of {expected}. Either its settings or flags \
+             differ from those of the first node, or the source has changed, as an archive does when it gets \
+             a new timeline. In that case restore all nodes again, or start this one with --recover if the \
+             others serve already. Nothing was restored"
+        )))
+    }
 }
 
 pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
@@ -104,14 +119,18 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
-    let changes = Changes { without_ports: args.without_ports, redistribute: args.redistribute };
+    let changes = Changes {
+        without_ports: args.without_ports,
+        redistribute: args.redistribute,
+        cluster: args.expect_cluster_id.map(ClusterId),
+    };
     if args.dry_run || chosen.is_some() {
         let details = restore_text::details(&image, args.without_ports);
         for line in details.map_err(|fault| fault.of(source.name()))? {
             output::stdout().last_line(Event::info("content", &format!("kvserver restore: {line}")));
         }
     }
-    if args.dry_run {
+    let cluster = if args.dry_run {
         cores_of(settings)?;
         // Operators try a source before they remove the old node.
         if let Err(exit) = check_empty(&dir) {
@@ -120,15 +139,20 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
         }
         let plan =
             plan(&image, settings, attempt, changes).map_err(|source| Exit::Restore { from, dir, source })?;
+        changes.check_cluster(plan.cluster())?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
         let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
         output::stdout().last_line(Event::info("dry_run", &text).with("attempt", attempt));
+        plan.cluster()
     } else {
-        store_image(settings, image, from, revision, attempt, changes)?;
+        store_image(settings, image, from, revision, attempt, changes)?
+    };
+    if settings.cluster.peers.len() > 1 {
+        restore_source::print_flags(chosen.as_ref(), cluster, settings, args);
     }
     match chosen {
-        Some(chosen) => restore_source::print_notes(&chosen, settings, args),
+        Some(chosen) => restore_source::print_notes(&chosen, args),
         None if args.dry_run => {}
         None => history.finish(settings, attempt, args.attempt.is_some(), output::stderr()),
     }
@@ -181,16 +205,19 @@ pub fn store_image(
     revision: Option<u64>,
     attempt: u64,
     changes: Changes,
-) -> Result<(), Exit> {
-    let result = restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
-        let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
-        let plan = plan(&image, settings, attempt, changes)?;
-        let on_keys = |stored| progress.report(|| format!("stored {stored} of {keys} keys"));
-        plan.write(env, cores, &on_keys, &WorkCounter::new(&|work| progress.report_work(work))).await?;
-        Ok(restore_text::result(&image, revision, settings, plan.cluster()))
-    })?;
+) -> Result<ClusterId, Exit> {
+    let (result, cluster) =
+        restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
+            let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
+            let plan = plan(&image, settings, attempt, changes).map_err(failed)?;
+            changes.check_cluster(plan.cluster())?;
+            let on_keys = |stored| progress.report(|| format!("stored {stored} of {keys} keys"));
+            let on_work = |work| progress.report_work(work);
+            plan.write(env, cores, &on_keys, &WorkCounter::new(&on_work)).await.map_err(failed)?;
+            Ok((restore_text::result(&image, revision, settings, plan.cluster()), plan.cluster()))
+        })?;
     output::stdout().last_line(Event::info("restored", &format!("kvserver restore: {result}")));
-    Ok(())
+    Ok(cluster)
 }
 
 fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArgs) -> Result<(), Exit> {
@@ -223,11 +250,12 @@ pub fn store_survivor(
     without_ports: bool,
 ) -> Result<DirectoryReport, Exit> {
     let from = format!("--from-data-dir {}", source.path.display());
-    restore_on_executor(settings.clone(), from, async move |env, settings, cores| {
+    restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
         let progress = Progress::start();
         let report = |work| progress.report_work(work);
         restore_survivor(env, settings, cores, &source, attempt, without_ports, &WorkCounter::new(&report))
             .await
+            .map_err(failed)
     })
 }
 
@@ -329,19 +357,20 @@ fn is_ignored(name: &OsStr) -> bool {
     name == LOCK_FILE || name == SPOOL_FILE || FILE_SYSTEM_ENTRIES.iter().any(|entry| name == *entry)
 }
 
-/// Runs a restore, which gets the settings and the number of cores. `from` names its source in messages.
+/// Runs a restore, which gets the settings, the number of cores, and a function that adds `from` to errors.
 fn restore_on_executor<T: Send + 'static>(
     settings: Settings,
     from: String,
-    restore: impl AsyncFnOnce(&RingEnv, &Settings, u32) -> Result<T, RestoreError> + Send + 'static,
+    restore: impl AsyncFnOnce(&RingEnv, &Settings, u32, &dyn Fn(RestoreError) -> Exit) -> Result<T, Exit>
+    + Send
+    + 'static,
 ) -> Result<T, Exit> {
     let cores = cores_of(&settings)?;
     executor::run("kv-restore", async move |env| {
         let dir = settings.data_dir();
-        let restored = restore(env, &settings, cores).await;
-        if restored.is_ok() {
-            cluster_file::write_or_warn(&dir, &settings.cluster);
-        }
-        restored.map_err(|source| Exit::Restore { from, dir, source })
+        let failed = |source| Exit::Restore { from: from.clone(), dir: dir.clone(), source };
+        let restored = restore(env, &settings, cores, &failed).await?;
+        cluster_file::write_or_warn(&dir, &settings.cluster);
+        Ok(restored)
     })
 }

@@ -8,6 +8,7 @@ use distribkv_archive::cluster::ClusterPoint;
 use distribkv_archive::point::some_of;
 use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Chosen, Image, NewShards, Options, Source, SourceError};
+use distribkv_base::ids::ClusterId;
 use distribkv_shard::config::Settings;
 use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
 
@@ -39,12 +40,10 @@ pub fn load(
         for warning in point.warnings.iter().chain(&point.advice) {
             note(format!("warning: {warning}"));
         }
-        if point.is_native_unstable && settings.cluster.peers.len() > 1 {
-            note(format!(
-                "warning: if the archiver still reaches its cluster, this command may select other native \
-                 keys on another host, and the nodes then refuse each other. Pass {} there",
-                point.flags
-            ));
+        if point.is_unstable && settings.cluster.peers.len() > 1 {
+            let text = "warning: if the archiver still reaches its cluster, this command may select other keys \
+                        on another host, and the nodes then refuse each other. Pass the flags below there";
+            note(text.into());
         }
     };
     let shards = NewShards { count: settings.cluster.shards, may_differ: args.redistribute };
@@ -64,20 +63,18 @@ pub fn read_etcd(path: &Path, check: HashCheck) -> Result<Snapshot, Exit> {
         .map_err(|error| SourceError::Snapshot(path.display().to_string(), error).into())
 }
 
+/// Prints the flags with which any other node either joins this cluster, or is not restored.
+pub fn print_flags(chosen: Option<&Chosen>, cluster: ClusterId, settings: &Settings, args: &RestoreArgs) {
+    let mut flags = Vec::from_iter(chosen.map(|it| it.flags.clone()));
+    flags.extend(args.attempt.map(|it| format!("--attempt {it}")));
+    flags.extend(args.without_ports.then(|| "--without-ports".into()));
+    flags.extend(args.redistribute.then(|| format!("--shards {} --redistribute", settings.cluster.shards)));
+    flags.push(format!("--expect-cluster-id {cluster}"));
+    note(format!("note: restore every node with {}, before any of them starts", flags.join(" ")));
+}
+
 /// Prints what the operator has to check after a restore from an archive.
-pub fn print_notes(chosen: &Chosen, settings: &Settings, args: &RestoreArgs) {
-    if settings.cluster.peers.len() > 1 {
-        let attempt = args.attempt.map(|it| format!(" --attempt {it}")).unwrap_or_default();
-        let ports = if args.without_ports { " --without-ports" } else { "" };
-        let shards =
-            args.redistribute.then(|| format!(" --shards {} --redistribute", settings.cluster.shards));
-        let shards = shards.unwrap_or_default();
-        note(format!(
-            "note: restore every node with {}{attempt}{ports}{shards}, before any of them starts. All must \
-             print the same cluster id",
-            chosen.flags
-        ));
-    }
+pub fn print_notes(chosen: &Chosen, args: &RestoreArgs) {
     if !chosen.others.is_empty() {
         note(format!(
             "note: when the cluster serves, `kvctl keyspace restore` restores the archive's further \

@@ -7,6 +7,7 @@ mod encryption;
 mod losses;
 mod native_drill;
 mod native_keys;
+mod printed_flags;
 mod requests;
 mod restores;
 mod s3_mock;

@@ -9,7 +9,7 @@ use distribkv_archive::time::Time;
 use serde_json::Value;
 
 use super::encryption::new_key_file;
-use super::site::{Site, assert_has, cluster_id};
+use super::site::{Site, assert_has, cluster_id, printed_flags};
 use super::source::{assert_exit, word_after};
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::web::{sum, wait_for};
@@ -89,7 +89,7 @@ fn a_stop_saves_the_last_writes_and_the_hosts_get_one_backup() {
         assert_exit(site.exit_of(site.restore_command(2, &format!("{DRY} {flags}"))), code, text)
     };
     let first = dry("", 0, "native keys: 2 ");
-    assert_has(&first, &["may select other native keys on another host"]);
+    assert_has(&first, &["may select other keys on another host"]);
     let pin = word_after(&first, "--native-backup ");
     site.run("put c 3");
     WAIT.block_until("the archiver runs", || archiver.output().contains("continues after"));
@@ -101,7 +101,8 @@ fn a_stop_saves_the_last_writes_and_the_hosts_get_one_backup() {
     dry("--to-revision 1", 0, "native keys: 3 ");
     dry(&format!("--to-time {}", time(&rows[2], "to")), 0, "native keys: 3 ");
     dry(&format!("--to-time {}", time(&rows[2], "from")), 0, "native keys: 2 ");
-    let pinned = dry(&format!("--to-revision 1 --native-backup {pin}"), 0, cluster_id(&first));
+    dry(&format!("--to-revision 1 --native-backup {pin}"), 0, cluster_id(&first));
+    let pinned = dry(printed_flags(&first), 0, cluster_id(&first));
     assert!(!pinned.contains("another host"), "{pinned}");
 
     let remove = |row| fs::remove_file(site.cluster.dir().join(text(row, "url"))).expect("it is listed");

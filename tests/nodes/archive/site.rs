@@ -40,6 +40,12 @@ pub fn cluster_id(output: &str) -> &str {
     word_after(output, "restored: cluster ")
 }
 
+/// The flags that a restore prints for the other nodes.
+pub fn printed_flags(output: &str) -> &str {
+    let note = output.lines().find_map(|it| it.split_once(", before any of them")?.0.split_once("with "));
+    note.expect(output).1
+}
+
 impl Site {
     /// A site whose nodes may run already.
     pub fn of(cluster: Cluster, runtime: Runtime) -> Self {
@@ -153,9 +159,7 @@ impl Site {
         self.destroy();
         let first = assert_exit(self.exit_of(self.restore_command(1, flags)), 0, "restored");
         for id in self.ids().skip(1) {
-            let note =
-                first.lines().find_map(|it| it.split_once(", before any of them")?.0.split_once("with "));
-            let flags = format!("--from archive {}", note.expect(&first).1);
+            let flags = format!("--from archive {}", printed_flags(&first));
             assert_exit(self.exit_of(self.restore_command(id, &flags)), 0, cluster_id(&first));
         }
         self.start_nodes();

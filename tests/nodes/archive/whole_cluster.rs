@@ -14,7 +14,7 @@ const ALL: &str = "--all-keyspaces";
 const ROOT: Option<&str> = Some("root:pw");
 
 /// The files below a directory whose names contain a text.
-fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
+pub fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).expect("a directory").flatten() {
         if entry.path().is_dir() {

@@ -14,6 +14,7 @@ use crate::marker::Markers;
 use crate::name::TimelineId;
 pub use crate::native_backups::NativeBackup;
 use crate::native_backups::NativeBackups;
+use crate::pin::{self, Pin, PinnedPoint};
 use crate::point::{Point, Target, keyspace_name, some_of};
 pub use crate::record::Record;
 use crate::store::Store;
@@ -42,20 +43,24 @@ pub struct Omissions {
     /// --native` [default: the newest that ended before the point]
     #[arg(long, value_name = "NAME", conflicts_with = "without_native_keys")]
     pub native_backup: Option<String>,
+    /// From an archive: takes exactly the revisions, users and settings that another node has, or fails. The
+    /// restore of that node prints the value
+    #[arg(long, value_name = "PIN", value_parser = Pin::parse, requires = "to_revision")]
+    pub pin: Option<Pin>,
 }
 
 pub struct ClusterPoint {
     pub etcd: Point,
     /// `None`: version 0.2 has archived the point, or a created keyspace takes the place of `etcd`.
     pub record: Option<Record>,
+    /// The record of a created keyspace that takes the place of `etcd`.
+    pub accounts: Option<Record>,
     /// The created keyspaces that are not left out.
     pub keyspaces: Vec<Point>,
     pub native: Option<NativeBackup>,
-    /// Whether the same command may select another backup on another host, because the archive still changes.
-    pub is_native_unstable: bool,
+    /// Whether the same command may select other objects on another host, because the archive still changes.
+    pub is_unstable: bool,
     pub time: Time,
-    /// The flags that select this point on another host.
-    pub flags: String,
     pub warnings: Vec<String>,
     /// Further warnings, which the flags of a restore can avoid. They are no faults of the archive.
     pub advice: Vec<String>,
@@ -73,41 +78,68 @@ impl ClusterPoint {
         let markers = Markers::read(store).await?;
         let keyspace = target.keyspace_in(store, DEFAULT_NAME, true).await?;
         let histories = History::list_all(store, &keyspace, &markers).await?;
-        let (etcd, history) = target.find_in(store, &keyspace, &histories).await?;
-        let time = match target.to_revision {
-            Some(revision) => history.time_of(store, revision).await?,
-            None => target.to_time,
+        let (mut etcd, history) = target.find_in(store, &keyspace, &histories).await?;
+        let pin = omissions.pin.as_ref();
+        let time = match (pin, target.to_revision) {
+            (Some(pin), _) => {
+                pin.etcd.apply(&mut etcd)?;
+                Some(pin.time)
+            }
+            (None, Some(revision)) => history.time_of(store, revision).await?,
+            (None, None) => target.to_time,
         };
         let mut point = Self {
             record: None,
+            accounts: None,
             keyspaces: Vec::new(),
             native: None,
-            is_native_unstable: false,
+            is_unstable: false,
             time: time.unwrap_or(history.dated.newest().time),
-            flags: flags_of(target, omissions, &etcd, histories.len() > 1),
             warnings: etcd.warning.iter().cloned().collect(),
             advice: Vec::new(),
             etcd,
         };
         if keyspace == DEFAULT_NAME {
-            if let (Some(revision), Some(time)) = (target.to_revision, time) {
+            if let (Some(revision), Some(time), None) = (target.to_revision, time, pin) {
                 point.advice.extend(unknown_time(history, revision, time));
             }
             point.complete(&Search { store, markers, time }, history, omissions).await?;
         } else {
+            point.accounts = record_of(store, &point.etcd, pin).await?;
             point.warnings.push(format!(
                 "keyspace {keyspace} becomes etcd. Unless it has a user root, access control is off"
             ));
         }
-        match (&point.native, &omissions.native_backup) {
-            (Some(backup), _) => point.flags += &format!(" --native-backup {}", backup.name()),
-            (None, Some(name)) => {
-                let text = format!("--native-backup {name}: this point has no native keys");
-                return Err(ArchiveError::no_point(text));
-            }
-            (None, None) => {}
+        if let (None, Some(name)) = (&point.native, &omissions.native_backup) {
+            let text = format!("--native-backup {name}: this point has no native keys");
+            return Err(ArchiveError::no_point(text));
         }
         Ok(point)
+    }
+
+    /// The flags that select exactly these objects on another host, whatever the archive gains meanwhile.
+    pub(crate) fn flags(&self) -> String {
+        let Point { timeline, revision, .. } = &self.etcd;
+        let mut flags = format!("--to-revision {revision} --timeline {}", timeline.id);
+        if timeline.keyspace != DEFAULT_NAME {
+            flags += &format!(" --from-keyspace {}", timeline.keyspace);
+        }
+        let mut omitted = Vec::from_iter(self.record.iter().flat_map(|it| it.served.keys().cloned()));
+        omitted.retain(|name| self.keyspaces.iter().all(|it| it.timeline.keyspace != *name));
+        if !omitted.is_empty() {
+            flags += &format!(" --without-keyspace {}", omitted.join(","));
+        }
+        match &self.native {
+            Some(backup) => flags += &format!(" --native-backup {}", backup.name()),
+            None => flags += " --without-native-keys",
+        }
+        let pin = Pin {
+            time: self.time,
+            record: self.record.as_ref().or(self.accounts.as_ref()).map(|it| it.version),
+            etcd: PinnedPoint::of(&self.etcd),
+            keyspaces: self.keyspaces.iter().map(PinnedPoint::of).collect(),
+        };
+        format!("{flags} --pin {pin}")
     }
 
     async fn complete(
@@ -119,7 +151,11 @@ impl ClusterPoint {
         let (store, time) = (search.store, search.time.unwrap_or(END));
         let objects = ClusterObjects::list(store, DEFAULT_NAME, self.etcd.timeline.id).await?;
         self.warnings.extend(search.uncertain_record(&objects, history, self.etcd.revision));
-        let Some(name) = objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)? else {
+        let name = match &omissions.pin {
+            Some(pin) => pin.record_in(&objects)?,
+            None => objects.record_at(store, &search.markers, self.etcd.snapshot.time, time)?,
+        };
+        let Some(name) = name else {
             self.warnings.push(NO_RECORD.into());
             return Ok(());
         };
@@ -136,11 +172,7 @@ impl ClusterPoint {
         if !omissions.without_native_keys {
             self.add_native(search, history, &objects, omissions.native_backup.as_deref()).await?;
         }
-        let is_live = Time::now().since(self.time) < UPLOAD_DISTANCE_MAX;
-        if is_live && search.time.is_none() && !self.keyspaces.is_empty() {
-            let text = "if the archived cluster still runs, only --to-time selects one point on all hosts";
-            self.advice.push(text.into());
-        }
+        self.is_unstable |= Time::now().since(self.time) < UPLOAD_DISTANCE_MAX && omissions.pin.is_none();
         self.record = Some(record);
         Ok(())
     }
@@ -187,8 +219,7 @@ impl ClusterPoint {
         let is_recent = |time| Time::now().since(time) < SILENCE_MAX;
         let is_running = is_recent(history.dated.newest().time)
             || backups.plausible(now).next_back().is_some_and(|it| is_recent(it.end));
-        self.is_native_unstable =
-            missing.is_some() || (is_running && (is_recent(until) || backup.is_additional()));
+        self.is_unstable = missing.is_some() || (is_running && (is_recent(until) || backup.is_additional()));
         self.native = Some(backup.clone());
         Ok(())
     }
@@ -204,8 +235,18 @@ impl ClusterPoint {
             let text = format!("--without-keyspace {unknown}: the cluster had no such created keyspace then");
             return Err(ArchiveError::no_point(text));
         }
+        let wanted = record.served.iter().filter(|(it, _)| !omissions.without_keyspace.contains(it));
+        if let Some(pin) = &omissions.pin {
+            if wanted.clone().count() != pin.keyspaces.len() {
+                return Err(pin::missing("the keyspaces"));
+            }
+            for ((keyspace, id), pinned) in wanted.zip(&pin.keyspaces) {
+                self.keyspaces.push(search.pinned_point(keyspace, *id, *pinned).await?);
+            }
+            return Ok(());
+        }
         let (mut unarchived, mut refused, mut reason) = (Vec::new(), Vec::new(), None);
-        for keyspace in record.served.keys().filter(|it| !omissions.without_keyspace.contains(it)) {
+        for (keyspace, _) in wanted {
             match search.point_of(record, keyspace, self.time).await {
                 Ok(Some(point)) => {
                     self.warnings.extend(point.warning.iter().map(|it| format!("keyspace {keyspace}: {it}")));
@@ -268,9 +309,23 @@ impl Search<'_> {
         if wanted.since(end) > if self.time.is_some() { MARK_DISTANCE_MAX } else { UPLOAD_DISTANCE_MAX } {
             point.warning = Some(format!("its archive ends at {end}, so it lacks any later writes"));
         }
-        // The listings of a thousand keyspaces would take gigabytes.
-        point.timeline.events.retain(|it, _| it.last > point.snapshot.revision && it.first <= point.revision);
-        Ok(Some(point))
+        Ok(Some(without_unused_events(point)))
+    }
+
+    async fn pinned_point(
+        &self,
+        name: &str,
+        id: TimelineId,
+        pinned: PinnedPoint,
+    ) -> Result<Point, ArchiveError> {
+        let histories = History::list_all(self.store, name, &self.markers).await?;
+        let target = Target { to_revision: Some(pinned.revision), timeline: Some(id), ..Target::default() };
+        let (mut point, _) = match target.find_in(self.store, name, &histories).await {
+            Err(ArchiveError::NoPoint(_)) => return Err(pin::missing(&format!("keyspace {name}"))),
+            found => found?,
+        };
+        pinned.apply(&mut point)?;
+        Ok(without_unused_events(point))
     }
 
     /// A warning if the next record is lost, because that hides the loss of earlier ones.
@@ -320,29 +375,19 @@ fn unknown_time(history: &History, revision: u64, time: Time) -> Option<String> 
     })
 }
 
-fn flags_of(target: &Target, omissions: &Omissions, point: &Point, has_other_timelines: bool) -> String {
-    let mut flags = match target.to_time {
-        Some(time) => format!("--to-time {time}"),
-        None => format!("--to-revision {}", point.revision),
-    };
-    if has_other_timelines {
-        flags += &format!(" --timeline {}", point.timeline.id);
-    }
-    if let Some(name) = &target.from_keyspace {
-        flags += &format!(" --from-keyspace {name}");
-    }
-    if !omissions.without_keyspace.is_empty() {
-        flags += &format!(" --without-keyspace {}", omissions.without_keyspace.join(","));
-    }
-    if omissions.without_native_keys {
-        flags += " --without-native-keys";
-    }
-    flags
+/// The listings of a thousand keyspaces would take gigabytes.
+fn without_unused_events(mut point: Point) -> Point {
+    point.timeline.events.retain(|it, _| it.last > point.snapshot.revision && it.first <= point.revision);
+    point
 }
 
 /// The users and roles of one keyspace at a point, as a policy for a separate cluster. `None`: only its
 /// snapshot has them.
 pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>, ArchiveError> {
+    Ok(record_of(store, point, None).await?.map(|it| it.policy.restorable_accounts(None)))
+}
+
+async fn record_of(store: &Store, point: &Point, pin: Option<&Pin>) -> Result<Option<Record>, ArchiveError> {
     let markers = Markers::read(store).await?;
     let listing = Listing { timeline: point.timeline.clone(), ahead: Default::default() };
     let history = History::new(listing, &markers, Time::now());
@@ -351,8 +396,10 @@ pub async fn accounts_at(store: &Store, point: &Point) -> Result<Option<Policy>,
         None => history.time_of(store, point.revision).await?,
     };
     let objects = ClusterObjects::list(store, &point.timeline.keyspace, point.timeline.id).await?;
-    match objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))? {
-        Some(name) => Ok(Some(objects.read(store, name).await?.policy.restorable_accounts(None))),
-        None => Ok(None),
-    }
+    let name = match pin {
+        Some(pin) => pin.record_in(&objects)?,
+        None => objects.record_at(store, &markers, point.snapshot.time, time.unwrap_or(END))?,
+    };
+    let Some(name) = name else { return Ok(None) };
+    objects.read(store, name).await.map(Some)
 }

@@ -9,6 +9,7 @@
 //! | [`native_backups`], [`thinning`] | the backups of the native keys, and which of them stay |
 //! | [`history`] | the times of a timeline |
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
+//! | [`pin`] | selects the same objects on another host |
 //! | [`replay`] | applies events to a snapshot |
 //! | [`source`] | reads a backup, a snapshot or an archive for a restore |
 //! | [`ambiguity`] | a URL that names both an object and an archive |
@@ -38,7 +39,9 @@ pub mod marker;
 pub mod mirroring;
 pub mod name;
 pub mod native_backups;
+pub mod pin;
 pub mod point;
+pub mod progress;
 pub mod record;
 pub mod replay;
 pub mod retention;

@@ -24,7 +24,7 @@ use super::backup::Backup;
 use super::error::SourceError;
 use super::keys::{Packed, Snapshot};
 use super::{NewShards, spool};
-use crate::cluster::{ClusterPoint, NativeBackup, Record, accounts_at};
+use crate::cluster::{ClusterPoint, NativeBackup, Record};
 use crate::error::{ArchiveError, Damage};
 use crate::point::Point;
 use crate::replay::fetch;
@@ -139,11 +139,12 @@ pub(super) fn floor_of(point: &Point) -> u64 {
 pub(super) async fn fetch_keyspace(
     store: &Store,
     point: &Point,
+    recorded: Option<Policy>,
     floor: u64,
     spool_dir: Option<&Path>,
     on_progress: OnProgress<'_>,
 ) -> Result<Snapshot, ArchiveError> {
-    let (recorded, file) = (accounts_at(store, point).await?, spool::create(spool_dir)?);
+    let file = spool::create(spool_dir)?;
     let mut contents = fetch(store, point, floor, &file, on_progress).await?;
     if let Some(accounts) = recorded.filter(|it| it.revision >= contents.policy.revision) {
         let mut hash = Context::new(&SHA256);

@@ -27,7 +27,7 @@ use distribkv_state::auth::Policy;
 use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
 
 use crate::ambiguity::selected_object;
-use crate::cluster::{ClusterPoint, Omissions};
+use crate::cluster::{ClusterPoint, Omissions, accounts_at};
 use crate::encryption::Key;
 use crate::error::ArchiveError;
 use crate::point::Target;
@@ -152,7 +152,7 @@ impl Source {
         let point = ClusterPoint::find(store, target, omissions).await?;
         on_point(&point);
         let (dir, etcd) = (self.options.spool_dir.as_deref(), &point.etcd);
-        let mut chosen = Chosen { revision: etcd.revision, flags: point.flags.clone(), others: Vec::new() };
+        let mut chosen = Chosen { revision: etcd.revision, flags: point.flags(), others: Vec::new() };
         let image = if let Some(record) = &point.record {
             Image::Cluster(
                 ArchivedCluster::fetch(store, &point, record, shards, dir, on_progress).await?.into(),
@@ -160,7 +160,10 @@ impl Source {
         } else {
             chosen.others = keyspaces_in(store).await?;
             chosen.others.retain(|name| *name != etcd.timeline.keyspace && name != DEFAULT_NAME);
-            Image::Snapshot(fetch_keyspace(store, etcd, floor_of(etcd), dir, on_progress).await?.into())
+            let users = point.accounts.as_ref().map(|it| it.policy.restorable_accounts(None));
+            Image::Snapshot(
+                fetch_keyspace(store, etcd, users, floor_of(etcd), dir, on_progress).await?.into(),
+            )
         };
         Ok((image, Some(chosen)))
     }
@@ -183,7 +186,8 @@ impl Source {
                     note(format!("warning: {warning}"));
                 }
                 if needs_users {
-                    return Ok(fetch_keyspace(store, &point, point.newest, dir, on_progress).await?);
+                    let users = accounts_at(store, &point).await?;
+                    return Ok(fetch_keyspace(store, &point, users, point.newest, dir, on_progress).await?);
                 }
                 let file = spool::create(dir)?;
                 let mut contents = fetch(store, &point, point.newest, &file, on_progress).await?;
