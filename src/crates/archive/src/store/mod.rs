@@ -333,7 +333,7 @@ impl Store {
             for range in ranges.by_ref().take(wanted.saturating_sub(pending.len())) {
                 pending.push_back(start(range, rest.take()));
             }
-            received += bytes.len();
+            received += bytes.len() as u64;
             if sender.send(bytes).await.is_err() {
                 break;
             }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::{Env, Instant};
-use distribkv_log::{Lane, ScrubStep, SegmentScrub};
+use distribkv_log::{ScrubStep, SegmentScrub};
 use distribkv_state::engine::table::{Block, BlockHandle, TableIndex};
 
 use crate::runner_config::Scrub;

@@ -71,7 +71,7 @@ impl TestFiles {
         self.next_id = ids.end;
         let value_bytes_min = if frozen.is_spill() { None } else { self.value_bytes_min };
         let mut merge = Merge::new(frozen, None, salt);
-        for marks in marks {
+        if let Some(marks) = marks {
             merge.mark(marks);
         }
         if let Some(value_bytes_min) = value_bytes_min {
