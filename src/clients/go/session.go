@@ -7,15 +7,18 @@ import (
 	"distribkv.example/distribkv/internal/wire"
 )
 
+// expiryDelay covers the time that a shard takes to notice an expired session.
+const expiryDelay = time.Second
+
 // A session lets a shard deduplicate the batches of one worker.
 //
 // Each request acknowledges all earlier sequences, and the shard refuses those from then on. That fences a
 // batch whose callers have left: it cannot be applied after a later one. So a session with an unanswered
-// batch is replaced only after the shard has reported its end.
+// batch is replaced only after the shard has reported its end, and its time to live has passed.
 type session struct {
-	id       uint64 // 0: not open
-	sequence uint64 // of the latest batch
-	settled  uint64 // the latest sequence that is answered or fenced
+	id        uint64 // 0: not open
+	sequence  uint64 // of the latest batch
+	isInDoubt bool   // a batch with a lost attempt is neither answered nor fenced
 	// usedAt is when the latest answered request was sent. The shard counts from a later time.
 	usedAt time.Time
 	// isConfirmed is false after the shard was unavailable. Writes then wait for a KeepAlive, so that those
@@ -27,10 +30,9 @@ type session struct {
 func (s *session) prepare(ctx context.Context, conn *connection, key string, timeout time.Duration) *failure {
 	now := time.Now()
 	ttl := conn.config.SessionTTL
-	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
-	idle := max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
+	idle := s.idle(now)
 	switch {
-	case s.id == 0, idle >= ttl && s.settled == s.sequence:
+	case s.id == 0, idle >= ttl && !s.isInDoubt:
 		body := wire.Message{}.
 			AddUint(wire.OpenSessionRequest_TtlMs, milliseconds(ttl)).
 			AddText(wire.OpenSessionRequest_Key, key)
@@ -52,6 +54,21 @@ func (s *session) prepare(ctx context.Context, conn *connection, key string, tim
 	return nil
 }
 
+func (s *session) idle(now time.Time) time.Duration {
+	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
+	return max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
+}
+
+// end handles a report that the session has expired. After `auth enable` or `auth disable`, that report is
+// early: the shard still has the session, and would apply a batch that a node has accepted before.
+func (s *session) end(ttl time.Duration) {
+	if s.isInDoubt && s.idle(time.Now()) < ttl+expiryDelay {
+		s.isConfirmed = false
+		return
+	}
+	*s = session{}
+}
+
 // stamp adds the next request id to a ShardBatchRequest.
 func (s *session) stamp(body wire.Message) wire.Message {
 	s.sequence++
@@ -64,7 +81,7 @@ func (s *session) stamp(body wire.Message) wire.Message {
 
 // confirm records that the shard has answered the latest request.
 func (s *session) confirm(sentAt time.Time) {
-	s.settled, s.usedAt, s.isConfirmed = s.sequence, sentAt, true
+	s.isInDoubt, s.usedAt, s.isConfirmed = false, sentAt, true
 }
 
 func (s *session) close(ctx context.Context, conn *connection) *failure {

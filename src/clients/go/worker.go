@@ -132,7 +132,7 @@ func (w *worker) attempt(b *batch, timeout time.Duration) *failure {
 	}
 	w.clerk.pool.release(conn, f)
 	if f != nil && f.endsSession() {
-		w.session = session{}
+		w.session.end(w.clerk.config.SessionTTL)
 	} else if f != nil && f.kind == ErrUnavailable {
 		w.shard.leader.Store(f.leader)
 		w.session.isConfirmed = false
@@ -174,7 +174,7 @@ func (w *worker) send(conn *connection, b *batch, timeout time.Duration) *failur
 			w.shard.leader.Store(header.Uint(wire.ResponseHeader_NodeId))
 		}
 	} else if f.isLost && w.access == write {
-		b.inDoubt = body
+		b.inDoubt, w.session.isInDoubt = body, true
 	}
 	if b.inDoubt == nil {
 		for _, c := range b.calls {

@@ -125,6 +125,31 @@ func TestAbandonedWriteIsFenced(t *testing.T) {
 	}
 }
 
+// After `auth enable`, the nodes report a session as expired while its shard still has it.
+func TestAbandonedWriteIsFencedIfItsSessionEndsEarly(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{SessionTTL: time.Hour})
+	ctx, cancel := context.WithCancel(t.Context())
+	f.inject(func(context.Context, execution) (wire.Message, error) {
+		cancel()
+		f.locked(func() { clear(f.sessions) })
+		return nil, status.Error(codes.Unavailable, "lost")
+	})
+	wantError(t, add(ctx, clerk, "a", "old"), ErrOutcomeUnknown)
+	ctx, cancel = context.WithCancel(t.Context())
+	later := async(func() error { return add(ctx, clerk, "a", "new") })
+	eventually(t, func() bool { return len(later) > 0 || len(f.received(wire.Session_KeepAlive)) > 2 })
+	cancel()
+	wantError(t, <-later, ErrUnavailable)
+}
+
+func TestSessionOfAnAbandonedWriteIsReplacedAfterItsTimeToLive(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{SessionTTL: time.Second})
+	f.inject(loseAnswer, refuse(codes.FailedPrecondition, wire.Reason_SessionExpired))
+	wantError(t, add(t.Context(), clerk, "a", "old"), ErrOutcomeUnknown)
+	f.locked(func() { clear(f.sessions) })
+	wantError(t, add(t.Context(), clerk, "a", "new"), nil)
+}
+
 func TestCallerThatLeavesDoesNotChangeItsBatch(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{})
 	release, _ := holdWrites(t, f, clerk)

@@ -211,7 +211,6 @@ class ShardLane(Lane):
         self._shard = shard
         self._mode = mode
         self._request = b""
-        self._is_lost = False
         self._operations_max = wire.BATCH_OPERATIONS_MAX
         # The size of the previous answer predicts that of the next one.
         self._answer_bytes = 0
@@ -231,7 +230,8 @@ class ShardLane(Lane):
                 except AttemptError as failure:
                     self._on_batch_failure(failure)
                 except BaseException:
-                    self._is_lost = self._mode == WRITE
+                    if self.session:
+                        self.session.is_in_doubt = True
                     raise
 
     def _take_batch(self) -> None:
@@ -250,7 +250,6 @@ class ShardLane(Lane):
                 size += length
         stamp = self.session.next_stamp() if self.session else b""
         self._request = b"".join([call.data for call in batch] + [stamp])
-        self._is_lost = False
 
     def _put_back(self, answered: int = 0) -> None:
         rest = self._sent[answered:]
@@ -271,7 +270,7 @@ class ShardLane(Lane):
         if not 0 < len(response.outcomes) <= len(self._sent):
             raise AttemptError(f"{connection.address}: the answer belongs to another request", is_lost=True)
         if self.session:
-            self.session.used_at = sent_at
+            self.session.confirm(sent_at)
         if self._mode != STALE_READ:
             self._cluster.set_leader(self._shard, response.header.node_id)
         self._deliver(response)
@@ -291,13 +290,13 @@ class ShardLane(Lane):
     def _on_batch_failure(self, failure: AttemptError) -> None:
         """Raises the failure again if it needs a backoff, or concerns the queued calls too."""
         if self.session:
-            self._is_lost |= failure.is_lost
+            self.session.is_in_doubt |= failure.is_lost
             if failure.is_session_expired:
-                self.session.forget()
+                self.session.end()
         elif failure.code == StatusCode.DEADLINE_EXCEEDED:
             # The answer may be too large for a slow link.
             self._operations_max = 1
-        if self._is_lost:
+        if self.session and self.session.is_in_doubt:
             if failure.error is errors.NoSpaceError:
                 # The shard returns a stored answer once it has space again.
                 raise AttemptError(failure.message)

@@ -13,11 +13,16 @@ from ._connection import Connection
 from ._status import AttemptError
 from ._wire import pb
 
+# Covers the time that a shard takes to notice an expired session.
+EXPIRY_DELAY = 1.0
+
 
 class Session:
     def __init__(self, cluster: Cluster, shard: int) -> None:
+        # Whether a batch with a lost attempt is neither answered nor fenced.
+        self.is_in_doubt = False
         # When the latest answered request was sent. The shard counts the time to live from no earlier.
-        self.used_at = 0.0
+        self._used_at = 0.0
         self._cluster = cluster
         self._shard = shard
         self._id: int | None = None
@@ -27,19 +32,20 @@ class Session:
         """Opens or renews the session, so that half of its time to live remains for retries."""
         now = monotonic()
         ttl = self._cluster.options.session_ttl
-        if self._id is not None and now > self.used_at + ttl / 2:
+        if self._id is not None and (self.is_in_doubt or now > self._used_at + ttl / 2):
             request = pb.KeepAliveRequest(session=self._id, acknowledged=self._sequence).SerializeToString()
             try:
                 await self._cluster.call(connection, wire.KEEP_ALIVE, request, timeout)
-                self.used_at = now
+                self.confirm(now)
             except AttemptError as failure:
-                if not failure.is_session_expired:
+                if failure.is_session_expired:
+                    self.end()
+                if self._id is not None:
                     raise
-                self.forget()
         if self._id is None:
             request = pb.OpenSessionRequest(key=key, ttl_ms=round(ttl * 1000)).SerializeToString()
             self._id = (await self._cluster.call(connection, wire.OPEN, request, timeout)).session
-            self.used_at = now
+            self.confirm(now)
 
     def next_stamp(self) -> bytes:
         """Returns a ShardBatchRequest with only the next request id."""
@@ -47,6 +53,21 @@ class Session:
         request_id = {"session": self._id, "sequence": self._sequence, "acknowledged": self._sequence - 1}
         stamp: bytes = pb.ShardBatchRequest(id=request_id).SerializeToString()
         return stamp
+
+    def confirm(self, sent_at: float) -> None:
+        """Records that the shard has answered the latest request."""
+        self._used_at = sent_at
+        self.is_in_doubt = False
+
+    def end(self) -> None:
+        """Handles a report that the session has expired.
+
+        After `auth enable` or `auth disable`, that report is early: the shard still has the session, and
+        would apply a batch that a node has accepted before.
+        """
+        expires_at = self._used_at + self._cluster.options.session_ttl + EXPIRY_DELAY
+        if not self.is_in_doubt or monotonic() >= expires_at:
+            self.forget()
 
     def forget(self) -> None:
         self._id = None

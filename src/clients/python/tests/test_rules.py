@@ -98,6 +98,29 @@ async def test_a_cancelled_write_is_fenced_by_the_next(node, clerk):
     assert node.values[b"k"] == b"new"
 
 
+async def lose_answer_and_session(node, _request):
+    """After `auth enable`, the nodes report a session as expired while its shard still has it."""
+    node.sessions.clear()
+    raise StatusError(StatusCode.UNAVAILABLE, None)
+
+
+@scenario(session_ttl=3600)
+async def test_a_lost_write_is_fenced_if_its_session_ends_early(node, clerk):
+    node.faults.append(lose_answer_and_session)
+    assert await appends(clerk, "k") == [kv.OutcomeUnknownError]
+    later = asyncio.create_task(clerk.append("k", "new"))
+    await until(lambda: later.done() or node.paths.count(wire.KEEP_ALIVE) > 2)
+    later.cancel()
+    assert not node.values
+
+
+@scenario(session_ttl=1)
+async def test_the_session_of_a_lost_write_is_replaced_after_its_time_to_live(node, clerk):
+    node.faults.append(lose_answer_and_session)
+    assert await appends(clerk, "k") == [kv.OutcomeUnknownError]
+    assert await appends(clerk, "k") == [1]
+
+
 @scenario(attempt_timeout=30)
 async def test_each_call_has_its_own_deadline(node, clerk):
     released = asyncio.Event()
