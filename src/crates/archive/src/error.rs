@@ -47,6 +47,13 @@ impl ArchiveError {
     pub fn no_point(cause: String) -> Self {
         Self::NoPoint(cause.into())
     }
+
+    /// Whether S3 has denied the request. Its client reports the cause of a failed listing only as text.
+    #[must_use]
+    pub fn is_access_denied(&self) -> bool {
+        let (Self::Settings(text) | Self::Store(text)) = self else { return false };
+        text.contains("AccessDenied") || text.contains("403 Forbidden")
+    }
 }
 
 /// Why an object cannot be used.

@@ -36,11 +36,9 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether access control has refused a call. The texts are part of the etcd API.
+    /// Whether access control has refused a call.
     pub(crate) fn is_denial(&self) -> bool {
-        let Self::Cluster(error) = self else { return false };
-        let texts = ["user name is empty", "permission denied", "authentication failed"];
-        texts.iter().any(|text| last_attempt(error).contains(text))
+        matches!(self, Self::Cluster(error) if error.is_user_refused())
     }
 
     /// Whether only an operator can end it.

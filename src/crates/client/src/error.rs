@@ -147,6 +147,73 @@ impl Error {
         }
     }
 
+    /// Whether the requested revision of an etcd keyspace is compacted.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.has_detail("required revision has been compacted")
+    }
+
+    /// Whether the server lacks the method, as an earlier version does.
+    #[must_use]
+    pub fn is_unknown_call(&self) -> bool {
+        self.has_detail("unknown method") || self.has_detail("unknown service")
+    }
+
+    /// Whether the etcd API needs a user, and the call had none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_login_missing(&self) -> bool {
+        self.has_detail("user name is empty")
+    }
+
+    /// Whether the etcd API has refused the user or the password. That proves that access control is on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_user_refused(&self) -> bool {
+        let texts = ["permission denied", "authentication failed"];
+        self.is_login_missing() || texts.iter().any(|text| self.has_detail(text))
+    }
+
+    /// Whether a call on the whole cluster was made at the endpoint of a created keyspace.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_for_whole_cluster(&self) -> bool {
+        self.has_detail("concerns the whole cluster")
+    }
+
+    /// Whether a learner of etcd has refused a call that only voters serve.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_from_learner(&self) -> bool {
+        self.has_detail("for learner")
+    }
+
+    /// Whether a user of a keyspace would have the name of an operator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_name_of_operator(&self) -> bool {
+        self.has_detail("cannot share a name")
+    }
+
+    /// Whether a gRPC message exceeds the limit of its receiver.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_message_too_large(&self) -> bool {
+        self.has_detail("message larger than max")
+    }
+
+    /// Whether the connection has failed without a known cause, as plain text does at a port with TLS.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_transport_error(&self) -> bool {
+        self.last().is_some_and(|last| last.detail.ends_with("transport error"))
+    }
+
+    /// etcd and released nodes report some causes only as text.
+    fn has_detail(&self, text: &str) -> bool {
+        self.last().is_some_and(|last| last.detail.contains(text))
+    }
+
     /// The last failed attempt, if known.
     #[must_use]
     pub fn last(&self) -> Option<&FailedAttempt> {
