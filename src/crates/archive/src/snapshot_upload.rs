@@ -8,6 +8,7 @@ use distribkv_client::keyspace::{Keyspace, Snapshot};
 use tokio::time::{Instant, sleep_until};
 
 use crate::fault::Fault;
+use crate::progress::Progress;
 use crate::store::Store;
 use crate::upload::{TrailingHash, Upload};
 
@@ -48,15 +49,13 @@ impl SnapshotUpload {
         let mut upload = Upload::with_length(store, path, self.bytes);
         let mut hash = TrailingHash::default();
         let started = Instant::now();
-        let (mut next, mut copied, mut shown_at) = (Some(self.first), 0, started);
+        let progress = Progress::every(PROGRESS_INTERVAL, on_progress);
+        let (mut next, mut copied) = (Some(self.first), 0);
         while let Some(blob) = next {
             hash.feed(&blob);
             upload.write(&blob).await?;
             copied = self.bytes.min(copied + blob.len() as u64);
-            if shown_at.elapsed() >= PROGRESS_INTERVAL {
-                shown_at = Instant::now();
-                on_progress(format!("copied {} of {} of the snapshot", Size(copied), Size(self.bytes)));
-            }
+            progress.show(|| format!("copied {} of {} of the snapshot", Size(copied), Size(self.bytes)));
             if !spread.is_zero() {
                 sleep_until(started + spread.mul_f64(copied as f64 / self.bytes.max(1) as f64)).await;
             }
