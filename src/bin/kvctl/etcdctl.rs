@@ -1,13 +1,13 @@
 //! The command lines of etcdctl. Each becomes the command of kvctl with that function, or gets an error that
-//! names the right command. Other spellings of the same command or flag are aliases in [`crate::args`].
+//! names the right command. Other spellings of the same command or flag are aliases of its arguments.
 
 use std::ffi::OsString;
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use crate::args::{Command, EndpointCommand, GetArgs, ScanArgs, WatchArgs};
-use crate::failure::Failure;
+use crate::commands::{Command, EndpointCommand, delete, get, health, scan, status, watch};
+use crate::shared::failure::Failure;
 
 /// The commands of etcdctl that kvctl lacks.
 const COMMANDS: [(&str, &str); 9] = [
@@ -56,38 +56,29 @@ pub fn with_advice(mut error: clap::Error) -> clap::Error {
 pub fn translate(mut command: Command) -> Result<Command, Failure> {
     match &mut command {
         Command::Get(args) => move_key_to_prefix(&mut args.key, &mut args.prefix)?,
-        Command::Delete { key, prefix, .. } => move_key_to_prefix(key, prefix)?,
+        Command::Delete(args) => move_key_to_prefix(&mut args.key, &mut args.prefix)?,
         Command::Watch(args) => move_key_to_prefix(&mut args.key, &mut args.prefix)?,
         _ => {}
     }
     Ok(match command {
-        Command::Get(GetArgs { end: Some(_), .. }) => {
-            return Err(Failure::Usage("get takes one key; use `kvctl scan --start KEY --end KEY`"));
+        Command::Get(get::Args { end: Some(_), .. }) => {
+            return Err(Failure::usage("get takes one key; use `kvctl scan --start KEY --end KEY`"));
         }
-        Command::Delete { end: Some(_), .. } | Command::Watch(WatchArgs { end: Some(_), .. }) => {
-            return Err(Failure::Usage(
+        Command::Delete(delete::Args { end: Some(_), .. })
+        | Command::Watch(watch::Args { end: Some(_), .. }) => {
+            return Err(Failure::usage(
                 "this takes one key or --prefix; etcdctl deletes and watches a range",
             ));
         }
-        Command::Get(GetArgs {
+        Command::Get(get::Args {
             prefix: Some(prefix), limit, keys_only, revision, stale, escaped, ..
         }) => {
             let (prefix, limit) = (prefix.into_iter().next(), limit.unwrap_or(0));
-            Command::Scan(ScanArgs {
-                prefix,
-                start: None,
-                end: None,
-                limit,
-                keys_only,
-                revision,
-                stale,
-                escaped,
-            })
+            let (start, end) = (None, None);
+            Command::Scan(scan::Args { prefix, start, end, limit, keys_only, revision, stale, escaped })
         }
-        Command::Endpoint(EndpointCommand::Status { .. }) => Command::Status { all: false },
-        Command::Endpoint(EndpointCommand::Health) => {
-            Command::Health { service: String::new(), watch: false }
-        }
+        Command::Endpoint(EndpointCommand::Status { .. }) => Command::Status(status::Args::default()),
+        Command::Endpoint(EndpointCommand::Health) => Command::Health(health::Args::default()),
         command => command,
     })
 }
@@ -97,8 +88,8 @@ fn move_key_to_prefix(key: &mut Option<OsString>, prefix: &mut Option<Vec<OsStri
     let Some(values) = prefix else { return Ok(()) };
     values.extend(key.take());
     match values.len() {
-        0 => Err(Failure::Usage("--prefix needs a KEY")),
+        0 => Err(Failure::usage("--prefix needs a KEY")),
         1 => Ok(()),
-        _ => Err(Failure::Usage("--prefix KEY cannot be used with another KEY")),
+        _ => Err(Failure::usage("--prefix KEY cannot be used with another KEY")),
     }
 }

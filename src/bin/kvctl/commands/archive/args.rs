@@ -1,0 +1,102 @@
+//! The command line of `kvctl archive`. The doc comments are the help texts.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use distribkv_archive::encryption::KeyArgs;
+use distribkv_archive::thinning::Thinning;
+use distribkv_base::input::duration::parse_with_unit;
+use distribkv_base::input::path;
+
+use crate::shared::backup_target::URL_HELP;
+use crate::shared::values;
+
+/// Saves keyspaces and native keys continuously to S3 or a directory, and lists and verifies backups
+#[derive(Debug, Subcommand)]
+pub enum ArchiveCommand {
+    /// Saves snapshots and all changes between them, until it is stopped
+    ///
+    /// `kvserver restore` and `kvctl keyspace restore` then restore any time or revision. A restarted command
+    /// continues the archive, and several may write to it at once. It needs the role root. Users, roles and
+    /// the settings of keyspaces are saved like keys. Native keys have no history, and get a backup about
+    /// every minute while they change.
+    #[command(after_help = URL_HELP)]
+    Run(RunArgs),
+    /// Removes a retired archiver from `kvctl status` and the status page
+    ///
+    /// The archive itself stays. An archiver that still runs appears again. If the archiver ran with
+    /// --keyspace, name the same keyspace. The exit status is 1 if no archiver has reported this URL.
+    Forget {
+        /// The archive, as `kvctl status` prints it
+        url: String,
+    },
+    /// Prints the spans that can be restored, the gaps between them, and the backups; needs no cluster
+    #[command(after_help = URL_HELP)]
+    List {
+        /// The archive
+        #[arg(value_parser = path::parser())]
+        url: PathBuf,
+        /// Prints the backups of the native keys instead
+        #[arg(long)]
+        native: bool,
+    },
+    /// Reads and checks an archive, a backup or a snapshot; needs no cluster
+    ///
+    /// The exit status is 1 if an object is damaged or the archive has a gap. TMPDIR, or else /var/tmp, needs
+    /// space for one snapshot and the events after it.
+    #[command(after_help = URL_HELP)]
+    Verify {
+        /// The archive, or a single file or object
+        #[arg(value_parser = path::parser())]
+        url: PathBuf,
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Created keyspaces that need no objects, such as mirrors
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        without_keyspace: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    /// The archive. Each cluster needs its own
+    #[arg(value_parser = path::parser())]
+    pub url: PathBuf,
+    /// Saves etcd and every created keyspace, also those that are created later
+    #[arg(long)]
+    pub all_keyspaces: bool,
+    /// The longest time for which changes wait for their upload
+    #[arg(long, value_parser = values::duration, default_value = "10s", value_name = "TIME")]
+    pub interval: Duration,
+    /// How far back a restore must reach. Older objects are deleted, except the last snapshot. The archive
+    /// stores this time for all later runs [default: the stored one, or 7d for a new archive]
+    #[arg(long, value_parser = period, value_name = "TIME")]
+    pub retention: Option<Duration>,
+    /// The longest time between two snapshots, and two regular backups of the native keys. A busy keyspace
+    /// gets more
+    #[arg(long, value_parser = period, default_value = "1d", value_name = "TIME")]
+    pub snapshot_interval: Duration,
+    /// Starts with snapshots and a backup of the native keys, even if none is due
+    #[arg(long)]
+    pub snapshot_now: bool,
+    /// The shortest time between two backups of native keys that change. It grows with their size, so that
+    /// they take at most a tenth of the time, and 2 MiB/s on average
+    #[arg(long, value_parser = values::duration, default_value = "1m", value_name = "TIME")]
+    pub native_interval: Duration,
+    /// Which of those additional backups stay: from each AGE on, the last of each PERIOD. The archive stores
+    /// this rule for all later runs [default: the stored one, or 30m:10m,3h:1h,1d:1d]
+    #[arg(long, value_parser = Thinning::parse, value_name = "AGE:PERIOD,...")]
+    pub native_thinning: Option<Thinning>,
+    /// Serves /metrics over HTTP on this address. 0.0.0.0 and an empty host include IPv6
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen_metrics: Option<String>,
+    #[command(flatten)]
+    pub key: KeyArgs,
+}
+
+/// A bare 7 would mean seconds, and delete the archive.
+fn period(text: &str) -> Result<Duration, &'static str> {
+    let period = parse_with_unit(text).ok().filter(|it| *it >= Duration::from_secs(1));
+    period.ok_or("expected a time of at least 1s with its unit, such as 12h or 30d")
+}

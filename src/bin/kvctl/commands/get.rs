@@ -1,0 +1,61 @@
+//! `kvctl get`.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
+
+use distribkv_client::wire::{etcdserverpb as pb, v1};
+
+use crate::shared::context::Context;
+use crate::shared::failure::Failure;
+use crate::shared::hint;
+use crate::shared::input::bytes_of;
+use crate::shared::json::{json_of_etcd_kv, json_of_kv};
+use crate::shared::keys::consistency_of;
+use crate::shared::print::{Format, print, print_bytes, print_json};
+
+/// Prints the value of a key, byte for byte; a newline is added only on a terminal
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The key
+    #[arg(required_unless_present = "prefix")]
+    pub key: Option<OsString>,
+    /// The end of a range in etcdctl. The error names `kvctl scan`
+    #[arg(hide = true)]
+    pub end: Option<OsString>,
+    /// Prints all keys with this prefix, as `kvctl scan` does
+    #[arg(long, value_name = "KEY", num_args = 0..=1)]
+    pub prefix: Option<Vec<OsString>>,
+    /// With --prefix: maximum number of results; 0: no limit
+    #[arg(long, value_name = "COUNT", requires = "prefix")]
+    pub limit: Option<u64>,
+    /// With --prefix: prints only the keys
+    #[arg(long, requires = "prefix")]
+    pub keys_only: bool,
+    /// Reads an etcd keyspace as it was at this revision; 0: the current one
+    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
+    pub revision: i64,
+    /// Reads from a single node, which may return an outdated value
+    #[arg(long)]
+    pub stale: bool,
+    /// KEY is escaped as in the output of `kvctl scan`
+    #[arg(long)]
+    pub escaped: bool,
+}
+
+pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let key = bytes_of(args.key.unwrap_or_default(), args.escaped)?;
+    let found = if let Some(etcd) = &context.etcd {
+        let Args { revision, stale: serializable, .. } = args;
+        let request = pb::RangeRequest { key: key.clone(), revision, serializable, ..Default::default() };
+        etcd.range(request).await?.kvs.pop().map(|kv| (json_of_etcd_kv(&kv, json_of_kv), kv.value))
+    } else {
+        let request = v1::GetRequest { key: key.clone(), consistency: consistency_of(args.stale).into() };
+        context.clerk.get_with(request).await?.kv.map(|kv| (json_of_kv(&kv), kv.value))
+    };
+    let Some((object, value)) = found else { return Err(hint::missing_key(context, &key).await) };
+    if context.format == Format::Json {
+        return print_json(&object);
+    }
+    print_bytes(&value)?;
+    if io::stdout().is_terminal() { print("\n") } else { Ok(()) }
+}

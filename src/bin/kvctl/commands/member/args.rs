@@ -1,0 +1,74 @@
+//! The command line of `kvctl member`. The doc comments are the help texts.
+
+use clap::{Args, Subcommand};
+
+/// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
+#[derive(Debug, Subcommand)]
+pub enum MemberCommand {
+    /// Prints the members, with the progress of those that fetch data
+    List {
+        /// First waits until no change is in progress, and shows its progress
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Adds a member, and prints the command that starts it
+    ///
+    /// The member has no vote until it has started and caught up, and is then promoted automatically. So a
+    /// mistyped address costs no availability: remove the member, or update its address.
+    Add {
+        #[command(flatten)]
+        new: NewMember,
+        /// It stays a learner, which serves clients but has no vote, until `kvctl member promote`
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Gives a learner that has caught up a vote, and waits until it votes in every group
+    Promote {
+        /// The name or the id of the member
+        member: String,
+    },
+    /// Removes a member, and waits until no group needs it
+    ///
+    /// Its process then exits with status 0. A removal that would cost the quorum is refused.
+    Remove {
+        /// The name or the id of the member
+        member: String,
+    },
+    /// Changes the address of a member; then restart its node at the new address
+    ///
+    /// The other nodes also try the old address until then.
+    Update {
+        /// The name or the id of the member
+        member: String,
+        #[command(flatten)]
+        urls: PeerUrls,
+    },
+    /// Adds a member in place of another, which may be dead, and prints the command that starts it
+    ///
+    /// The old member is removed when the new one has caught up. If both have the same address, it is removed
+    /// first.
+    Replace {
+        /// The name or the id of the old member
+        old: String,
+        #[command(flatten)]
+        new: NewMember,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct NewMember {
+    /// The name of the new member
+    pub name: String,
+    #[command(flatten)]
+    pub urls: PeerUrls,
+    /// Waits until the node has started and the change is complete, and shows its progress
+    #[arg(long)]
+    pub wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct PeerUrls {
+    /// The address at which the other nodes reach the member: HOST:PORT, or a URL with http or https
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
+    pub peer_urls: Vec<String>,
+}

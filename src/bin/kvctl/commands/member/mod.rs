@@ -1,0 +1,211 @@
+//! `kvctl member`: lists and changes the members, and follows a change until it is complete.
+
+pub mod args;
+mod output;
+
+use std::time::{Duration, Instant};
+
+use distribkv_client::Error;
+use distribkv_client::keyspace::Members;
+use distribkv_client::wire::v1::change_members_request::{Add, Change, Update};
+use distribkv_client::wire::v1::member_info::State;
+use distribkv_client::wire::v1::{MemberInfo, MembersRequest};
+
+use crate::shared::context::Context;
+use crate::shared::failure::{Failure, reason_of};
+use crate::shared::print::note;
+use args::{MemberCommand, NewMember};
+use output::{Rates, name_of};
+
+/// The pause between two lists while a change is followed, and between two lines about its progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The time in which a node starts and gets its links.
+const LINK_TIME: Duration = Duration::from_secs(3);
+
+struct Run<'a> {
+    context: &'a Context,
+    members: Members,
+}
+
+pub async fn run(context: &Context, command: MemberCommand) -> Result<(), Failure> {
+    let run = Run { context, members: context.clerk.members() };
+    run_command(&run, command).await.map_err(|failure| match failure {
+        Failure::Call(_, error) if error.is_unknown_call() => {
+            Failure::usage("the nodes run a version that cannot change members: upgrade them first")
+        }
+        other => other,
+    })
+}
+
+async fn run_command(run: &Run<'_>, command: MemberCommand) -> Result<(), Failure> {
+    match command {
+        MemberCommand::List { wait } => {
+            if wait {
+                // An error at this point is not that of a change.
+                run.members.list(MembersRequest::default()).await?;
+                // A voter that has just started may lack its votes, which shows only over a link.
+                let linked_by = Instant::now() + LINK_TIME.min(run.context.timeout / 2);
+                run.follow(|it| is_changing(it) || (!it.link_error.is_empty() && Instant::now() < linked_by))
+                    .await?;
+            }
+            run.list().await
+        }
+        MemberCommand::Add { new, learner } => run.add(new, learner, 0).await,
+        MemberCommand::Replace { old, new } => run.add(new, false, run.find(&old).await?.node_id).await,
+        MemberCommand::Promote { member } => {
+            let member = run.find(&member).await?;
+            run.change(Change::Promote(member.node_id)).await?;
+            run.follow(|it| it.node_id == member.node_id && it.state() != State::Voter).await?;
+            run.report("promoted", &run.find(&format!("id={}", member.node_id)).await?, None)
+        }
+        MemberCommand::Remove { member } => {
+            let member = run.find(&member).await?;
+            run.change(Change::Remove(member.node_id)).await?;
+            run.follow(|it| it.node_id == member.node_id).await?;
+            run.report("removed", &member, None)
+        }
+        MemberCommand::Update { member, urls } => {
+            let update = Update { node_id: run.find(&member).await?.node_id, peer_urls: urls.peer_urls };
+            run.report("updated", &run.change(Change::Update(update)).await?.0, None)
+        }
+    }
+}
+
+/// Whether a member has a change ahead that needs no further command.
+fn is_changing(member: &MemberInfo) -> bool {
+    match member.state() {
+        State::Voter => false,
+        State::Learner => !member.started || member.replicas_behind > 0,
+        State::Joining | State::Promoting | State::Leaving => true,
+    }
+}
+
+impl Run<'_> {
+    async fn list(&self) -> Result<(), Failure> {
+        let client = self.context.clerk.with_timeout(self.context.timeout / 2).members();
+        let mut request = MembersRequest { linearizable: true, progress: true };
+        let mut members = match client.list(request).await {
+            Err(Error::TryAgain { .. }) => {
+                request.linearizable = false;
+                let members = client.list(request).await?;
+                note("no quorum answers: this list is that of one node, and may be outdated");
+                members
+            }
+            listed => listed?,
+        };
+        let mut rates = Rates::default();
+        rates.sample(&members, Instant::now());
+        if members.iter().any(output::is_fetching) {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            members = self.members.list(request).await?;
+            rates.sample(&members, Instant::now());
+        }
+        let objects = members.iter().map(|it| output::json_of(it, &rates));
+        self.context.format.print_rows(&output::table_of(&members, &rates), objects)
+    }
+
+    async fn add(&self, new: NewMember, learner: bool, replaces: u32) -> Result<(), Failure> {
+        let add = Add { name: new.name, peer_urls: new.urls.peer_urls, learner, replaces };
+        let given_urls = add.peer_urls.join(",");
+        let (member, all) = self.change(Change::Add(add)).await?;
+        self.report("added", &member, Some(output::start_command(&member, &given_urls, &all)))?;
+        if self.members.are_unprotected().await.unwrap_or(false) {
+            note(
+                "warning: the nodes have no TLS for peers, so any host that reaches them can join as this \
+                 member and read all data; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+            );
+        }
+        if new.wait {
+            let is_pending = |it: &MemberInfo| {
+                it.node_id == member.replaces || (it.node_id == member.node_id && is_changing(it))
+            };
+            self.follow(is_pending).await?;
+            self.report("joined", &self.find(&format!("id={}", member.node_id)).await?, None)?;
+        }
+        Ok(())
+    }
+
+    /// The member with this name or id. A leaving member is meant only if no other has its name.
+    async fn find(&self, name: &str) -> Result<MemberInfo, Failure> {
+        let members = self.members.list(MembersRequest { linearizable: true, progress: false }).await?;
+        let has_id = |it: &MemberInfo| it.node_id.to_string() == name.strip_prefix("id=").unwrap_or(name);
+        let is_meant = |it: &MemberInfo| (it.name == name && !name.is_empty()) || has_id(it);
+        let mut meant: Vec<_> = members.into_iter().filter(is_meant).collect();
+        if meant.len() > 1 {
+            meant.retain(|it| has_id(it) || it.state() != State::Leaving);
+        }
+        if let [first, second, ..] = &meant[..] {
+            let advice = format!("write id={} or id={}", first.node_id, second.node_id);
+            return Err(Failure::usage(format!("{name:?} is the name or id of two members: {advice}")));
+        }
+        let missing = || format!("the cluster has no member {name:?}; see `kvctl member list`");
+        meant.pop().ok_or_else(|| Failure::usage(missing()))
+    }
+
+    /// Returns the changed member, and all members.
+    async fn change(&self, change: Change) -> Result<(MemberInfo, Vec<MemberInfo>), Failure> {
+        let response = self.members.change(change).await.map_err(|error| match error {
+            Error::ChangeRequest { last } => Failure::refused(&last.detail),
+            _ => error.into(),
+        })?;
+        let will_vote = |it: &&MemberInfo| {
+            let is_replaced = response.members.iter().any(|new| new.replaces == it.node_id);
+            !is_replaced && !matches!(it.state(), State::Learner | State::Leaving)
+        };
+        if response.members.iter().filter(will_vote).count() == 2 {
+            note("warning: with two voters the cluster needs both nodes, and both data directories");
+        }
+        let changed = response.members.iter().find(|member| member.node_id == response.node_id);
+        Ok((changed.cloned().unwrap_or_default(), response.members))
+    }
+
+    /// Waits until no member is pending, and prints their progress to standard error. The time before a node
+    /// starts is up to the operator, and has no limit.
+    async fn follow(&self, is_pending: impl Fn(&MemberInfo) -> bool) -> Result<(), Failure> {
+        let (mut rates, mut printed) = (Rates::default(), String::new());
+        let (mut last, mut progressed_at) = (Vec::new(), Instant::now());
+        let mut print_at = progressed_at + PROGRESS_INTERVAL;
+        let stalled = |state| {
+            let advice = "The change continues; follow it with `kvctl member list --wait`";
+            Failure::unknown(format!("no progress for {:?}: {state}. {advice}", self.context.timeout))
+        };
+        loop {
+            let listed = self.members.list(MembersRequest { linearizable: true, progress: true }).await;
+            let mut members = listed.map_err(|error| stalled(reason_of(&error)))?;
+            members.retain(&is_pending);
+            if members.is_empty() {
+                return Ok(());
+            }
+            let now = Instant::now();
+            if members != last || members.iter().any(|member| !member.started) {
+                progressed_at = now;
+            }
+            if now >= print_at {
+                rates.sample(&members, now);
+                let lines: Vec<_> = members.iter().map(|it| output::line_of(it, &rates)).collect();
+                let text = lines.join("; ");
+                if now - progressed_at >= self.context.timeout {
+                    return Err(stalled(text));
+                }
+                if text != printed {
+                    note(&text);
+                }
+                (printed, print_at) = (text, now + PROGRESS_INTERVAL);
+            }
+            last = members;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn report(&self, what: &str, member: &MemberInfo, start: Option<String>) -> Result<(), Failure> {
+        let mut text = format!("{what} {}", name_of(member));
+        if let Some(start) = &start {
+            text += "\nStart it with these flags, and the profile and TLS flags of the others:\n  ";
+            text += start;
+        }
+        let mut object = output::json_of(member, &Rates::default());
+        (object["result"], object["start_command"]) = (what.into(), start.into());
+        self.context.report(&text, &object)
+    }
+}

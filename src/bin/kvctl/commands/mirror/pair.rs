@@ -1,0 +1,113 @@
+//! A mirror with its source, and the checks that the commands share.
+
+use distribkv_archive::mirroring::Conflict;
+use distribkv_archive::source::keys::Snapshot;
+use distribkv_base::ids::Revision;
+use distribkv_client::wire::v1::mirror_request::Users;
+use distribkv_state::auth::{Policy, ROOT};
+use distribkv_state::mvcc::{MirrorStatus, Stage};
+
+use super::fault::MirrorFault;
+use super::remote::Remote;
+use super::source::{Protection, Source};
+use crate::shared::print::log;
+
+pub struct Pair<'a> {
+    pub target: &'a Remote,
+    pub source: Source,
+    /// The arguments that name the source.
+    pub address: String,
+}
+
+/// Fails if the source is behind a revision that the mirror had earlier.
+pub fn check_order(source: Revision, mirror: Revision) -> Result<(), MirrorFault> {
+    if source < mirror {
+        return Err(MirrorFault::OtherHistory(format!(
+            "it is at revision {source}, and the mirror at {mirror}"
+        )));
+    }
+    Ok(())
+}
+
+impl Pair<'_> {
+    /// Some versions of etcd omit deletes from a watch that a compaction has just reached.
+    pub async fn check_count(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        let MirrorStatus { keys, revision, .. } = *status;
+        let count = if self.source.remote.is_some() { keys } else { self.source.count(revision).await? };
+        if count != keys {
+            let text = format!("it has {count} keys at revision {revision}, and the mirror {keys}");
+            return Err(MirrorFault::OtherHistory(text));
+        }
+        Ok(())
+    }
+
+    /// Fails unless the target is a mirror of this source.
+    pub fn check_source(&self, status: &MirrorStatus) -> Result<(), MirrorFault> {
+        if status.mirror.stage == Stage::Serving {
+            Err(MirrorFault::NoMirror)
+        } else if status.mirror.source == self.source.id {
+            Ok(())
+        } else {
+            Err(MirrorFault::WrongSource { found: self.source.id, wanted: status.mirror.source })
+        }
+    }
+
+    /// The status of a mirror that takes the revisions of this source.
+    pub async fn following(&self) -> Result<MirrorStatus, MirrorFault> {
+        let status = self.target.summary().await?;
+        self.check_source(&status)?;
+        if status.mirror.stage.follows() {
+            Ok(status)
+        } else {
+            Err(MirrorFault::WrongStage(status.mirror.stage))
+        }
+    }
+
+    pub async fn is_target_protected(&self) -> Result<bool, MirrorFault> {
+        let known = self.target.clerk.keyspace().has_access_control().await.map_err(MirrorFault::Target)?;
+        Ok(known.unwrap_or(false))
+    }
+
+    /// Copies the users and roles. `before` was read before the snapshot.
+    pub async fn copy_users(
+        &self,
+        epoch: u64,
+        before: Option<Protection>,
+        snapshot: Option<&Snapshot>,
+    ) -> Result<(), MirrorFault> {
+        self.set_users(epoch, before, &self.source.users(snapshot).await?).await
+    }
+
+    /// `before` was read before the accounts.
+    pub async fn set_users(
+        &self,
+        epoch: u64,
+        before: Option<Protection>,
+        accounts: &Policy,
+    ) -> Result<(), MirrorFault> {
+        let revision = before.map_or(0, |before| before.revision);
+        let users = Users { epoch, revision, accounts: accounts.encode().into() };
+        match self.target.set_users(users).await {
+            Err(MirrorFault::Target(error)) if error.is_name_of_operator() => {
+                let own = self.target.users().await?;
+                let is_shared = |name: &&String| own.is_operator(name) && !accounts.is_operator(name);
+                return Err(MirrorFault::NameOfOperator(accounts.users.keys().find(is_shared).cloned()));
+            }
+            outcome => outcome?.map_err(Conflict::Refused)?,
+        }
+        if !accounts.users.is_empty() {
+            let has_root = accounts.users.contains_key(ROOT) && self.is_target_protected().await?;
+            let root = if has_root {
+                "; root and the target's other operators keep their own passwords"
+            } else {
+                ""
+            };
+            log(format_args!(
+                "copied {} users and {} roles{root}",
+                accounts.users.len(),
+                accounts.roles.len()
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,89 @@
+//! `kvctl status`.
+
+mod archivers;
+mod output;
+mod problems;
+
+use std::time::{Duration, Instant};
+
+use distribkv_client::NodeStatus;
+
+use crate::shared::context::Context;
+use crate::shared::failure::Failure;
+use crate::shared::groups::Groups;
+use crate::shared::print::{Format, note, print};
+use archivers::Archivers;
+use problems::Problems;
+
+/// The time for which `status` asks again while a leader or a client URL is missing, and its pause between
+/// two rounds.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Prints the status of all nodes
+///
+/// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
+/// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
+/// archiver, with the age of its last restorable points.
+#[derive(Debug, Default, clap::Args)]
+pub struct Args {
+    /// Also prints the status of every replica and every lane, and all archived keyspaces
+    #[arg(long)]
+    all: bool,
+}
+
+/// Whether a node was asked at a port that serves only peers. The routing table has that address until a
+/// founder has published its client URLs.
+async fn has_dialed_peer_port(context: &Context, nodes: &[NodeStatus]) -> bool {
+    let (answered, failed): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.is_ok());
+    if failed.is_empty() {
+        return false;
+    }
+    let Some(first) = answered.first() else { return false };
+    let client = context.clerk.with_timeout(context.timeout / 10).keyspaces();
+    let Ok(list) = client.members_at(&first.address).await else { return false };
+    let has_failed =
+        |urls: &[String]| urls.iter().any(|url| failed.iter().any(|node| url.ends_with(&node.address)));
+    list.members.iter().any(|member| has_failed(&member.peer_urls) && !has_failed(&member.client_urls))
+}
+
+/// Prints the status of every node. Unreachable nodes are an error only if no node answers. The result is
+/// negative if a missing leader or port outlasts an ordinary election.
+pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let until = Instant::now() + ELECTION_WAIT_MAX.min(context.timeout / 5);
+    let (nodes, problems) = loop {
+        let nodes = context.statuses().await?;
+        let problems = Problems::read(&context.clerk, &nodes).await;
+        let may_improve = problems.has_outage() || has_dialed_peer_port(context, &nodes).await;
+        if !may_improve || Instant::now() + STATUS_INTERVAL >= until {
+            break (nodes, problems);
+        }
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    };
+    let groups = Groups::read(&context.clerk, &nodes).await;
+    let archivers = Archivers::read(context, &nodes).await;
+    let objects = nodes.iter().map(|node| {
+        let mut object = output::json_of_status(node, &groups, &problems);
+        archivers.add_to(&mut object, node);
+        object
+    });
+    context.format.print_rows(&output::table_of_nodes(&nodes, &groups, &problems), objects)?;
+    // Scripts count the rows of the table.
+    if context.format == Format::Text {
+        let of_nodes = problems.epoll_note().into_iter().chain(problems.finalize_note());
+        for text in of_nodes.chain(archivers.notes(args.all)) {
+            note(text);
+        }
+    }
+    if nodes.iter().all(|node| node.status.is_err()) {
+        return Err(Failure::Unreachable);
+    }
+    if args.all && context.format == Format::Text {
+        let replicas = output::table_of_replicas(&nodes, &groups);
+        print(&format!("\n{replicas}\n{}", output::table_of_lanes(&nodes)))?;
+        for text in problems.instance_notes() {
+            note(text);
+        }
+    }
+    if problems.has_outage() { Err(Failure::Negative) } else { Ok(()) }
+}

@@ -1,0 +1,49 @@
+//! `kvctl transfer`.
+
+use distribkv_base::ids::NodeId;
+use serde_json::json;
+
+use crate::shared::context::Context;
+use crate::shared::failure::{Failure, last_attempt};
+use crate::shared::groups::Groups;
+use crate::shared::values::ShardName;
+
+/// Transfers the leadership of a shard to another node
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The number of the shard, or etcd
+    #[arg(value_parser = ShardName::parse)]
+    shard: ShardName,
+    /// The new leader [default: the most up-to-date follower]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    node: Option<u32>,
+}
+
+pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let node = args.node.map(NodeId);
+    let ShardName::Native(shard) = args.shard else { return transfer_etcd(context, node).await };
+    let leader = context.clerk.transfer(shard, node).await?;
+    let name = leader.map_or_else(|| "unknown".to_owned(), |leader| leader.to_string());
+    context.report(
+        &format!("ok shard={shard} leader={name}"),
+        &json!({"shard": shard.0, "leader": leader.map(|leader| leader.0)}),
+    )
+}
+
+/// Transfers the leadership of the etcd keyspace. etcd's call needs a target, so kvctl may choose one.
+async fn transfer_etcd(context: &Context, node: Option<NodeId>) -> Result<(), Failure> {
+    let leader = match node {
+        Some(node) => node,
+        None => {
+            let groups = Groups::read(&context.clerk, &context.statuses().await?).await;
+            let text =
+                "no follower of the etcd keyspace answers, nothing was changed; see `kvctl status --all`";
+            groups.best_etcd_follower().ok_or_else(|| Failure::unavailable(text))?
+        }
+    };
+    context.clerk.keyspace().move_leader(leader.0.into()).await.map_err(|error| {
+        let cause = format!("the transfer was not confirmed: {}", last_attempt(&error));
+        Failure::Call(format!("{cause}; the target must be a running voter"), error)
+    })?;
+    context.report(&format!("ok shard=etcd leader={leader}"), &json!({"shard": "etcd", "leader": leader.0}))
+}

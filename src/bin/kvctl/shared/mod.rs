@@ -1,0 +1,22 @@
+//! The parts that several commands use. None of them knows a command.
+
+pub mod backup_target;
+pub mod catalog;
+pub mod connection;
+pub mod context;
+pub mod dialog;
+pub mod escape;
+pub mod failure;
+pub mod groups;
+pub mod hint;
+pub mod input;
+pub mod json;
+pub mod keys;
+pub mod partial;
+pub mod print;
+pub mod scan;
+pub mod signals;
+pub mod source;
+pub mod table;
+pub mod times;
+pub mod values;
