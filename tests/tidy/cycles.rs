@@ -1,4 +1,4 @@
-//! The rule against import cycles between the files of the libraries.
+//! The rule against import cycles between the files of the libraries and of kvctl.
 //!
 //! A file depends on the files that it names with a `crate::`, `super::` or `self::` path outside tests.
 //! Paths between a module and its own submodules do not count, because a parent re-exports their items.

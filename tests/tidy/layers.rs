@@ -5,7 +5,7 @@ use crate::source::{Found, Source};
 use crate::{check, lines_found};
 
 /// Each layer, with the others that it may use. A module belongs to the layer with the longest matching path.
-/// Every layer may use `base` and `shard::feature`, and programs may use everything.
+/// Every layer may use `base` and `shard::feature`, and programs may use every library.
 const LAYERS: &[(&str, &str)] = &[
     ("base", ""),
     ("base::input", ""),
@@ -110,6 +110,9 @@ const EDGE_LAYERS: &[&[&str]] = &[
     &["limits"],
 ];
 
+/// The layers of kvctl below its `main.rs`, from the top.
+const KVCTL_LAYERS: &[&[&str]] = &[&["cli", "etcdctl", "selection"], &["commands"], &["shared"]];
+
 /// The files that only re-export the layers.
 const EXEMPT: [&str; 2] = ["src/lib.rs", "src/released.rs"];
 
@@ -126,12 +129,33 @@ fn layer_of(module: &[&str]) -> Option<&'static (&'static str, &'static str)> {
 /// Whether a path inside `edge` points up or sideways. The exports of its root belong to no layer.
 fn breaks_edge_layers(module: &[&str], item: &[&str]) -> bool {
     let (["edge", from, ..], ["edge", to, ..]) = (module, item) else { return false };
-    let row = |name: &str| EDGE_LAYERS.iter().position(|row| row.contains(&name));
+    breaks_rows(EDGE_LAYERS, from, to)
+}
+
+fn breaks_rows(rows: &[&[&str]], from: &str, to: &str) -> bool {
+    let row = |name: &str| rows.iter().position(|row| row.contains(&name));
     row(from).zip(row(to)).is_none_or(|(upper, lower)| from != to && upper >= lower)
+}
+
+fn kvctl_violations(source: &Source, module: &[&str], found: &mut Found) {
+    for (number, path) in named(source) {
+        let Some(item) = absolute(module, &path) else { continue };
+        let rule = match (module, &item[..]) {
+            ([_, "commands", from, ..], ["kvctl", "commands", to, ..]) if from != to => {
+                "commands share code only through `shared`"
+            }
+            ([_, from, ..], ["kvctl", to, ..]) if breaks_rows(KVCTL_LAYERS, from, to) => "see KVCTL_LAYERS",
+            _ => continue,
+        };
+        found.push((number, format!("{} must not use {path}: {rule}", module.join("::"))));
+    }
 }
 
 fn layer_violations(source: &Source, found: &mut Found) {
     let Some(module) = module_of(source).filter(|_| !EXEMPT.contains(&&*source.path)) else { return };
+    if module[0] == "kvctl" {
+        return kvctl_violations(source, &module, found);
+    }
     let Some((layer, allowed)) = layer_of(&module) else {
         found.push((1, format!("{} is missing in LAYERS", module.join("::"))));
         return;
@@ -166,6 +190,24 @@ fn a() {
     assert_eq!(found("src/crates/strange/src/lib.rs"), [1]);
     assert_eq!(found("src/bin/x.rs"), [0; 0]);
     assert_eq!(lines_found("src/host/x.rs", "use crate::shard::Runner;\n", layer_violations), [1]);
+}
+
+#[test]
+fn violations_inside_kvctl_are_found() {
+    let text = r"use crate::shared::print::A;
+use crate::commands::put::B;
+use crate::commands::Command;
+use crate::cli::C;
+use crate::run;
+";
+    let found = |file| lines_found(&format!("src/bin/kvctl/{file}.rs"), text, layer_violations);
+    assert_eq!(found("main"), [0; 0]);
+    assert_eq!(found("selection"), [4, 5]);
+    assert_eq!(found("commands/mod"), [4, 5]);
+    assert_eq!(found("commands/put/x"), [3, 4, 5]);
+    assert_eq!(found("commands/get"), [2, 3, 4, 5]);
+    assert_eq!(found("shared/x"), [2, 3, 4, 5]);
+    assert_eq!(found("strange"), [1, 2, 3, 4, 5]);
 }
 
 #[test]
