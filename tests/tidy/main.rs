@@ -21,6 +21,7 @@ mod build;
 mod cycles;
 mod layers;
 mod paths;
+mod planted;
 mod purity;
 mod source;
 
