@@ -63,6 +63,7 @@ mod mishaps;
 mod monitoring;
 mod old_copy;
 mod open_files;
+mod pods;
 mod power_failure;
 mod redistribution;
 mod restore_cli;

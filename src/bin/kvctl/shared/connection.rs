@@ -9,6 +9,7 @@ use distribkv_client::{Clerk, Credentials, Options, Security};
 
 use super::context::Context;
 use super::failure::Failure;
+use super::forwards;
 use super::print::{Format, note};
 use super::values;
 use super::values::{KEYSPACE_VARIABLE, KeyspaceName};
@@ -17,6 +18,7 @@ use super::values::{KEYSPACE_VARIABLE, KeyspaceName};
 const GLOBAL_HEADING: &str = "Global options";
 /// The variable that holds the endpoints if the flag is not given.
 const ENDPOINTS_VARIABLE: &str = "KVCTL_ENDPOINTS";
+const CONNECT_TO_VARIABLE: &str = "KVCTL_CONNECT_TO";
 /// The endpoints of `kvserver local`.
 const ENDPOINTS_DEFAULT: &str = "localhost:10001,localhost:10002,localhost:10003";
 /// How long a node may go without sending data, if `--timeout` is not given. It sends none while it writes a
@@ -32,6 +34,11 @@ pub struct GlobalArgs {
     #[arg(long, value_name = "HOST:PORT,...", global = true)]
     #[arg(help_heading = GLOBAL_HEADING)]
     pub endpoints: Option<Vec<String>>,
+    /// Reaches the node with the address NODE at TARGET, such as a forwarded port. Both are host:port. TLS
+    /// still verifies the host of NODE [env: KVCTL_CONNECT_TO]
+    #[arg(long, value_name = "NODE=TARGET,...", global = true)]
+    #[arg(help_heading = GLOBAL_HEADING)]
+    pub connect_to: Vec<String>,
     #[command(flatten)]
     pub tls: TlsArgs,
     /// Logs in as this user. Without a password, kvctl takes it from KVCTL_PASSWORD or asks for it [env:
@@ -78,6 +85,9 @@ impl GlobalArgs {
         let tls = tls.load(endpoints.scheme).map_err(Failure::usage)?;
         let has_tls = tls.is_some();
         let mut security = Security::default().with_tls(tls).with_credentials(credentials(self.user)?);
+        let of_variable = std::env::var(CONNECT_TO_VARIABLE).unwrap_or_default();
+        security = forwards::add(security, CONNECT_TO_VARIABLE, &[of_variable])?;
+        security = forwards::add(security, "--connect-to", &self.connect_to)?;
         if let KeyspaceName::Created(name) = &keyspace {
             security = security.with_keyspace(name);
         }

@@ -12,6 +12,7 @@ use distribkv_client::wire::etcdserverpb as pb;
 use distribkv_client::{Clerk, Credentials, Options, Security};
 
 use super::failure::Failure;
+use super::forwards;
 
 #[derive(Debug, clap::Args)]
 pub struct SourceFlags {
@@ -27,6 +28,9 @@ pub struct SourceFlags {
     /// The user in the source. A missing password comes from KVCTL_SOURCE_PASSWORD, or else from a prompt
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     pub source_user: Option<String>,
+    /// Like --connect-to, for the source
+    #[arg(long, value_name = "NODE=TARGET,...")]
+    pub source_connect_to: Vec<String>,
 }
 
 impl SourceFlags {
@@ -48,6 +52,7 @@ impl SourceFlags {
         let mut security = Security::default()
             .with_tls(tls.load(endpoints.scheme).map_err(Failure::usage)?)
             .with_credentials(user.map(|(name, password)| Credentials::new(name, password)));
+        security = forwards::add(security, "--source-connect-to", &self.source_connect_to)?;
         if let Some(name) = keyspace {
             security = security.with_keyspace(name);
         }

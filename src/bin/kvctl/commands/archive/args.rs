@@ -10,6 +10,7 @@ use distribkv_base::input::duration::parse_with_unit;
 use distribkv_base::input::path;
 
 use crate::shared::backup_target::URL_HELP;
+use crate::shared::retries::WaitFlag;
 use crate::shared::values;
 
 /// Saves keyspaces and native keys continuously to S3 or a directory, and lists and verifies backups
@@ -93,6 +94,8 @@ pub struct RunArgs {
     pub listen_metrics: Option<String>,
     #[command(flatten)]
     pub key: KeyArgs,
+    #[command(flatten)]
+    pub wait: WaitFlag,
 }
 
 /// A bare 7 would mean seconds, and delete the archive.

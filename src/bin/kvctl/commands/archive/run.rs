@@ -7,7 +7,7 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use distribkv_archive::Fault;
-use distribkv_archive::archiver::{Config, Writers};
+use distribkv_archive::archiver::{Config, Metrics, Writers};
 use distribkv_archive::stage::unless_mirrored;
 use distribkv_archive::store::Store;
 use distribkv_archive::time::Time;
@@ -60,11 +60,17 @@ pub async fn run(context: &Context, args: RunArgs) -> Result<(), Failure> {
         warn: |text| warn(text),
     };
     let name = config.keyspace().to_owned();
-    check(context, &name, args.all_keyspaces).await?;
     let list = async || if args.all_keyspaces { all_names(context).await } else { Ok([name.clone()].into()) };
     let mut signals = Signals::catch();
     let work = async {
-        let starting = Writers::start(store.clone(), config, list, listener);
+        let metrics = Metrics::default();
+        if let Some(listener) = listener {
+            metrics.serve(listener);
+        }
+        let starting = args.wait.start(async || {
+            check(context, &name, args.all_keyspaces).await?;
+            Ok(Writers::start(store.clone(), config.clone(), &list, &metrics).await?)
+        });
         let mut writers = signals.unless_received(starting).await.ok_or(Fault::NotUploaded)??;
         let ended = signals.unless_received(writers.supervise()).await.transpose();
         let stopped = signals.unless_repeated(timeout(STOP_TIMEOUT, writers.stop())).await;

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use distribkv_client::Clerk;
 
 use crate::shared::failure::Failure;
+use crate::shared::retries::WaitFlag;
 use crate::shared::source::SourceFlags;
 
 /// Makes an etcd keyspace follow an etcd or another cluster, and switches to it without an outage
@@ -21,16 +22,7 @@ pub enum MirrorCommand {
     /// read. The command can be stopped and started again at any time. A load keeps a snapshot of the source
     /// in $TMPDIR, or else in /var/tmp. The exit status is 0 after a promotion or a signal, and 2 if the
     /// mirror cannot continue.
-    Run {
-        #[command(flatten)]
-        source: SourceArgs,
-        /// Copies the keys although the source has access control and the target has none
-        #[arg(long)]
-        allow_public: bool,
-        /// Replaces the mirror's keys with those of a new snapshot, even if the source has lost writes
-        #[arg(long)]
-        reload: bool,
-    },
+    Run(RunArgs),
     /// Prints the stage and the lag of a mirror, and the next command
     Status,
     /// Compares all keys of both sides at one revision, while writes continue. Exits with 1 if they differ
@@ -50,6 +42,20 @@ pub enum MirrorCommand {
     Unfence(SourceArgs),
     /// Lets a sealed mirror serve clients
     Promote(PromoteArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RunArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Copies the keys although the source has access control and the target has none
+    #[arg(long)]
+    pub allow_public: bool,
+    /// Replaces the mirror's keys with those of a new snapshot, even if the source has lost writes
+    #[arg(long)]
+    pub reload: bool,
+    #[command(flatten)]
+    pub wait: WaitFlag,
 }
 
 #[derive(Debug, clap::Args)]
@@ -96,7 +102,8 @@ impl SourceAccess {
 
     /// The arguments that name the source in a later command, without a password.
     pub fn text(&self, source: &str) -> String {
-        let SourceFlags { source_cacert, source_cert, source_key, source_user } = &self.flags;
+        let SourceFlags { source_cacert, source_cert, source_key, source_user, source_connect_to } =
+            &self.flags;
         let path = |path: &Option<std::path::PathBuf>| {
             let path = path.as_ref()?;
             Some(std::path::absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned())
@@ -108,6 +115,7 @@ impl SourceAccess {
             ("cert", path(source_cert)),
             ("key", path(source_key)),
             ("user", user),
+            ("connect-to", Some(source_connect_to.join(",")).filter(|pairs| !pairs.is_empty())),
         ];
         let flag =
             |(name, value): (&str, Option<String>)| Some(format!(" --source-{name} {}", quoted(&value?)));
@@ -134,6 +142,7 @@ mod tests {
             source_cacert: Some("/a b/it's; rm.pem".into()),
             source_cert: None,
             source_key: None,
+            source_connect_to: Vec::new(),
             source_user: Some("root:secret".into()),
         };
         let text = SourceAccess { source_keyspace: None, flags }.text("[::1]:2379");

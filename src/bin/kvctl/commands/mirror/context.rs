@@ -1,6 +1,7 @@
 //! What every command on a mirror starts with: the connection to the target.
 
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_client::Clerk;
 
 use super::args::SourceArgs;
 use super::fault::MirrorFault;
@@ -24,8 +25,14 @@ impl<'a> MirrorContext<'a> {
         Ok(Self { global, keyspace, target: target.ok_or(MirrorFault::OldVersion("target"))? })
     }
 
-    pub async fn pair(&self, SourceArgs { source, access }: &SourceArgs) -> Result<Pair<'_>, Failure> {
-        let (clerk, address) = (access.connect(source, self.global.timeout)?, access.text(source));
+    pub async fn pair(&self, args: &SourceArgs) -> Result<Pair<'_>, Failure> {
+        self.pair_with(args.access.connect(&args.source, self.global.timeout)?, args).await
+    }
+
+    /// Like [`Self::pair`], with an existing client of the source.
+    pub async fn pair_with(&self, clerk: Clerk, args: &SourceArgs) -> Result<Pair<'_>, Failure> {
+        let SourceArgs { source, access } = args;
+        let address = access.text(source);
         let source = Source::connect(clerk, self.target.id).await;
         if access.source_keyspace.is_some() && matches!(source, Err(MirrorFault::Source(_))) {
             note("if the source is an etcd, leave out --source-keyspace");

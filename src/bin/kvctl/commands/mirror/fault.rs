@@ -135,7 +135,12 @@ pub enum MirrorFault {
 
 impl From<MirrorFault> for Failure {
     fn from(fault: MirrorFault) -> Self {
-        Self::Exit(fault.code(), fault.to_string())
+        let text = fault.to_string();
+        match fault {
+            MirrorFault::Source(error @ Error::TryAgain { .. })
+            | MirrorFault::Target(error @ Error::TryAgain { .. }) => Self::Call(text, error),
+            _ => Self::Exit(fault.code(), text),
+        }
     }
 }
 

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::events::Events;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
-use super::log::{Retries, warn};
 use super::pair::{Pair, check_order};
 use super::source::Protection;
 use crate::shared::print::log;
+use crate::shared::retries::{Retries, warn};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 /// The time that the events of a revision get before the lag is reported.

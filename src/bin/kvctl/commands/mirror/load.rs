@@ -18,10 +18,10 @@ use futures_lite::future::{or, pending};
 
 use super::events::{BATCH_BYTES_MAX, Events};
 use super::fault::MirrorFault;
-use super::log::{Retries, warn};
 use super::pair::{Pair, check_order};
 use super::remote::Remote;
 use crate::shared::print::{log, start_progress};
+use crate::shared::retries::{Retries, warn};
 
 const PAGE_BYTES: usize = 1 << 20;
 /// Later events have to stay in the source's history until the load ends.

@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::fault::MirrorFault;
 use super::follow::{End, Follower};
 use super::load::load;
-use super::log::{Retries, warn};
 use super::pair::Pair;
 use super::recorded::Recorded;
 use crate::shared::print::log;
+use crate::shared::retries::{Retries, warn};
 use crate::shared::source::SourceFlags;
 
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,6 @@
 //! Serves the metrics of the archiver. They need no login, so they name no keyspace; the log does.
 
+use std::cell::OnceCell;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::shared::Archiver;
@@ -18,7 +19,29 @@ const HEADERS_MAX: usize = 64;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-pub async fn serve(archiver: Rc<Archiver>, listener: TcpListener) {
+/// The page `/metrics`. It fails until the archiver has started, so alerts and probes count that as down.
+#[derive(Clone, Default)]
+pub struct Metrics(Rc<OnceCell<Rc<Archiver>>>);
+
+impl Metrics {
+    /// Serves the page in the current `LocalSet`.
+    pub fn serve(&self, listener: TcpListener) {
+        spawn_local(serve(self.clone(), listener));
+    }
+
+    pub(super) fn publish(&self, archiver: Rc<Archiver>) {
+        self.0.get_or_init(|| archiver);
+    }
+
+    fn page(&self) -> (&'static str, String) {
+        match self.0.get() {
+            Some(archiver) => ("200 OK", text_of(archiver)),
+            None => ("503 Service Unavailable", "waiting for the cluster or the store\n".into()),
+        }
+    }
+}
+
+async fn serve(metrics: Metrics, listener: TcpListener) {
     let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS_MAX {
@@ -26,14 +49,14 @@ pub async fn serve(archiver: Rc<Archiver>, listener: TcpListener) {
         }
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.spawn_local(timeout(REQUEST_TIMEOUT, answer(Rc::clone(&archiver), stream)));
+                connections.spawn_local(timeout(REQUEST_TIMEOUT, answer(metrics.clone(), stream)));
             }
             Err(_) => sleep(ACCEPT_DELAY).await,
         }
     }
 }
 
-async fn answer(archiver: Rc<Archiver>, mut stream: TcpStream) -> io::Result<()> {
+async fn answer(metrics: Metrics, mut stream: TcpStream) -> io::Result<()> {
     let (mut input, mut length) = (vec![0; REQUEST_BYTES_MAX], 0);
     let (status, body) = loop {
         let read = stream.read(&mut input[length..]).await?;
@@ -43,7 +66,7 @@ async fn answer(archiver: Rc<Archiver>, mut stream: TcpStream) -> io::Result<()>
         match request.parse(&input[..length]) {
             Ok(httparse::Status::Partial) if read > 0 => {}
             Ok(httparse::Status::Complete(_)) => match request.path.and_then(|it| it.split('?').next()) {
-                Some("/metrics") if request.method == Some("GET") => break ("200 OK", text_of(&archiver)),
+                Some("/metrics") if request.method == Some("GET") => break metrics.page(),
                 _ => break ("404 Not Found", "only GET /metrics is served\n".into()),
             },
             _ => break ("400 Bad Request", String::new()),

@@ -33,6 +33,7 @@ mod uploader;
 mod writer;
 mod writers;
 
+pub use metrics::Metrics;
 pub use report::reported_url;
 pub use shared::Config;
 pub use writers::Writers;

@@ -38,6 +38,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The settings of a run. `kvctl archive run --help` explains them.
+#[derive(Clone)]
 pub struct Config {
     pub endpoints: Vec<String>,
     pub options: Options,

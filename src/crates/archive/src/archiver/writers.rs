@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use distribkv_client::Error;
 use futures_lite::future::or;
-use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
+use super::metrics::Metrics;
 use super::report::Reporter;
 use super::shared::{Archiver, Config, Followed};
-use super::{expiry, header, heartbeat, metrics, writer};
+use super::{expiry, header, heartbeat, writer};
 use crate::fault::Fault;
 use crate::store::Store;
 
@@ -30,13 +30,8 @@ pub struct Writers<L> {
 }
 
 impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
-    /// Starts the tasks in the current `LocalSet`. `listener` serves the metrics.
-    pub async fn start(
-        store: Store,
-        config: Config,
-        list: L,
-        listener: Option<TcpListener>,
-    ) -> Result<Self, Fault> {
+    /// Starts the tasks in the current `LocalSet`.
+    pub async fn start(store: Store, config: Config, list: L, metrics: &Metrics) -> Result<Self, Fault> {
         let names = list().await?;
         let archiver = Rc::new(Archiver::new(store, config)?);
         header::open(&archiver).await?;
@@ -45,9 +40,7 @@ impl<L: AsyncFn() -> Result<BTreeSet<String>, Error>> Writers<L> {
         let reporter = Reporter::start(Rc::clone(&archiver))?;
         let mut writers = Self { archiver, list, tasks: JoinSet::new(), heartbeat: JoinSet::new(), reporter };
         writers.adjust(&names)?;
-        if let Some(listener) = listener {
-            spawn_local(metrics::serve(for_metrics, listener));
-        }
+        metrics.publish(for_metrics);
         spawn_local(async move { expiry::keep_deleting(&for_expiry).await });
         writers.heartbeat.spawn_local(async move { heartbeat::keep_beating(&for_markers).await });
         Ok(writers)

@@ -48,6 +48,7 @@ mod watcher;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
 use crate::clerk::{Clerk, range_of_prefix};
@@ -244,9 +245,10 @@ impl Keyspace {
 
     /// Transfers the leadership to the member with this id. The current leader need not be an endpoint.
     pub async fn move_leader(&self, target_id: u64) -> Result<(), Error> {
-        let send = |channel, request| async move {
+        let send = |channel, mut request: tonic::Request<pb::MoveLeaderRequest>| async move {
+            request.metadata_mut().insert("distribkv-forward", MetadataValue::from_static("true"));
             match MaintenanceClient::new(channel).move_leader(request).await {
-                // Only the leader accepts the call. This status makes the caller try the next node.
+                // etcd and earlier versions forward nothing. This status makes the caller try the next node.
                 Err(status) if status.message() == "etcdserver: not leader" => {
                     Err(Status::unavailable("etcdserver: no leader"))
                 }
