@@ -12,7 +12,7 @@ import pytest
 from conftest import control
 from fleet import NativeNode, set_initial_cluster, set_peers, start_added
 from mirrors import UNAVAILABLE, UNKNOWN, USAGE, Mirror, SwitchingProxy
-from processes import Process, attempt, get, run, start_all, wait_for
+from processes import Process, attempt, free_port, get, run, start_all, wait_for
 
 
 class Scene:
@@ -445,3 +445,74 @@ def test_the_fence_warns_of_waiting_locks_until_the_switch_is_safe(scene):
     mirror.promote("--clients-moved")
     holder.stop()
     waiter.wait_for_log("jobs/")
+
+
+def forward_to(scene, member):
+    forward = scene.stack.enter_context(SwitchingProxy(scene.directory, [member.client_port], []))
+    forward.client_port = forward.port
+    forward.start()
+    return forward
+
+
+def forwarded(scene, *hidden):
+    """The `hidden` settings get addresses that lead nowhere from here, like the localhost of a pod."""
+    etcd, node = scene.etcd(), scene.node()
+    etcd.settings |= {name: f"http://127.0.0.1:{free_port()}" for name in hidden}
+    set_initial_cluster([etcd])
+    start_all([etcd, node])
+    forward = forward_to(scene, etcd)
+    mirror = scene.mirror([forward], node)
+    mirror.start()
+    return etcd, forward, mirror
+
+
+@pytest.mark.parametrize("port", ["client_port", "peer_port"])
+def test_a_promotion_probes_the_advertised_addresses(scene, port):
+    etcd, forward, mirror = forwarded(scene, *(["advertise-client-urls"] if port == "peer_port" else []))
+    mirror.fence()
+    forward.kill()
+    assert f"a member at 127.0.0.1:{getattr(etcd, port)}" in mirror.refusal(USAGE, "promote", *mirror.source)
+    etcd.kill()
+    mirror.promote()
+
+
+def test_addresses_that_were_never_open_prove_nothing(scene):
+    _, forward, mirror = forwarded(scene, "advertise-client-urls", "initial-advertise-peer-urls")
+    mirror.fence()
+    forward.kill()
+    assert "may only be a forward" in mirror.refusal(USAGE, "promote", *mirror.source)
+    mirror.promote("--clients-moved")
+
+
+def test_a_forced_promotion_after_the_loss_of_a_forward(scene):
+    _, forward, mirror = forwarded(scene)
+    mirror.stop()
+    forward.kill()
+    assert "accepts connections" in mirror.refusal(USAGE, "promote", "--force")
+    assert mirror.call("promote", "--force", "--clients-moved")["forced"]
+
+
+def test_another_cluster_has_the_addresses_of_a_member(scene):
+    etcd, forward, mirror = forwarded(scene)
+    mirror.fence()
+    forward.kill()
+    etcd.kill()
+    etcd.settings |= {"data-dir": scene.directory / "other", "initial-cluster-token": "other"}
+    etcd.start()
+    assert "add its address to SOURCE" in mirror.refusal(USAGE, "promote", *mirror.source)
+    mirror.source = [etcd.client_url]
+    assert "another cluster" in mirror.refusal(USAGE, "promote", *mirror.source)
+    mirror.promote("--clients-moved")
+
+
+def test_an_unfence_does_not_skip_the_member_behind_a_closed_forward(scene):
+    members, node = scene.three(), scene.node()
+    set_initial_cluster(members)
+    start_all([*members, node])
+    forward = forward_to(scene, members[2])
+    mirror = scene.mirror([*members[:2], forward], node)
+    mirror.start()
+    mirror.fence()
+    forward.kill()
+    assert f"127.0.0.1:{members[2].client_port}" in mirror.refusal(UNKNOWN, "unfence", *mirror.source)
+    mirror.call("unfence", ",".join(member.client_url for member in members))

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::args::quoted;
 use super::fault::MirrorFault;
+use super::members::behind_forward;
 use super::pair::Pair;
 use super::ports::{Port, probe};
 use super::remote::Remote;
@@ -132,8 +133,13 @@ impl<'a> SourceFence<'a> {
             (clerk.with_timeout(PROBE_TIMEOUT).mirror_calls(), Instant::now() + FLUSH_TIME_MAX);
         for address in clerk.endpoints() {
             while let Err(error) = calls.alarms_at(address).await {
-                if error.is_from_learner() || probe(address).await == Port::Closed {
+                if error.is_from_learner() {
                     break;
+                } else if probe(address.clone()).await.port == Port::Closed {
+                    let Some(member) = behind_forward(&self.pair.source, address).await? else { break };
+                    return Err(MirrorFault::MayHoldAlarm(format!(
+                        "{address}, perhaps a forward to {member},"
+                    )));
                 } else if Instant::now() > until {
                     return Err(MirrorFault::MayHoldAlarm(address.clone()));
                 }

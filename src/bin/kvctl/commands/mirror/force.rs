@@ -11,11 +11,13 @@ use super::args::PromoteArgs;
 use super::context::MirrorContext;
 use super::fault::MirrorFault;
 use super::lag::{REPORT_WAIT, age_ms, observe};
-use super::ports::{Port, probe};
+use super::members::sockets_of_target;
+use super::ports::{Port, probe_all};
 use super::recorded::Recorded;
 use super::remote::Remote;
 use super::status::{seconds, written_age_ms};
 use crate::shared::failure::Failure;
+use crate::shared::print::note;
 use crate::shared::source::revision_gap;
 
 /// One report of `run` may be on its way from the time before the loss of the source.
@@ -28,14 +30,20 @@ pub async fn force(context: &MirrorContext<'_>, args: &PromoteArgs) -> Result<()
     tokio::time::sleep(LAST_REPORT_WAIT).await;
     let status = target.summary().await?;
     let is_incomplete = status.mirror.stage == Stage::Loading || status.mirror.complete_ms == NEVER_COMPLETE;
-    if is_incomplete {
-        check_incomplete(&status.mirror, args).await?;
+    if is_incomplete && !args.incomplete {
+        let text = "the mirror's load has not ended, so some keys are missing or old. If the source has lost \
+                    its keys for good, stop it, and add --incomplete to serve those of the mirror";
+        return Err(MirrorFault::Refused(text.into()).into());
     }
     let progress = |it: &MirrorStatus| (it.mirror.complete_ms, it.mirror.source_revision, it.revision);
     if observe(target, |later| progress(later) != progress(&status)).await? {
         let text = "`kvctl mirror run` still reaches the source, so two clusters would take writes. Fence \
                     the source, or stop it first";
         return Err(MirrorFault::Refused(text.into()).into());
+    }
+    // The record of a fenced keyspace names its mirror.
+    if !args.clients_moved && status.mirror.stage != Stage::Fenced {
+        check_ports(target, &status.mirror, is_incomplete).await?;
     }
     let (mirror, now_ms) = (&status.mirror, target.now_ms());
     let missing = mirror.source_revision.0.saturating_sub(status.revision.0);
@@ -73,21 +81,23 @@ pub async fn send_promotion(session: &Session<'_, Remote>, skipped: u64) -> Resu
     Ok(sent.map_err(|fault| MirrorFault::MaybePromoted(fault.into()))?.map_err(Conflict::Refused)?)
 }
 
-/// A load sends no reports, so only the ports of the source show whether that may still serve.
-async fn check_incomplete(mirror: &Mirror, args: &PromoteArgs) -> Result<(), MirrorFault> {
-    if !args.incomplete {
-        let text = "the mirror's load has not ended, so some keys are missing or old. If the source has lost \
-                    its keys for good, stop it, and add --incomplete to serve those of the mirror";
-        return Err(MirrorFault::Refused(text.into()));
+/// The silence of `run` proves no loss of the source during a load, which sends no reports, or if only the
+/// addresses of `run` are lost. A source with open ports may still have lost its quorum or its keys.
+async fn check_ports(target: &Remote, mirror: &Mirror, is_incomplete: bool) -> Result<(), MirrorFault> {
+    let recorded = Recorded::of(mirror);
+    let endpoints = recorded.endpoints();
+    let all = recorded.members.clients.into_iter().chain(recorded.members.peers).chain(endpoints.clone());
+    let (mut open, of_target) = tokio::join!(probe_all(all), sockets_of_target(target));
+    open.retain(|it| it.port == Port::Open && (endpoints.contains(&it.address) || !it.is_among(&of_target)));
+    let Some(first) = open.first() else { return Ok(()) };
+    let text =
+        format!("the source accepts connections at {}, so two clusters may take writes", first.address);
+    if is_incomplete || open.iter().all(|it| !endpoints.contains(&it.address)) {
+        return Err(MirrorFault::Refused(format!(
+            "{text}. Stop it, or cut its clients off and pass --clients-moved"
+        )));
     }
-    for address in Recorded::of(mirror).endpoints() {
-        if !args.clients_moved && probe(&address).await == Port::Open {
-            return Err(MirrorFault::Refused(format!(
-                "the source accepts connections at {address}, so two clusters would take writes. Stop it, or \
-                 cut its clients off and pass --clients-moved"
-            )));
-        }
-    }
+    note(format_args!("warning: {text}"));
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use futures_lite::future::{or, pending};
 
 use super::events::{BATCH_BYTES_MAX, Events};
 use super::fault::MirrorFault;
+use super::members::describe_source;
 use super::pair::{Pair, check_order};
 use super::remote::Remote;
 use crate::shared::print::{log, start_progress};
@@ -38,6 +39,7 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
     }
     let mut spool = Spool::create(start)?;
     let loading = async {
+        let address = describe_source(pair, &before.mirror).await;
         let protection = pair.source.protection().await?;
         let snapshot = pair.source.snapshot().await?;
         let base = snapshot.contents.revision;
@@ -47,7 +49,7 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
         let (keys, leases) = (snapshot.contents.key_count(), snapshot.contents.leases.len());
         let mut session = Session { source: pair.source.id, ..pair.target.session(&before.mirror) };
         let saved = Saved { snapshot: &snapshot, progress: start_progress() };
-        let begin = Step::Begin { base, address: pair.address.clone(), complete_ms };
+        let begin = Step::Begin { base, address: address.clone(), complete_ms };
         if !is_complete && before.keys == 0 {
             session.raise(begin).await?;
             pair.copy_users(session.epoch, protection, Some(&snapshot)).await?;
@@ -62,7 +64,7 @@ pub async fn load(pair: &Pair<'_>, before: &MirrorStatus, is_forced: bool) -> Re
         }
         log(format_args!("loading {keys} keys and {leases} leases at revision {base}"));
         send_keys(&session, &saved).await?;
-        session.send(Step::Follow { address: pair.address.clone() }).await?;
+        session.send(Step::Follow { address }).await?;
         Ok((session, base))
     };
     let (session, base) = or(loading, spool.fill(pair)).await?;

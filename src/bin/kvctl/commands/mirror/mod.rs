@@ -7,7 +7,7 @@
 //! | `switch`, `fence`, `promote` | `fence` and `unfence`; the changes of the source; the promotion |
 //! | `status`, `verify`, `lag` | the commands that only read; whether `run` is alive |
 //! | `waiters` | the clients of locks that a switch may cancel |
-//! | `recorded` | the source's addresses in the mirror's record |
+//! | `members`, `recorded` | finds the source's addresses; their text in the mirror's record |
 //! | `args`, `fault`, `service` | the command line; errors; the start and the end of `run` |
 //!
 //! kvctl is the only client of the source, so no node holds its credentials. The decisions that the
@@ -22,6 +22,7 @@ mod follow;
 mod force;
 mod lag;
 mod load;
+mod members;
 mod pair;
 mod ports;
 mod promote;

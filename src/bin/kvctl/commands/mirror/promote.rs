@@ -1,23 +1,27 @@
 //! `kvctl mirror promote`.
 
+use std::net::SocketAddr;
+
 use distribkv_archive::mirroring::Fence as _;
 use distribkv_client::Error;
 use distribkv_client::wire::etcdserverpb::StatusResponse;
 use distribkv_state::mvcc::{MirrorStatus, Stage, Step};
 use serde_json::json;
-use tokio::task::JoinSet;
 
 use super::args::PromoteArgs;
 use super::context::MirrorContext;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
 use super::force::{force, send_promotion};
+use super::members::sockets_of_target;
 use super::pair::Pair;
-use super::ports::{Port, probe};
-use super::recorded::Recorded;
+use super::ports::{Port, Probed, probe_all, sockets_of};
+use super::recorded::{Members, Recorded};
 use super::source::{Source, members_at};
 use crate::shared::failure::Failure;
 use crate::shared::source::parse_source;
+
+const IF_GONE: &str = "If it has stopped, or no client can reach it, pass --clients-moved";
 
 pub async fn promote(context: &MirrorContext<'_>, args: &PromoteArgs) -> Result<(), Failure> {
     let status = context.target.summary().await?;
@@ -66,16 +70,23 @@ async fn check_source(
     let (first, others): (Vec<_>, _) = clerk.endpoints().iter().cloned().partition(|it| given.contains(it));
     let mut members = members_at(&clerk, &first, Some(wanted)).await?;
     let id_of = |member: &StatusResponse| member.header.unwrap_or_default().cluster_id;
-    if let Some(found) = members.iter().map(|it| id_of(&it.1)).find(|id| ![wanted, target.id].contains(id)) {
-        return Err(MirrorFault::WrongSource { found, wanted }.into());
+    for (address, member) in members.iter().filter(|it| ![wanted, target.id].contains(&id_of(&it.1))) {
+        if !recorded.members.clients.contains(address) {
+            return Err(MirrorFault::WrongSource { found: id_of(member), wanted }.into());
+        } else if !args.clients_moved {
+            let text =
+                format!("another cluster answers at {address}, so the source may have moved. {IF_GONE}");
+            return Err(MirrorFault::Refused(text).into());
+        }
     }
     if members.iter().all(|it| id_of(&it.1) != wanted) {
         members.extend(members_at(&clerk, &others, Some(wanted)).await?);
     }
     let Some((address, _)) = members.iter().find(|it| id_of(&it.1) == wanted).cloned() else {
-        let mut silent = [clerk.endpoints(), &recorded.members()].concat();
-        silent.retain(|address| members.iter().all(|it| it.0 != *address));
-        return Ok(check_stopped(silent, clerk.endpoints(), args.clients_moved).await?);
+        let mut asked = clerk.endpoints().to_vec();
+        asked.retain(|address| members.iter().all(|it| it.0 != *address));
+        let taken = [sockets_of(members.into_iter().map(|it| it.0)).await, sockets_of_target(target).await];
+        return Ok(check_stopped(&recorded.members, &asked, &taken.concat(), args.clients_moved).await?);
     };
     clerk.mirror_calls().prefer(&address);
     let source = match Source::connect(clerk, target.id).await {
@@ -104,31 +115,45 @@ async fn check_source(
     Err(MirrorFault::FenceLifted(reason.into()).into())
 }
 
-/// Fails unless these ports are closed. `asked` has the addresses that gave no status: a member with TLS
-/// gives none to a client without it. The others are only advertised, so they get no login.
+/// Fails unless the members' ports are closed, or `taken` by other clusters. `asked` has the addresses that
+/// gave no status: a member with TLS gives none to a client without it. The others get no login.
 async fn check_stopped(
-    addresses: Vec<String>,
+    members: &Members,
     asked: &[String],
+    taken: &[SocketAddr],
     has_moved_clients: bool,
 ) -> Result<(), MirrorFault> {
-    let probes = addresses.into_iter().map(async |address| (probe(&address).await, address));
-    for (port, address) in probes.collect::<JoinSet<_>>().join_all().await {
+    let mut probes = probe_all(asked.iter().chain(&members.clients).chain(&members.peers).cloned()).await;
+    probes.retain(|it| asked.contains(&it.address) || !it.is_among(taken));
+    probes.sort_by_key(|it| {
+        (it.port != Port::Open, !asked.contains(&it.address), members.peers.contains(&it.address))
+    });
+    for Probed { port, address, .. } in probes {
         return Err(MirrorFault::Refused(match port {
             Port::Open if asked.contains(&address) => format!(
                 "{address} accepts connections but reports no status, so the source may still serve. If it \
                  has TLS, pass the --source-cacert, --source-cert and --source-key of `run`. Otherwise stop \
                  the program at that address"
             ),
-            Port::Open => format!(
+            Port::Open if members.clients.contains(&address) => format!(
                 "the source has a member at {address}, which accepts connections and may renew leases. Stop \
                  it, or add its address to SOURCE, so that it is asked"
             ),
+            Port::Open if !has_moved_clients => {
+                format!("the source has a member at {address}, its peer port, which is open. {IF_GONE}")
+            }
             Port::Silent if !has_moved_clients => format!(
                 "{address} neither accepts nor refuses a connection, so the source may still renew leases \
                  there. If that host is off, or no client can reach it, pass --clients-moved"
             ),
-            Port::Silent | Port::Closed => continue,
+            _ => continue,
         }));
     }
-    Ok(())
+    if has_moved_clients || members.are_visible_here() {
+        return Ok(());
+    }
+    Err(MirrorFault::Refused(format!(
+        "the source does not answer, but its address may only be a forward: `fence` has recorded no way from \
+         this host to each member's own port. So the source may still renew leases. {IF_GONE}"
+    )))
 }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::fault::MirrorFault;
 use super::follow::{End, Follower};
 use super::load::load;
+use super::members::describe_source;
 use super::pair::Pair;
 use super::recorded::Recorded;
 use crate::shared::print::log;
@@ -139,6 +140,7 @@ impl<'a> Runner<'a> {
         } else if !status.is_unused() || status.mirror.epoch > self.first_epoch {
             return Err(MirrorFault::Used(status.revision));
         }
+        let recorded = Recorded::of(&status.mirror);
         match stage {
             Stage::Fenced => {
                 // This fails unless the successor is promoted.
@@ -148,9 +150,8 @@ impl<'a> Runner<'a> {
             Stage::Serving | Stage::Loading => self.load(status).await,
             Stage::Following if self.next_load.is_some() => self.load(status).await,
             // `status` and `promote` use these addresses.
-            Stage::Following if Recorded::of(&status.mirror).arguments != pair.address => {
-                // After a late alarm, `fence` relies on the members that an earlier fence has recorded.
-                let address = Recorded::of(&status.mirror).with_arguments(&pair.address);
+            Stage::Following if recorded.arguments != pair.address || recorded.members.visible.is_none() => {
+                let address = describe_source(pair, &status.mirror).await;
                 pair.target.session(&status.mirror).try_send(Step::Follow { address }).await?.ok();
                 self.follow(status).await
             }

@@ -20,7 +20,6 @@ use distribkv_state::mvcc::{KeyValue, LeaseId, Stage};
 use tokio::task::JoinSet;
 
 use super::fault::MirrorFault;
-use super::recorded::addresses_in;
 use super::remote::{Remote, Side};
 use crate::shared::print::start_progress;
 use crate::shared::source::all_keys;
@@ -160,22 +159,6 @@ impl Source {
         let ttls =
             granted_ttls(&self.keyspace, ids.iter().map(|id| id.0)).await.map_err(MirrorFault::Source)?;
         Ok(ttls.into_iter().filter(|(_, ttl)| *ttl > 0).map(|(id, ttl)| (LeaseId(id), ttl)).collect())
-    }
-
-    /// The given addresses, and the advertised ones of each member that answers at none of them.
-    pub async fn member_addresses(&self) -> Result<Vec<String>, MirrorFault> {
-        let list = self.calls.members().await.map_err(MirrorFault::Source)?;
-        self.check_id(list.header.unwrap_or_default().cluster_id)?;
-        let mut addresses = self.clerk.endpoints().to_vec();
-        let answers = members_at(&self.clerk, &addresses, None).await?;
-        for member in list.members {
-            if answers.iter().all(|(_, status)| status.header.unwrap_or_default().member_id != member.id) {
-                addresses.extend(addresses_in(&member.client_ur_ls.join(",")));
-            }
-        }
-        addresses.sort_unstable();
-        addresses.dedup();
-        Ok(addresses)
     }
 
     /// `None`: it is an etcd before 3.5, which does not report it.

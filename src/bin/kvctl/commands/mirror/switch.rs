@@ -13,6 +13,7 @@ use super::context::MirrorContext;
 use super::fault::MirrorFault;
 use super::fence::SourceFence;
 use super::lag::{LAG_MAX_MS, lag_ms};
+use super::members::survey;
 use super::pair::{Pair, check_order};
 use super::recorded::Recorded;
 use super::status::seconds;
@@ -85,7 +86,7 @@ async fn record_members(pair: &Pair<'_>) -> Result<(), MirrorFault> {
     if pair.source.remote.is_some() || mirror.stage != Stage::Following {
         return Ok(());
     }
-    let address = Recorded::of(&mirror).with_members(&pair.source.member_addresses().await?);
+    let address = Recorded { members: survey(pair).await?, ..Recorded::of(&mirror) }.to_string();
     pair.target.session(&mirror).send(Step::Follow { address }).await
 }
 
