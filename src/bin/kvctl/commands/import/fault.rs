@@ -5,7 +5,7 @@ use std::path::Path;
 
 use distribkv_client::Error;
 
-use crate::shared::failure::{Failure, UNAVAILABLE, UNKNOWN, USAGE, explain};
+use crate::shared::failure::{Failure, UNAVAILABLE, UNKNOWN, USAGE};
 use crate::shared::values::InvalidTtl;
 
 /// Why a line cannot be imported.
@@ -19,6 +19,12 @@ pub enum LineFault {
     Encoding(&'static str),
     #[error("it is not a JSON object; `kvctl export` and `kvctl scan --output json` write the format")]
     NoObject,
+    #[error(
+        "it is JSON of etcdctl, whose `key` and `value` are in base64. Import that with `etcdctl get \
+         --prefix '' -w json | jq -c '.kvs[]? | {{key_base64: .key, value_base64: (.value // \"\"), lease}}' | \
+         kvctl import`"
+    )]
+    Etcdctl,
     #[error("the input ends in the middle of this line, so it was cut off")]
     CutOff,
     #[error("the object does not end on this line; `jq -c .` puts each object on one line")]
@@ -50,7 +56,7 @@ pub enum Stop {
     #[error("line {0}: {1}")]
     Line(u64, LineFault),
     /// The write that includes this line has failed.
-    #[error("line {}: {}", .0, explain(.1))]
+    #[error("line {0}: {1}")]
     Write(u64, Error),
     #[error("interrupted")]
     Interrupted,

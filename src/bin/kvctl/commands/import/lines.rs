@@ -60,11 +60,13 @@ pub struct Lines<R> {
     input: R,
     text: Vec<u8>,
     number: u64,
+    /// Whether an earlier line of etcdctl was decoded, so that later ones only resemble base64.
+    is_decoded: bool,
 }
 
 impl<R: BufRead> Lines<R> {
     pub fn new(input: R) -> Self {
-        Self { input, text: Vec::new(), number: 0 }
+        Self { input, text: Vec::new(), number: 0, is_decoded: false }
     }
 
     /// The number of the line of the last record or error.
@@ -80,16 +82,33 @@ impl<R: BufRead> Lines<R> {
             let mut limited = self.input.by_ref().take(LINE_BYTES_MAX as u64 + 1);
             match limited.read_until(b'\n', &mut self.text).map_err(LineFault::Read)? {
                 0 => return Ok(None),
+                _ if self.text.starts_with(br#"{"header":"#) => return Err(LineFault::Etcdctl),
                 length if length > LINE_BYTES_MAX => return Err(LineFault::TooLong(LINE_BYTES_MAX)),
                 _ => {}
             }
             // Concatenated files have a byte-order mark on later lines too.
             let text = without_mark(&self.text).map_err(LineFault::Encoding)?.trim_ascii_end();
+            if !self.is_decoded && has_order_of_etcdctl(text) {
+                if serde_json::from_slice(text).is_ok_and(is_base64) {
+                    return Err(LineFault::Etcdctl);
+                }
+                self.is_decoded = true;
+            }
             if !text.is_empty() {
                 return parse(text, self.number, self.text.ends_with(b"\n")).map(Some);
             }
         }
     }
+}
+
+/// etcdctl uses the field names of an export, but every version of kvctl writes them in alphabetical order.
+fn has_order_of_etcdctl(text: &[u8]) -> bool {
+    let mut strings = text.split(|byte| *byte == b'"').skip(1).step_by(2);
+    matches!(strings.next(), Some(b"key")) && matches!(strings.nth(1), Some(b"create_revision"))
+}
+
+fn is_base64(fields: Fields) -> bool {
+    fields.key.into_iter().chain(fields.value).all(|text| BASE64_STANDARD.decode(text).is_ok())
 }
 
 fn parse(text: &[u8], line: u64, has_newline: bool) -> Result<Record, LineFault> {
@@ -173,10 +192,22 @@ mod tests {
     }
 
     #[test]
+    fn text_may_resemble_base64() {
+        let kv = v1::KeyValue { key: "aw==".into(), value: "dg==".into(), ..Default::default() };
+        let others = r#"{"key":"user","value":"true"}
+            {"key":"decoded by jq","create_revision":2,"value":"true"}
+            {"key":"user","create_revision":3,"value":"true"}"#;
+        let (records, fault) = read(format!("{}\n{others}", json_of_kv(&kv)).as_bytes());
+        assert_eq!((records.len(), &records[0].key, fault), (4, &kv.key, None));
+    }
+
+    #[test]
     fn an_error_names_the_line_and_the_cause() {
         for (line, cause) in [
             (&br#"{"key":"k","version":1}"#[..], "--keys-only"),
             (br#"{"key":"k","value":null}"#, "neither `value`"),
+            (br#"{"key": "aw==", "create_revision": "2", "value": "dg=="}"#, "JSON of etcdctl"),
+            (br#"{"header":{"revision":2},"kvs":[]}"#, "JSON of etcdctl"),
             (br#"{"value":"v"}"#, "neither `key`"),
             (br#"{"key":"","value":"v"}"#, "the key is empty"),
             (br#"{"key":"k","key_base64":"aw==","value":"v"}"#, "both `key` and `key_base64`"),
