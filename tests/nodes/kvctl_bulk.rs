@@ -113,6 +113,17 @@ async fn a_stopped_import_names_the_written_lines() {
     assert_ends(import, 4, &["line 2: ", "Lines 1 to 1 are imported (keys: 1)"]);
 }
 
+#[tokio::test]
+async fn a_deletion_counts_more_keys_than_it_has_in_flight() {
+    let cluster = Cluster::quick(1).await;
+    let kvctl = Kvctl(cluster.address(1).into());
+    let lines = (0..3000).map(|number| line_of(&format!("a/{number}{}", "k".repeat(number)), "v"));
+    let input: String = lines.chain([line_of("a", "v"), line_of("a0", "v")]).collect();
+    assert_ends(start_import(&kvctl, "", &input), 0, &["ok keys=3002 "]);
+    assert_eq!(kvctl.text("delete --prefix a/"), "ok deleted=3000\n");
+    assert_eq!(kvctl.text("scan --keys-only"), "a\na0\n");
+}
+
 #[test]
 fn a_failed_export_leaves_the_old_file() {
     let (kvctl, dir) = (Kvctl(format!("127.0.0.1:{}", free_port())), new_dir());

@@ -3,7 +3,7 @@
 //! Invariants for native keys:
 //! - Each key is deleted by a separate call, exactly once. The command is not atomic: a concurrent reader may
 //!   see some of the keys, and a key that is written at the same time may remain.
-//! - At most [`CALLS_MAX`] calls are in flight.
+//! - Memory holds the pages of one scan, and calls of about [`IN_FLIGHT_BYTES_MAX`].
 
 use distribkv_client::keyspace::KeyRange;
 use distribkv_client::wire::{etcdserverpb as pb, v1};
@@ -14,9 +14,12 @@ use tokio::task::JoinSet;
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::hint;
+use crate::shared::print::start_progress;
 
-/// The maximum number of deletions in flight: enough to share disk flushes, but a small load for the cluster.
-const CALLS_MAX: usize = 64;
+/// The Clerk combines concurrent calls. With short keys, as many share a disk flush as in an import.
+const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
+/// The bytes that a call counts besides its key.
+const CALL_BYTES: usize = 112;
 
 pub async fn run(context: &Context, prefix: &[u8]) -> Result<(), Failure> {
     if prefix.is_empty() {
@@ -71,6 +74,8 @@ async fn delete_native(clerk: &Clerk, prefix: &[u8]) -> Deleted {
     let (start, end) = range_of_prefix(prefix);
     let mut scan = clerk.scan(v1::ScanRequest { start, end, keys_only: true, ..Default::default() });
     let (mut deleted, mut calls) = (Deleted::default(), JoinSet::new());
+    let progress = start_progress();
+    let mut in_flight_bytes = 0;
     while deleted.failure.is_none() {
         let page = match scan.next().await {
             Ok(Some(page)) => page,
@@ -81,20 +86,25 @@ async fn delete_native(clerk: &Clerk, prefix: &[u8]) -> Deleted {
             }
         };
         for kv in page {
-            if calls.len() >= CALLS_MAX
+            while in_flight_bytes >= IN_FLIGHT_BYTES_MAX
                 && let Some(ended) = calls.join_next().await
             {
-                deleted.count(ended.expect("a call does not panic"));
+                let (result, bytes) = ended.expect("a call does not panic");
+                in_flight_bytes -= bytes;
+                deleted.count(result);
+                progress.show(|| format!("deleted {} keys", deleted.keys));
             }
             if deleted.failure.is_some() {
                 break;
             }
             let clerk = clerk.clone();
-            calls.spawn(async move { clerk.delete(kv.key).await });
+            let bytes = kv.key.len() + CALL_BYTES;
+            in_flight_bytes += bytes;
+            calls.spawn(async move { (clerk.delete(kv.key).await, bytes) });
         }
     }
     while let Some(ended) = calls.join_next().await {
-        deleted.count(ended.expect("a call does not panic"));
+        deleted.count(ended.expect("a call does not panic").0);
     }
     deleted
 }
