@@ -11,6 +11,7 @@ use crate::processes::Cluster;
 pub async fn assert_expiry_is_refused(cluster: &Cluster, clerk: &Clerk) {
     let (put, plain) = tokio::join!(clerk.put_with_ttl("{t}new", "v", HOUR), clerk.put("{t}plain", "v"));
     plain.expect("a concurrent call does not share the refusal");
+    assert!(put.as_ref().is_err_and(|it| !it.to_string().contains("change it")), "{put:?}");
     let kinds = [
         kind(put),
         kind(clerk.expiring_txn(TxnRequest::when([]).then_put_with_ttl("{t}new", "v", HOUR)).await),

@@ -1,8 +1,8 @@
 //! `kvctl cluster`.
 
 use clap::Subcommand;
+use distribkv_client::ErrorKind;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Plain};
-use distribkv_client::{Cause, Error, FailedAttempt, Reason};
 use serde_json::json;
 
 use crate::shared::catalog;
@@ -42,12 +42,10 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 async fn finalize(context: &Context) -> Result<(), Failure> {
     let features = context.clerk.finalize().await.map_err(|error| match error.last() {
         Some(last) if error.is_unknown_call() => {
-            let detail = "cannot finalize: this node runs an earlier version".to_owned();
-            Error::ChangeRequest {
-                last: FailedAttempt { detail, cause: Cause::Refused(Reason::Invalid), ..last.clone() },
-            }
+            Failure::usage(format!("cannot finalize: {} runs an earlier version", last.address))
         }
-        _ => error,
+        Some(last) if error.kind() == ErrorKind::InvalidRequest => Failure::usage(&last.detail),
+        _ => error.into(),
     })?;
     let text = format!("ok finalized features={}", features.enabled.join(","));
     context.report(&text, &json!({"finalized": true, "features": features.enabled}))

@@ -115,7 +115,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self::Call(explain(&error), error)
+        Self::Call(error.to_string(), error)
     }
 }
 
@@ -140,16 +140,6 @@ impl From<Fault> for Failure {
             _ => Self::unavailable(text),
         }
     }
-}
-
-/// The text of an error, with the remedy for a cluster that is not finalized.
-pub fn explain(error: &Error) -> String {
-    if error.kind() != ErrorKind::NotFinalized {
-        return error.to_string();
-    }
-    "not executed: times to live and increments need a finalized cluster. Upgrade all nodes, and run `kvctl \
-     cluster finalize`. A proxy must pass KV.ShardBatch"
-        .to_owned()
 }
 
 /// The cause of an error, without the advice for a single request.

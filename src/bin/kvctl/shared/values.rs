@@ -18,7 +18,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// A time to live in milliseconds, rounded up.
 pub fn ttl_ms(text: &str) -> Result<u64, String> {
-    let millis = duration::parse(text)?.as_nanos().div_ceil(1_000_000);
+    let units = |fault| format!("{fault}; the units are ms, s, m, h and d");
+    let millis = duration::parse(text).map_err(units)?.as_nanos().div_ceil(1_000_000);
     check_ttl_ms(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|fault| fault.to_string())
 }
 
@@ -111,6 +112,7 @@ mod tests {
     #[test]
     fn a_time_to_live_is_rounded_up_and_limited() {
         assert_eq!(["1ns", "1.5ms", "30", "7d"].map(ttl_ms), [1, 2, 30_000, 604_800_000].map(Ok));
+        assert!(ttl_ms("100y").is_err_and(|it| it.ends_with("h and d")));
         for bad in ["", "0", "-1", "never", "36600d", "18446744073709551615s"] {
             assert!(ttl_ms(bad).is_err(), "{bad}");
         }

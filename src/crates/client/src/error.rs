@@ -227,6 +227,12 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.kind() == ErrorKind::NotFinalized {
+            return f.write_str(
+                "not executed: times to live and increments need a finalized cluster. Upgrade all nodes, and \
+                 run `kvctl cluster finalize`. A proxy must pass KV.ShardBatch",
+            );
+        }
         f.write_str(match self {
             Self::TryAgain { .. } => "not executed, no node could execute it in time; try again later",
             Self::SlowDown { .. } => "not executed, too much load; try again with less at a time",
