@@ -27,6 +27,7 @@ use crate::shared::failure::{Failure, last_attempt};
 use crate::shared::keys::write_etcd;
 use crate::shared::print::{note, start_progress};
 use crate::shared::source::{SourceFlags, all_keys, revision_gap};
+use crate::shared::uploads::Uploads;
 
 /// The limit of operations in a transaction.
 const BATCH_KEYS_MAX: usize = 128;
@@ -64,8 +65,13 @@ pub struct Args {
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let source = args.flags.connect(&args.source, None, context.timeout)?;
     let target = context.clerk.keyspace();
-    let import =
-        Import { source: source.keyspace(), target, leases: BTreeMap::new(), summary: Summary::default() };
+    let import = Import {
+        source: source.keyspace(),
+        target,
+        uploads: Uploads::new(CALLS_MAX),
+        leases: BTreeMap::new(),
+        summary: Summary::default(),
+    };
     let summary = import.run(&args).await?;
     let Summary { keys, bytes, leases, expired_keys, source_revision, revision } = summary;
     let text = format!(
@@ -96,6 +102,8 @@ struct Import {
     /// The leases that were looked up; `None` for one that has ended in the source.
     leases: BTreeMap<i64, Option<KeepAlive>>,
     summary: Summary,
+    /// Each write returns its revision.
+    uploads: Uploads<Result<i64, Failure>>,
 }
 
 impl Import {
@@ -191,9 +199,16 @@ impl Import {
         self.copy_leases(page.iter().map(|kv| kv.lease)).await?;
         let read = page.len();
         page.retain(|kv| kv.lease == 0 || self.leases[&kv.lease].is_some());
-        let writes = batches(&page).into_iter().map(|batch| write(self.target.clone(), batch));
-        let revisions = concurrently(writes).await?;
-        self.summary.revision = revisions.into_iter().fold(self.summary.revision, i64::max);
+        for batch in batches(&page) {
+            let bytes = batch.iter().map(|put| put.key.len() + put.value.len()).sum();
+            while let Some(revision) = self.uploads.make_room(bytes).await {
+                self.summary.revision = self.summary.revision.max(revision?);
+            }
+            self.uploads.start(bytes, write(self.target.clone(), batch));
+        }
+        while let Some(revision) = self.uploads.next().await {
+            self.summary.revision = self.summary.revision.max(revision?);
+        }
         self.summary.keys += page.len();
         self.summary.bytes += page.iter().map(size_of_kv).sum::<usize>();
         self.summary.expired_keys += read - page.len();

@@ -21,4 +21,5 @@ pub mod signals;
 pub mod source;
 pub mod table;
 pub mod times;
+pub mod uploads;
 pub mod values;

@@ -6,6 +6,8 @@ use distribkv_base::ids::ShardId;
 use distribkv_base::input::duration;
 use distribkv_base::keyspace::{NAME_RULE, is_name, is_reserved};
 use distribkv_state::kv::TTL_MS_MAX;
+use serde::de::{Deserialize as _, Deserializer, Error as _};
+use serde_json::Value;
 
 pub const KEYSPACE_VARIABLE: &str = "KVCTL_KEYSPACE";
 
@@ -34,6 +36,15 @@ pub struct InvalidTtl;
 
 pub fn check_ttl_ms(ttl_ms: u64) -> Result<u64, InvalidTtl> {
     if (1..=TTL_MS_MAX).contains(&ttl_ms) { Ok(ttl_ms) } else { Err(InvalidTtl) }
+}
+
+/// Reads the JSON field `ttl_ms`. The parser's own error would not name it.
+pub fn read_ttl_ms<'a, D: Deserializer<'a>>(field: D) -> Result<Option<u64>, D::Error> {
+    let Some(value) = Option::<Value>::deserialize(field)? else { return Ok(None) };
+    value
+        .as_u64()
+        .map(Some)
+        .ok_or_else(|| D::Error::custom("`ttl_ms` must be a positive integer such as 5000"))
 }
 
 /// A name that a created keyspace can have.

@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 
 use super::fault::LineFault;
 use crate::shared::escape::escape;
-use crate::shared::values::check_ttl_ms;
+use crate::shared::values::{check_ttl_ms, read_ttl_ms};
 
 /// The largest value of an etcd keyspace has 10 MiB, and JSON needs up to six bytes for each byte.
 const LINE_BYTES_MAX: usize = 64 << 20;
@@ -46,6 +46,7 @@ struct Fields {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    #[serde(default, deserialize_with = "read_ttl_ms")]
     ttl_ms: Option<u64>,
     lease: Option<IgnoredAny>,
     #[serde(rename = "create_revision")]
@@ -213,7 +214,8 @@ mod tests {
             (br#"{"key":"k","key_base64":"aw==","value":"v"}"#, "both `key` and `key_base64`"),
             (br#"{"key":"k","value_base64":"!"}"#, "`value_base64` is not base64"),
             (br#"{"key":"k","value":"v","ttl_ms":0}"#, "from 1ms to 100 years"),
-            (br#"{"key":"k","value":"v","ttl_ms":-1}"#, "expected u64"),
+            (br#"{"key":"k","value":"v","ttl_ms":-1}"#, "`ttl_ms` must be a positive integer"),
+            (br#"{"key":"k","value":"v","ttl_ms":5000.0}"#, "`ttl_ms` must be a positive integer"),
             (br#"{"key":"k","value":7}"#, "expected a string at column 20"),
             (br#"{"key":"k","value":"v","value":"w"}"#, "duplicate field `value`"),
             (br#"{"key":"k","value":"v","event":"put"}"#, "unknown field `event`"),

@@ -24,13 +24,13 @@ use distribkv_base::size::Size;
 use distribkv_client::Error;
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinSet;
 
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::input::BulkArgs;
 use crate::shared::print::{note, start_progress};
 use crate::shared::signals::Signals;
+use crate::shared::uploads::Uploads;
 use fault::{Stop, Written};
 use lines::{Lines, Record};
 use target::Target;
@@ -70,7 +70,13 @@ pub async fn run(context: &Context, Args { bulk }: Args) -> Result<(), Failure> 
     if file.is_none() && io::stdin().is_terminal() {
         note("reading JSON lines from the terminal; Ctrl-D ends the input");
     }
-    let mut import = Import { target, written: Written::default(), bytes: 0, has_warned_of_leases: false };
+    let mut import = Import {
+        uploads: Uploads::new(target.calls_max()),
+        target,
+        written: Written::default(),
+        bytes: 0,
+        has_warned_of_leases: false,
+    };
     let ended = Signals::catch().unless_received(import.run(input, prefix)).await;
     let Import { written, bytes, .. } = import;
     let name = file.unwrap_or(Path::new("standard input"));
@@ -113,7 +119,11 @@ fn cost_of(record: &Record) -> u32 {
     u32::try_from(record.bytes() + RECORD_OVERHEAD_BYTES).unwrap_or(u32::MAX).min(ROUND_BYTES_MAX)
 }
 
+/// The result of a transaction, with its puts.
+type Ended = (Result<(), (usize, Error)>, Vec<Put>);
+
 struct Import {
+    uploads: Uploads<Ended>,
     target: Target,
     /// Correct at every await, because a signal may end the import there.
     written: Written,
@@ -162,7 +172,9 @@ impl Import {
         let bytes: usize = round.iter().map(Record::bytes).sum();
         let last_line = *lines.last().expect("a round has a record");
         let earlier_sent_through = std::mem::replace(&mut self.written.sent_through, last_line);
-        let outcome = write_all(&self.target, transactions(&self.target, last_of_each_key(round))).await;
+        let outcome =
+            write_all(&self.target, &mut self.uploads, transactions(&self.target, last_of_each_key(round)))
+                .await;
         self.written.through = outcome.first_missing.map_or(last_line, |line| line - 1);
         self.written.keys += lines.partition_point(|line| *line <= self.written.through);
         self.written.sent_through = outcome.sent_through.max(earlier_sent_through);
@@ -246,25 +258,22 @@ impl Outcome {
 }
 
 /// After a failure it starts no further transaction, but waits for those in flight.
-async fn write_all(target: &Target, transactions: Vec<Vec<Put>>) -> Outcome {
-    let mut waiting = transactions.into_iter();
-    let call = |puts: Vec<Put>| {
-        let target = target.clone();
-        async move { (write_in_parts(&target, &puts).await, puts) }
-    };
-    let mut running: JoinSet<_> = waiting.by_ref().take(target.calls_max()).map(call).collect();
+async fn write_all(target: &Target, uploads: &mut Uploads<Ended>, transactions: Vec<Vec<Put>>) -> Outcome {
     let mut outcome = Outcome::default();
-    while let Some(ended) = running.join_next().await {
-        let (result, puts) = ended.expect("a call does not panic");
-        outcome.add(&puts, result);
-        if outcome.failure.is_none()
-            && let Some(puts) = waiting.next()
-        {
-            running.spawn(call(puts));
+    for puts in transactions {
+        let bytes = puts.iter().map(|put| put.record.bytes()).sum();
+        while let Some((result, puts)) = uploads.make_room(bytes).await {
+            outcome.add(&puts, result);
         }
+        if outcome.failure.is_some() {
+            outcome.missing(&puts[0]);
+            break;
+        }
+        let target = target.clone();
+        uploads.start(bytes, async move { (write_in_parts(&target, &puts).await, puts) });
     }
-    if let Some(puts) = waiting.next() {
-        outcome.missing(&puts[0]);
+    while let Some((result, puts)) = uploads.next().await {
+        outcome.add(&puts, result);
     }
     outcome
 }

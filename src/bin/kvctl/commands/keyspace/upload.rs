@@ -10,10 +10,10 @@ use distribkv_client::wire::v1::import_keys_request::{Key, Lease};
 use distribkv_edge::keyspace::key_messages::message_of;
 use distribkv_state::etcd_snapshot::SnapshotError;
 use distribkv_state::mvcc::Import;
-use tokio::task::JoinSet;
 
 use crate::shared::failure::{Failure, UNAVAILABLE, USAGE, last_attempt};
 use crate::shared::print::start_progress;
+use crate::shared::uploads::Uploads;
 
 /// Other keyspaces share the log, and wait behind these bytes. A larger key is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -23,7 +23,7 @@ pub struct Upload {
     client: Keyspaces,
     /// A request without keys and leases.
     empty: ImportKeysRequest,
-    calls: JoinSet<Result<(), Error>>,
+    calls: Uploads<Result<(), Error>>,
 }
 
 impl Upload {
@@ -31,7 +31,7 @@ impl Upload {
         Self {
             client,
             empty: ImportKeysRequest { name: name.into(), group, ..Default::default() },
-            calls: JoinSet::new(),
+            calls: Uploads::new(CALLS_MAX),
         }
     }
 
@@ -42,7 +42,7 @@ impl Upload {
             progress.show(|| format!("sent {} of {} leases", number * Import::ITEMS_MAX, leases.len()));
             self.send(batch.into(), Vec::new()).await?;
         }
-        self.drain_to(0).await?;
+        self.drain().await?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (sent, kv) in snapshot.keys().enumerate() {
             let kv = kv.map_err(not_reread)?;
@@ -56,22 +56,23 @@ impl Upload {
             batch.push(message_of(kv));
         }
         self.send(Vec::new(), batch).await?;
-        self.drain_to(0).await
+        self.drain().await
     }
 
     async fn send(&mut self, leases: Vec<Lease>, keys: Vec<Key>) -> Result<(), Failure> {
         let (client, request) =
             (self.client.clone(), ImportKeysRequest { leases, keys, ..self.empty.clone() });
-        self.calls.spawn(async move { client.import(request).await });
-        self.drain_to(CALLS_MAX - 1).await
+        let bytes = request.keys.iter().map(|it| it.key.len() + it.value.len()).sum();
+        while let Some(result) = self.calls.make_room(bytes).await {
+            result.map_err(not_stored)?;
+        }
+        self.calls.start(bytes, async move { client.import(request).await });
+        Ok(())
     }
 
-    /// Waits until at most this number of calls is in flight.
-    async fn drain_to(&mut self, calls: usize) -> Result<(), Failure> {
-        while self.calls.len() > calls
-            && let Some(ended) = self.calls.join_next().await
-        {
-            ended.expect("a call does not panic").map_err(not_stored)?;
+    async fn drain(&mut self) -> Result<(), Failure> {
+        while let Some(result) = self.calls.next().await {
+            result.map_err(not_stored)?;
         }
         Ok(())
     }

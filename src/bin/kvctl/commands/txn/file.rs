@@ -10,7 +10,7 @@ use distribkv_client::wire::v1::condition::{Comparison, Target};
 use distribkv_client::wire::v1::operation::Operation;
 use serde::Deserialize;
 
-use crate::shared::values::check_ttl_ms;
+use crate::shared::values::{check_ttl_ms, read_ttl_ms};
 
 /// The content of the file. Missing lists are empty.
 #[derive(Deserialize)]
@@ -75,6 +75,7 @@ struct WriteText {
     value_base64: Option<String>,
     #[serde(default)]
     return_previous: bool,
+    #[serde(default, deserialize_with = "read_ttl_ms")]
     ttl_ms: Option<u64>,
 }
 
