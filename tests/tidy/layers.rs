@@ -81,7 +81,7 @@ const LAYERS: &[(&str, &str)] = &[
          client client::wire log shard::members shard::tables",
     ),
     ("distribkv::flags", ""),
-    ("distribkv::tune", "shard::config edge"),
+    ("distribkv::tune", "shard::config shard::route edge"),
     (
         "distribkv::inspect",
         "raft log env state::engine state::kv state::mvcc state::machine shard::route \

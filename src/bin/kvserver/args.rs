@@ -100,6 +100,8 @@ pub enum Command {
     /// Pass the flags of the node that will run here, or its --config: the requirements depend on them. The
     /// disk is measured in the data directory, or in its nearest existing parent, with a scratch file of
     /// 32 MiB that is removed afterwards. A node may run at the same time, but is slower meanwhile.
+    ///
+    /// In the container of a node, that node's flags are the default.
     #[command(after_help = format!("{FURTHER_FLAGS}\n\n{TUNE_HELP}"))]
     Tune(Box<TuneArgs>),
 }
