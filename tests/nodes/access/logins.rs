@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use distribkv::client::{Clerk, Credentials, Error, Options, Security};
+use distribkv::client::{Clerk, Credentials, Error, Options, Security, UserChannel};
 use distribkv::tls::{Authority, Subject};
 use distribkv::wire::etcdserverpb as etcd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -126,6 +126,14 @@ async fn only_guesses_throttle_correct_logins() {
     for round in 0..20 {
         assert_ne!(log_in(channel.clone(), "outdated").await, Code::Ok);
         assert_eq!(log_in(channel.clone(), "app-secret").await, Code::Ok, "round {round}");
+    }
+
+    // The throttle does not hide the cause. The Clerk would retry RESOURCE_EXHAUSTED until its deadline.
+    let outdated = UserChannel::new(channel.clone(), Some(Credentials::new("root", "outdated")));
+    let mut client = etcd::auth_client::AuthClient::new(outdated);
+    for round in 0..20 {
+        let status = client.user_list(etcd::AuthUserListRequest {}).await.expect_err("a wrong password");
+        assert_eq!(status.code(), Code::InvalidArgument, "round {round}: {status}");
     }
 
     // A correct login between the guesses resets nothing, and is refused like them.

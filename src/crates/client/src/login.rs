@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::replay::Recorder;
+use crate::unprocessed::mark_if_lost;
 use crate::wire::etcdserverpb::AuthenticateRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;
 
@@ -100,8 +101,27 @@ impl Service<Request<Body>> for Transport {
 
 pub(crate) struct Login {
     credentials: Credentials,
+    latest: Mutex<Latest>,
+}
+
+#[derive(Default)]
+struct Latest {
     /// `None` before the first login.
-    latest: Mutex<Option<Token>>,
+    token: Option<Token>,
+    /// The node's refusal of the password, unless a login has succeeded since.
+    wrong_password: Option<Status>,
+}
+
+impl Latest {
+    /// The error to report for a failed login. A node throttles a wrong password, which is then still the
+    /// cause.
+    fn cause_of(&mut self, failure: Status) -> Status {
+        match failure.code() {
+            Code::InvalidArgument => self.wrong_password.insert(failure).clone(),
+            Code::ResourceExhausted => self.wrong_password.clone().unwrap_or(failure),
+            _ => failure,
+        }
+    }
 }
 
 impl UserChannel {
@@ -158,7 +178,7 @@ impl Login {
         let token = match self.token(&channel, None).await {
             // A node that has lost the users accepts no login, but reports its status.
             Err(status) if is_status && status.code() == Code::Unavailable => None,
-            token => token?,
+            token => token.map_err(mark_if_lost)?,
         };
         let (head, body) = request.into_parts();
         let recorder = Recorder::new(body);
@@ -167,7 +187,7 @@ impl Login {
         if needs_login(&response, &token)
             && let Some(body) = recorder.rewind()
         {
-            let token = self.token(&channel, Some(&token)).await?;
+            let token = self.token(&channel, Some(&token)).await.map_err(mark_if_lost)?;
             return send(channel, Request::from_parts(head, body), token).await;
         }
         recorder.stop();
@@ -177,11 +197,15 @@ impl Login {
     /// The latest token. Logs in if there is none, or if it is the refused one.
     async fn token(&self, channel: &Transport, refused: Option<&Token>) -> Result<Token, Status> {
         let mut latest = self.latest.lock().await;
-        if let Some(token) = latest.as_ref().filter(|token| Some(*token) != refused) {
+        if let Some(token) = latest.token.as_ref().filter(|token| Some(*token) != refused) {
             return Ok(token.clone());
         }
-        let token = self.credentials.log_in_at(channel.clone()).await?.map(HeaderValue::try_from).transpose();
-        Ok(latest.insert(token.map_err(|_| Status::internal("the node sent a malformed token"))?).clone())
+        let outcome = self.credentials.log_in_at(channel.clone()).await;
+        let text = outcome.map_err(|failure| latest.cause_of(failure))?;
+        let token = text.map(HeaderValue::try_from).transpose();
+        let token = token.map_err(|_| Status::internal("the node sent a malformed token"))?;
+        *latest = Latest { token: Some(token.clone()), wrong_password: None };
+        Ok(token)
     }
 }
 
