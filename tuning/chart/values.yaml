@@ -31,6 +31,7 @@ keyspaces: {}
 keyspaceDomain: ""
 
 # A node derives its cores and its memory budget from the limits. Give whole CPUs.
+# Without a CPU limit, the cores are the CPU request, rounded up, or else 2.
 resources:
   limits: {cpu: 2, memory: 4Gi}
 
@@ -74,6 +75,8 @@ podDisruptionBudget:
   enabled: true
 # A rollout stops a member only while all others are ready. It needs rights for the whole cluster: see upgrade.md.
 rolloutGuard: true
+# The pause of a rollout after each pod. Keep it above the time for which DNS caches the address of a pod.
+minReadySeconds: 35
 
 antiAffinity:
   # With false, pods share a host if there are too few hosts.
@@ -134,6 +137,8 @@ restore:
   timeline: ""
   attempt: 0
   nativeBackup: ""
+  pin: ""
+  expectClusterId: ""
   redistribute: false
   # What the restored cluster does not get: keyspaces by name, and the native keys.
   withoutKeyspaces: []

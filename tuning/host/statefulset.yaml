@@ -2,7 +2,7 @@
 #
 #   1. Build the image with package.sh, push it to your registry, and enter its name below.
 #   2. Copy seccomp.json to /var/lib/kubelet/seccomp/ on each Kubernetes node. It allows io_uring.
-#      Or set seccompProfile below to {type: RuntimeDefault}: the nodes then use epoll.
+#      Or set seccompProfile below to {type: RuntimeDefault}: if that denies io_uring, the nodes use epoll.
 #   3. kubectl apply -f rollout-guard.yaml
 #      Without it, a change of this file while a pod is not ready can stop a member that the quorum needs.
 #   4. kubectl apply -f statefulset.yaml
@@ -43,6 +43,8 @@ spec:
   replicas: 3
   # The first start needs all three members.
   podManagementPolicy: Parallel
+  # DNS caches the old address of a pod for 30 s. A faster rollout leaves clients without any valid address.
+  minReadySeconds: 35
   selector:
     matchLabels: {app.kubernetes.io/name: distribkv}
   template:
@@ -88,6 +90,17 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # For `kubectl exec POD -- kvctl`, which reaches its own pod without DNS.
+            - {name: KVCTL_ENDPOINTS, value: "$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2379"}
+            - {name: KVCTL_CONNECT_TO, value: "$(KVCTL_ENDPOINTS)=127.0.0.1:2379"}
+            # Only the volume is writable.
+            - {name: TMPDIR, value: /var/lib/distribkv}
+            - name: DISTRIBKV_RECOVERY_ADVICE
+              value: >-
+                if the other members have a quorum, set --initial-cluster-state=existing in the StatefulSet,
+                delete the claim data-$(POD_NAME) and this pod, and run in another pod:
+                kvctl member replace $(POD_NAME) $(POD_NAME)
+                --peer-urls http://$(POD_NAME).distribkv.$(POD_NAMESPACE).svc:2380
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -108,6 +121,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           # Give whole CPUs. With a fractional quota, the kernel throttles the executors.
+          # Without a CPU limit, add --cores=N above.
           resources:
             limits: {cpu: "2", memory: 4Gi}
           securityContext:

@@ -22,6 +22,11 @@ SYNC_SECONDS = 1
 PROBES = ["startupProbe", "livenessProbe", "readinessProbe"]
 
 
+def ready_condition(status: str, since: str = "2020-01-01T00:00:00Z") -> dict[str, str]:
+    """With the default time, a rollout does not wait for minReadySeconds."""
+    return {"type": "Ready", "status": status, "lastTransitionTime": since}
+
+
 class Kubelet:
     def __init__(self, api: ApiServer, namespace: str, kvserver: Path) -> None:
         self.api = api
@@ -74,7 +79,7 @@ class Kubelet:
             pod.start(inputs)
         ready = str(all(pod.passes(probe) for probe in PROBES if probe in pod.container))
         if pod.process and [it["status"] for it in manifest["status"].get("conditions", [])] != [ready]:
-            status = {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}
+            status = {"phase": "Running", "conditions": [ready_condition(ready)]}
             # The patch fails if the pod was deleted or replaced meanwhile.
             patch = json.dumps({"metadata": {"uid": pod.uid}, "status": status})
             flags = [self.namespace_flag, "--subresource=status", f"--patch={patch}"]

@@ -1,6 +1,7 @@
 """The Helm chart, in a namespace that enforces the Pod Security level `restricted`."""
 
 import json
+import re
 import socket
 import ssl
 
@@ -125,6 +126,15 @@ def archived(pod):
     return sorted((span["keyspace"], span["last_revision"]) for span in spans)
 
 
+def restore_values(flags):
+    """The values for the flags that a restore has printed."""
+    values = []
+    for flag, text in re.findall(r"--(\S+) (\S+)", flags):
+        key = re.sub(r"-(.)", lambda found: found[1].upper(), flag)
+        values.append(f"restore.{key}={text if key == 'toRevision' else json.dumps(text)}")
+    return ",".join(values)
+
+
 def wait_for_snapshots(pod, count):
     wait_for("snapshots", lambda: get(2382, "/metrics", pod.ip), lambda it: f"snapshots_total {count}" in it)
 
@@ -193,6 +203,28 @@ def test_lint():
 def test_refused_values(values, reason):
     done = attempt(*TEMPLATE, f"--set={values}")
     assert done.returncode != 0 and reason in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "flags"),
+    [
+        ("resources.requests.cpu=1", []),
+        ("resources=null", ["--no-pin", "--cores=2"]),
+        ("resources.limits.cpu=null,resources.requests.cpu=100m", ["--no-pin", "--cores=1"]),
+        ("resources.limits=null,resources.requests.cpu=2.5", ["--no-pin", "--cores=3"]),
+        ("resources.limits=null,resources.requests.cpu=4", ["--no-pin", "--cores=4"]),
+        ("resources=null,extraArgs={--cores=8}", ["--no-pin", "--cores=2", "--cores=8"]),
+    ],
+)
+def test_cores_without_a_cpu_limit(values, flags):
+    (container,) = pod_of(render(values))["spec"]["containers"]
+    assert [flag for flag in container["args"] if flag.startswith(("--no-pin", "--cores"))] == flags
+
+
+@pytest.mark.parametrize(("value", "seconds"), [("null", 35), ("0", 0), ("70", 70)])
+def test_pause_of_a_rollout(value, seconds):
+    (members,) = of_kind("StatefulSet", render(f"minReadySeconds={value}"))
+    assert members["spec"]["minReadySeconds"] == seconds
 
 
 def test_objects_for_operators():
@@ -320,6 +352,38 @@ def test_scale_and_replace(release, directory, values):
         assert all("io_uring" in line for line in denied), denied
 
 
+def test_commands_in_a_pod(release, directory):
+    """The pod's name does not resolve, and only its volume is writable."""
+    create_secret(release, directory)
+    release.install(f"{TLS},replicas=1")
+    pod, backup = release.pod(0), "/var/lib/distribkv/backup"
+    release.kubelet.hosts.write_text("")
+    pod.execute("kvctl", "status")
+    write_key(release)
+    pod.execute("kvctl", "backup", backup)
+    pod.execute("kvctl", "keyspace", "restore", "copy", backup, "--from-keyspace=etcd")
+    assert pod.execute("kvctl", "--keyspace=copy", "get", "key") == "value"
+    assert "/var/lib/distribkv" in pod.execute("kvserver", "tune", "--seconds=1")
+
+
+def test_archiver_before_the_members(release, directory):
+    create_claim(release, directory)
+    release.install("replicas=1")
+    scale = f"kubectl -n {NAMESPACE} scale statefulset distribkv --replicas"
+    release.upgrade(f"{ARCHIVE} --wait")
+    first = release.archiver()
+    release.run(f"{scale}=0")
+    wait_for("the end of the member", lambda: "distribkv-0" not in release.kubelet.pods)
+    release.run(f"kubectl -n {NAMESPACE} delete pod {first.name}")
+    wait_for("a new archiver", lambda: set(release.kubelet.pods) - {first.name})
+    pod = release.archiver()
+    wait_for_line(pod, "waiting")
+    assert not pod.passes("readinessProbe")
+    release.run(f"{scale}=1")
+    wait_for("the readiness of the archiver", lambda: pod.passes("readinessProbe"))
+    assert not pod.exit_codes
+
+
 def test_tls_for_a_running_cluster(release, directory):
     release.install("replicas=3")
     write_key(release)
@@ -359,6 +423,9 @@ def test_lost_volume_in_the_state_new(release):
     write_key(release)
     release.lose_volumes(1)
     assert_refused(release.pod(1), 20)
+    log = release.pod(1).log.read_text()
+    replace = readme_commands("Replace a lost volume")[3].partition(" -- ")[2]
+    assert " ".join(replace.split()) in log and "--recover" not in log
     release.follow("Replace a lost volume")
     assert_one_cluster(release, 3)
 
@@ -420,7 +487,7 @@ def test_archive(release, directory):
 
 
 def test_restore(release, directory):
-    uninstall, delete_volumes, restore, end_restore, serve = commands_with_claim("Restore")
+    uninstall, delete_volumes, restore, _logs, end_restore, serve = commands_with_claim("Restore")
     create_key, store_key, use_key, back_up = commands_with_claim("Encryption")
     create_secret(release, directory)
     create_claim(release, directory)
@@ -451,6 +518,13 @@ def test_restore(release, directory):
     release.run(delete_volumes)
     release.run(f"{restore},restore.toRevision=2")
     assert sorted(release.kubelet.pods) == [f"distribkv-{index}" for index in range(3)]
+    logs = [release.pod(index).log.read_text() for index in range(3)]
+    (flags,) = {re.search(r"restore every node with (.*), before", log)[1] for log in logs}
+    release.run(uninstall)
+    wait_for("the end of all pods", lambda: list(release.kubelet.pods), lambda pods: not pods)
+    release.run(delete_volumes)
+    release.run(f"{restore} --set-json '{restore_values(flags)}'")
+    assert flags in release.pod(2).log.read_text()
     release.run(end_restore)
     release.run(serve)
     assert_one_cluster(release, 3)

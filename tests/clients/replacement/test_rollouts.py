@@ -6,6 +6,7 @@ import time
 import pytest
 import yaml
 
+from kubelet import ready_condition
 from kubernetes import ControllerManager
 from processes import attempt, run, wait_for
 from release import CHART, HELM, NAMESPACE
@@ -17,6 +18,8 @@ GUARD = HOST / "rollout-guard.yaml"
 UNGUARDED_RELEASE = "de8d84d6"
 # The API server loads new policies once a second.
 POLICY_SECONDS = 3
+# For a pod that is ready since this time, minReadySeconds never pass.
+FUTURE = "2200-01-01T00:00:00Z"
 
 
 class StatefulSet:
@@ -37,8 +40,8 @@ class StatefulSet:
         pods = json.loads(self.kubectl("get", "pods", "--output=json"))["items"]
         return [pod["metadata"]["uid"] for pod in pods]
 
-    def set_ready(self, index, is_ready, phase="Running"):
-        status = {"phase": phase, "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+    def set_ready(self, index, is_ready, phase="Running", **condition):
+        status = {"phase": phase, "conditions": [ready_condition(str(is_ready), **condition)]}
         patch = json.dumps({"status": status})
         self.kubectl("patch", "pod", f"distribkv-{index}", "--subresource=status", f"--patch={patch}")
 
@@ -95,6 +98,11 @@ def check_rollout(pods, begin):
     pods.wait_for_status(readyReplicas=1)
     pods.set_ready(2, True)
     pods.wait_for_status(readyReplicas=2)
+    assert pods.uids() == uids
+
+    # Clients may not know the new address of a pod that has just become ready.
+    pods.set_ready(0, True, since=FUTURE)
+    pods.wait_for_status(readyReplicas=3, availableReplicas=2)
     assert pods.uids() == uids
     pods.set_ready(0, True)
     pods.replaced(1, uids)
@@ -160,6 +168,14 @@ def test_upgrade_of_a_chart_without_the_policy(pods, directory, is_ready):
         assert GUARD.name in attempt(*upgrade).stderr
         pods.kubectl("apply", f"--filename={GUARD}")
         check_rollout(pods, lambda: run(*upgrade))
+
+
+def test_a_removed_limit_stays_removed(pods):
+    values = "resources.limits.cpu=null,resources.requests.cpu=1"
+    run(*pods.helm("install", "distribkv", CHART, IMAGE, f"--set={values}"))
+    run(*pods.upgrade("image.tag=next"))
+    limits = pods.kubectl("get", "sts/distribkv", "-ojsonpath={..containers[0].resources.limits}")
+    assert json.loads(limits) == {"memory": "4Gi"}
 
 
 def test_both_policies_have_the_same_rules():

@@ -46,6 +46,26 @@ labelSelector:
     {{- include "distribkv.selector" . | nindent 4 }}
 {{- end -}}
 
+{{/* After --reuse-values, a removed limit or request is null, which Kubernetes would read as 0. */}}
+{{- define "distribkv.resources" -}}
+{{- $resources := . | default dict | deepCopy -}}
+{{- range $amounts := pick $resources "limits" "requests" -}}
+{{- range $name, $amount := $amounts -}}
+{{- if kindIs "invalid" $amount -}}
+{{- $_ := unset $amounts $name -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $resources }}
+{{- end -}}
+
+{{/* The CPU request, such as 1.5 or 1500m, rounded up. */}}
+{{- define "distribkv.requestedCores" -}}
+{{- $request := ((.Values.resources).requests).cpu | default 2 | toString -}}
+{{- $unitsPerCpu := hasSuffix "m" $request | ternary 1000 1 -}}
+{{ divf (trimSuffix "m" $request) $unitsPerCpu | ceil | max 1 }}
+{{- end -}}
+
 {{- define "distribkv.kvctlTls" -}}
 {{- if .Values.tls.secretName }}
             - {name: KVCTL_CACERT, value: /etc/distribkv/tls/ca.crt}

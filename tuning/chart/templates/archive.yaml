@@ -76,6 +76,8 @@ spec:
           {{- end }}
           env:
             - {name: KVCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+            # After repeated exits, the kubelet would delay the next start by up to 5 minutes.
+            - {name: KVCTL_WAIT, value: "true"}
             {{- include "distribkv.kvctlTls" . }}
             {{- if $archive.caSecretName }}
             - {name: AWS_CA_BUNDLE, value: /etc/distribkv/s3/ca.crt}
@@ -88,12 +90,12 @@ spec:
             {{- end }}
           ports:
             - {name: metrics, containerPort: 2382}
-          # It answers once the archiver has reached the store and the cluster.
+          # It passes once the archiver has reached the store and the cluster.
           readinessProbe:
             httpGet: {port: metrics, path: /metrics}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
-          resources: {{ $archive.resources | default dict | toJson }}
+          resources: {{ include "distribkv.resources" $archive.resources }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

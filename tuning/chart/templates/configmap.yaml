@@ -4,7 +4,7 @@
 {{- $url := printf "%s://%s.%s:2380" (include "distribkv.scheme" $) $pod (include "distribkv.domain" $) }}
 {{- $members = append $members (print $pod "=" $url) }}
 {{- end -}}
-# The settings for an empty volume. They are outside of the pod template, so that scaling restarts no member.
+# These variables are outside of the pod template, so that scaling restarts no member.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -13,3 +13,5 @@ data:
   # The list has every pod, so that empty pods cannot found a cluster without those that have data.
   INITIAL_CLUSTER: {{ join "," $members | quote }}
   INITIAL_CLUSTER_STATE: {{ include "distribkv.clusterState" . }}
+  # Only the volume is writable. An emptyDir would make `kubectl drain` refuse the pod.
+  TMPDIR: /var/lib/distribkv

@@ -42,16 +42,17 @@ spec:
   variables:
     - name: ready
       expression: params.status.?readyReplicas.orValue(0)
+    # A pod is available after minReadySeconds. Before Kubernetes 1.34, a parallel rollout ignores that field.
     - name: others
       expression: >-
-        variables.ready -
+        params.status.?availableReplicas.orValue(0) -
         (oldObject.status.?conditions.orValue([]).exists(it, it.type == 'Ready' && it.status == 'True') ? 1 : 0)
   validations:
     # Without a ready pod there is no quorum to lose.
     - expression: >-
         variables.ready == 0 ||
         (variables.others >= params.spec.replicas - 1 && variables.others >= params.status.replicas - 1)
-      message: the rollout waits until all other members are ready
+      message: the rollout waits until all other members are ready, and minReadySeconds have passed
 ---
 apiVersion: {{ $version }}
 kind: {{ $binding }}

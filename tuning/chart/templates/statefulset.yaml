@@ -20,6 +20,8 @@ spec:
   replicas: {{ .Values.replicas }}
   # The first start needs all members, and readiness needs a quorum.
   podManagementPolicy: Parallel
+  {{- /* After --reuse-values, a release of an earlier chart has no such value. */}}
+  minReadySeconds: {{ kindIs "invalid" .Values.minReadySeconds | ternary 35 .Values.minReadySeconds }}
   selector:
     matchLabels:
       {{- include "distribkv.selector" . | nindent 6 }}
@@ -72,6 +74,11 @@ spec:
             {{- if ne .Values.io "auto" }}
             - --io={{ .Values.io }}
             {{- end }}
+            {{- if not ((.Values.resources).limits).cpu }}
+            # The pod shares all CPUs of its host with other pods.
+            - --no-pin
+            - --cores={{ include "distribkv.requestedCores" . }}
+            {{- end }}
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
             # Plain text, because the kubelet has no client certificate for its probes.
@@ -107,7 +114,15 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # For `kubectl exec POD -- kvctl`.
             - {name: KVCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
+            # After a restart, DNS caches still have the address of the previous pod.
+            - {name: KVCTL_CONNECT_TO, value: "$(POD_NAME).{{ $domain }}:2379=127.0.0.1:2379"}
             {{- include "distribkv.kvctlTls" . }}
+            - name: DISTRIBKV_RECOVERY_ADVICE
+              value: >-
+                follow tuning/chart/replace-volume.md. If the other members have a quorum, set
+                initialClusterState=existing, delete the claim data-$(POD_NAME) and this pod, and run in
+                another pod: kvctl member replace $(POD_NAME) $(POD_NAME)
+                --peer-urls {{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
             {{- if $archive.caSecretName }}
             - {name: AWS_CA_BUNDLE, value: /etc/distribkv/s3/ca.crt}
             {{- end }}
@@ -139,7 +154,7 @@ spec:
           {{- end }}
           # The last line of a failed node has the cause and the remedy.
           terminationMessagePolicy: FallbackToLogsOnError
-          resources: {{ toJson .Values.resources }}
+          resources: {{ include "distribkv.resources" .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
