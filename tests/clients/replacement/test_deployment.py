@@ -22,6 +22,12 @@ def manifest(kind):
     return next(document for document in yaml.safe_load_all(MANIFEST.read_text()) if document["kind"] == kind)
 
 
+def unit_command(keys, settings, mounts):
+    """A shell reads the settings and expands the command line, as systemd would."""
+    script = f"{keys['Environment']}\n{settings}\nexec {keys['ExecStart']}"
+    return with_mounts(mounts, "sh", "-a", "-c", script)
+
+
 def test_systemd_unit(store, directory):
     programs = directory / "programs"
     programs.mkdir()
@@ -34,7 +40,7 @@ def test_systemd_unit(store, directory):
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_archive_unit(kvserver, directory, is_encrypted):
-    """A shell reads the settings and expands the command line, as systemd would."""
+    """The archiver starts before the cluster."""
     unit = HOST / "distribkv-archive.service"
     kvctl = kvserver.program.resolve().with_name("kvctl")
     mounts = {"/usr/local/bin": kvctl.parent, "/var/lib": directory}
@@ -48,11 +54,12 @@ def test_archive_unit(kvserver, directory, is_encrypted):
     if is_encrypted:
         settings = settings.replace("#DISTRIBKV_", "DISTRIBKV_").replace("/etc/distribkv", str(directory))
     with single("node", kvserver, directory) as node, Process("archiver", directory, "/metrics") as archiver:
-        node.start()
         settings = settings.replace("0.0.0.0:2382", archiver.address)
-        script = f"{settings}\nKVCTL_ENDPOINTS={node.client_url}\nexec {keys['ExecStart']}"
-        archiver.command = with_mounts(mounts, "sh", "-a", "-c", script)
-        archiver.start()
+        archiver.command = unit_command(keys, f"{settings}\nKVCTL_ENDPOINTS={node.client_url}", mounts)
+        archiver.launch()
+        archiver.wait_for_log("waiting")
+        node.start()
+        wait_for("the metrics", archiver.is_ready)
         wait_for("a snapshot", lambda: get(archiver.port, "/metrics"), lambda it: "snapshots_total 1" in it)
         names = re.compile(r"distribkv_archive_\w+")
         served = set(names.findall(get(archiver.port, "/metrics")))
@@ -64,7 +71,7 @@ def test_archive_unit(kvserver, directory, is_encrypted):
 
 
 def test_mirror_unit(kvserver, directory):
-    """The command of the unit follows another keyspace, and ends with 0 at the promotion."""
+    """The command of the unit waits for the node, follows another keyspace, and ends with 0 at the promotion."""
     unit = Path(shutil.copy(HOST / "distribkv-mirror@.service", directory / "distribkv-mirror@copy.service"))
     kvctl = kvserver.program.resolve().with_name("kvctl")
     mounts = {"/usr/local/bin": kvctl.parent}
@@ -77,11 +84,14 @@ def test_mirror_unit(kvserver, directory):
         url = node.client_url
         run(kvctl, "--endpoints", url, "keyspace", "create", "copy")
         settings = f"{(HOST / 'mirror.env').read_text()}\nMIRROR_SOURCE={url}\nKVCTL_ENDPOINTS={url}"
-        command = with_mounts(mounts, "sh", "-a", "-c", f"{settings}\nexec {keys['ExecStart']}")
+        command = unit_command(keys, settings, mounts)
         mirror = [kvctl, "--endpoints", url, "--keyspace", "copy", "mirror"]
         with Process("mirror", directory) as runner:
             runner.command = command
+            node.stop()
             runner.launch()
+            runner.wait_for_log("waiting")
+            node.start()
             wait_for("the load", lambda: run(*mirror, "status"), lambda it: "to switch" in it)
             run(*mirror, "fence", url, "--yes")
             run(*mirror, "promote", url)
