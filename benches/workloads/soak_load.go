@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -245,12 +246,26 @@ func (k *tenant) compactor() func(int) error {
 			return nil
 		}
 		return k.retry(func(ctx context.Context) error {
+			// A killed archiver reads the changes since its last upload again.
+			if archived := k.archivedRevision(); archived < due {
+				return fmt.Errorf("the archive ends at revision %d, before the compaction at %d", archived, due)
+			}
 			if _, err := k.operator.Compact(ctx, due); !errors.Is(err, rpctypes.ErrCompacted) {
 				return err
 			}
 			return nil
 		})
 	}
+}
+
+func (k *tenant) archivedRevision() (revision int64) {
+	paths, _ := filepath.Glob(filepath.Join(k.archive.url, k.name, "*", "events-*Z"))
+	for _, path := range paths {
+		var first, last int64
+		_, _ = fmt.Sscanf(filepath.Base(path), "events-%d-%d", &first, &last)
+		revision = max(revision, last)
+	}
+	return revision
 }
 
 // checkPage lists objects, which must be at least as new as their writes that were acknowledged before.
