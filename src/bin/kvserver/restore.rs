@@ -28,7 +28,7 @@ use crate::args::{NodeArgs, RestoreArgs, setup_of};
 use crate::event::{self, Event};
 use crate::placement::cores_of;
 use crate::restore_history::History;
-use crate::restore_progress::Progress;
+use crate::restore_progress::{start_progress, text_of_work};
 use crate::serve::follow_parent;
 use crate::{executor, inspect, logging, output, restore_source, restore_text};
 use distribkv_shard::config::CLUSTER_NODES_MAX;
@@ -208,11 +208,11 @@ pub fn store_image(
 ) -> Result<ClusterId, Exit> {
     let (result, cluster) =
         restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
-            let (progress, keys) = (Progress::start(), restore_text::key_count(&image));
+            let (progress, keys) = (start_progress(), restore_text::key_count(&image));
             let plan = plan(&image, settings, attempt, changes).map_err(failed)?;
             changes.check_cluster(plan.cluster())?;
-            let on_keys = |stored| progress.report(|| format!("stored {stored} of {keys} keys"));
-            let on_work = |work| progress.report_work(work);
+            let on_keys = |stored| progress.show(|| format!("stored {stored} of {keys} keys"));
+            let on_work = |work| progress.show(|| text_of_work(work));
             plan.write(env, cores, &on_keys, &WorkCounter::new(&on_work)).await.map_err(failed)?;
             Ok((restore_text::result(&image, revision, settings, plan.cluster()), plan.cluster()))
         })?;
@@ -251,8 +251,8 @@ pub fn store_survivor(
 ) -> Result<DirectoryReport, Exit> {
     let from = format!("--from-data-dir {}", source.path.display());
     restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
-        let progress = Progress::start();
-        let report = |work| progress.report_work(work);
+        let progress = start_progress();
+        let report = |work| progress.show(|| text_of_work(work));
         restore_survivor(env, settings, cores, &source, attempt, without_ports, &WorkCounter::new(&report))
             .await
             .map_err(failed)

@@ -15,7 +15,7 @@ use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
 use crate::args::RestoreArgs;
 use crate::event::Event;
 use crate::output;
-use crate::restore_progress::Progress;
+use crate::restore_progress::start_progress;
 
 pub fn open(from: &Path, settings: &Settings, args: &RestoreArgs) -> Result<Source, Exit> {
     let key = args.key.load().map_err(SourceError::from)?;
@@ -32,8 +32,8 @@ pub fn load(
 ) -> Result<(Image, Option<Chosen>), Exit> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|source| Exit::Io { what: "starting the download".into(), source })?;
-    let progress = Progress::start();
-    let on_progress = &mut |line: &dyn Fn() -> String| progress.report(line);
+    let progress = start_progress();
+    let on_progress = &mut |line: &dyn Fn() -> String| progress.show(line);
     let on_point = |point: &ClusterPoint| {
         let text = format!("kvserver restore: restoring {}", point.etcd);
         output::stdout().last_line(Event::info("point_chosen", &text).with("revision", point.etcd.revision));
@@ -56,10 +56,10 @@ pub fn load(
 
 /// Verifies a database of etcd.
 pub fn read_etcd(path: &Path, check: HashCheck) -> Result<Snapshot, Exit> {
-    let progress = Progress::start();
+    let progress = start_progress();
     File::open(path)
         .map_err(SnapshotError::Read)
-        .and_then(|file| Snapshot::verify(file, check, &mut |line| progress.report(line)))
+        .and_then(|file| Snapshot::verify(file, check, &mut |line| progress.show(line)))
         .map_err(|error| SourceError::Snapshot(path.display().to_string(), error).into())
 }
 
