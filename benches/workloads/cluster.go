@@ -254,10 +254,19 @@ func (c *cluster) answers(url string) bool {
 	return err == nil
 }
 
-// metric returns 0 if the sample is missing.
-func (c *cluster) metric(url, name string) (number float64) {
+func (c *cluster) metric(url, name string) float64 {
 	text, _ := c.request("GET", url+"/metrics", "")
-	_, rest, _ := strings.Cut(text, "\n"+name+" ")
-	_, _ = fmt.Sscan(rest, &number)
-	return number
+	return sumOfMetric(text, name)
+}
+
+// sumOfMetric adds the samples of all labels, unless the name has labels. It returns 0 if there is none.
+func sumOfMetric(text, name string) (sum float64) {
+	for line := range strings.Lines(text) {
+		if strings.HasPrefix(line, name+" ") || strings.HasPrefix(line, name+"{") {
+			var number float64
+			_, _ = fmt.Sscan(line[strings.LastIndex(line, " "):], &number)
+			sum += number
+		}
+	}
+	return sum
 }

@@ -109,6 +109,7 @@ func runSoak(ctx context.Context, opts *options) error {
 		if ctx.Err() == nil {
 			s.checkEnd()
 		}
+		s.meter.printWindows()
 		s.meter.judge(&s.verdicts, float64(opts.soakRate))
 		err = errors.Join(s.verdicts.report(), context.Cause(ctx))
 	}

@@ -16,31 +16,55 @@ import (
 
 const (
 	samplesPerKill = 5
+	windows        = 6
 	// A shorter run still fills its caches, its log and its archive.
 	judgedFrom = 55 * time.Minute
 	// A cluster that slows down would hide the growth of its files.
 	rateShareMin = 0.9
 )
 
-// A level is a figure that must not keep growing. Those of a node are the spared node's.
+// A level is a figure of each sample. Those of a node are the spared node's.
 type level struct {
 	name           string
-	factor, margin float64
-	read           func(s *soak, writes sample) float64
+	factor, margin float64 // A level without a factor only explains the others.
+	read           func(reading) float64
+}
+
+// A reading has the sources of one sample.
+type reading struct {
+	*node
+	metrics, archiveDir string
+	writes              sample
 }
 
 var levels = []level{
-	// A node shrinks its cache as its heap grows, which would hide a leak.
-	{"memory_mib", 1.1, 4, func(s *soak, _ sample) float64 {
-		cache := s.cluster.metric(s.cluster.urls()[0], "distribkv_block_cache_size_bytes")
-		return (float64(s.cluster.nodes[0].process.memory("RssAnon")) - cache) / (1 << 20)
+	{name: "mapped_mib", read: resident("RssFile")},
+	{name: "anonymous_mib", read: anonymousMiB},
+	{name: "cache_mib", read: cacheMiB},
+	{name: "memtables_mib", read: memtablesMiB},
+	// The cache shrinks as the heap grows, and the memtables vary with the flushes. Both would hide a leak.
+	{"other_heap_mib", 1, 4, func(r reading) float64 {
+		return anonymousMiB(r) - cacheMiB(r) - memtablesMiB(r)
 	}},
-	{"descriptors", 1, 4, func(s *soak, _ sample) float64 { return extraDescriptors(s.cluster.nodes[0].process) }},
-	{"disk_mib", 1.2, 16, func(s *soak, _ sample) float64 {
-		return allocatedMiB(s.cluster.nodes[0].dataDir)
-	}},
-	{"archive_mib", 1.2, 16, func(s *soak, _ sample) float64 { return allocatedMiB(s.archive.url) }},
-	{"p99_ms", 1.4, 10, func(_ *soak, writes sample) float64 { return writes.P99.Seconds() * 1e3 }},
+	{"sessions", 1.2, 16, gauge("distribkv_sessions", 1)},
+	{"descriptors", 1, 4, func(r reading) float64 { return extraDescriptors(r.process) }},
+	{"disk_mib", 1.2, 16, func(r reading) float64 { return allocatedMiB(r.dataDir) }},
+	{"archive_mib", 1.2, 16, func(r reading) float64 { return allocatedMiB(r.archiveDir) }},
+	{"p99_ms", 1.4, 10, func(r reading) float64 { return r.writes.P99.Seconds() * 1e3 }},
+}
+
+var (
+	anonymousMiB = resident("RssAnon")
+	cacheMiB     = gauge("distribkv_block_cache_size_bytes", 1<<20)
+	memtablesMiB = gauge("distribkv_memtable_size_bytes", 1<<20)
+)
+
+func resident(field string) func(reading) float64 {
+	return func(r reading) float64 { return float64(r.process.memory(field)) / (1 << 20) }
+}
+
+func gauge(name string, unit float64) func(reading) float64 {
+	return func(r reading) float64 { return sumOfMetric(r.metrics, name) / unit }
 }
 
 // extraDescriptors omits one descriptor for each existing file. The number of files varies with the merges, and
@@ -92,8 +116,11 @@ func (m *meter) sample(s *soak, elapsed time.Duration) {
 	m.rates = append(m.rates, float64(writes.Calls)/(elapsed-m.elapsed).Seconds())
 	m.elapsed = elapsed
 	line := fmt.Sprintf("sample at=%s writes=%d", elapsed.Round(time.Second), writes.Calls)
+	spared := s.cluster.nodes[0]
+	metrics, err := s.cluster.request("GET", spared.url+"/metrics", "")
+	s.verdicts.record("the spared node reports its metrics", err)
 	for _, l := range levels {
-		figure := l.read(s, writes)
+		figure := l.read(reading{spared, metrics, s.archive.url, writes})
 		m.series[l.name] = append(m.series[l.name], figure)
 		line += fmt.Sprintf(" %s=%.0f", l.name, figure)
 	}
@@ -101,11 +128,30 @@ func (m *meter) sample(s *soak, elapsed time.Duration) {
 	hostLoad, _, _ := strings.Cut(string(loadAverages), " ")
 	line += fmt.Sprintf(" median_ms=%.1f longest_ms=%d cpu_s=%.1f host_load=%s retries=%d",
 		writes.Median.Seconds()*1e3, writes.Longest.Milliseconds(),
-		s.cluster.nodes[0].process.cpuTime().Seconds(), hostLoad, retries)
+		spared.process.cpuTime().Seconds(), hostLoad, retries)
 	if retries > 0 {
 		line += fmt.Sprintf(" last_error=%q", lastRetry)
 	}
 	log.Print(line)
+}
+
+// printWindows prints the median of each level in equal parts of the run.
+func (m *meter) printWindows() {
+	samples := len(m.rates)
+	if samples < windows {
+		return
+	}
+	fmt.Printf("%-16s", "median until")
+	for i := range windows {
+		fmt.Printf("%10s", (m.elapsed * time.Duration(i+1) / windows).Round(time.Second))
+	}
+	for _, l := range levels {
+		fmt.Printf("\n%-16s", l.name)
+		for i := range windows {
+			fmt.Printf("%10.1f", median(m.series[l.name][i*samples/windows:(i+1)*samples/windows]))
+		}
+	}
+	fmt.Println()
 }
 
 func (m *meter) judge(v *verdicts, rate float64) {
@@ -120,6 +166,9 @@ func (m *meter) judge(v *verdicts, rate float64) {
 	}
 	v.record("the load keeps its rate", tooSlow)
 	for _, l := range levels {
+		if l.factor == 0 {
+			continue
+		}
 		series := m.series[l.name]
 		middle, last := median(series[third:2*third]), median(series[2*third:])
 		limit := middle*l.factor + l.margin

@@ -16,6 +16,8 @@ const (
 	expiringKeys   = "/expiring/"
 	nativeTTL      = 10 * time.Second
 	nativeInterval = 200 * time.Millisecond
+	// It does not divide the interval between kills, so that they hit Clerks of all ages.
+	clerkLifetime = 47 * time.Second
 
 	checkEarly = "no native key expires early"
 	checkSums  = "the counter is exact"
@@ -26,8 +28,19 @@ type expiringKey struct {
 	deadline time.Time // counted from the sending of its put
 }
 
-// loadNativeKeys ends with the context, after its current calls. Only the Clerk retries.
-func (s *soak) loadNativeKeys(ctx context.Context) error {
+// loadNativeKeys ends with the context, after its current calls. Each Clerk brings new connections, logins
+// and sessions, which the nodes must free.
+func (s *soak) loadNativeKeys(ctx context.Context) (err error) {
+	for err == nil && ctx.Err() == nil {
+		err = s.useClerk(ctx)
+	}
+	return err
+}
+
+// useClerk sends calls for the lifetime of one Clerk. Only the Clerk retries.
+func (s *soak) useClerk(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, clerkLifetime)
+	defer cancel()
 	clerk, err := s.newClerk()
 	if err != nil {
 		return err
