@@ -41,7 +41,7 @@ pub fn load(
             note(format!("warning: {warning}"));
         }
         if point.is_unstable && settings.cluster.peers.len() > 1 {
-            let text = "warning: if the archiver still reaches its cluster, this command may select other keys \
+            let text = "warning: if the archiver still reaches its cluster, this may select other keys \
                         on another host, and the nodes then refuse each other. Pass the flags below there";
             note(text.into());
         }

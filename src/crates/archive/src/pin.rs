@@ -89,6 +89,6 @@ impl PinnedPoint {
 pub(crate) fn missing(part: &str) -> ArchiveError {
     ArchiveError::no_point(format!(
         "--pin: cannot find {part} as restored on the first node. Pass all flags that it has printed. If you \
-         did, the objects have expired or were removed: restore all nodes again, the first without these flags"
+         did, the objects are gone: restore all nodes again, the first without these flags"
     ))
 }

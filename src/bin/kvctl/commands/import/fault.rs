@@ -21,8 +21,8 @@ pub enum LineFault {
     NoObject,
     #[error(
         "it is JSON of etcdctl, whose `key` and `value` are in base64. Import that with `etcdctl get \
-         --prefix '' -w json | jq -c '.kvs[]? | {{key_base64: .key, value_base64: (.value // \"\"), lease}}' | \
-         kvctl import`"
+         --prefix '' -w json | jq -c '.kvs[]? | {{key_base64: .key, value_base64: (.value // \"\"), \
+         lease}}' | kvctl import`"
     )]
     Etcdctl,
     #[error("the input ends in the middle of this line, so it was cut off")]
