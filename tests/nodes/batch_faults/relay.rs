@@ -91,11 +91,12 @@ impl Relay {
         let (requests, to_client) = client.split();
         let (answers, to_node) = node.split();
         let back = if matches!(self.speed, Speed::Delayed(_)) { Speed::Full } else { self.speed };
+        let download = self.copy(answers, to_client, back);
         tokio::select! {
             biased;
             () = self.close.notified() => Ok(()),
             () = self.freeze.notified() => std::future::pending().await,
-            ended = or(self.copy(answers, to_client, back), self.copy(requests, to_node, self.speed)) => ended,
+            ended = or(download, self.copy(requests, to_node, self.speed)) => ended,
         }
     }
 
