@@ -19,8 +19,10 @@ pub struct EscapeFault {
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| escape_char(c, &mut text));
-        chunk.invalid().iter().for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
+        for c in chunk.valid().chars() {
+            escape_char(c, &mut text);
+        }
+        text.extend(chunk.invalid().iter().copied().map(escape_byte));
     }
     text
 }
@@ -30,15 +32,16 @@ pub fn escape_argument(bytes: &[u8]) -> String {
     if bytes == b"-" { "\\x2d".to_owned() } else { escape(bytes) }
 }
 
+fn escape_byte(byte: u8) -> String {
+    format!("\\x{byte:02x}")
+}
+
 fn escape_char(c: char, text: &mut String) {
     match c {
         '\\' => text.push_str("\\\\"),
         '\t' => text.push_str("\\t"),
         '\n' => text.push_str("\\n"),
-        c if c.is_control() => {
-            let mut bytes = [0; 4];
-            c.encode_utf8(&mut bytes).bytes().for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
-        }
+        c if c.is_control() => text.extend(c.encode_utf8(&mut [0; 4]).bytes().map(escape_byte)),
         c => text.push(c),
     }
 }

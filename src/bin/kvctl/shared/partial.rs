@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A file gets its name only when it is complete, verified and durable. Until then it is `NAME.partial`,
 //!   and an older file of that name is untouched.
-//! - An error and a signal remove the `.partial` file, see [`Partial`]. A `kill -9` leaves it, and the next
+//! - An error and a signal remove the `.partial` file. A `kill -9` leaves it, and the next
 //!   backup overwrites it.
 //! - A `.partial` file has one writer, which holds its lock.
 //! - Only the owner can read the file: it holds every key of the cluster.
@@ -52,6 +52,8 @@ impl Partial {
         watched.map_err(failed)?;
         let mut created = removal.lock().unwrap_or_else(PoisonError::into_inner);
         let out = create_alone(&path).map_err(failed)?;
+        // The umask may be stricter, and an old file may have other permissions.
+        out.set_permissions(Permissions::from_mode(MODE)).map_err(failed)?;
         *created = Some(path.clone());
         drop(created);
         Ok(Self { out, path, removal })
@@ -99,10 +101,7 @@ fn create_alone(partial: &Path) -> io::Result<File> {
         match out.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::new(
-                    io::ErrorKind::ResourceBusy,
-                    "another export or another backup is written there",
-                ));
+                return Err(io::Error::other("another export or another backup is written there"));
             }
             // Some network file systems have no locks.
             Err(TryLockError::Error(error)) => {
@@ -110,15 +109,12 @@ fn create_alone(partial: &Path) -> io::Result<File> {
                     "cannot lock {} ({error}): make sure that no other backup is written there",
                     partial.display()
                 ));
-                out.set_permissions(Permissions::from_mode(MODE))?;
                 return Ok(out);
             }
         }
         // The previous owner of the lock may have renamed or removed the file since it was opened.
         let locked = out.metadata()?;
         if fs::metadata(partial).is_ok_and(|file| (file.dev(), file.ino()) == (locked.dev(), locked.ino())) {
-            // The umask may be stricter, and an old file may have other permissions.
-            out.set_permissions(Permissions::from_mode(MODE))?;
             return Ok(out);
         }
     }

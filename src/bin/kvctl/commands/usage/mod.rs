@@ -11,8 +11,9 @@ use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::value_parser;
-use distribkv_client::keyspace::{KeyRange, Keyspace, Parts};
+use distribkv_client::keyspace::{KeyRange, Keyspace};
 use distribkv_client::wire::v1;
 use distribkv_client::{Clerk, Error, ErrorKind, range_of_prefix};
 use futures_lite::stream::{self, StreamExt as _};
@@ -111,15 +112,8 @@ impl Usage<'_> {
     async fn of_native(&self, clerk: &Clerk) -> Result<u64, Failure> {
         let (start, end) = range_of_prefix(self.prefix);
         let mut scan = clerk.scan(v1::ScanRequest { start, end, ..Default::default() });
-        let mut counter = SizeCounter::new(self.levels(), self.args.rows_max());
-        let progress = start_progress_at_terminal();
-        while let Some(kvs) = scan.next().await.map_err(not_counted)? {
-            for kv in kvs {
-                counter.add(&kv.key, kv.value.len());
-            }
-            progress.show(|| counter.progress_line());
-        }
-        let sizes = counter.finish();
+        let sizes =
+            self.count(async || scan.next().await, |kv| (kv.key, kv.value)).await.map_err(not_counted)?;
         self.print(&SizeReport { keyspace: KeyspaceName::Native, sizes, revision: None, status: None })
     }
 
@@ -128,7 +122,7 @@ impl Usage<'_> {
         let mut attempt = 1;
         let (sizes, revision) = loop {
             let mut parts = keyspace.stream(KeyRange::of_prefix(self.prefix)).await.map_err(not_counted)?;
-            match self.count(&mut parts).await {
+            match self.count(async || parts.next().await, |kv| (kv.key, kv.value)).await {
                 Ok(sizes) => break (sizes, parts.revision()),
                 Err(error) if attempt < ATTEMPTS_MAX && is_transient(&error) => {
                     note(format_args!("the read was interrupted ({}); starting again", reason_of(&error)));
@@ -142,12 +136,16 @@ impl Usage<'_> {
         self.print(&SizeReport { keyspace: name, sizes, revision, status })
     }
 
-    async fn count(&self, parts: &mut Parts) -> Result<Sizes, Error> {
+    async fn count<T>(
+        &self,
+        mut next_page: impl AsyncFnMut() -> Result<Option<Vec<T>>, Error>,
+        pair_of: fn(T) -> (Bytes, Bytes),
+    ) -> Result<Sizes, Error> {
         let mut counter = SizeCounter::new(self.levels(), self.args.rows_max());
         let progress = start_progress_at_terminal();
-        while let Some(kvs) = parts.next().await? {
-            for kv in kvs {
-                counter.add(&kv.key, kv.value.len());
+        while let Some(kvs) = next_page().await? {
+            for (key, value) in kvs.into_iter().map(pair_of) {
+                counter.add(&key, value.len());
             }
             progress.show(|| counter.progress_line());
         }
