@@ -121,6 +121,7 @@ install_test_tools() {
   need git git
   need openssl openssl
   need strace strace
+  need jq jq
   need npm npm
   need_python
   need_unpacked promtool prometheus
