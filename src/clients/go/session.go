@@ -19,8 +19,8 @@ type session struct {
 	id        uint64 // 0: not open
 	sequence  uint64 // of the latest batch
 	isInDoubt bool   // a batch with a lost attempt is neither answered nor fenced
-	// usedAt is when the latest answered request was sent. The shard counts from a later time.
-	usedAt time.Time
+	// When the latest answered request was sent and answered. The shard counts from a time in between.
+	usedAt, answeredAt time.Time
 	// isConfirmed is false after the shard was unavailable. Writes then wait for a KeepAlive, so that those
 	// which time out during an outage are known not to be executed.
 	isConfirmed bool
@@ -30,7 +30,8 @@ type session struct {
 func (s *session) prepare(ctx context.Context, conn *connection, key string, timeout time.Duration) *failure {
 	now := time.Now()
 	ttl := conn.config.SessionTTL
-	idle := s.idle(now)
+	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
+	idle := max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
 	switch {
 	case s.id == 0, idle >= ttl && !s.isInDoubt:
 		body := wire.Message{}.
@@ -54,15 +55,10 @@ func (s *session) prepare(ctx context.Context, conn *connection, key string, tim
 	return nil
 }
 
-func (s *session) idle(now time.Time) time.Duration {
-	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
-	return max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
-}
-
 // end handles a report that the session has expired. After `auth enable` or `auth disable`, that report is
 // early: the shard still has the session, and would apply a batch that a node has accepted before.
 func (s *session) end(ttl time.Duration) {
-	if s.isInDoubt && s.idle(time.Now()) < ttl+expiryDelay {
+	if s.isInDoubt && time.Since(s.answeredAt) < ttl+expiryDelay {
 		s.isConfirmed = false
 		return
 	}
@@ -81,7 +77,8 @@ func (s *session) stamp(body wire.Message) wire.Message {
 
 // confirm records that the shard has answered the latest request.
 func (s *session) confirm(sentAt time.Time) {
-	s.isInDoubt, s.usedAt, s.isConfirmed = false, sentAt, true
+	s.usedAt, s.answeredAt = sentAt, time.Now()
+	s.isInDoubt, s.isConfirmed = false, true
 }
 
 func (s *session) close(ctx context.Context, conn *connection) *failure {

@@ -21,8 +21,8 @@ class Session:
     def __init__(self, cluster: Cluster, shard: int) -> None:
         # Whether a batch with a lost attempt is neither answered nor fenced.
         self.is_in_doubt = False
-        # When the latest answered request was sent. The shard counts the time to live from no earlier.
-        self._used_at = 0.0
+        # When the latest answered request was sent and answered. The shard counts from a time in between.
+        self._used_at = self._answered_at = 0.0
         self._cluster = cluster
         self._shard = shard
         self._id: int | None = None
@@ -57,6 +57,7 @@ class Session:
     def confirm(self, sent_at: float) -> None:
         """Records that the shard has answered the latest request."""
         self._used_at = sent_at
+        self._answered_at = monotonic()
         self.is_in_doubt = False
 
     def end(self) -> None:
@@ -65,7 +66,7 @@ class Session:
         After `auth enable` or `auth disable`, that report is early: the shard still has the session, and
         would apply a batch that a node has accepted before.
         """
-        expires_at = self._used_at + self._cluster.options.session_ttl + EXPIRY_DELAY
+        expires_at = self._answered_at + self._cluster.options.session_ttl + EXPIRY_DELAY
         if not self.is_in_doubt or monotonic() >= expires_at:
             self.forget()
 
