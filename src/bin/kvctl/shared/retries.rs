@@ -47,7 +47,7 @@ impl Retries {
 #[derive(Debug, clap::Args)]
 pub struct WaitFlag {
     /// Waits for servers that do not answer at the start, instead of exiting with 3. Wrong settings,
-    /// credentials and certificates still end the command
+    /// refused credentials and a TLS mismatch with a cluster still end the command
     #[arg(long, env = "KVCTL_WAIT", hide_env_values = true, value_parser = FalseyValueParser::new())]
     wait: bool,
 }
