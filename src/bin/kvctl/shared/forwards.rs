@@ -7,7 +7,10 @@ use super::failure::Failure;
 
 /// Adds lists such as `a:1=localhost:2,b:1=localhost:3`. Errors name `setting` as their origin.
 pub fn add(mut security: Security, setting: &str, lists: &[String]) -> Result<Security, Failure> {
-    let parse = |text| address::parse(text).map_err(|fault| Failure::usage(format!("{setting} {fault}")));
+    let parse = |text: &str| {
+        let plain = text.trim().trim_start_matches("https://");
+        address::parse(plain).map_err(|fault| Failure::usage(format!("{setting} {fault}")))
+    };
     for pair in lists.iter().flat_map(|list| list.split(',')).filter(|pair| !pair.trim().is_empty()) {
         let Some((node, target)) = pair.split_once('=') else {
             let form = "expected NODE=TARGET, for example kv1.example:2379=localhost:12379";

@@ -160,6 +160,7 @@ impl From<Conflict> for MirrorFault {
 
 fn failure_of_source(error: &Error) -> String {
     let text = last_attempt(error).replace("(--cert and --key)", "(--source-cert and --source-key)");
+    let text = text.replace("--cacert", "--source-cacert").replace("--connect-to", "--source-connect-to");
     let tls = if error.is_transport_error() { "; if it has TLS, pass --source-cacert" } else { "" };
     format!("{text}{tls}{}", advice_for_root(error, "--source-user"))
 }
