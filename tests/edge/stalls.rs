@@ -127,13 +127,21 @@ fn a_stalled_call_without_a_deadline_ends_at_the_stall_timeout() {
 }
 
 #[test]
-fn an_answer_that_the_client_has_begun_to_accept_outlasts_its_deadline() {
+fn an_answer_outlasts_its_deadline_while_the_client_accepts_it() {
     let edge = TestEdge::start_with(EdgeLimits { deadline_default: STALL, ..EdgeLimits::DEFAULT });
     drop(store_large_value(&edge));
     let mut conn = Conn::open_with(&edge, &[(INITIAL_WINDOW_SIZE, 1000)]);
     let fields = post_with_timeout(SCAN_PATH, &format!("{}m", STALL.as_millis()));
     conn.send([get(1, "k"), call(3, fields, &message(&v1::ScanRequest::default()))].concat());
-    std::thread::sleep(STALL + 2 * STEP);
+    conn.send(get(5, "k"));
+    for _ in 0..25 {
+        std::thread::sleep(STEP);
+        conn.enlarge_window(1, 100);
+        conn.enlarge_window(3, 100);
+    }
+    conn.until("the unread answer is dropped", |conn| {
+        conn.answers.get(&5).is_some_and(|it| it.is_ended || it.reset.is_some())
+    });
     conn.enlarge_window(0, 1 << 20);
     conn.set(&[(INITIAL_WINDOW_SIZE, 1 << 20)]);
     assert_eq!([status(&mut conn, 1), status(&mut conn, 3)], ["0", "0"]);

@@ -16,13 +16,14 @@ const VALUE_BYTES: usize = 500_000;
 #[tokio::test]
 async fn imports_and_exports_outlast_their_timeout() {
     const KEYS: usize = 15;
-    let (cluster, relay) = Relay::with_node(Speed::BytesPerSecond(5_000_000)).await;
+    let (mut cluster, relay) = Relay::with_node(Speed::BytesPerSecond(5_000_000)).await;
+    cluster.kvctl_flags = "--timeout 1200ms".into();
     let line = json!({"key": "key/", "value": "v".repeat(VALUE_BYTES)}).to_string();
     let lines = Vec::from_iter((0..KEYS).map(|key| line.replacen('/', &key.to_string(), 1)));
     std::fs::write(cluster.dir().join("in"), lines.join("\n")).expect("a writable directory");
     for command in ["import in", "export out", "--keyspace etcd import in", "--keyspace etcd export out"] {
         let before = relay.moved_bytes();
-        cluster.kvctl(&format!("--timeout 1200ms {command}")).await.assert_prints(&["keys=15 "]);
+        cluster.kvctl(command).await.assert_prints(&["keys=15 "]);
         let moved = relay.moved_bytes() - before;
         assert!(moved < KEYS * VALUE_BYTES * 3 / 2, "{command} moved {moved} bytes");
     }

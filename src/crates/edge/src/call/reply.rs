@@ -11,7 +11,7 @@
 //! - An answer larger than the client's flow control windows is sent as they open.
 //! - An answer waits for its client until the call's deadline, but not longer than `stall_timeout` without
 //!   progress. A client cannot keep its memory in use. Watches have a memory limit instead.
-//! - A unary answer or a Scan outlasts its deadline once the client accepts it, because the link may be slow.
+//! - A unary answer or a Scan outlasts its deadline while the client accepts it, as on a slow link.
 //!   A client that no longer waits cancels the call.
 //! - A slow answer ends much earlier if others wait for its memory or its turn.
 //! - Nothing is sent after the trailers. A client that has gone is not an error.
@@ -201,8 +201,8 @@ pub(crate) struct Answers<E: Env> {
     timer: CallTimer,
     env: E,
     deadline: Option<Instant>,
-    /// Replaces the deadline when the client accepts the first bytes.
-    late_deadline: Option<Instant>,
+    /// The least time until the deadline after the client has accepted bytes.
+    grace: Option<Duration>,
     stall_timeout: Duration,
     rivals: Option<Rivals>,
 }
@@ -217,7 +217,7 @@ impl<E: Env> Answers<E> {
     ) -> Self {
         let (env, stall_timeout) = (scope.env().clone(), scope.limits().stall_timeout);
         let mut answers =
-            Self { stream, timer, env, deadline, late_deadline: deadline, stall_timeout, rivals: None };
+            Self { stream, timer, env, deadline, grace: None, stall_timeout, rivals: None };
         if let Some(tenant) = scope.tenant() {
             let (pool, keyspace) = (scope.memory().answers.clone(), tenant.id);
             answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
@@ -225,11 +225,9 @@ impl<E: Env> Answers<E> {
         answers
     }
 
-    /// Allows the longest timeout of a call for an answer that the client has begun to accept.
+    /// Lets progress postpone the deadline. A frozen client holds memory no longer than one that sets none.
     pub(crate) fn outlast_deadline<S: Store>(&mut self, scope: &Scope<E, S>) {
-        if self.deadline.is_some() {
-            self.late_deadline = Some(self.env.now() + scope.limits().deadline_max);
-        }
+        self.grace = Some(scope.limits().deadline_default);
     }
 
     /// Ends the answer if its client is slow while others wait.
@@ -283,7 +281,9 @@ impl<E: Env> Answers<E> {
         while !frames.is_empty() {
             let capacity = self.wait_for_capacity(frames.len()).await?;
             self.stream.data(frames.split_to(capacity.min(frames.len())))?;
-            self.deadline = self.late_deadline;
+            if let (Some(deadline), Some(grace)) = (self.deadline, self.grace) {
+                self.deadline = Some(deadline.max(self.env.now() + grace));
+            }
         }
         Ok(())
     }
