@@ -59,13 +59,18 @@ impl Connector {
             return Err(Spent.into());
         }
         let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
-        if let Some(target) = self.security.target_of(&self.address) {
+        let target = self.security.target_of(&self.address);
+        if let Some(target) = target {
             uri = format!("http://{target}").parse()?;
         }
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
-        let handshake = self.security.negotiate(tcp.call(uri).await?.into_inner(), &self.address);
+        let socket = match (tcp.call(uri).await, target) {
+            (Err(error), Some(target)) => return Err(format!("{error} at {target}").into()),
+            (socket, _) => socket?,
+        };
+        let handshake = self.security.negotiate(socket.into_inner(), &self.address);
         let stream = tokio::time::timeout(self.timeout.max(HANDSHAKE_TIMEOUT_MIN), handshake).await;
         let late = match (tls, self.security.keyspace()) {
             (Some(_), None) => "the TLS handshake timed out",
