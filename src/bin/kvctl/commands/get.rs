@@ -44,16 +44,18 @@ pub struct Args {
 
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let key = bytes_of(args.key.unwrap_or_default(), args.escaped)?;
+    let is_json = context.format == Format::Json;
     let found = if let Some(etcd) = &context.etcd {
         let Args { revision, stale: serializable, .. } = args;
         let request = pb::RangeRequest { key: key.clone(), revision, serializable, ..Default::default() };
-        etcd.range(request).await?.kvs.pop().map(|kv| (json_of_etcd_kv(&kv, json_of_kv), kv.value))
+        let kv = etcd.range(request).await?.kvs.pop();
+        kv.map(|kv| (is_json.then(|| json_of_etcd_kv(&kv, json_of_kv)), kv.value))
     } else {
         let request = v1::GetRequest { key: key.clone(), consistency: consistency_of(args.stale).into() };
-        context.clerk.get_with(request).await?.kv.map(|kv| (json_of_kv(&kv), kv.value))
+        context.clerk.get_with(request).await?.kv.map(|kv| (is_json.then(|| json_of_kv(&kv)), kv.value))
     };
     let Some((object, value)) = found else { return Err(hint::missing_key(context, &key).await) };
-    if context.format == Format::Json {
+    if let Some(object) = object {
         return print_json(&object);
     }
     print_bytes(&value)?;
