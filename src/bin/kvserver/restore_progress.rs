@@ -18,9 +18,9 @@ pub fn start_progress() -> Progress {
 }
 
 pub fn text_of_work(Work { verified_bytes, entries, copied_bytes }: Work) -> String {
-    let copied = format!("copied {}", Size(copied_bytes));
+    let copied = format!("copied {:#}", Size(copied_bytes));
     if verified_bytes == 0 && entries == 0 {
         return copied;
     }
-    format!("verified {}, applied {entries} log entries, {copied}", Size(verified_bytes))
+    format!("verified {:#}, applied {entries} log entries, {copied}", Size(verified_bytes))
 }

@@ -192,7 +192,7 @@ async fn from_one(
         }
         reader.feed(&bytes).map_err(damaged)?;
         received += bytes.len();
-        progress.show(|| format!("received {}", Size(received as u64)));
+        progress.show(|| format!("received {:#}", Size(received as u64)));
         // Each chunk is written when the next one arrives: a node that sends the header and then has no table
         // leaves standard output empty for the next node.
         if let Some(before) = held.replace(bytes) {

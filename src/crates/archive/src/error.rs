@@ -52,7 +52,7 @@ impl ArchiveError {
     #[must_use]
     pub fn is_access_denied(&self) -> bool {
         let (Self::Settings(text) | Self::Store(text)) = self else { return false };
-        text.contains("AccessDenied") || text.contains("403 Forbidden")
+        crate::s3::errors::is_access_denied(text)
     }
 }
 

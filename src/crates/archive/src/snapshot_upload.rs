@@ -55,7 +55,7 @@ impl SnapshotUpload {
             hash.feed(&blob);
             upload.write(&blob).await?;
             copied = self.bytes.min(copied + blob.len() as u64);
-            progress.show(|| format!("copied {} of {} of the snapshot", Size(copied), Size(self.bytes)));
+            progress.show(|| format!("copied {:#} of {:#} of the snapshot", Size(copied), Size(self.bytes)));
             if !spread.is_zero() {
                 sleep_until(started + spread.mul_f64(copied as f64 / self.bytes.max(1) as f64)).await;
             }

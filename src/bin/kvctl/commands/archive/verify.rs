@@ -376,7 +376,7 @@ struct Observed<'a> {
 
 impl BackupFile for Observed<'_> {
     fn read_at(&self, offset: u64, length: usize) -> std::io::Result<Vec<u8>> {
-        self.progress.show(|| format!("reading {} of {}", Size(offset), Size(self.length)));
+        self.progress.show(|| format!("reading {:#} of {:#}", Size(offset), Size(self.length)));
         self.file.read_at(offset, length)
     }
 }

@@ -126,7 +126,7 @@ async fn receive(
         partial.write(&encryptor.update(&part.blob))?;
         bytes += part.blob.len() as u64;
         let total = part.remaining_bytes.saturating_add(bytes);
-        progress.show(|| format!("received {} of {}", Size(bytes), Size(total)));
+        progress.show(|| format!("received {:#} of {:#}", Size(bytes), Size(total)));
     }
     partial.write(&encryptor.finish())?;
     // A plain file is read again, which describes any damage more exactly.

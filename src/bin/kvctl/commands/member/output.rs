@@ -70,7 +70,7 @@ fn detail_of(member: &MemberInfo, rates: &Rates) -> String {
         format!("unreachable: {}", escape(member.link_error.as_bytes()))
     } else if is_fetching(member) {
         let rate = rates.of(member).map(|(rate, left)| format!(", {}/s, {left} s left", Size(rate)));
-        format!("{} of {}{}", Size(member.bytes_done), Size(member.bytes_total), rate.unwrap_or_default())
+        format!("{:#} of {:#}{}", Size(member.bytes_done), Size(member.bytes_total), rate.unwrap_or_default())
     } else if member.replicas_behind > 0 {
         format!("{} replicas are catching up", member.replicas_behind)
     } else if let Some(url) = member.previous_urls.first() {

@@ -189,7 +189,7 @@ impl Source {
             file.write_all(&part.blob).map_err(MirrorFault::Spool)?;
             saved += part.blob.len() as u64;
             let total = saved + part.remaining_bytes;
-            progress.show(|| format!("saved {} of {} of a snapshot", Size(saved), Size(total)));
+            progress.show(|| format!("saved {:#} of {:#} of a snapshot", Size(saved), Size(total)));
         }
         // The snapshot of an etcd does not name its cluster.
         self.revision().await?;

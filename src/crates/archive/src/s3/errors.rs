@@ -71,6 +71,11 @@ pub(super) fn cause_of(error: &object_store::Error) -> String {
     }
 }
 
+/// Whether a text includes the [`cause_of`] a denied request.
+pub(crate) fn is_access_denied(text: &str) -> bool {
+    text.contains("AccessDenied") || text.contains("403 Forbidden")
+}
+
 pub(super) fn remedy_for(cause: &str) -> Option<&'static str> {
     REMEDIES.iter().find(|(name, _)| cause.contains(name)).map(|(_, remedy)| *remedy)
 }

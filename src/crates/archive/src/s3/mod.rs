@@ -1,7 +1,7 @@
 //! Single requests to a bucket, in the forms that most servers accept. The caller retries them.
 
 mod connections;
-mod errors;
+pub(crate) mod errors;
 pub(crate) mod listing;
 mod transport;
 pub(crate) mod variables;

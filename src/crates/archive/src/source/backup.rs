@@ -80,7 +80,7 @@ impl Backup {
     pub(super) fn read(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
         let (mut reader, mut offset) = (BackupReader::default(), 0);
         loop {
-            on_progress(&|| format!("verified {}", Size(offset)));
+            on_progress(&|| format!("verified {:#}", Size(offset)));
             let piece = from.read_at(offset, PIECE_BYTES).map_err(BackupFault::Read)?;
             if piece.is_empty() {
                 let is_finalized = reader.is_finalized();

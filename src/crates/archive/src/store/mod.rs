@@ -326,7 +326,7 @@ impl Store {
         let mut pending = VecDeque::from_iter(ranges.next().map(|range| start(range, None)));
         let mut received = 0;
         while let Some(task) = pending.pop_front() {
-            on_progress(&|| format!("downloaded {} of {}", Size(received), Size(length)));
+            on_progress(&|| format!("downloaded {:#} of {:#}", Size(received), Size(length)));
             let Piece { bytes, mut rest, .. } = task.finish().await?;
             // A server without ranges sends the whole object, so the next piece continues its answer.
             let wanted = if rest.is_some() { 1 } else { PIECES_MAX };

@@ -19,6 +19,11 @@ fn with_reason(code: Code, reason: Reason, text: &str) -> Status {
     Status::new(code, reason, format!("etcdserver: {text}"))
 }
 
+/// Whether a status has the prefix of etcd's errors, which is their only mark.
+pub(crate) fn is_of_etcd(status: &Status) -> bool {
+    status.error().message.starts_with("etcdserver:")
+}
+
 pub(crate) fn no_leader() -> Status {
     with_reason(Code::Unavailable, Reason::NoLeader, "no leader")
 }

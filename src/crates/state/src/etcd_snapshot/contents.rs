@@ -45,7 +45,7 @@ impl Step {
     #[must_use]
     pub fn describe(self, length: u64) -> String {
         match self {
-            Self::Hashed(bytes) => format!("verified {} of {}", Size(bytes), Size(length)),
+            Self::Hashed(bytes) => format!("verified {:#} of {:#}", Size(bytes), Size(length)),
             Self::Read(revision) => format!("read the changes up to revision {revision}"),
         }
     }

@@ -22,7 +22,7 @@ use distribkv_env::Env;
 
 use super::{Access, Caller};
 use crate::grpc::method::Services;
-use crate::grpc::{Code, Method, RawMessage, Status};
+use crate::grpc::{Code, Method, RawMessage, Status, etcd_error};
 
 mod limiter;
 mod line;
@@ -185,7 +185,7 @@ impl Entry {
     fn error_of<'a>(&self, status: &'a Status) -> &'a str {
         let text = status.error().message.as_str();
         let is_unparsed = self.request.get().is_none() && status.code() == Code::InvalidArgument;
-        if is_unparsed && !text.starts_with("etcdserver:") { "malformed request" } else { text }
+        if is_unparsed && !etcd_error::is_of_etcd(status) { "malformed request" } else { text }
     }
 }
 
