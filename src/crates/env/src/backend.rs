@@ -3,7 +3,7 @@
 //! | | io_uring | epoll |
 //! |---|---|---|
 //! | tasks | glommio | a single-threaded runtime of tokio |
-//! | sleeps | glommio's timers | one timerfd |
+//! | sleeps | one timerfd, and a watchdog | one timerfd |
 //! | files | requests to the ring | system calls on other threads |
 //!
 //! Files, sockets and sleeps follow the executor of their thread, so the server is compiled once. The limit

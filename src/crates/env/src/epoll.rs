@@ -79,7 +79,7 @@ impl Timer {
             self.expires_at = Instant::MAX;
         }
         if due < self.expires_at {
-            timers::set(&self.file, due, now);
+            timers::set(&self.file, due.since(now));
             self.expires_at = due;
         }
     }

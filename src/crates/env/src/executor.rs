@@ -12,10 +12,9 @@
 //! How many executors there are and what runs on them is decided elsewhere.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::Pin;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::task::{Poll, Waker};
+use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -25,7 +24,8 @@ use crate::backend::{self, Backend};
 use crate::os::ring_memory::on_small_pages;
 use crate::os::{cpu, process, uring};
 use crate::sleeps::Sleeps;
-use crate::timers::{PARK_MAX, Timers};
+use crate::timers::Timer;
+use crate::watchdog::Watchdog;
 use crate::{busy_poll, epoll};
 
 /// The memory that an executor locks: its rings, 24 to 28 KiB each on Linux 6.18, and its registered buffers,
@@ -87,7 +87,10 @@ impl ExecutorOptions {
             match self.build_on_rings() {
                 Err(error) if backend.is_none() => backend::fall_back(error.to_string()),
                 built => {
-                    return Ok(Executor::Uring(Box::new(built?), Timers::new().map_err(ExecutorError::Io)?));
+                    let executor = Box::new(built?);
+                    let timer = Timer::new().map_err(ExecutorError::Io)?;
+                    let watchdog = Watchdog::start(&executor).map_err(ExecutorError::Io)?;
+                    return Ok(Executor::Uring(executor, timer, watchdog));
                 }
             }
         }
@@ -132,32 +135,22 @@ fn remedy_for_denial(disabled: Option<&str>) -> &'static str {
 }
 
 enum Executor {
-    Uring(Box<LocalExecutor>, Timers),
+    Uring(Box<LocalExecutor>, Timer, Watchdog),
     Epoll(epoll::Executor, epoll::Timer),
 }
 
 impl Executor {
-    /// A waker with which another thread can end a park before the first turn, when no timer is set yet.
-    fn waker(&self) -> Waker {
-        let Self::Uring(executor, _) = self else { return Waker::noop().clone() };
-        let (sender, receiver) = mpsc::channel();
-        // Waking a task that has ended still wakes its executor.
-        executor.spawn(poll_fn(move |context| Poll::Ready(sender.send(context.waker().clone())))).detach();
-        receiver.try_recv().expect("glommio runs this task at once")
-    }
-
     /// Runs a task to its end, and the timers meanwhile. `None`: a task has panicked.
     fn run<T: 'static>(self, task: Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
         let sleeps = Sleeps::of_thread();
         match self {
-            Self::Uring(executor, mut timers) => {
+            Self::Uring(executor, mut timer, mut watchdog) => {
                 let _running = Running::begin();
                 Some(executor.run(async move {
-                    // These calls run their tasks at once. glommio may park before any later turn, and only a
-                    // timer ends that: see `timers`.
-                    timers.start(&sleeps.changed);
-                    let timer = sleeps.run_timer(move |due, now, _| timers.expire_by(due, now));
-                    glommio::spawn_local(timer).detach();
+                    timer.start(sleeps.changed.clone());
+                    let timing = sleeps
+                        .run_timer(move |due, now, _| watchdog.expect_turn(timer.expire_by(due, now), now));
+                    glommio::spawn_local(timing).detach();
                     task.await
                 }))
             }
@@ -311,16 +304,13 @@ pub fn start_on<T: Send + 'static, F: Future<Output = T> + 'static>(
     let thread = thread::Builder::new()
         .name(options.name.clone())
         .spawn(move || match options.build(backend) {
-            Ok(executor) => {
-                started.send(Ok(executor.waker())).ok();
-                executor.run(Box::pin(async move {
-                    drop(started);
-                    if !options.spin.is_zero() {
-                        schedule(busy_poll::run(options.spin));
-                    }
-                    busy_poll::counted(make_task()).await
-                }))
-            }
+            Ok(executor) => executor.run(Box::pin(async move {
+                started.send(Ok(())).ok();
+                if !options.spin.is_zero() {
+                    schedule(busy_poll::run(options.spin));
+                }
+                busy_poll::counted(make_task()).await
+            })),
             Err(error) => {
                 started.send(Err(error)).ok();
                 None
@@ -328,11 +318,7 @@ pub fn start_on<T: Send + 'static, F: Future<Output = T> + 'static>(
         })
         .map_err(ExecutorError::Io)?;
     let ended = |_| ExecutorError::Io(io::Error::other("the executor's thread ended while it started"));
-    let waker = standing.recv().map_err(ended)??;
-    // The first turn closes the channel.
-    while matches!(standing.recv_timeout(PARK_MAX), Err(RecvTimeoutError::Timeout)) {
-        waker.wake_by_ref();
-    }
+    standing.recv().map_err(ended)??;
     Ok(CoreThread { thread })
 }
 
@@ -402,26 +388,41 @@ mod tests {
         assert_eq!(order, Some(vec!["caller", "caller, still", "task"]));
     }
 
-    /// strace delays one of the first system calls of an executor for longer than glommio's preemption timer.
+    /// strace delays the system calls of some turns for longer than glommio's preemption timer, at the start
+    /// and during a sleep.
     #[test]
-    fn an_executor_starts_although_its_thread_stalls() {
-        use std::process::Command;
+    fn an_executor_continues_although_its_thread_stalls() {
+        use std::process::{Command, Stdio};
         if !Command::new("strace").args(["-o/dev/null", "true"]).status().is_ok_and(|it| it.success()) {
             return backend::skip("strace is missing or denied");
         }
-        for call in 1..=6 {
-            let output = Command::new("timeout")
-                .args(["30", "strace", "-f", "-o/dev/null", "--trace=io_uring_enter"])
-                .arg(format!("--inject=io_uring_enter:delay_exit=150000:when={call}"))
+        let stall = |first: u32| {
+            Command::new("timeout")
+                .args(["60", "strace", "-f", "-o/dev/null", "--trace=io_uring_enter"])
+                .arg(format!("--inject=io_uring_enter:delay_exit=300000:when={first}..{}", first + 7))
                 .arg(std::env::current_exe().expect("this program"))
-                .arg("a_spawned_task_runs_after_its_caller")
-                .output()
-                .expect("timeout runs");
-            assert!(
-                String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
-                "call {call}: {output:?}"
-            );
+                .arg("a_task_continues_after_each_sleep")
+                .stdout(Stdio::piped())
+                .spawn()
+        };
+        let runs: Vec<_> = (1..=12).map(stall).collect();
+        for (first, run) in (1..).zip(runs) {
+            let output = run.and_then(|child| child.wait_with_output()).expect("timeout runs");
+            let text = String::from_utf8_lossy(&output.stdout);
+            assert!(text.contains("ok. 1 passed"), "from call {first}: {output:?}");
         }
+    }
+
+    #[test]
+    fn a_task_continues_after_each_sleep() {
+        use crate::Env as _;
+        let ended = run(async || {
+            let env = crate::ring::RingEnv::new().expect("the kernel provides random numbers");
+            for _ in 0..3 {
+                env.sleep(Duration::from_millis(20)).await;
+            }
+        });
+        assert_eq!(ended, Some(()));
     }
 
     #[test]

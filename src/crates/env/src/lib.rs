@@ -41,6 +41,7 @@ mod pool;
 mod busy_poll;
 mod sleeps;
 mod timers;
+mod watchdog;
 mod requests;
 pub mod socket;
 pub mod executor;

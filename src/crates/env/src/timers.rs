@@ -23,17 +23,9 @@ use rustix::time::{
 use crate::Instant;
 use crate::signal::Signal;
 
-/// The time from the expiry of a timer to that of the spare one, or at most twice that.
-///
-/// glommio can park with runnable tasks: if its preemption timer expires or another thread wakes it between
-/// the poll for completions and the first task of a turn, it takes the turn for an idle one
-/// (`executor/mod.rs:1455` and `1617`). The next timer or completion then continues those tasks, so there is
-/// always a next timer, even when the first one has fired and the task that would set another is one of them.
-pub(super) const PARK_MAX: Duration = Duration::from_millis(200);
-
 /// The longest time until the next timer. It exceeds the sleep of an idle runner, which then needs no other.
 ///
-/// An idle core meets that fault only if two wake-ups reach it within microseconds, and any third one helps.
+/// It bounds the time until the [watchdog](crate::watchdog) notices a parked executor.
 const SLEEP_MAX: Duration = Duration::from_millis(1100);
 
 /// Creates a timer that is not set.
@@ -41,53 +33,46 @@ pub(super) fn create() -> io::Result<OwnedFd> {
     Ok(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?)
 }
 
-/// Sets a timer to `due`, which is after `now`. That also resets its count, so it is never read.
-pub(super) fn set(timer: impl AsFd, due: Instant, now: Instant) {
-    let it_value = Timespec::try_from(due.since(now)).expect("2^64 microseconds fit");
+/// Sets a timer to a delay above zero. That also resets its count, so it is never read.
+pub(super) fn set(timer: impl AsFd, delay: Duration) {
+    let it_value = Timespec::try_from(delay).expect("2^64 microseconds fit");
     let once = Itimerspec { it_interval: Timespec::default(), it_value };
     timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
 }
 
-/// The timers of an executor on io_uring, each with the time of its expiry.
-pub(super) struct Timers {
-    next: (OwnedFd, Instant),
-    /// It expires only if glommio parks after the other one has expired.
-    spare: (OwnedFd, Instant),
+/// The timer of an executor on io_uring.
+pub(super) struct Timer {
+    file: OwnedFd,
+    expires_at: Instant,
 }
 
-impl Timers {
+impl Timer {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { next: (create()?, Instant(0)), spare: (create()?, Instant(0)) })
+        Ok(Self { file: create()?, expires_at: Instant(0) })
     }
 
-    /// Starts the tasks that raise a signal after each expiry. They make their first requests within this
-    /// call, and `self` has to live as long as the executor runs.
-    pub(super) fn start(&self, expired: &Signal) {
-        for (timer, _) in [&self.next, &self.spare] {
-            let timer = PollableFd::new(timer.as_raw_fd()).expect("a glommio executor runs this task");
-            let expired = expired.clone();
-            let wait = async move {
-                loop {
-                    // After an error, the signal is raised too early, which is harmless.
-                    let _ = timer.readable().await;
-                    expired.raise();
-                }
-            };
-            glommio::spawn_local(wait).detach();
-        }
+    /// Starts the task that raises a signal after each expiry. `self` has to live as long as the executor
+    /// runs.
+    pub(super) fn start(&self, expired: Signal) {
+        let timer = PollableFd::new(self.file.as_raw_fd()).expect("a glommio executor runs this task");
+        let wait = async move {
+            loop {
+                // After an error, the signal is raised too early, which is harmless.
+                let _ = timer.readable().await;
+                expired.raise();
+            }
+        };
+        glommio::spawn_local(wait).detach();
     }
 
-    /// Makes sure that a timer expires at `due` or before. `due` is after `now`.
-    pub(super) fn expire_by(&mut self, due: Instant, now: Instant) {
+    /// Makes sure that it expires at `due` or before, and returns that time. `due` is after `now`.
+    pub(super) fn expire_by(&mut self, due: Instant, now: Instant) -> Instant {
         let due = due.min(now + SLEEP_MAX);
-        if self.next.1 <= now || due < self.next.1 {
-            set(&self.next.0, due, now);
-            self.next.1 = due;
+        if self.expires_at <= now || due < self.expires_at {
+            set(&self.file, due.since(now));
+            self.expires_at = due;
         }
-        if !(PARK_MAX / 4..=2 * PARK_MAX).contains(&self.spare.1.since(self.next.1)) {
-            self.spare.1 = self.next.1 + PARK_MAX;
-            set(&self.spare.0, self.spare.1, now);
-        }
+        self.expires_at
     }
 }
 
@@ -98,18 +83,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_timer_is_late_and_another_always_follows() {
-        let mut timers = Timers::new().expect("there are free descriptors");
+    fn the_timer_is_never_late() {
+        let mut timer = Timer::new().expect("there are free descriptors");
         let mut random = 1_u64;
         for now in (0..3_000_000).step_by(700).map(Instant) {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let due = Instant(now.0 + 1 + (random >> 42));
-            timers.expire_by(due, now);
-            let (next, spare) = (timers.next.1, timers.spare.1);
+            let next = timer.expire_by(due, now);
             assert!(now < next && next <= due && next <= now + SLEEP_MAX, "{now:?} {due:?} {next:?}");
-            assert!(next < spare && spare <= next + 2 * PARK_MAX, "{now:?} {next:?} {spare:?}");
         }
-        let left = timerfd_gettime(&timers.next.0).expect("it is a timer").it_value;
+        let left = timerfd_gettime(&timer.file).expect("it is a timer").it_value;
         assert!(Duration::try_from(left).is_ok_and(|left| left <= SLEEP_MAX), "{left:?}");
     }
 }
