@@ -516,3 +516,9 @@ def test_an_unfence_does_not_skip_the_member_behind_a_closed_forward(scene):
     forward.kill()
     assert f"127.0.0.1:{members[2].client_port}" in mirror.refusal(UNKNOWN, "unfence", *mirror.source)
     mirror.call("unfence", ",".join(member.client_url for member in members))
+
+
+def test_a_forced_promotion_warns_of_members_that_it_cannot_see(scene):
+    _, forward, mirror = forwarded(scene, "advertise-client-urls", "initial-advertise-peer-urls")
+    forward.kill()
+    assert "may still run behind a closed forward" in mirror.refusal(0, "promote", "--force")

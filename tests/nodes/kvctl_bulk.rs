@@ -114,13 +114,18 @@ async fn a_stopped_import_names_the_written_lines() {
 }
 
 #[tokio::test]
-async fn a_deletion_counts_more_keys_than_it_has_in_flight() {
-    let cluster = Cluster::quick(1).await;
+async fn a_deletion_puts_many_keys_into_each_log_entry() {
+    let mut cluster = Cluster::new(1, &["--shards", "1"]);
+    cluster.start_all().await;
     let kvctl = Kvctl(cluster.address(1).into());
-    let lines = (0..3000).map(|number| line_of(&format!("a/{number}{}", "k".repeat(number)), "v"));
+    let lines = (0..20_000).map(|number| line_of(&format!("a/{number}"), "v"));
     let input: String = lines.chain([line_of("a", "v"), line_of("a0", "v")]).collect();
-    assert_ends(start_import(&kvctl, "", &input), 0, &["ok keys=3002 "]);
-    assert_eq!(kvctl.text("delete --prefix a/"), "ok deleted=3000\n");
+    assert_ends(start_import(&kvctl, "", &input), 0, &["ok keys=20002 "]);
+    let index = || kvctl.json("status")["replicas"][0]["last_index"].as_u64().expect("an index");
+    let before = index();
+    assert_eq!(kvctl.text("delete --prefix a/"), "ok deleted=20000\n");
+    let entries = index() - before;
+    assert!((1..300).contains(&entries), "{entries} entries");
     assert_eq!(kvctl.text("scan --keys-only"), "a\na0\n");
 }
 

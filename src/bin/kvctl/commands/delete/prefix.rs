@@ -3,23 +3,21 @@
 //! Invariants for native keys:
 //! - Each key is deleted by a separate call, exactly once. The command is not atomic: a concurrent reader may
 //!   see some of the keys, and a key that is written at the same time may remain.
-//! - Memory holds the pages of one scan, and calls of about [`IN_FLIGHT_BYTES_MAX`].
+//! - Memory holds the pages of one scan, and at most [`CALLS_MAX`] calls.
 
 use distribkv_client::keyspace::KeyRange;
 use distribkv_client::wire::{etcdserverpb as pb, v1};
 use distribkv_client::{Clerk, Error, range_of_prefix};
 use serde_json::json;
-use tokio::task::JoinSet;
 
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::hint;
 use crate::shared::print::start_progress;
+use crate::shared::uploads::Uploads;
 
-/// The Clerk combines concurrent calls. With short keys, as many share a disk flush as in an import.
-const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
-/// The bytes that a call counts besides its key.
-const CALL_BYTES: usize = 112;
+/// The Clerk combines concurrent calls. As many keys share a disk flush as in an import.
+const CALLS_MAX: usize = 8192;
 
 pub async fn run(context: &Context, prefix: &[u8]) -> Result<(), Failure> {
     if prefix.is_empty() {
@@ -73,9 +71,8 @@ impl Deleted {
 async fn delete_native(clerk: &Clerk, prefix: &[u8]) -> Deleted {
     let (start, end) = range_of_prefix(prefix);
     let mut scan = clerk.scan(v1::ScanRequest { start, end, keys_only: true, ..Default::default() });
-    let (mut deleted, mut calls) = (Deleted::default(), JoinSet::new());
+    let (mut deleted, mut calls) = (Deleted::default(), Uploads::new(CALLS_MAX));
     let progress = start_progress();
-    let mut in_flight_bytes = 0;
     while deleted.failure.is_none() {
         let page = match scan.next().await {
             Ok(Some(page)) => page,
@@ -86,11 +83,7 @@ async fn delete_native(clerk: &Clerk, prefix: &[u8]) -> Deleted {
             }
         };
         for kv in page {
-            while in_flight_bytes >= IN_FLIGHT_BYTES_MAX
-                && let Some(ended) = calls.join_next().await
-            {
-                let (result, bytes) = ended.expect("a call does not panic");
-                in_flight_bytes -= bytes;
+            while let Some(result) = calls.make_room(kv.key.len()).await {
                 deleted.count(result);
                 progress.show(|| format!("deleted {} keys", deleted.keys));
             }
@@ -98,13 +91,11 @@ async fn delete_native(clerk: &Clerk, prefix: &[u8]) -> Deleted {
                 break;
             }
             let clerk = clerk.clone();
-            let bytes = kv.key.len() + CALL_BYTES;
-            in_flight_bytes += bytes;
-            calls.spawn(async move { (clerk.delete(kv.key).await, bytes) });
+            calls.start(kv.key.len(), async move { clerk.delete(kv.key).await });
         }
     }
-    while let Some(ended) = calls.join_next().await {
-        deleted.count(ended.expect("a call does not panic").0);
+    while let Some(result) = calls.next().await {
+        deleted.count(result);
     }
     deleted
 }

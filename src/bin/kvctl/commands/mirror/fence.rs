@@ -20,6 +20,7 @@ use super::fault::MirrorFault;
 use super::members::behind_forward;
 use super::pair::Pair;
 use super::ports::{Port, probe};
+use super::recorded::dialed;
 use super::remote::Remote;
 use super::source::{PROBE_TIMEOUT, members_at};
 
@@ -132,11 +133,12 @@ impl<'a> SourceFence<'a> {
         let (calls, until) =
             (clerk.with_timeout(PROBE_TIMEOUT).mirror_calls(), Instant::now() + FLUSH_TIME_MAX);
         for address in clerk.endpoints() {
+            let dialed = dialed(&self.pair.address, address);
             while let Err(error) = calls.alarms_at(address).await {
                 if error.is_from_learner() {
                     break;
-                } else if probe(address.clone()).await.port == Port::Closed {
-                    let Some(member) = behind_forward(&self.pair.source, address).await? else { break };
+                } else if probe(dialed.clone()).await.port == Port::Closed {
+                    let Some(member) = behind_forward(&self.pair.source, &dialed).await? else { break };
                     return Err(MirrorFault::MayHoldAlarm(format!(
                         "{address}, perhaps a forward to {member},"
                     )));

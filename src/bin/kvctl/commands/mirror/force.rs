@@ -13,7 +13,7 @@ use super::fault::MirrorFault;
 use super::lag::{REPORT_WAIT, age_ms, observe};
 use super::members::sockets_of_target;
 use super::ports::{Port, probe_all};
-use super::recorded::Recorded;
+use super::recorded::{Recorded, dialed};
 use super::remote::Remote;
 use super::status::{seconds, written_age_ms};
 use crate::shared::failure::Failure;
@@ -85,17 +85,21 @@ pub async fn send_promotion(session: &Session<'_, Remote>, skipped: u64) -> Resu
 /// addresses of `run` are lost. A source with open ports may still have lost its quorum or its keys.
 async fn check_ports(target: &Remote, mirror: &Mirror, is_incomplete: bool) -> Result<(), MirrorFault> {
     let recorded = Recorded::of(mirror);
-    let endpoints = recorded.endpoints();
+    let endpoints = Vec::from_iter(recorded.endpoints().iter().map(|it| dialed(recorded.arguments, it)));
+    let is_visible = recorded.members.are_visible_here();
     let all = recorded.members.clients.into_iter().chain(recorded.members.peers).chain(endpoints.clone());
     let (mut open, of_target) = tokio::join!(probe_all(all), sockets_of_target(target));
     open.retain(|it| it.port == Port::Open && (endpoints.contains(&it.address) || !it.is_among(&of_target)));
-    let Some(first) = open.first() else { return Ok(()) };
-    let text =
-        format!("the source accepts connections at {}, so two clusters may take writes", first.address);
-    if is_incomplete || open.iter().all(|it| !endpoints.contains(&it.address)) {
-        return Err(MirrorFault::Refused(format!(
-            "{text}. Stop it, or cut its clients off and pass --clients-moved"
-        )));
+    let cause = match open.first() {
+        Some(first) => format!("the source accepts connections at {}", first.address),
+        None if is_visible => return Ok(()),
+        None => "the source may still run behind a closed forward".into(),
+    };
+    let text = format!("{cause}, so two clusters may take writes");
+    let is_only_path_lost = !open.is_empty() && open.iter().all(|it| !endpoints.contains(&it.address));
+    if is_incomplete || is_only_path_lost {
+        let advice = "Stop it. If it has stopped, or no client can reach it, pass --clients-moved";
+        return Err(MirrorFault::Refused(format!("{text}. {advice}")));
     }
     note(format_args!("warning: {text}"));
     Ok(())

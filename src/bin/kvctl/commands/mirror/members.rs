@@ -53,8 +53,10 @@ fn classify(
     probes.retain(|it| is_local || !it.is_loopback());
     // A firewall often hides the peer ports.
     probes.retain(|it| clients.contains(&it.address) || is_open(it));
+    // An address that several members advertise is a load balancer.
+    let owners = |address| listed.iter().filter(move |it| addresses_of(it).contains(address)).map(|it| it.id);
     let is_visible = |member: &Member| {
-        let mut own = probes.iter().filter(|it| addresses_of(member).contains(&it.address));
+        let mut own = probes.iter().filter(|it| owners(&it.address).eq([member.id]));
         // A member without a name has never started.
         member.name.is_empty() || own.any(|it| is_open(it) || !answering.contains(&member.id))
     };
@@ -109,6 +111,15 @@ fn addresses_of(member: &Member) -> Vec<String> {
 mod tests {
     use super::Port::{Closed, Open, Silent};
     use super::*;
+
+    #[test]
+    fn a_load_balancer_shows_no_member() {
+        let address = "balancer:2379".to_owned();
+        let member = Member { name: "a".into(), client_ur_ls: vec![address.clone()], ..Member::default() };
+        let members = [1, 2].map(|id| Member { id, ..member.clone() });
+        let probes = vec![Probed { address, sockets: Vec::new(), port: Open }];
+        assert_eq!(classify(&members, &[1], probes, &[]).visible, Some(Visible::Nowhere));
+    }
 
     #[test]
     fn a_member_is_visible_only_at_a_port_of_its_own() {

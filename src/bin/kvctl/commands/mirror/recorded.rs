@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::{fmt, fs};
 
-use distribkv_base::input::address::parse_endpoints;
+use distribkv_base::input::address::{are_same, parse_endpoints};
 use distribkv_state::mvcc::Mirror;
 
 const SEPARATOR: &str = " # members ";
@@ -86,6 +86,14 @@ impl fmt::Display for Recorded<'_> {
     }
 }
 
+/// The address that a command with these arguments connects to in place of this one.
+pub fn dialed(arguments: &str, address: &str) -> String {
+    let pairs = arguments.rsplit_once(" --source-connect-to ").unwrap_or_default().1.trim_matches('\'');
+    let mut pairs = pairs.split(',').filter_map(|pair| pair.split_once('='));
+    let pair = pairs.rfind(|(node, _)| addresses_in(node).iter().any(|it| are_same(it, address)));
+    pair.and_then(|(_, target)| addresses_in(target).pop()).unwrap_or_else(|| address.into())
+}
+
 /// The addresses in a list of endpoints or URLs. An invalid one, such as a Unix socket, is left out.
 pub fn addresses_in(list: &str) -> Vec<String> {
     list.split(',').filter_map(|item| parse_endpoints(&[item]).ok()).flat_map(|it| it.addresses).collect()
@@ -94,6 +102,12 @@ pub fn addresses_in(list: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_forward_takes_the_place_of_its_node() {
+        let arguments = "a:1,b:1,c:1 --source-connect-to 'a:1=localhost:2, b:1=[::1]:3'";
+        assert_eq!(["a:1", "b:1", "c:1"].map(|it| dialed(arguments, it)), ["localhost:2", "[::1]:3", "c:1"]);
+    }
 
     #[test]
     fn the_members_of_version_0_4_or_of_another_host_prove_no_stop() {
