@@ -153,6 +153,9 @@ pub struct RestoreArgs {
     /// An archive restores the whole cluster: its keyspaces with their settings, the domain, the users, and
     /// the native keys of its last backup that ended before the point.
     ///
+    /// The command prints the flags for the other nodes. Among them, `--pin` selects the same point of a live
+    /// archive, and `--expect-cluster-id` refuses any other result.
+    ///
     /// Any source but a plain file is first copied to temporary files on the volume of the data directory,
     /// which needs space for the copy and the restored node. They are removed when the command exits, even if
     /// it is killed. `kvctl archive run --help` names the variables for S3.
@@ -209,7 +212,7 @@ pub struct RestoreArgs {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
     /// With --from: restore nothing unless the node gets this cluster id, which the first node has printed.
-    #[arg(long, value_name = "ID", conflicts_with = "from_data_dir")]
+    #[arg(long, value_name = "ID", conflicts_with = "from_data_dir", hide = true)]
     #[arg(value_parser = |text: &str| u64::from_str_radix(text, 16))]
     pub expect_cluster_id: Option<u64>,
     /// With --from: verify the source and print what would be restored, but change nothing.

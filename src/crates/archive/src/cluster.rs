@@ -45,7 +45,7 @@ pub struct Omissions {
     pub native_backup: Option<String>,
     /// From an archive: takes exactly the revisions, users and settings that another node has, or fails. The
     /// restore of that node prints the value
-    #[arg(long, value_name = "PIN", value_parser = Pin::parse, requires = "to_revision")]
+    #[arg(long, value_name = "PIN", value_parser = Pin::parse, requires = "to_revision", hide = true)]
     pub pin: Option<Pin>,
 }
 

@@ -83,7 +83,8 @@ pub struct PromoteArgs {
     pub source: Option<String>,
     #[command(flatten)]
     pub access: SourceAccess,
-    /// Promotes although a member of the source may still run, because no client can reach it any more
+    /// Promotes although a member of the source may still run, because no client can reach it any more.
+    /// If this host still reaches members, SOURCE must lead to one, so that the fence is tested
     #[arg(long)]
     pub clients_moved: bool,
     /// Promotes without a seal, after the source is lost. Its last writes may be missing, so the revisions
