@@ -31,7 +31,7 @@ keyspaces: {}
 keyspaceDomain: ""
 
 # A node derives its cores and its memory budget from the limits. Give whole CPUs.
-# Without a CPU limit, the cores are the CPU request, rounded up, or else 2.
+# Without a CPU limit, the cores are the CPU request, rounded up, and at least 2. --cores overrides that.
 resources:
   limits: {cpu: 2, memory: 4Gi}
 

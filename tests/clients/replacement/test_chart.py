@@ -210,10 +210,10 @@ def test_refused_values(values, reason):
     [
         ("resources.requests.cpu=1", []),
         ("resources=null", ["--no-pin", "--cores=2"]),
-        ("resources.limits.cpu=null,resources.requests.cpu=100m", ["--no-pin", "--cores=1"]),
+        ("resources.limits.cpu=null,resources.requests.cpu=100m", ["--no-pin", "--cores=2"]),
         ("resources.limits=null,resources.requests.cpu=2.5", ["--no-pin", "--cores=3"]),
-        ("resources.limits=null,resources.requests.cpu=4", ["--no-pin", "--cores=4"]),
-        ("resources=null,extraArgs={--cores=8}", ["--no-pin", "--cores=2", "--cores=8"]),
+        ("resources.limits=null,resources.requests.cpu=4000m", ["--no-pin", "--cores=4"]),
+        ("resources=null,extraArgs={--cores=8}", ["--cores=8"]),
     ],
 )
 def test_cores_without_a_cpu_limit(values, flags):

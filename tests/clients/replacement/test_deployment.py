@@ -71,7 +71,7 @@ def test_archive_unit(kvserver, directory, is_encrypted):
 
 
 def test_mirror_unit(kvserver, directory):
-    """The command of the unit waits for the node, follows another keyspace, and ends with 0 at the promotion."""
+    """The unit waits for the node, follows another keyspace, and ends with 0 at the promotion."""
     unit = Path(shutil.copy(HOST / "distribkv-mirror@.service", directory / "distribkv-mirror@copy.service"))
     kvctl = kvserver.program.resolve().with_name("kvctl")
     mounts = {"/usr/local/bin": kvctl.parent}

@@ -59,11 +59,11 @@ labelSelector:
 {{ toJson $resources }}
 {{- end -}}
 
-{{/* The CPU request, such as 1.5 or 1500m, rounded up. */}}
+{{/* The CPU request, such as 1.5 or 1500m, rounded up. At least 2, because a volume keeps its first number of lanes. */}}
 {{- define "distribkv.requestedCores" -}}
-{{- $request := ((.Values.resources).requests).cpu | default 2 | toString -}}
+{{- $request := ((.Values.resources).requests).cpu | default 0 | toString -}}
 {{- $unitsPerCpu := hasSuffix "m" $request | ternary 1000 1 -}}
-{{ divf (trimSuffix "m" $request) $unitsPerCpu | ceil | max 1 }}
+{{ divf (trimSuffix "m" $request) $unitsPerCpu | ceil | max 2 }}
 {{- end -}}
 
 {{- define "distribkv.kvctlTls" -}}

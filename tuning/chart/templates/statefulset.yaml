@@ -74,7 +74,8 @@ spec:
             {{- if ne .Values.io "auto" }}
             - --io={{ .Values.io }}
             {{- end }}
-            {{- if not ((.Values.resources).limits).cpu }}
+            {{- $hasOwnCores := join " " .Values.extraArgs | regexMatch "(^| )--?(cores|config)[= ]" }}
+            {{- if not (or ((.Values.resources).limits).cpu $hasOwnCores) }}
             # The pod shares all CPUs of its host with other pods.
             - --no-pin
             - --cores={{ include "distribkv.requestedCores" . }}
