@@ -26,19 +26,19 @@ spec:
         oldObject.metadata.?ownerReferences.orValue([]).exists(it, it.uid == params.metadata.uid) &&
         int(oldObject.metadata.name.substring(size(params.metadata.name) + 1)) < params.spec.replicas
   variables:
+    # Not availableReplicas: after a refusal, the controller may not update that number for 16 minutes.
     - name: ready
       expression: params.status.?readyReplicas.orValue(0)
-    # A pod is available after minReadySeconds. Before Kubernetes 1.34, a parallel rollout ignores that field.
     - name: others
       expression: >-
-        params.status.?availableReplicas.orValue(0) -
+        variables.ready -
         (oldObject.status.?conditions.orValue([]).exists(it, it.type == 'Ready' && it.status == 'True') ? 1 : 0)
   validations:
     # Without a ready pod there is no quorum to lose.
     - expression: >-
         variables.ready == 0 ||
         (variables.others >= params.spec.replicas - 1 && variables.others >= params.status.replicas - 1)
-      message: the rollout waits until all other members are ready, and minReadySeconds have passed
+      message: the rollout waits until all other members are ready
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

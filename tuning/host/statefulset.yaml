@@ -44,6 +44,7 @@ spec:
   # The first start needs all three members.
   podManagementPolicy: Parallel
   # DNS caches the old address of a pod for 30 s. A faster rollout leaves clients without any valid address.
+  # Before Kubernetes 1.34, give readinessProbe this time as initialDelaySeconds instead.
   minReadySeconds: 35
   selector:
     matchLabels: {app.kubernetes.io/name: distribkv}

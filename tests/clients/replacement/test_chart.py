@@ -33,6 +33,7 @@ VARIANTS = [
     "seccomp.localhostProfile=distribkv.json,io=io_uring",
     "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
     "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null",
+    "minReadySeconds=0,readinessProbe.initialDelaySeconds=35",
     "replicas=7,initialClusterState=existing",
     f"fullnameOverride={'n' * 52},persistence.storageClassName=local",
     "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podLabels.a=b,podAnnotations.c=d",

@@ -101,10 +101,11 @@ def check_rollout(pods, begin):
     assert pods.uids() == uids
 
     # Clients may not know the new address of a pod that has just become ready.
-    pods.set_ready(0, True, since=FUTURE)
+    pods.set_ready(2, True, since=FUTURE)
+    pods.set_ready(0, True)
     pods.wait_for_status(readyReplicas=3, availableReplicas=2)
     assert pods.uids() == uids
-    pods.set_ready(0, True)
+    pods.set_ready(2, True)
     pods.replaced(1, uids)
 
 

@@ -42,17 +42,16 @@ spec:
   variables:
     - name: ready
       expression: params.status.?readyReplicas.orValue(0)
-    # A pod is available after minReadySeconds. Before Kubernetes 1.34, a parallel rollout ignores that field.
     - name: others
       expression: >-
-        params.status.?availableReplicas.orValue(0) -
+        variables.ready -
         (oldObject.status.?conditions.orValue([]).exists(it, it.type == 'Ready' && it.status == 'True') ? 1 : 0)
   validations:
     # Without a ready pod there is no quorum to lose.
     - expression: >-
         variables.ready == 0 ||
         (variables.others >= params.spec.replicas - 1 && variables.others >= params.status.replicas - 1)
-      message: the rollout waits until all other members are ready, and minReadySeconds have passed
+      message: the rollout waits until all other members are ready
 ---
 apiVersion: {{ $version }}
 kind: {{ $binding }}
