@@ -35,7 +35,8 @@ fn with_tables_and_log() -> (Scenario, String) {
 fn append(story: &Scenario, times: usize) -> String {
     let leader = story.leader().expect("the cluster has a leader");
     for _ in 0..times {
-        assert!(matches!(story.append(leader, "0123456789"), Some(Ok(_))), "all nodes are up");
+        let outcome = story.append(leader, "0123456789");
+        assert!(matches!(outcome, Some(Ok(_))), "{outcome:?}");
     }
     "0123456789".repeat(times)
 }
@@ -554,13 +555,18 @@ fn an_unused_fetched_table_does_not_remove_the_current_one() {
 /// entry's blocks, of a flush, and of a merge.
 #[test]
 fn transient_read_errors_on_a_majority_are_no_damage() {
-    let (story, _, lagging, mut wanted) = with_copied_table();
+    let (story, leader, lagging, mut wanted) = with_copied_table();
     story.cluster.crash(lagging, Crash::Process);
     for after in 0..8 {
         for node in story.others(lagging) {
             story.cluster.machine(node).disk().fail(Fault::Once { kind: Kind::Read, after });
         }
-        wanted += &append(&story, 60);
+        for _ in 0..8 {
+            wanted += &append(&story, 1);
+            // After the flush of an idle shard, the next append reads its value from a table.
+            story
+                .wait(|story| replica(story, leader).is_some_and(|of| of.snapshot_index == of.applied_index));
+        }
     }
     story.cluster.boot(lagging);
     wait_until_intact(&story, &wanted);
