@@ -496,13 +496,22 @@ async fn an_audit_fails_on_wrong_answers() {
     ];
     for target in ["kv", "pipeline", "batch", "clerk"] {
         for (fault, line, kind) in cases {
-            let server = TestServer::faulty(fault).await;
-            let audit = audited(&server, &format!("--target {target} {line}")).await;
-            assert_eq!(audit["passed"], false, "{target} {line}: {audit}");
-            let violations = audit["violations"].as_array().expect("a list");
-            assert!(violations.iter().any(|one| one["kind"] == kind), "{target} {line}: {audit}");
+            assert_audit_finds(fault, &format!("--target {target} {line}"), kind).await;
         }
     }
+}
+
+/// Each run must fail, and one must name this kind. A lost write that is overwritten before any read shows
+/// only as two writes of one revision, and a slow run has few lost writes.
+async fn assert_audit_finds(fault: Fault, line: &str, kind: &str) {
+    for _ in 0..10 {
+        let audit = audited(&TestServer::faulty(fault).await, line).await;
+        assert_eq!(audit["passed"], false, "{line}: {audit}");
+        if audit["violations"].as_array().expect("a list").iter().any(|one| one["kind"] == kind) {
+            return;
+        }
+    }
+    panic!("{line}: no run finds: {kind}");
 }
 
 #[tokio::test]
