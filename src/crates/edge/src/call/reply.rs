@@ -216,8 +216,7 @@ impl<E: Env> Answers<E> {
         deadline: Option<Instant>,
     ) -> Self {
         let (env, stall_timeout) = (scope.env().clone(), scope.limits().stall_timeout);
-        let mut answers =
-            Self { stream, timer, env, deadline, grace: None, stall_timeout, rivals: None };
+        let mut answers = Self { stream, timer, env, deadline, grace: None, stall_timeout, rivals: None };
         if let Some(tenant) = scope.tenant() {
             let (pool, keyspace) = (scope.memory().answers.clone(), tenant.id);
             answers.give_way(MEMORY_PATIENCE, move || pool.is_in_the_way(keyspace));
