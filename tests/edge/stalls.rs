@@ -65,8 +65,7 @@ fn status(conn: &mut Conn, stream: u32) -> String {
 fn a_call_with_an_unread_response_ends_at_its_deadline() {
     let edge = TestEdge::start_with(EdgeLimits { backups_max: 2, ..EdgeLimits::DEFAULT });
     let mut conn = Conn::open_with(&edge, &[(INITIAL_WINDOW_SIZE, 0)]);
-    let get = v1::GetRequest { key: Bytes::from_static(b"k"), consistency: 0 };
-    let operation = v1::Operation { operation: Some(v1::operation::Operation::Get(get)) };
+    let operation = v1::Operation::get("k");
     let pipelined = message(&v1::PipelineRequest { tag: 1, operation: Some(operation) });
     let watched = message(&health::HealthCheckRequest::default());
     let asked = message(&v1::BackupRequest {});
@@ -125,6 +124,27 @@ fn a_stalled_call_without_a_deadline_ends_at_the_stall_timeout() {
     conn.set(&[(INITIAL_WINDOW_SIZE, 64 << 20)]);
     conn.send(backup(7));
     assert_eq!(status(&mut conn, 7), "0", "another backup must be accepted");
+}
+
+#[test]
+fn an_answer_outlasts_its_deadline_while_the_client_accepts_it() {
+    let edge = TestEdge::start_with(EdgeLimits { deadline_default: STALL, ..EdgeLimits::DEFAULT });
+    drop(store_large_value(&edge));
+    let mut conn = Conn::open_with(&edge, &[(INITIAL_WINDOW_SIZE, 1000)]);
+    let fields = post_with_timeout(SCAN_PATH, &format!("{}m", STALL.as_millis()));
+    conn.send([get(1, "k"), call(3, fields, &message(&v1::ScanRequest::default()))].concat());
+    conn.send(get(5, "k"));
+    for _ in 0..25 {
+        std::thread::sleep(STEP);
+        conn.enlarge_window(1, 100);
+        conn.enlarge_window(3, 100);
+    }
+    conn.until("the unread answer is dropped", |conn| {
+        conn.answers.get(&5).is_some_and(|it| it.is_ended || it.reset.is_some())
+    });
+    conn.enlarge_window(0, 1 << 20);
+    conn.set(&[(INITIAL_WINDOW_SIZE, 1 << 20)]);
+    assert_eq!([status(&mut conn, 1), status(&mut conn, 3)], ["0", "0"]);
 }
 
 #[test]

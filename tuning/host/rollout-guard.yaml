@@ -26,6 +26,7 @@ spec:
         oldObject.metadata.?ownerReferences.orValue([]).exists(it, it.uid == params.metadata.uid) &&
         int(oldObject.metadata.name.substring(size(params.metadata.name) + 1)) < params.spec.replicas
   variables:
+    # Not availableReplicas: after a refusal, the controller may not update that number for 16 minutes.
     - name: ready
       expression: params.status.?readyReplicas.orValue(0)
     - name: others

@@ -100,6 +100,8 @@ pub enum Command {
     /// Pass the flags of the node that will run here, or its --config: the requirements depend on them. The
     /// disk is measured in the data directory, or in its nearest existing parent, with a scratch file of
     /// 32 MiB that is removed afterwards. A node may run at the same time, but is slower meanwhile.
+    ///
+    /// In the container of a node, that node's flags are the default.
     #[command(after_help = format!("{FURTHER_FLAGS}\n\n{TUNE_HELP}"))]
     Tune(Box<TuneArgs>),
 }
@@ -150,6 +152,9 @@ pub struct RestoreArgs {
     ///
     /// An archive restores the whole cluster: its keyspaces with their settings, the domain, the users, and
     /// the native keys of its last backup that ended before the point.
+    ///
+    /// The command prints the flags for the other nodes. Among them, `--pin` selects the same point of a live
+    /// archive, and `--expect-cluster-id` refuses any other result.
     ///
     /// Any source but a plain file is first copied to temporary files on the volume of the data directory,
     /// which needs space for the copy and the restored node. They are removed when the command exits, even if
@@ -206,6 +211,10 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
+    /// With --from: restore nothing unless the node gets this cluster id, which the first node has printed.
+    #[arg(long, value_name = "ID", conflicts_with = "from_data_dir", hide = true)]
+    #[arg(value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    pub expect_cluster_id: Option<u64>,
     /// With --from: verify the source and print what would be restored, but change nothing.
     ///
     /// The temporary files are in TMPDIR, or else in /var/tmp.

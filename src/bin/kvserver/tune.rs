@@ -20,15 +20,24 @@ use distribkv::tune::advice::{built_in, disk_words};
 use distribkv::tune::facts::Host;
 use distribkv::tune::page::{self, COLUMNS, Style};
 use distribkv::tune::{Choice, Disk, Finding, Measured, State, advise, findings, matters_at_start};
+use distribkv_base::size::Size;
+use distribkv_env::executor::CorePlacement;
 use distribkv_env::os::signal;
 use distribkv_shard::config::Settings;
 
 use crate::args::{NodeArgs, TuneArgs, setup_of};
-use crate::placement::cores_of;
+use crate::placement::{cores_of, placements};
 
 /// Runs the command. A requirement that the host does not meet is an error.
 pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
-    let settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
+    if let Some(running) = node_of_container(&node) {
+        note("kvserver tune: using the flags of the node that runs as process 1");
+        node = running;
+    }
+    let mut settings = setup_of(&node.merge().map_err(Exit::Usage)?.1)?.settings;
+    if placements(&settings).is_ok_and(|all| all.contains(&CorePlacement::Anywhere)) {
+        settings.node.pin = false;
+    }
     if let Some(file) = args.write.as_deref().filter(|file| file.exists() && !args.force) {
         return Err(Exit::Usage(format!(
             "--write {}: the file exists; --force overwrites it",
@@ -72,6 +81,22 @@ pub fn run(args: &TuneArgs, mut node: NodeArgs) -> Result<(), Exit> {
     if needed > 0 { Err(Exit::Unfit { needed }) } else { Ok(()) }
 }
 
+/// The flags of the node that is process 1 of this container, followed by the given ones. `None` if there is
+/// no such node, or if the given flags describe a node themselves.
+fn node_of_container(given: &NodeArgs) -> Option<NodeArgs> {
+    let naming = ["data-dir", "config", "config-file", "name", "id", "peers"];
+    if given.flags.iter().any(|it| naming.iter().any(|flag| it.value_of(flag).is_some())) {
+        return None;
+    }
+    let line = std::fs::read_to_string("/proc/1/cmdline").ok()?;
+    let (words, mut flags) = split_flags(line.split_terminator('\0').map(Into::into).collect());
+    // A further word would be a subcommand.
+    let [program] = &words[..] else { return None };
+    let is_named_etcd = Path::new(program).ends_with("etcd");
+    flags.extend_from_slice(&given.flags);
+    (is_named_etcd || Path::new(program).ends_with("kvserver")).then_some(NodeArgs { flags, is_named_etcd })
+}
+
 /// The settings of the node with another profile. `None` if a source is a pipe or a terminal, which cannot be
 /// read again, or if the profile conflicts with another source.
 fn settings_with_profile(node: &mut NodeArgs, profile: &Path) -> Option<Settings> {
@@ -108,16 +133,21 @@ fn measure(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if io::stderr().is_terminal() {
         note(format_args!("Measuring interruptions of a CPU for {} s ...", args.seconds));
     }
-    let pace = measure::pace(Duration::from_secs(args.seconds))
-        .inspect_err(|error| note(format_args!("kvserver tune: CPU benchmark failed: {error}")))
-        .ok();
+    let pace = skip_if_failed("CPU benchmark", measure::pace(Duration::from_secs(args.seconds)));
     Ok(Measured { pace, ..measured })
+}
+
+fn skip_if_failed<T>(benchmark: &str, result: io::Result<T>) -> Option<T> {
+    if let Err(error) = &result {
+        note(format_args!("kvserver tune: {benchmark} failed: {error}"));
+    }
+    result.ok()
 }
 
 /// Benchmarks the disk, with idle and with busy CPUs.
 fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
     if host.dir.free_bytes < 4 * measure::SCRATCH_BYTES {
-        let free = page::bytes_text(host.dir.free_bytes);
+        let free = Size(host.dir.free_bytes);
         note(format_args!("kvserver tune: disk benchmarks skipped: only {free} are free"));
         return Ok(Measured::default());
     }
@@ -136,17 +166,11 @@ fn measure_disk(args: &TuneArgs, host: &Host) -> Result<Measured, Exit> {
         ));
     }
     let time = Duration::from_secs(seconds);
-    let disk = measure::disk(&scratch, time)
-        .inspect_err(|error| note(format_args!("kvserver tune: disk benchmark failed: {error}")))
-        .ok();
+    let disk = skip_if_failed("disk benchmark", measure::disk(&scratch, time));
     // Under a lower CPU quota, the second benchmark would only measure how the quota throttles this process.
     let has_full_cpus = host.cpus.quota_milli.is_none_or(|quota| quota >= host.cpus.allowed * 1000);
     let disk_pace = (disk.is_some() && has_full_cpus).then(|| measure::disk_pace(&scratch, time)).transpose();
-    let disk_pace = disk_pace
-        .inspect_err(|error| {
-            note(format_args!("kvserver tune: disk benchmark with busy CPUs failed: {error}"))
-        })
-        .ok();
+    let disk_pace = skip_if_failed("disk benchmark with busy CPUs", disk_pace);
     match std::fs::remove_file(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             note(format_args!("kvserver tune: cannot remove {}: {error}", scratch.display()));

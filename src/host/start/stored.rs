@@ -95,7 +95,8 @@ impl Stored {
     /// The cluster and the id of a founder.
     #[must_use]
     pub fn founded(&self) -> Option<(&Cluster, NodeId)> {
-        let (cluster, id) = (self.founding.cluster.as_ref()?, self.identity.node);
+        let cluster = self.founding.cluster.as_ref()?;
+        let id = self.identity.node;
         (id.0 as usize <= cluster.peers.len()).then_some((cluster, id))
     }
 
@@ -130,7 +131,7 @@ fn catalog_of(store: &Path, copies: &FileCopies) -> Result<Catalog, Refusal> {
     check_readable(store, copies)?;
     let text = format!(
         "data directory {}: neither members-a nor members-b can be read. If both are lost, move the \
-         directory away, and start this node with --join and --recover",
+         directory away, and recover this node (tuning/recovery/lost-node.md)",
         store.display()
     );
     copies.newest().and_then(Catalog::decode).ok_or(Refusal { code: code::DAMAGED, text })

@@ -49,7 +49,8 @@ pub(crate) struct Unfinished {
 impl Directory {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         fs::read_dir(path)?;
-        let (id, path) = (id_of(&fs::metadata(path)?), fs::canonicalize(path)?);
+        let id = id_of(&fs::metadata(path)?);
+        let path = fs::canonicalize(path)?;
         Ok(Self(Arc::new(Root { path, id, creating: Mutex::default() })))
     }
 
@@ -58,7 +59,10 @@ impl Directory {
         let path = std::path::absolute(path)?;
         let missing: Vec<_> = path.ancestors().take_while(|it| !it.exists()).collect();
         DirBuilder::new().recursive(true).mode(PRIVATE).create(&path)?;
-        missing.into_iter().try_for_each(sync_parent)
+        for created in missing {
+            sync_parent(created)?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn stat(&self, path: &str) -> Result<Listed, Fault> {

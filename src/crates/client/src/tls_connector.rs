@@ -54,15 +54,23 @@ impl Connector {
     }
 
     // The time limits are here, because tonic does not mark its own timeout as a failure to connect.
-    async fn connect(self, uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
+    async fn connect(self, mut uri: Uri) -> Result<TokioIo<Stream<TcpStream>>, StdError> {
         if self.is_spent.as_ref().is_some_and(|is_spent| is_spent.load(Ordering::Acquire)) {
             return Err(Spent.into());
         }
         let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
+        let target = self.security.target_of(&self.address);
+        if let Some(target) = target {
+            uri = format!("http://{target}").parse()?;
+        }
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
-        let handshake = self.security.negotiate(tcp.call(uri).await?.into_inner(), &self.address);
+        let socket = match (tcp.call(uri).await, target) {
+            (Err(error), Some(target)) => return Err(format!("{error} at {target}").into()),
+            (socket, _) => socket?,
+        };
+        let handshake = self.security.negotiate(socket.into_inner(), &self.address);
         let stream = tokio::time::timeout(self.timeout.max(HANDSHAKE_TIMEOUT_MIN), handshake).await;
         let late = match (tls, self.security.keyspace()) {
             (Some(_), None) => "the TLS handshake timed out",
@@ -104,6 +112,15 @@ pub(super) fn is_mismatch(status: &Status) -> bool {
         || causes.any(|cause| cause.downcast_ref().and_then(TlsError::of_io).is_some())
 }
 
+impl FailedAttempt {
+    /// Whether the TLS settings of the client and the node do not fit each other.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_tls_mismatch(&self) -> bool {
+        ["TLS: ", "this node requires TLS"].iter().any(|text| self.detail.contains(text))
+    }
+}
+
 /// Ends the retries of a client that has never reached a node, once each endpoint is down or has other TLS
 /// settings. A client that has reached a node keeps retrying, because the operator may be replacing
 /// certificates.
@@ -140,7 +157,9 @@ impl FirstContact {
             Event::Answered { .. } | Event::Refused { .. } | Event::Unknown { .. } => *self = Self::new(&[]),
         }
         let mismatch = self.mismatch.take_if(|_| self.has_failed.values().all(|has_failed| *has_failed))?;
-        self.has_failed.values_mut().for_each(|has_failed| *has_failed = false);
+        for has_failed in self.has_failed.values_mut() {
+            *has_failed = false;
+        }
         Some(mismatch)
     }
 }

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub mod signal;
+pub mod occupancy;
 pub mod stages;
 pub mod ring;
 pub mod backend;
@@ -40,6 +41,7 @@ mod pool;
 mod busy_poll;
 mod sleeps;
 mod timers;
+mod watchdog;
 mod requests;
 pub mod socket;
 pub mod executor;

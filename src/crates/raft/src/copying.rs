@@ -77,7 +77,8 @@ impl Raft {
 
     /// Asks after the pending writes, so that the disk paces a long copy.
     fn send_entries_asks(&mut self) {
-        let (commit, log) = (self.commit, self.log.outline());
+        let commit = self.commit;
+        let log = self.log.outline();
         let mut term_ends: Vec<_> = log.term_ends().iter().copied().filter(|end| end.0 >= commit).collect();
         // The oldest term always matches, and the newest ones show the progress.
         term_ends.drain(1..=term_ends.len().saturating_sub(TERM_ENDS_MAX));
@@ -118,9 +119,7 @@ impl Raft {
         let end = (end_term, end_index);
         let is_better = end > (self.log.last_term(), self.log.last_index()) && end >= self.copying.best_end;
         let is_new = last > self.commit && self.log.term_at(last) != Some(last_term);
-        let is_voter = is_voter || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
-        let is_allowed =
-            prev_index == self.log.last_index() || (is_voter && !self.may_have_lost_after(end_term));
+        let is_allowed = prev_index == self.log.last_index() || self.copy_may_replace(is_voter, end_term);
         if !is_matching || !is_better || !is_new || !is_allowed {
             return;
         }
@@ -134,6 +133,14 @@ impl Raft {
         self.commit = self.commit.max(commit.min(last));
         self.verified = self.verified.max(self.commit);
         self.send_entries_asks();
+    }
+
+    /// Whether a copy from a log that ends in this term may replace entries, and not only append some.
+    fn copy_may_replace(&self, is_from_voter: bool, end_term: Term) -> bool {
+        if self.config.planted.is(PlantedBug::LearnerCopyReplaces) {
+            return !self.may_have_lost_after(end_term);
+        }
+        is_from_voter && !self.may_have_lost_after(end_term)
     }
 
     /// Whether this replica may have lost entries of a later term.
@@ -165,14 +172,14 @@ impl Raft {
         if self.standing() == Standing::Whole && self.is_voter() {
             self.copying.fragments.clear();
         }
-        let (log, bytes_max) = (self.log.outline(), self.config.append_bytes_max);
-        let is_voter = self.is_voter() || self.config.planted.is(PlantedBug::LearnerCopyReplaces);
+        let log = self.log.outline();
+        let bytes_max = self.config.append_bytes_max;
         let fragments = self.copying.fragments.iter().enumerate().map(|(at, source)| (Some(at), source));
         let reads = fragments.chain([(None, &log)]).filter_map(|(fragment, source)| {
             let (prev_index, prev_term) = source.continues(term_ends).filter(|prev| prev.0 >= commit)?;
             let (end, end_term) = source.end();
             let fetch = Fetch { to: from, first: prev_index.next(), last: end, bytes_max };
-            let is_allowed = prev_index == last || (is_voter && !self.may_have_lost_after(end_term));
+            let is_allowed = prev_index == last || self.copy_may_replace(self.is_voter(), end_term);
             is_allowed.then_some(CopyRead { fetch, fragment, prev_term, end_term })
         });
         let end_of = |read: &CopyRead| (read.end_term, read.fetch.last);
@@ -182,7 +189,8 @@ impl Raft {
         } else if self.log.start() > commit {
             let (prev_index, (end_index, end_term)) = (self.log.start(), log.end());
             let prev_term = self.log.term_at(prev_index).expect("the term of the log's start is known");
-            let (commit, entries) = (prev_index, Vec::new());
+            let commit = prev_index;
+            let entries = Vec::new();
             let table = CopiedEntries { prev_index, prev_term, commit, end_index, end_term, entries };
             self.send(from, Body::EntriesReply(Box::new(table)));
         }
@@ -199,7 +207,8 @@ impl Raft {
         if entries.first().is_none_or(|entry| entry.index != first) || (fragment.is_none() && !is_in_log) {
             return;
         }
-        let (prev_index, commit) = (Index(first.0 - 1), if is_in_log { self.commit } else { Index(0) });
+        let prev_index = Index(first.0 - 1);
+        let commit = if is_in_log { self.commit } else { Index(0) };
         let copied = CopiedEntries { prev_index, prev_term, commit, end_index: last, end_term, entries };
         if to == self.config.id {
             self.on_entries_reply(to, self.term, self.is_voter(), copied);

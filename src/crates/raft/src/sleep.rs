@@ -49,9 +49,10 @@ impl Raft {
 
     /// Prepares for a time without ticks, which ends with [`Self::wake`].
     pub fn sleep(&mut self) {
-        if let RoleState::Leader(own) = &mut self.role
-            && !self.config.planted.is(PlantedBug::ReadLeaseKeptThroughSleep)
-        {
+        if self.config.planted.is(PlantedBug::ReadLeaseKeptThroughSleep) {
+            return;
+        }
+        if let RoleState::Leader(own) = &mut self.role {
             own.lease = LeaseClock::default();
             for peer in own.peers.values_mut() {
                 peer.lease_tick = None;
@@ -68,7 +69,9 @@ impl Raft {
         let silent_ticks = silent_ticks.min(self.config.election_ticks / 4 * 3);
         if let RoleState::Leader(own) = &mut self.role {
             for _ in 0..silent_ticks {
-                own.peers.values_mut().for_each(Progress::tick);
+                for progress in own.peers.values_mut() {
+                    progress.tick();
+                }
             }
             self.begin_round();
             self.send_heartbeats(|_| true);

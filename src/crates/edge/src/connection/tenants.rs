@@ -17,8 +17,8 @@ use distribkv_env::{Env, Instant};
 use distribkv_shard::members::{Catalog, KeyspaceSettings};
 use futures_lite::future::or;
 
+use super::Edge;
 use super::keyspace_ports::Ports;
-use super::{Edge, slots};
 use crate::dispatch::Dispatcher;
 use crate::keyspace::{Keyspace, Store};
 use crate::limits::heap_level;
@@ -66,7 +66,8 @@ impl<E: Env, S: Store> Tenants<E, S> {
         let default = &self.default.scope;
         let (env, catalog) = (default.env(), default.store().catalog());
         let keyspace = catalog.keyspaces().named(name)?;
-        let (group, start) = (keyspace.served_group()?, keyspace.group.as_ref()?.start);
+        let group = keyspace.served_group()?;
+        let start = keyspace.group.as_ref()?.start;
         let open = || {
             let handle = Keyspace::of_group(env.clone(), default.store().clone(), group, Planted::NONE);
             handle.set_start(Revision(start));
@@ -175,7 +176,7 @@ impl<E: Env, S: Store> Tenants<E, S> {
             if let Some(created) = created {
                 own.watchers = created.watches().watchers() as u64;
                 own.work = created.scope.tenant().map(|it| *it.meter.work.borrow()).unwrap_or_default();
-                own.connections = slots::count(&created.scope.served().connections) as u64;
+                own.connections = created.scope.served().connections.count() as u64;
             }
         }
     }

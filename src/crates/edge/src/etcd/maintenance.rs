@@ -130,7 +130,8 @@ async fn status<E: Env, S: Store>(call: &Call<'_, E, S>) -> Result<pb::StatusRes
     let Answer::Summary { bytes, stored_bytes, alarms, .. } = served.value else {
         return Err(error::mismatch());
     };
-    let (node, identity) = (node_status(call).await?, call.scope.store().identity());
+    let node = node_status(call).await?;
+    let identity = call.scope.store().identity();
     let replica = node.groups.iter().find(|replica| replica.shard == call.scope.keyspace().group());
     let replica = replica.ok_or_else(error::too_many_requests)?;
     let leaderless = replica.leader.is_none().then(|| error::no_leader().into_error().message);
@@ -213,7 +214,8 @@ async fn move_leader<E: Env, S: Store>(
     request: pb::MoveLeaderRequest,
 ) -> Result<(), Status> {
     let (keyspace, own) = (call.scope.keyspace(), call.scope.store().identity().node);
-    if keyspace.leader().leader != Some(own) {
+    let is_leader = keyspace.leader().leader == Some(own);
+    if !is_leader && !call.requires.forwarding {
         return Err(error::etcd(Code::FailedPrecondition, "not leader"));
     }
     let Some(target) =
@@ -221,7 +223,7 @@ async fn move_leader<E: Env, S: Store>(
     else {
         return Err(error::etcd(Code::FailedPrecondition, "bad leader transferee"));
     };
-    if target != own {
+    if !is_leader || target != own {
         keyspace.transfer(target, call.due()).await.map_err(|error| call.status_of(&error))?;
     }
     Ok(())

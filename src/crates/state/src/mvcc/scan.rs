@@ -153,12 +153,18 @@ impl Scan {
                 (Some(found), _) if self.ignores_versions => Some(found),
                 _ => {
                     let version = reader.ended_version_at(key, revision);
-                    ended = version.inspect_err(|_| request_versions(reader, &mut cursor, revision))?;
+                    if version.is_err() {
+                        request_versions(reader, &mut cursor, revision);
+                    }
+                    ended = version?;
                     ended.as_ref()
                 }
             };
             let loaded = found.map_or(Ok(None), |found| self.load(reader, found));
-            let loaded = loaded.inspect_err(|_| request_values(reader, &mut cursor))?;
+            if loaded.is_err() {
+                request_values(reader, &mut cursor);
+            }
+            let loaded = loaded?;
             self.absent = if found.is_some() { 0 } else { self.absent + 1 };
             if self.absent == 1 {
                 self.absent_from.clone_from(&self.next);
@@ -235,8 +241,8 @@ impl Count {
         revision: Revision,
         meter: &Meter,
     ) -> Result<Option<Self>, Stop> {
-        let (start, end) =
-            (reader.keys_below(&current_key(&range.key)), reader.keys_below(&current_end(range)));
+        let start = reader.keys_below(&current_key(&range.key));
+        let end = reader.keys_below(&current_end(range));
         let keys = end?.wrapping_sub(start?).max(0);
         let mut changes = change_key(revision.next(), 0).to_vec()..Vec::new();
         let newest = reader.of.newest.revision;

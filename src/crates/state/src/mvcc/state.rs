@@ -50,7 +50,7 @@ fn progress<T>(result: Result<T, Stop>, held: &Held) -> Progress<Result<T, Refus
         Ok(done) => Progress::Done(Ok(done)),
         Err(Stop::Refused(refusal)) => Progress::Done(Err(refusal)),
         Err(Stop::Missing) => Progress::Missing(held.request()),
-        Err(Stop::Budget) => Progress::Again,
+        Err(Stop::Budget | Stop::Writing | Stop::IndexLost) => Progress::Again,
     }
 }
 
@@ -101,11 +101,13 @@ impl MvccState {
     pub fn imported(
         config: Config,
         revision: Revision,
-        mut leases: impl Iterator<Item = (LeaseId, u64)>,
+        leases: impl Iterator<Item = (LeaseId, u64)>,
     ) -> Result<Self, Refusal> {
         let mut ledger = Ledger::default();
         ledger.restart_at(revision);
-        leases.try_for_each(|(lease, ttl)| ledger.leases.grant(lease, ttl))?;
+        for (lease, ttl) in leases {
+            ledger.leases.grant(lease, ttl)?;
+        }
         Ok(Self::of_ledger(config, ledger, Index(0)))
     }
 
