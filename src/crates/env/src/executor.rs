@@ -144,12 +144,14 @@ impl Executor {
     fn run<T: 'static>(self, task: Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
         let sleeps = Sleeps::of_thread();
         match self {
-            Self::Uring(executor, mut timer, mut watchdog) => {
+            Self::Uring(executor, mut timer, watchdog) => {
+                // glommio never drops a pending task, so no task may own the watchdog.
+                let mut deadline = watchdog.deadline();
                 let _running = Running::begin();
                 Some(executor.run(async move {
                     timer.start(sleeps.changed.clone());
                     let timing = sleeps
-                        .run_timer(move |due, now, _| watchdog.expect_turn(timer.expire_by(due, now), now));
+                        .run_timer(move |due, now, _| deadline.expect_turn(timer.expire_by(due, now), now));
                     glommio::spawn_local(timing).detach();
                     task.await
                 }))
@@ -423,6 +425,31 @@ mod tests {
             }
         });
         assert_eq!(ended, Some(()));
+    }
+
+    /// In a process of its own, because other tests have watchdogs too.
+    #[test]
+    fn a_watchdog_ends_with_its_executor() {
+        let program = std::env::current_exe().expect("this program");
+        let output = std::process::Command::new(program).args(["--ignored", "outlive_executors"]).output();
+        let output = output.expect("it starts");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    }
+
+    #[test]
+    #[ignore = "started by the previous test"]
+    fn outlive_executors() {
+        a_task_that_panics_ends_the_executor();
+        a_task_continues_after_each_sleep();
+        for _ in 0..1000 {
+            let threads = std::fs::read_dir("/proc/self/task").expect("Linux lists them").flatten();
+            let mut names = threads.filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
+            if names.all(|name| name != "watchdog\n") {
+                return;
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        panic!("a watchdog still runs");
     }
 
     #[test]

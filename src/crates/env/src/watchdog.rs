@@ -23,7 +23,13 @@ use crate::{Instant, timers};
 /// The time from a missed turn to the first wake-up, or at most twice that, and between further wake-ups.
 const PARK_MAX: Duration = Duration::from_millis(200);
 
+/// Dropping it stops the thread. After the end of the executor, its wake-ups would fill a queue of glommio.
 pub(super) struct Watchdog {
+    shared: Arc<Shared>,
+}
+
+/// The time at which the thread starts to wake the executor.
+pub(super) struct Deadline {
     shared: Arc<Shared>,
     expires_at: Instant,
 }
@@ -42,9 +48,15 @@ impl Watchdog {
         let watched = Arc::clone(&shared);
         let waker = waker_of(executor);
         thread::Builder::new().name("watchdog".into()).spawn(move || watched.wake_while_late(&waker))?;
-        Ok(Self { shared, expires_at: Instant(0) })
+        Ok(Self { shared })
     }
 
+    pub(super) fn deadline(&self) -> Deadline {
+        Deadline { shared: Arc::clone(&self.shared), expires_at: Instant(0) }
+    }
+}
+
+impl Deadline {
     /// Expects the next call at `due`, which is after `now`.
     pub(super) fn expect_turn(&mut self, due: Instant, now: Instant) {
         // The range saves most of the system calls.
