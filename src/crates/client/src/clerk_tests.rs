@@ -1,6 +1,6 @@
 //! The Clerk over real connections, against a fake node: an h2 server with a map.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ struct Node {
     batch_answers: BTreeMap<(u64, u64), v1::ShardBatchResponse>,
     twists: BTreeMap<&'static str, VecDeque<Twist>>,
     seen: Vec<String>,
+    /// The ports that have called each method.
+    clients: BTreeMap<String, BTreeSet<u16>>,
     /// `if_mod_revision` of each Put.
     compared: Vec<Option<u64>>,
     /// Session and sequence of each transaction.
@@ -64,14 +66,20 @@ async fn accept(listener: TcpListener, node: Shared) {
 }
 
 async fn serve(socket: TcpStream, node: Shared) {
+    let Ok(client) = socket.peer_addr() else { return };
     let Ok(mut connection) = h2::server::handshake(socket).await else { return };
     while let Some(Ok((request, respond))) = connection.accept().await {
+        with(&node, |node| node.clients.entry(method_of(&request)).or_default().insert(client.port()));
         tokio::spawn(answer(request, respond, Arc::clone(&node)));
     }
 }
 
+fn method_of(request: &http::Request<h2::RecvStream>) -> String {
+    request.uri().path().rsplit('/').next().unwrap_or_default().to_owned()
+}
+
 async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, node: Shared) {
-    let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+    let method = method_of(&request);
     let timed = request.headers().contains_key("grpc-timeout");
     assert_eq!(timed, method != "Watch" && method != "Identify", "the deadline of {method}");
     let mut body = request.into_body();
@@ -623,6 +631,25 @@ fn a_proxy_that_refuses_shard_batch_fails_no_write() {
             assert_eq!(seen(&node, "ShardBatch"), 1, "code {code}, {writes:?}");
         });
     }
+}
+
+#[test]
+fn the_single_calls_of_a_divided_batch_share_one_connection() {
+    block_on(async {
+        let (node, clerk) = finalized().await;
+        let write = async || clerk.put_many((0..100).map(|key| (key.to_string(), "v"))).await;
+        let clients_of = |method| with(&node, |node| node.clients[method].clone());
+        for round in 0.. {
+            assert!(round < 1000, "the busy shard gets no connection");
+            write().await;
+            if clients_of("ShardBatch") != clients_of("Open") {
+                break;
+            }
+        }
+        twist(&node, "ShardBatch", Twist::Proxy(12));
+        assert!(write().await.iter().all(Result::is_ok));
+        assert_eq!(clients_of("Put"), clients_of("Open"));
+    });
 }
 
 #[test]

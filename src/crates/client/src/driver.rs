@@ -219,9 +219,12 @@ impl Driver {
         let address = tracker.policy.address(target);
         let scope = members.first().map_or(Scope::Cluster, |first| self.scope_of(&first.request));
         let queue_of_first = members.first().and_then(|first| tracker.policy.queue_of(first.attempt));
-        let shard = queue_of_first.filter(|it| tracker.is_busy(it.shard, it.kind)).map(|it| it.shard);
+        // Batches become thousands of single calls, and nginx opens a connection for each. On one connection,
+        // its limit of streams paces them.
+        let is_divided = members.len() == 1 && queue.is_some() && tracker.is_paused(self.now);
+        let busy = queue_of_first.filter(|it| !is_divided && tracker.is_busy(it.shard, it.kind));
         let call = Call {
-            channel: self.channels.for_shard(&address, scope, shard),
+            channel: self.channels.for_shard(&address, scope, busy.map(|it| it.shard)),
             address: Arc::clone(&address),
             members,
             expires_at: self.shared.started_at + expires_at,

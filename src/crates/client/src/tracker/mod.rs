@@ -142,6 +142,11 @@ impl Tracker {
         self.policy.event(now, random, Event::Refused { attempt, refusal });
     }
 
+    /// Whether it divides all batches, because a ShardBatch was not served.
+    pub(crate) fn is_paused(&self, now: Duration) -> bool {
+        now < self.paused_until
+    }
+
     /// Whether the calls of a lane are worth a connection of their own.
     pub(crate) fn is_busy(&self, shard: ShardId, kind: Kind) -> bool {
         self.lanes.get(&LaneId { shard: Some(shard), kind }).is_some_and(Lane::is_busy)
@@ -194,7 +199,7 @@ impl Tracker {
         }
         // A dropped write may be in any open batch.
         let drops = self.intake.drops();
-        let takes_all = drops != self.drops_seen || now < self.paused_until;
+        let takes_all = drops != self.drops_seen || self.is_paused(now);
         let (taken, due) =
             self.intake.take(now, |id| takes_all || self.lanes.get(&id).is_none_or(Lane::is_idle));
         let has_later_drops = self.intake.drops() != drops;
@@ -256,7 +261,7 @@ impl Tracker {
 
     fn start(&mut self, now: Duration, random: u64, mut batch: Batch) {
         let is_over_limit = self.operations + batch.len() > self.calls_max;
-        if batch.len() > 1 && (batch.is_split || now < self.paused_until || is_over_limit) {
+        if batch.len() > 1 && (batch.is_split || self.is_paused(now) || is_over_limit) {
             for single in batch.singles() {
                 self.start(now, random, single);
             }
