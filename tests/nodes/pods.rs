@@ -2,6 +2,7 @@
 
 use distribkv::tls::Subject;
 
+use crate::processes::wait::wait_until;
 use crate::processes::web::request;
 use crate::processes::{Cluster, Exit, Process, free_port};
 
@@ -53,7 +54,15 @@ async fn commands_work_with_tls_through_one_forwarded_port() {
     }
     kvctl("archive run ./archive").wait_for_line("stored a snapshot").await;
     let source = format!("{node} --source-cacert ca.crt --source-connect-to {forward}");
-    kvctl(&format!("--keyspace blue mirror run {source}")).wait_for_line("following the source").await;
+    let mirror = |line: String| kvctl(&format!("--keyspace blue mirror {line}"));
+    let run = mirror(format!("run {source}"));
+    run.wait_for_line("following the source").await;
+    let fence = async || mirror(format!("fence --yes {source}")).wait_for_exit().await.code == Some(0);
+    wait_until("the mirror is sealed", fence).await;
+    // The source's own address is closed, but the forward of `run` is open.
+    let exit = mirror(format!("promote --clients-moved {node}")).wait_for_exit().await;
+    assert_exit(exit, 2, "reports no status");
+    assert_exit(mirror(format!("promote {source}")).wait_for_exit().await, 0, "promoted");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use super::force::{force, send_promotion};
 use super::members::sockets_of_target;
 use super::pair::Pair;
 use super::ports::{Port, Probed, probe_all, sockets_of};
-use super::recorded::{Members, Recorded};
+use super::recorded::{Members, Recorded, dialed};
 use super::source::{Source, members_at};
 use crate::shared::failure::Failure;
 use crate::shared::source::parse_source;
@@ -84,7 +84,13 @@ async fn check_source(
     }
     let Some((address, _)) = members.iter().find(|it| id_of(&it.1) == wanted).cloned() else {
         let mut asked = clerk.endpoints().to_vec();
-        asked.retain(|address| members.iter().all(|it| it.0 != *address));
+        let is_silent = |address: &String| members.iter().all(|it| it.0 != *address);
+        for arguments in [&args.access.text(source), recorded.arguments] {
+            let known = clerk.endpoints().iter().chain(&recorded.members.clients);
+            let silent = known.filter(|address| is_silent(address));
+            asked.extend(silent.filter_map(|it| Some(dialed(arguments, it)).filter(|forward| forward != it)));
+        }
+        asked.retain(is_silent);
         let taken = [sockets_of(members.into_iter().map(|it| it.0)).await, sockets_of_target(target).await];
         return Ok(check_stopped(&recorded.members, &asked, &taken.concat(), args.clients_moved).await?);
     };
@@ -132,8 +138,8 @@ async fn check_stopped(
         return Err(MirrorFault::Refused(match port {
             Port::Open if asked.contains(&address) => format!(
                 "{address} accepts connections but reports no status, so the source may still serve. If it \
-                 has TLS, pass the --source-cacert, --source-cert and --source-key of `run`. Otherwise stop \
-                 the program at that address"
+                 has TLS, pass the --source-cacert, --source-cert and --source-key of `run`, and for a \
+                 forward its --source-connect-to. Otherwise stop the program at that address"
             ),
             Port::Open if members.clients.contains(&address) => format!(
                 "the source has a member at {address}, which accepts connections and may renew leases. Stop \
