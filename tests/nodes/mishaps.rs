@@ -104,6 +104,18 @@ impl Scene {
         self.cluster.start_ready(&[1]).await;
     }
 
+    /// The scrub reads only full segments. A busy host takes longer than one wait to fill the first.
+    async fn fill_segment(&self) {
+        let has_segments = |line: &str| line.contains("scrubbed") && !line.contains(" segments=0 ");
+        for _ in 0..500 {
+            if self.cluster.node(VICTIM).process().output().lines().any(has_segments) {
+                return;
+            }
+            self.load.wait_for_writes(200).await;
+        }
+        panic!("no scrub has read a segment");
+    }
+
     /// Flips a bit in a file of the running victim, and waits until the damage is found and repaired. If the
     /// file is removed before the scrubber reads it, or if it is an unused segment kept for recycling, the
     /// next file is damaged. No file is damaged twice, because a second flip would restore the bit.
@@ -205,6 +217,7 @@ async fn damage_everything() {
         scene.fill_disk(disk).await;
     }
     scene.damage_running(TABLE).await;
+    scene.fill_segment().await;
     scene.damage_running(SEGMENT).await;
     // A manifest is read only at startup, so this damage is found by the next start.
     let manifest = scene.files(MANIFEST.0, MANIFEST.1);
