@@ -62,10 +62,12 @@ impl Site {
         1..=self.cluster.nodes.len() as u32
     }
 
-    /// All nodes have the same ports for keyspaces, so one of them listens.
+    /// Without offsets, the nodes would collide when they check the port of a keyspace.
     fn start_nodes(&mut self) {
         let shards = format!("--shards={}", self.shards);
-        self.runtime.block_on(self.cluster.start_all_with(|_, command| _ = command.arg(&shards)));
+        self.runtime.block_on(self.cluster.start_all_with(|id, command| {
+            command.arg(&shards).arg(format!("--keyspace-port-offset={}", id - 1));
+        }));
     }
 
     fn with_key(&self, mut command: Command) -> Command {

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::site::{Site, assert_has, cluster_id};
 use crate::processes::kvctl::Kvctl;
 use crate::processes::wait::wait_until;
-use crate::processes::{Cluster, free_port};
+use crate::processes::{Cluster, free_ports};
 
 const ALL: &str = "--all-keyspaces";
 const ROOT: Option<&str> = Some("root:pw");
@@ -28,7 +28,8 @@ pub fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
 
 #[test]
 fn three_nodes_return_with_the_changes_after_their_snapshots() {
-    let (mut site, port) = (Site::start(Cluster::new(3, &[])), free_port());
+    let mut site = Site::start(Cluster::new(3, &[]));
+    let port = free_ports();
     site.run(
         "put n native; --keyspace etcd put k etcd; keyspace create blue --quota 1GiB; keyspace create green;
          cluster set keyspace-domain=old.example; user add root:pw; user add gone:pw;

@@ -92,6 +92,12 @@ pub fn free_port() -> u16 {
     panic!("no port between 15000 and 30000 is free");
 }
 
+/// The first of three consecutive free ports.
+pub fn free_ports() -> u16 {
+    let mut triples = (0..1000).map(|_| [free_port(), free_port(), free_port()]);
+    triples.find(|[a, b, c]| [*b, *c] == [a + 1, a + 2]).expect("most ports are free")[0]
+}
+
 /// The flag that makes a node exit when this test process exits.
 pub fn die_with_parent_flag() -> String {
     format!("--die-with-parent={}", std::process::id())

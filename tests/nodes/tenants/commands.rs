@@ -9,18 +9,12 @@ use distribkv::client::keyspace::Keyspace;
 use serde_json::Value;
 
 use crate::processes::kvctl::Kvctl;
-use crate::processes::{Cluster, etcd, free_port};
+use crate::processes::{Cluster, etcd};
 
 /// Starts all nodes, with the port offsets 0, 1 and so on. The only endpoint of the result is node 1.
 async fn start(cluster: &mut Cluster) -> Kvctl {
     cluster.start_all_with(|id, command| _ = command.arg(format!("--keyspace-port-offset={}", id - 1))).await;
     Kvctl(cluster.node(1).address.clone())
-}
-
-/// The first of three consecutive free ports.
-fn free_ports() -> u16 {
-    let mut triples = (0..1000).map(|_| [free_port(), free_port(), free_port()]);
-    triples.find(|[a, b, c]| [*b, *c] == [a + 1, a + 2]).expect("most ports are free")[0]
 }
 
 fn by_name(kvctl: &Kvctl, name: &str) -> Keyspace {

@@ -5,12 +5,12 @@ use std::process::Command;
 use distribkv::client::Error;
 use tokio::time::timeout;
 
-use super::{by_name, free_ports, listed, start};
+use super::{by_name, listed, start};
 use crate::keyspace_clerk::connect;
 use crate::processes::kvctl::Kvctl;
 use crate::processes::loadgen::LOADGEN;
 use crate::processes::wait::wait_until;
-use crate::processes::{Cluster, Process, WAIT_MAX, free_port};
+use crate::processes::{Cluster, Process, WAIT_MAX, free_port, free_ports};
 
 #[tokio::test]
 async fn a_clerk_stays_in_its_keyspace_when_its_endpoint_fails() {

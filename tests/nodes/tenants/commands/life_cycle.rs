@@ -7,11 +7,11 @@ use distribkv::client::Error;
 use distribkv::wire::etcdserverpb::RangeRequest;
 use serde_json::json;
 
-use super::{by_name, free_ports, listed, start};
+use super::{by_name, listed, start};
 use crate::keyspace_clerk::all_keys;
 use crate::processes::kvctl::Kvctl;
 use crate::processes::wait::{observe, wait_until};
-use crate::processes::{Cluster, Node, SHARDS, free_port};
+use crate::processes::{Cluster, Node, SHARDS, free_port, free_ports};
 
 #[test]
 fn mistakes_are_refused_before_any_call() {
