@@ -394,8 +394,21 @@ def test_a_key_above_the_limit_stops_the_mirror_until_it_is_deleted(scene):
     assert mirror.exit_status() == USAGE and "delete that in the source" in mirror.output()
     etcd.gateway.call("kv/deleterange", key=b"k" * 70_000)
     mirror.start()
-    mirror.reach(put(etcd, b"later"))
+    assert mirror.reach(put(etcd, b"later"))["loads"] == 2
     assert copied_keys(node) == etcd.gateway.pairs()
+
+
+def test_a_mirror_follows_from_a_revision_above_the_size_of_a_request(scene):
+    etcd, node = scene.etcd(), scene.node()
+    set_initial_cluster([etcd])
+    etcd.flags = [f"--max-request-bytes={8 << 20}"]
+    start_all([etcd, node])
+    sizes = {b"large": 2800 << 10, b"small": 400 << 10}
+    puts = [{"request_put": {"key": key, "value": bytes(size)}} for key, size in sizes.items()]
+    etcd.gateway.call("kv/txn", success=puts)
+    mirror = scene.mirror([etcd], node)
+    mirror.start()
+    assert mirror.reach(put(etcd, b"later"))["loads"] == 1
 
 
 def test_a_stalled_run_does_not_log_that_it_follows(scene):

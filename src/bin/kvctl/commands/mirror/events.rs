@@ -9,7 +9,7 @@ use distribkv_archive::follow::received::{Overlap, Received};
 use distribkv_archive::follow::{Round, Stream};
 use distribkv_base::codec::Reader;
 use distribkv_base::ids::Revision;
-use distribkv_state::mvcc::{KeyValue, LeaseId, Step};
+use distribkv_state::mvcc::{KEY_BYTES_MAX, KeyValue, LeaseId, Step};
 
 use super::fault::MirrorFault;
 use super::pair::Pair;
@@ -88,19 +88,31 @@ fn decode(changes: Bytes) -> Vec<KeyValue> {
     decoded
 }
 
-/// Divides changes between revisions. The revision `first` may be one that only a load could copy, so it
-/// keeps just the last change of a few keys.
+/// Selects the changes of a revision that the mirror has already, for a comparison. Perhaps only a load
+/// could copy that revision. The mirror must not refuse the selection, or it would need another load.
+fn comparable(changes: Vec<KeyValue>) -> Vec<KeyValue> {
+    let (mut selected, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    for kv in changes.into_iter().rev() {
+        let is_last_change = seen.insert(kv.key.clone());
+        let deletes_long_key = kv.version == 0 && kv.key.len() > KEY_BYTES_MAX;
+        if !is_last_change || deletes_long_key {
+            continue;
+        }
+        bytes += kv.weight();
+        if selected.len() == COMPARED_KEYS_MAX || (!selected.is_empty() && bytes > BATCH_BYTES_MAX) {
+            break;
+        }
+        selected.push(kv);
+    }
+    selected
+}
+
+/// Divides changes between revisions. The mirror has the revision `first` already.
 fn batches(mut changes: Vec<KeyValue>, first: Revision) -> Vec<Vec<KeyValue>> {
     let later = changes.split_off(changes.partition_point(|kv| kv.mod_revision <= first));
-    let (mut seen, mut compared_bytes) = (BTreeSet::new(), 0);
-    let last_changes = changes.into_iter().rev().filter(|kv| seen.insert(kv.key.clone()));
-    let compared = last_changes.take(COMPARED_KEYS_MAX).take_while(|kv| {
-        let has_room = compared_bytes < BATCH_BYTES_MAX / 2;
-        compared_bytes += kv.weight();
-        has_room
-    });
-    let mut batches = vec![compared.collect::<Vec<_>>()];
-    let mut bytes = compared_bytes;
+    let compared = comparable(changes);
+    let mut bytes: usize = compared.iter().map(KeyValue::weight).sum();
+    let mut batches = vec![compared];
     for revision in later.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
         let size: usize = revision.iter().map(KeyValue::weight).sum();
         if bytes + size > BATCH_BYTES_MAX {
@@ -139,5 +151,20 @@ mod tests {
         let fields = |batch: &Vec<KeyValue>| batch.iter().map(|kv| (kv.mod_revision.0, kv.version)).collect();
         let found: Vec<Vec<_>> = batches.iter().map(fields).collect();
         assert_eq!(found, [vec![(4, 2), (5, 1)], vec![(6, 1), (6, 1)], vec![(7, 1)]]);
+    }
+
+    #[test]
+    fn a_comparison_has_no_change_that_the_mirror_would_refuse() {
+        let change = |key_bytes: usize, version: u64, kib: usize| KeyValue {
+            key: vec![7; key_bytes].into(),
+            value: vec![0; kib << 10].into(),
+            version,
+            ..KeyValue::default()
+        };
+        let key_lengths = |changes| comparable(changes).iter().map(|kv| kv.key.len()).collect::<Vec<_>>();
+        let long = KEY_BYTES_MAX + 1;
+        assert_eq!(key_lengths(vec![change(1, 0, 0), change(long, 1, 0), change(long, 0, 0)]), [1]);
+        assert_eq!(key_lengths(vec![change(1, 1, 2800), change(2, 1, 400)]), [2]);
+        assert_eq!(key_lengths(vec![change(1, 1, 400), change(2, 1, 2800)]), [2]);
     }
 }
