@@ -411,6 +411,24 @@ def test_a_mirror_follows_from_a_revision_above_the_size_of_a_request(scene):
     assert mirror.reach(put(etcd, b"later"))["loads"] == 1
 
 
+def test_a_complete_mirror_needs_no_load_if_its_newest_revision_exceeds_a_request(scene):
+    etcd, node = scene.etcd(), scene.node()
+    set_initial_cluster([etcd])
+    etcd.flags = node.flags = [f"--max-request-bytes={8 << 20}"]
+    start_all([etcd, node])
+    etcd.gateway.call("kv/put", key=b"large", value=bytes(3500 << 10))
+    mirror = scene.mirror([etcd], node)
+    mirror.start()
+    mirror.stop()
+    node.stop()
+    node.flags = []
+    node.start()
+    mirror.start()
+    mirror.fence()
+    mirror.promote("--clients-moved")
+    assert "beginning load" not in mirror.output()
+
+
 def test_a_stalled_run_does_not_log_that_it_follows(scene):
     etcd, node, mirror = scene.pair()
     mirror.start()

@@ -88,21 +88,23 @@ fn decode(changes: Bytes) -> Vec<KeyValue> {
     decoded
 }
 
-/// Selects the changes of a revision that the mirror has already, for a comparison. Perhaps only a load
-/// could copy that revision. The mirror must not refuse the selection, or it would need another load.
+/// Selects some changes of a revision that the mirror has already, for a comparison. The selection fits the
+/// target's limits, although a loaded revision may exceed them.
 fn comparable(changes: Vec<KeyValue>) -> Vec<KeyValue> {
-    let (mut selected, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    let mut selected = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0;
     for kv in changes.into_iter().rev() {
         let is_last_change = seen.insert(kv.key.clone());
         let deletes_long_key = kv.version == 0 && kv.key.len() > KEY_BYTES_MAX;
-        if !is_last_change || deletes_long_key {
-            continue;
+        let fits = selected.is_empty() || bytes + kv.weight() <= BATCH_BYTES_MAX;
+        if is_last_change && !deletes_long_key && fits {
+            bytes += kv.weight();
+            selected.push(kv);
         }
-        bytes += kv.weight();
-        if selected.len() == COMPARED_KEYS_MAX || (!selected.is_empty() && bytes > BATCH_BYTES_MAX) {
+        if selected.len() == COMPARED_KEYS_MAX {
             break;
         }
-        selected.push(kv);
     }
     selected
 }
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_has_no_change_that_the_mirror_would_refuse() {
+    fn a_comparison_fits_the_limits_of_the_target() {
         let change = |key_bytes: usize, version: u64, kib: usize| KeyValue {
             key: vec![7; key_bytes].into(),
             value: vec![0; kib << 10].into(),
@@ -164,7 +166,7 @@ mod tests {
         let key_lengths = |changes| comparable(changes).iter().map(|kv| kv.key.len()).collect::<Vec<_>>();
         let long = KEY_BYTES_MAX + 1;
         assert_eq!(key_lengths(vec![change(1, 0, 0), change(long, 1, 0), change(long, 0, 0)]), [1]);
-        assert_eq!(key_lengths(vec![change(1, 1, 2800), change(2, 1, 400)]), [2]);
+        assert_eq!(key_lengths(vec![change(3, 1, 0), change(1, 1, 2800), change(2, 1, 400)]), [2, 3]);
         assert_eq!(key_lengths(vec![change(1, 1, 400), change(2, 1, 2800)]), [2]);
     }
 }

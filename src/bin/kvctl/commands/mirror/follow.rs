@@ -68,7 +68,21 @@ impl<'a> Follower<'a> {
         // A full target refuses events at once, and only this can free its space.
         tolerate(self.compact(&self.pair.target.summary().await?).await)?;
         let upkeep = async { or(self.upkeep(), self.users(check)).await.map(|never| match never {}) };
-        or(or(self.events(patience), self.report()), upkeep).await
+        let events = async {
+            let end = self.events(patience).await?;
+            if matches!(end, End::Reload(_)) {
+                self.wait_until_behind().await;
+            }
+            Ok(end)
+        };
+        or(or(events, self.report()), upkeep).await
+    }
+
+    /// A mirror that lacks no revision needs no load, even if the repetition of its newest one has failed.
+    async fn wait_until_behind(&self) {
+        while self.expected.get() <= self.applied.get() {
+            sleep(REPORT_DELAY).await;
+        }
     }
 
     /// Sends a step that is right in any epoch.
