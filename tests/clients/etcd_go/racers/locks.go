@@ -110,7 +110,8 @@ func (r *race) mutexOwner() step {
 	insist("the mutex", func(ctx context.Context) (any, error) { return nil, mutex.Lock(ctx) })
 	return func(client *clientv3.Client, _ string) bool {
 		answer, err := attempt(func(ctx context.Context) (*clientv3.TxnResponse, error) {
-			return client.Txn(ctx).If(mutex.IsOwner()).Commit()
+			// etcd treats a Txn without operations as serializable, so a follower could still lack the key.
+			return client.Txn(ctx).If(mutex.IsOwner()).Then(clientv3.OpGet(mutex.Key())).Commit()
 		})
 		if err == nil && !answer.Succeeded {
 			log.Fatal("the owner has lost its mutex")
