@@ -121,6 +121,11 @@ async fn an_operator_finalizes_an_old_cluster_when_all_members_are_up() {
     write_and_read(&clerk, "before", 100, 20).await;
     cluster.kvctl("status").await.assert_prints(&[REMINDER, "run `kvctl cluster finalize`"]);
     cluster.kill(3);
+    // The kernel may close the sockets of an io_uring some time after the end of its process.
+    for id in [1, 2] {
+        let has_obstacle = async || !features(cluster.node(id)).await.obstacles.is_empty();
+        wait_until("the links of node 3 are closed", has_obstacle).await;
+    }
     let refused = cluster.kvctl("cluster finalize").await;
     refused.observe(2, "member 3 is not reachable").expect("it is refused");
     let dump = cluster.dump_group(3, 0).await.output;
