@@ -9,6 +9,7 @@
 //! | [`input`] | parsers of addresses, durations and paths |
 //! | [`size`] | sizes in texts for people |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
+//! | `level` | the levels of finalization, and their features |
 //! | [`planted`] | bugs that tests plant on purpose |
 //!
 //! This crate is internal to distribKV, and may change in any release.
@@ -18,6 +19,8 @@ pub mod http2;
 pub mod ids;
 pub mod input;
 pub mod keyspace;
+#[doc(hidden)]
+pub mod level;
 pub mod planted;
 pub mod size;
 pub mod slot;
