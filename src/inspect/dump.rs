@@ -606,6 +606,7 @@ fn command_fact(fact: Fact, data: &[u8], values: bool) -> Fact {
         }
         Ok(Command::Advance { ms }) => return fact.text("command", "advance").number("ms", ms),
         Ok(Command::Free { keys }) => return fact.text("command", "free").number("keys", keys.len() as u64),
+        Ok(Command::EnterEpoch(it)) => return fact.text("command", "enter-epoch").hex("epoch", it.id),
         Ok(Command::OpenSession { ttl_ms }) => {
             return fact.text("command", "open-session").number("ttl_ms", ttl_ms);
         }

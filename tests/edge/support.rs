@@ -480,7 +480,10 @@ impl Shard {
                 self.sessions.remove(&session).ok_or(Refusal::SessionExpired)?;
                 Ok(Answer::SessionClosed)
             }
-            Command::Expire { .. } | Command::Advance { .. } | Command::Free { .. } => {
+            Command::Expire { .. }
+            | Command::EnterEpoch(_)
+            | Command::Advance { .. }
+            | Command::Free { .. } => {
                 panic!("only a leader proposes it")
             }
         }

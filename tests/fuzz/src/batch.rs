@@ -14,7 +14,9 @@ pub fn bodies(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut state = KvState::new(kv::Config::new(ShardId(0), Limits::DEFAULT));
     let count = kv::operations_in(data);
-    if let Ok(command @ (Command::Advance { .. } | Command::Free { .. })) = Command::decode(bytes.clone()) {
+    if let Ok(command @ (Command::Advance { .. } | Command::Free { .. } | Command::EnterEpoch(_))) =
+        Command::decode(bytes.clone())
+    {
         assert_encoding(data, |out| command.encode(out));
         assert!(state.apply(Index(1), &command, &Base::default()).is_ok());
     }

@@ -301,6 +301,8 @@ planted_bugs! {
         PolicyReadJoinedLate,
         /// A node checks no requests between the two steps of `auth enable`.
         EnablingTakenForOff,
+        /// After a switch of access control, a node reports a session as ended while its shard still has it.
+        SessionEndedEarly,
     }
     /// Bugs of the catalog of members, and of the drivers that follow it.
     CATALOG {

@@ -717,6 +717,7 @@ impl Pending {
             Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {
                 id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
             }
+            Request::Command(Command::EnterEpoch(_)) => true,
             Request::Command(
                 Command::OpenSession { .. }
                 | Command::KeepAlive { .. }

@@ -168,9 +168,10 @@ impl<'a> Rights<'a> {
             kv::Command::OpenSession { .. }
             | kv::Command::KeepAlive { .. }
             | kv::Command::CloseSession { .. } => self.any_key(Action::Write),
-            kv::Command::Expire { .. } | kv::Command::Advance { .. } | kv::Command::Free { .. } => {
-                self.root()
-            }
+            kv::Command::Expire { .. }
+            | kv::Command::EnterEpoch(_)
+            | kv::Command::Advance { .. }
+            | kv::Command::Free { .. } => self.root(),
         }
     }
 

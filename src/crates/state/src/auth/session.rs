@@ -10,13 +10,26 @@ use std::hash::Hasher as _;
 
 use distribkv_base::ids::SessionId;
 
-use super::policy::Secret;
+use super::policy::{Policy, Secret};
 use super::token::session_tag;
-use crate::kv::SESSION_INDEX_BITS;
+use crate::kv::{SESSION_INDEX_BITS, SessionEpoch};
 
 const ROUNDS: u8 = 10;
 const HALF_BITS: u32 = SESSION_INDEX_BITS / 2;
 const HALF_MASK: u64 = (1 << HALF_BITS) - 1;
+
+impl SessionEpoch {
+    /// The epoch of a policy. `None`: access control was never on.
+    #[must_use]
+    pub fn of(policy: &Policy) -> Option<Self> {
+        if !policy.is_enabled() && policy.secret == Secret::default() {
+            return None;
+        }
+        // `auth enable` replaces the secret, and `auth disable` keeps it. No user has the empty name.
+        let SessionKey(hash) = SessionKey::of(&policy.secret, "");
+        Some(Self { id: hash as u64 ^ u64::from(policy.is_enabled()), revision: policy.revision })
+    }
+}
 
 /// The key for the session ids of one user. A new password does not change it.
 #[derive(Clone, Copy)]

@@ -35,6 +35,7 @@ impl Command {
             Self::KeepAlive { .. }
             | Self::CloseSession { .. }
             | Self::Expire { .. }
+            | Self::EnterEpoch(_)
             | Self::Advance { .. }
             | Self::Free { .. } => return Ok(()),
         }

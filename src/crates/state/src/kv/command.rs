@@ -97,6 +97,18 @@ pub enum Command {
     /// Deletes those of the keys that are expired.
     #[doc(hidden)]
     Free { keys: Vec<Bytes> },
+    /// Ends all sessions, unless the shard has already entered this epoch or a later one.
+    #[doc(hidden)]
+    EnterEpoch(SessionEpoch),
+}
+
+/// The time between two switches of access control, in which the session ids of clients keep their meaning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SessionEpoch {
+    /// Differs from the id of every other epoch.
+    pub id: u64,
+    /// Any revision of the policy within the epoch. It orders the epochs.
+    pub revision: u64,
 }
 
 impl Command {
@@ -115,7 +127,7 @@ impl Command {
     pub fn session(&self) -> Option<SessionId> {
         match self {
             Self::Write { id, .. } | Self::Batch { id, .. } => id.map(|id| id.session),
-            Self::OpenSession { .. } | Self::Advance { .. } | Self::Free { .. } => None,
+            Self::OpenSession { .. } | Self::Advance { .. } | Self::Free { .. } | Self::EnterEpoch(_) => None,
             Self::KeepAlive { session, .. }
             | Self::CloseSession { session }
             | Self::Expire { session, .. } => Some(*session),

@@ -74,7 +74,7 @@ pub use batch::BATCH_OPERATIONS_MAX;
 pub use codec::{Peek, operations_in};
 pub use command::{
     Change, Command, Comparison, Condition, Operation, Previous, RequestId, SESSION_INDEX_BITS,
-    SESSION_SHARDS_MAX, Target, Txn, Write, Writes, session_id, session_shard,
+    SESSION_SHARDS_MAX, SessionEpoch, Target, Txn, Write, Writes, session_id, session_shard,
 };
 pub use distribkv_base::codec::DecodeError;
 pub use expiry::{STEP_MS_MAX, TTL_MS_MAX};

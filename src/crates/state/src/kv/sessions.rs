@@ -38,13 +38,15 @@ use distribkv_base::planted::PlantedBug;
 use super::answer::{Answer, Applied, Refusal};
 use super::check;
 use super::codec::{SessionAnswer, SessionImage, outcome_len, put_outcome, take_sessions};
-use super::command::{RequestId, Write, Writes, session_id};
+use super::command::{RequestId, SessionEpoch, Write, Writes, session_id};
 use crate::body::Body;
 use crate::config::Config;
 use crate::engine::digest::{self, Hasher, Kind};
 
 /// The accounted size of a stored answer in addition to its encoded length.
 const STORED_OVERHEAD_BYTES: usize = 64;
+/// The id under which a table stores the epoch among the sessions.
+const EPOCH_RECORD: SessionId = SessionId(0);
 
 /// The outcome of a request. Resends get the same one.
 pub(super) type Outcome = Result<Applied, Refusal>;
@@ -52,6 +54,8 @@ pub(super) type Outcome = Result<Applied, Refusal>;
 /// The sessions of a shard.
 pub(super) struct Sessions {
     config: Config,
+    /// `None` until access control is first enabled.
+    epoch: Option<SessionEpoch>,
     table: BTreeMap<SessionId, Rc<Session>>,
     answer_bytes: usize,
     digest: u64,
@@ -93,7 +97,7 @@ pub(super) enum Admission {
 impl Sessions {
     /// No sessions.
     pub(super) fn new(config: Config) -> Self {
-        Self { config, table: BTreeMap::new(), answer_bytes: 0, digest: 0 }
+        Self { config, epoch: None, table: BTreeMap::new(), answer_bytes: 0, digest: 0 }
     }
 
     /// Decodes the sessions section of a table.
@@ -105,7 +109,8 @@ impl Sessions {
 
     /// The current sessions, shared until they change.
     pub(super) fn frozen(&self) -> FrozenSessions {
-        self.table.iter().map(|(id, session)| (*id, Rc::clone(session))).collect()
+        let epoch = self.epoch.map(|epoch| (EPOCH_RECORD, Rc::new(Session::of_epoch(epoch))));
+        epoch.into_iter().chain(self.table.iter().map(|(id, session)| (*id, Rc::clone(session)))).collect()
     }
 
     /// The sessions: id, ttl in milliseconds, and the last entry that used the session.
@@ -117,9 +122,18 @@ impl Sessions {
         self.table.len()
     }
 
-    /// The wrapping sum of the hashes of all sessions and their answers.
+    /// The wrapping sum of the hashes of the epoch, all sessions and their answers.
     pub(super) fn digest(&self) -> u64 {
-        self.digest
+        self.digest.wrapping_add(self.epoch.map_or(0, |epoch| Session::of_epoch(epoch).digest))
+    }
+
+    /// Ends all sessions if the epoch is a later one. Returns whether it is.
+    pub(super) fn enter(&mut self, epoch: SessionEpoch) -> bool {
+        let is_later = self.epoch.is_none_or(|own| own.id != epoch.id && own.revision < epoch.revision);
+        if is_later {
+            *self = Self { epoch: Some(epoch), ..Self::new(self.config) };
+        }
+        is_later
     }
 
     /// Opens a session whose id is derived from the entry's `index`.
@@ -131,15 +145,8 @@ impl Sessions {
         }
         let ttl_ms = if ttl_ms == 0 { limits.session_ttl_ms_default } else { ttl_ms };
         let id = session_id(self.config.shard, index);
-        let mut session = Session {
-            ttl_ms,
-            last_active: index,
-            acknowledged: Sequence(0),
-            answers: BTreeMap::new(),
-            answer_bytes: 0,
-            digest: 0,
-        };
-        self.digest = self.digest.wrapping_add(session.rehash(id));
+        let session = Session::new(id, ttl_ms, index);
+        self.digest = self.digest.wrapping_add(session.digest);
         let before = self.table.insert(id, Rc::new(session));
         assert!(before.is_none(), "session {id} was opened twice");
         assert!(self.table.len() <= limits.sessions_max, "{} sessions are open", self.table.len());
@@ -229,6 +236,10 @@ impl Sessions {
     /// Restores a decoded session.
     fn restore(&mut self, image: SessionImage) {
         let SessionImage { id, ttl_ms, last_active, acknowledged, answers } = image;
+        if id == EPOCH_RECORD {
+            self.epoch = Some(SessionEpoch { id: ttl_ms, revision: last_active.0 });
+            return;
+        }
         let answers: BTreeMap<Sequence, StoredAnswer> =
             answers.into_iter().map(|answer| (answer.sequence, StoredAnswer::new(id, answer))).collect();
         let answer_bytes = answers.values().map(|stored| stored.bytes).sum();
@@ -301,6 +312,16 @@ impl Sessions {
 }
 
 impl Session {
+    fn new(id: SessionId, ttl_ms: u64, last_active: Index) -> Self {
+        let acknowledged = Sequence(0);
+        let digest = digest::of_session(id, ttl_ms, last_active, acknowledged);
+        Self { ttl_ms, last_active, acknowledged, answers: BTreeMap::new(), answer_bytes: 0, digest }
+    }
+
+    fn of_epoch(epoch: SessionEpoch) -> Self {
+        Self::new(EPOCH_RECORD, epoch.id, Index(epoch.revision))
+    }
+
     /// The session in the form that is encoded.
     pub(super) fn image(&self, id: SessionId) -> SessionImage {
         let answers = self.answers.iter().map(|(sequence, stored)| SessionAnswer {

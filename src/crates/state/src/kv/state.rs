@@ -155,6 +155,7 @@ impl KvState {
                 Answer::Changed(false)
             }
             Command::Free { keys } => Answer::Changed(self.free(keys, base)),
+            Command::EnterEpoch(epoch) => Answer::Changed(self.sessions.enter(*epoch)),
             Command::OpenSession { ttl_ms } => self.sessions.open(index, *ttl_ms)?,
             Command::KeepAlive { session, acknowledged } => {
                 self.sessions.keep_alive(index, *session, *acknowledged)?

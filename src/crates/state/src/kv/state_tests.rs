@@ -37,6 +37,16 @@ fn append(key: &'static str, value: Bytes) -> Write {
 }
 
 #[test]
+fn only_a_later_epoch_ends_the_sessions() {
+    let mut state = state();
+    for (id, revision, left) in [(70, 5, 0), (70, 5, 1), (70, 6, 2), (90, 4, 3), (30, 7, 0), (70, 6, 1)] {
+        apply(&mut state, &Command::OpenSession { ttl_ms: 0 }).expect("there is room");
+        apply(&mut state, &Command::EnterEpoch(SessionEpoch { id, revision })).expect("it is never refused");
+        assert_eq!(state.sessions().count(), left, "epoch {id} at revision {revision}");
+    }
+}
+
+#[test]
 fn a_session_id_contains_its_shard() {
     for (shard, index) in [(0, 1), (3, 77), (16_383, 1 << 40), (SESSION_SHARDS_MAX - 1, (1 << 48) - 1)] {
         let id = session_id(ShardId(shard), Index(index));
@@ -298,7 +308,7 @@ proptest! {
     #[test]
     fn closed_sessions_leave_nothing(commands in prop::collection::vec(strategies::command(), 0..80)) {
         let mut state = state();
-        for command in &commands {
+        for command in commands.iter().filter(|it| !matches!(it, Command::EnterEpoch(_))) {
             drop(apply(&mut state, command));
         }
         let open: Vec<SessionId> = state.sessions().map(|(id, ..)| id).collect();

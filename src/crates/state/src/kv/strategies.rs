@@ -125,6 +125,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => Just(Command::OpenSession { ttl_ms: 0 }),
         1 => (session(), sequence())
             .prop_map(|(session, acknowledged)| Command::KeepAlive { session, acknowledged }),
+        1 => (0..4_u64)
+            .prop_map(|revision| Command::EnterEpoch(super::SessionEpoch { id: revision / 2, revision })),
         1 => session().prop_map(|session| Command::CloseSession { session }),
         1 => (session(), 0..20_u64).prop_map(|(session, index)| Command::Expire {
             session,

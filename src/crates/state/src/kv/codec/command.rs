@@ -10,6 +10,7 @@
 //!            7 │ writes │ identity as in 2: option                              batch
 //!            8 │ ms: u64                                                        advance
 //!            9 │ keys: list of blobs                                            free
+//!           10 │ id: u64 │ revision: u64                                        enter epoch
 //!
 //! write      1 │ return_previous: flag │ if_mod_revision: option u64 │ key: blob │ value: blob     put
 //!            2 │ if_mod_revision: option u64 │ key: blob │ value: blob                             append
@@ -37,7 +38,7 @@ use distribkv_base::ids::{Index, Sequence, SessionId};
 use super::batch::{BATCH, FREE};
 use crate::body::{Body, enum_body, put_tagged, struct_body};
 use crate::kv::command::{
-    Command, Comparison, Condition, Operation, Previous, RequestId, Target, Txn, Write,
+    Command, Comparison, Condition, Operation, Previous, RequestId, SessionEpoch, Target, Txn, Write,
 };
 
 impl Body for Command {
@@ -54,6 +55,7 @@ impl Body for Command {
             }
             Self::Advance { ms } => put_tagged(sink, 8, ms),
             Self::Free { keys } => put_tagged(sink, FREE, keys),
+            Self::EnterEpoch(epoch) => put_tagged(sink, 10, epoch),
             Self::OpenSession { ttl_ms } => put_tagged(sink, 3, ttl_ms),
             Self::KeepAlive { session, acknowledged } => put_tagged(sink, 4, &(session.0, acknowledged.0)),
             Self::CloseSession { session } => put_tagged(sink, 5, session),
@@ -83,12 +85,15 @@ impl Body for Command {
             BATCH => Self::Batch { writes: Body::take(reader)?, id: Body::take(reader)? },
             8 => Self::Advance { ms: reader.u64()? },
             FREE => Self::Free { keys: Body::take(reader)? },
+            10 => Self::EnterEpoch(Body::take(reader)?),
             tag => return Err(DecodeError::Unknown { what: "command", tag }),
         })
     }
 }
 
 struct_body!(RequestId { session, sequence, acknowledged });
+
+struct_body!(SessionEpoch { id, revision });
 
 enum_body!(Write, "write", {
     1 => Put { return_previous, if_mod_revision, key, value },

@@ -11,6 +11,9 @@
 //! Ids and sequences are strictly ascending. Digests and byte counts are not stored, because they can be
 //! computed.
 //!
+//! No session has the id 0. A record with that id holds the shard's epoch: its id in `ttl_ms`, and its
+//! revision in `last_active`. So archivers that know no epochs still verify the digest of a backup.
+//!
 //! The invariants of the [parent module](super) apply with one exception: decoded outcomes copy their bytes.
 //! A stored answer may live as long as its session, and a slice would pin the whole section.
 
