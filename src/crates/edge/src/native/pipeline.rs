@@ -15,12 +15,14 @@
 //! - Unanswered operations are limited in number and bytes. At a limit the stream is not read, which closes
 //!   its flow control window.
 //! - Encoded answers are limited as well while the client does not read. Further ones wait in their
-//!   original form, which needs no copy if the value is on this node.
+//!   original form, which needs no copy if the value is on this node. They still pin their values, so the
+//!   long ones are dropped while the heap is almost full.
 //! - The stream ends after every operation that was read is answered. UNAVAILABLE at its end therefore
 //!   applies to the operations that were not read. If the client does not read its answers, the stream ends
 //!   earlier, with a status that makes no statement about any operation.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
@@ -35,13 +37,14 @@ use futures_lite::future::poll_once;
 use prost::Message as _;
 use slab::Slab;
 
-use super::Scope;
+use super::{ANSWER_BYTES_SHORT, Scope};
 use crate::access::Caller;
 use crate::call::{Answers, Messages, Reply};
-use crate::grpc::{CallError, Guarded, RawMessage, Status, frame, guard};
+use crate::grpc::{CallError, Code, Guarded, RawMessage, Status, frame, guard};
 use crate::http2::Gone;
 use crate::keyspace::{PipelineOrder, Store};
 use crate::limits::budget::{Budget, Reservation};
+use crate::limits::heap_level;
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
 use crate::scope::PolicyWait;
@@ -64,6 +67,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
         bytes_max: scope.limits().pipeline_bytes_max,
         budget: budget.clone(),
         out: RefCell::default(),
+        backlog: RefCell::default(),
         operations: RefCell::default(),
         bytes: Cell::new(0),
         room: Signal::default(),
@@ -117,6 +121,8 @@ struct PipelineState<O> {
     bytes_max: usize,
     budget: Budget,
     out: RefCell<BytesMut>,
+    /// The answers that wait for room in `out`. Their operations count as unanswered.
+    backlog: RefCell<VecDeque<(u64, Result<v1::OperationResult, Status>)>>,
     /// The unanswered operations, by the number of their submission.
     operations: RefCell<Slab<Operation>>,
     bytes: Cell<usize>,
@@ -163,20 +169,33 @@ impl<O: PipelineOrder> PipelineState<O> {
         loop {
             self.is_full.set(self.out.borrow().len() >= self.bytes_max);
             if self.is_full.get() {
-                return;
+                return self.backlog.borrow_mut().extend(std::iter::from_fn(|| self.next_answer(context)));
             }
-            let Poll::Ready((number, outcome)) = self.order.poll_answer(context) else { return };
+            let waiting = self.backlog.borrow_mut().pop_front();
+            let Some((number, outcome)) = waiting.or_else(|| self.next_answer(context)) else { return };
             let number = usize::try_from(number).expect("the number was assigned in begin()");
             let operation = self.operations.borrow_mut().try_remove(number);
             let operation = operation.unwrap_or_else(|| panic!("answer to unknown operation {number}"));
             self.bytes.set(self.bytes.get() - operation.bytes);
             self.room.raise();
-            let outcome = match outcome {
-                Ok(answered) => answer::operation(self.cluster, answered),
-                Err(failure) => Err(Status::of_failure(&failure)),
-            };
             self.answer(operation.tag, operation.begun, outcome);
         }
+    }
+
+    /// The next answer of the store, with the number of its operation.
+    fn next_answer(&self, context: &mut Context<'_>) -> Option<(u64, Result<v1::OperationResult, Status>)> {
+        let Poll::Ready((number, outcome)) = self.order.poll_answer(context) else { return None };
+        let outcome = match outcome {
+            Ok(answered) => answer::operation(self.cluster, answered),
+            Err(failure) => Err(Status::of_failure(&failure)),
+        };
+        let lacks_memory = heap_level::is_full() && (self.is_full.get() || self.budget.is_overdrawn());
+        if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
+            // Not even a read is refused, because later operations may have been applied.
+            let text = "the operation was executed, but the node has no memory for more unread answers";
+            return Some((number, Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, text))));
+        }
+        Some((number, outcome))
     }
 
     /// Encodes the result of an operation.
@@ -207,7 +226,7 @@ impl<O: PipelineOrder> PipelineState<O> {
         if !self.out.borrow().is_empty() {
             self.room.raise();
             if self.is_full.get() {
-                // `collect` stopped early and has not registered the waker.
+                // `collect` has stopped early, and no answer of the backlog wakes the task.
                 context.waker().wake_by_ref();
             }
             return Poll::Ready(Some(self.out.borrow_mut().split().freeze()));
@@ -399,6 +418,7 @@ mod tests {
             bytes_max,
             budget: budget.clone(),
             out: RefCell::default(),
+            backlog: RefCell::default(),
             operations: RefCell::default(),
             bytes: Cell::new(0),
             room: Signal::default(),
