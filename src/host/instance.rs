@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, Instance, Revision, ShardId};
+use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::metadata::instance::InstanceState;
@@ -24,6 +25,8 @@ use futures_lite::future::or;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause after a failed call.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Enough for the keys that a thousand restores leave.
+const SCAN_BYTES_MAX: u32 = 1 << 20;
 
 pub(super) struct InstanceTask<E: Env> {
     pub(super) env: E,
@@ -31,8 +34,9 @@ pub(super) struct InstanceTask<E: Env> {
     pub(super) admission: Admission<E>,
     pub(super) system_group: ShardId,
     pub(super) call_timeout: Duration,
-    /// Whether a new cluster gets the record that finalizes it.
+    /// Whether a new cluster gets the records that finalize it.
     pub(super) may_finalize: bool,
+    pub(super) is_restored: bool,
 }
 
 impl<E: Env> InstanceTask<E> {
@@ -103,6 +107,7 @@ impl<E: Env> InstanceTask<E> {
 
     /// `None`: another proposal came first.
     async fn propose(&self, if_mod_revision: Option<Revision>) -> Result<Option<Instance>, Failure> {
+        let levels = self.founding_levels().await?;
         let planted = self.runner.planted();
         let instance = Instance {
             id: self.runner.members().random_instance().unwrap_or_else(|| self.env.random().max(1)),
@@ -113,19 +118,24 @@ impl<E: Env> InstanceTask<E> {
         }
         let value = InstanceState::Known(instance).encode().into();
         let (key, return_previous) = (self.key(), kv::Previous::Omit);
-        let write = if self.is_new_cluster() {
-            let record = Finalization::key(self.runner.members().cluster()).into();
+        let write = if !levels.is_empty() {
+            let cluster = self.runner.members().cluster();
+            let records = levels.into_iter().map(|it| (Finalization::key(cluster, it).into(), Bytes::new()));
             let is_absent = kv::Condition {
                 key: key.clone(),
                 comparison: kv::Comparison::Equal,
                 target: kv::Target::Version(0),
             };
-            let puts = [(key, value), (record, Bytes::new())].map(|(key, value)| kv::Operation::Put {
+            let puts = [(key, value)].into_iter().chain(records).map(|(key, value)| kv::Operation::Put {
                 key,
                 value,
                 return_previous,
             });
-            kv::Write::Txn(kv::Txn { conditions: vec![is_absent], then: puts.into(), otherwise: Vec::new() })
+            kv::Write::Txn(kv::Txn {
+                conditions: vec![is_absent],
+                then: puts.collect(),
+                otherwise: Vec::new(),
+            })
         } else {
             kv::Write::Put { key, value, if_mod_revision, return_previous }
         };
@@ -138,10 +148,40 @@ impl<E: Env> InstanceTask<E> {
         })
     }
 
-    /// Whether the cluster is being founded, and no founder is known to run an earlier version.
-    fn is_new_cluster(&self) -> bool {
-        let members = self.runner.finalization().members(&self.runner.members(), self.runner.node());
-        self.may_finalize && self.is_unused() && members.iter().all(|(_, it)| *it != MemberVersion::Earlier)
+    /// The levels whose records a cluster gets at its founding: all that no founder is known to lack.
+    async fn founding_levels(&self) -> Result<Vec<Level>, Failure> {
+        if !self.may_finalize || !self.is_unused() {
+            return Ok(Vec::new());
+        }
+        let highest = if self.is_restored { self.level_of_source().await? } else { Level::LATEST };
+        let is_known = |level| {
+            let members =
+                self.runner.finalization().members(&self.runner.members(), self.runner.node(), level);
+            members.iter().all(|(_, it)| *it != MemberVersion::Earlier)
+        };
+        Ok(Level::UNFINALIZED.pending().filter(|level| *level <= highest && is_known(*level)).collect())
+    }
+
+    /// A restored cluster keeps the level of its source. The header of a backup shows only the first level,
+    /// but its system group has the records of the others.
+    async fn level_of_source(&self) -> Result<Level, Failure> {
+        let own = self.runner.level();
+        if own == Level::UNFINALIZED {
+            return Ok(own);
+        }
+        let query = kv::Query::Scan {
+            start: "members/".into(),
+            end: "members0".into(),
+            limit: 0,
+            bytes_max: SCAN_BYTES_MAX,
+            keys: kv::ScanKeys::KeysOnly,
+        };
+        let found = self.call(Request::Query { query, consistency: Consistency::Linearizable }).await?;
+        let Body::Query(kv::QueryAnswer::Scan { kvs, .. }) = found else { return Ok(own) };
+        let has_record = |level: &Level| {
+            kvs.iter().any(|it| it.key.ends_with(Finalization::key_suffix(*level).as_bytes()))
+        };
+        Ok(own.pending().rfind(has_record).unwrap_or(own))
     }
 
     fn is_unused(&self) -> bool {

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use distribkv_base::ids::NodeId;
+use distribkv_base::level::Level;
 use distribkv_client::tls::TlsError;
 use distribkv_env::Env;
 use distribkv_env::Instant;
@@ -360,19 +361,20 @@ async fn send_parcels<E: Env, IO: AsyncRead + AsyncWrite + Unpin>(
     };
     let send = async {
         let mut out = Vec::new();
-        let mut has_announced = false;
+        let mut announced = Level::UNFINALIZED;
         loop {
             if let Err(error) = check_instance(links, introduction) {
                 return error;
             }
             let mut parcels = links.runner.take_link(peer.node);
             // A parcel in a new format was queued after the finalization, so this check has to follow.
-            if !has_announced && links.runner.is_finalized() {
-                if !peer.can_finalize() {
+            let level = links.runner.level();
+            if level > announced {
+                if peer.level() < level {
                     return outdated();
                 }
-                parcels.push_front(links.runner.finalized_hint());
-                has_announced = true;
+                parcels.push_front(links.runner.link_hint(HintKind::Finalized(level)));
+                announced = level;
             }
             let mut parcels = parcels.into_iter().peekable();
             let is_idle = parcels.peek().is_none();
@@ -474,7 +476,7 @@ async fn receive_parcels<E: Env>(
             return Ok(());
         }
         check_instance(links, introduction)?;
-        if !from.can_finalize() && links.runner.is_finalized() {
+        if from.level() < links.runner.level() {
             return Err(outdated().into());
         }
         is_idle = deliver_frames(links, from.node, &link, &mut buffer).await?;
@@ -513,10 +515,16 @@ async fn deliver_frames<E: Env>(
     for parcel in parcels {
         match parcel {
             Parcel::Report(report) => (links.on_report)(report),
-            Parcel::Hint(Hint { kind: HintKind::Finalized, .. }) => {
+            Parcel::Hint(Hint { kind: HintKind::Finalized(level), .. }) => {
                 let finalization = links.runner.finalization();
-                finalization.follow(link);
-                finalization.settled(&links.env, Instant::MAX).await;
+                finalization.follow(link, level);
+                finalization.reaches(level, &links.env, Instant::MAX).await;
+            }
+            Parcel::Hint(Hint { kind: HintKind::Ping(number), .. }) => {
+                links.runner.send_link_hint(from, HintKind::Pong(number));
+            }
+            Parcel::Hint(Hint { kind: HintKind::Pong(number), .. }) => {
+                links.runner.finalization().record_pong(link, number);
             }
             parcel => links.runner.deliver(parcel),
         }

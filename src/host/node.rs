@@ -96,13 +96,10 @@ impl<E: Env> NodeCore<E> {
             let system_group = system_group(started.identity.shards);
             let runner = started.runner.clone();
             let call_timeout = 2 * Duration::from_millis(config.settings.cluster.election_timeout_ms);
-            if config.can_finalize && !runner.is_finalized() {
+            if config.can_finalize {
                 let (runner, admission) = (runner.clone(), admission.clone());
                 env.spawn(FinalizeTask { env: env.clone(), runner, admission, system_group }.run());
             }
-            // A restored cluster keeps the features of its source.
-            let may_finalize =
-                config.finalizes_new_cluster && started.identity.cluster == started.identity.origin;
             env.spawn(
                 InstanceTask {
                     env: env.clone(),
@@ -110,7 +107,8 @@ impl<E: Env> NodeCore<E> {
                     admission,
                     system_group,
                     call_timeout,
-                    may_finalize,
+                    may_finalize: config.finalizes_new_cluster,
+                    is_restored: started.identity.cluster != started.identity.origin,
                 }
                 .run(),
             );

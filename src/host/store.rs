@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
 use distribkv_base::input::address::parse_endpoints;
+use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_edge::members::{Members, described};
 use distribkv_edge::store::{
@@ -21,6 +22,7 @@ use distribkv_shard::admission::Finalization;
 use distribkv_shard::fair_queue::Account;
 use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
+use distribkv_shard::route::hint::HintKind;
 use distribkv_shard::route::place::etcd_group;
 use distribkv_shard::{
     self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,
@@ -179,6 +181,14 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn finalization(&self) -> Finalization {
         self.runner.finalization()
+    }
+
+    fn level(&self) -> Level {
+        self.runner.level()
+    }
+
+    fn ping(&self, node: NodeId, number: u64) {
+        self.runner.send_link_hint(node, HintKind::Ping(number));
     }
 
     fn is_finalized(&self) -> bool {

@@ -23,6 +23,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, LaneId, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_env::BLOCK_BYTES;
 use distribkv_log::format::batch::{Batch, SegmentId};
 use distribkv_log::format::record::{Record, RecordError};
@@ -258,7 +259,7 @@ impl<F: Files> Dump<'_, F> {
             .number("format", payload.first().map_or(0, |format| u32::from(*format)));
         let features = Features::of(payload);
         let names = features.names().collect::<Vec<_>>().join(",");
-        self.emit(if features.is_finalized { fact.text("features", names) } else { fact })?;
+        self.emit(if features.level > Level::UNFINALIZED { fact.text("features", names) } else { fact })?;
         for (node, noted) in &identity.peers {
             let fact = Fact::of("noted").number("node", node.0).hex("directory", noted.directory.0);
             self.emit(fact.number("recovered_at", noted.recovered_at.0))?;

@@ -33,7 +33,6 @@ async fn create_red(cluster: &Cluster) {
 #[tokio::test]
 async fn a_restart_keeps_the_ids_and_a_wipe_changes_them() {
     let mut cluster = Cluster::quick(1).await;
-    assert!(!cluster.backup_has_groups(1).await, "the instance alone is no data");
     create_red(&cluster).await;
     let (native, ids) = (identify(cluster.node(1)).await, header_ids(cluster.node(1)).await);
     let instance = format!("{:016x}", native.instance);

@@ -44,8 +44,8 @@ async fn history_and_leases_are_kept_in_the_log_and_in_tables() {
     sample::check(cluster.node(1)).await;
     snapshot(&cluster, 1).await;
     cluster.kill(1);
-    // Two keys are the instance and the record of the finalization.
-    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 4 keys"]);
+    // Three keys are the instance and the records of the finalization.
+    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 5 keys"]);
     let kinds = ["kind=current key=\"a\"", "kind=history key=\"gone\"", "kind=attachment key=\"leased\""];
     cluster.dump_group(1, SHARDS).await.assert_prints(&kinds);
     cluster.start_all().await;
@@ -88,12 +88,10 @@ async fn lagging_damaged_and_wiped_replicas_get_history_and_leases() {
 }
 
 #[tokio::test]
-async fn a_backup_includes_the_keyspace_once_it_is_used() {
+async fn a_backup_includes_the_keyspace_and_its_leases() {
     let mut cluster = Cluster::with_small_files(3, "", &[]);
     cluster.start_all().await;
-    assert!(!cluster.backup_has_groups(2).await);
     sample::grant(cluster.node(1), 1).await;
-    assert!(cluster.backup_has_groups(2).await, "a lease alone is data");
     sample::write(cluster.node(1)).await;
     snapshot(&cluster, 2).await;
     // This lease is newer than the table, although the revision is the same.

@@ -1,7 +1,7 @@
 //! Upgrades from earlier versions. The simulator has further cases.
 //!
 //! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
-//! with `between_versions` in their names need 0.3.0 or later, and those with `older` one before it.
+//! with `between_versions` in their names need 0.5.0, and those with `older` one before it.
 //! `.ci/long upgrade` builds every release and runs the tests that fit it.
 
 use std::path::{Path, PathBuf};
@@ -14,11 +14,12 @@ use distribkv::wire::etcdserverpb::TxnRequest;
 use distribkv::wire::health::HealthCheckRequest;
 use distribkv::wire::health::health_check_response::ServingStatus;
 use distribkv::wire::v1;
+use distribkv_base::level::Level;
 use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use tokio::task::LocalSet;
 
 use crate::access::support::{add_users, as_root};
-use crate::finalization::assert_finalized;
+use crate::finalization::assert_level;
 use crate::processes::etcd::{self};
 use crate::processes::load::Load;
 use crate::processes::stored::noise;
@@ -61,7 +62,7 @@ async fn directories_of_version_1_get_the_keyspace() {
     let status = cluster.node(3).cluster().status(v1::StatusRequest {}).await.expect("the node answers");
     let keys: Vec<u64> = status.into_inner().replicas.iter().map(|replica| replica.keys).collect();
     assert_eq!(keys, [3, 1], "the keys of the fixture");
-    assert_finalized(&cluster, false).await;
+    assert_level(&cluster, Level::UNFINALIZED).await;
     cluster.kill(3);
     cluster.verify(3).assert_prints(&["clean: 0 damaged"]);
     cluster.dump_group(3, 2).await.assert_prints(&["format=4", "standing shard=2 standing=whole"]);
@@ -78,7 +79,7 @@ async fn a_node_recovers_between_versions() {
         wait_until("node 1 recovers", async || observe(cluster.recovering_replicas(1).await, |it| *it == 0))
             .await;
         wait_until("node 1 serves", async || cluster.node(1).kv().put(put("k", "v")).await).await;
-        assert_eq!(cluster.back_up(1).await, 1);
+        assert_eq!(cluster.back_up(1).await, 4);
     }
 }
 
@@ -93,7 +94,7 @@ async fn nodes_change_between_versions_under_load() {
         for id in 1..=3 {
             upgrade(&mut cluster, id, &load).await;
             sample::check(cluster.node(id)).await;
-            assert_eq!(cluster.back_up(id).await, 2);
+            assert_eq!(cluster.back_up(id).await, 4);
             write_large_txn(&cluster, id).await;
         }
         // A node can go back, and replays the entries of the current version.
@@ -212,21 +213,21 @@ async fn users_members_and_keyspaces_outlast_an_upgrade_after_a_stop() {
 }
 
 #[tokio::test]
-#[ignore = "needs an older release in EARLIER_KVSERVER, and 0.3.0 in BRIDGE_KVSERVER"]
+#[ignore = "needs an older release in EARLIER_KVSERVER, and the path from it to this one in BRIDGE_KVSERVERS"]
 async fn older_nodes_are_refused_and_the_upgrade_passes_through_the_previous_release() {
     let journey = async {
-        let bridge = PathBuf::from(std::env::var_os("BRIDGE_KVSERVER").expect("it is set"));
+        let bridges = std::env::var_os("BRIDGE_KVSERVERS").expect("it is set");
         let mut cluster = earlier_cluster().await;
         let load = Load::start(cluster.addresses(), 2);
         load.wait_for_writes(100).await;
         cluster.terminate(1).await.assert_prints(&[]);
         cluster.start(1);
-        println!("{}", cluster.node(1).process().wait_for_line("Upgrade all nodes to 0.3.0 first").await);
+        println!("{}", cluster.node(1).process().wait_for_line("Upgrade all nodes to 0.5.0 first").await);
         // No node ends, and the older ones keep their quorum.
         load.wait_for_writes(100).await;
-        for program in [&bridge, Path::new(KVSERVER)] {
+        for program in std::env::split_paths(&bridges).chain([KVSERVER.into()]) {
             for id in 1..=3 {
-                restart(&mut cluster, id, program, &load).await;
+                restart(&mut cluster, id, &program, &load).await;
             }
         }
         load.stop_and_check().await;

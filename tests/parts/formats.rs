@@ -29,6 +29,7 @@ use distribkv::host::frame;
 use distribkv::inspect::{Selection, dump, verify};
 use distribkv::kv::backup::{BackupHeader, BackupPart, BackupReader, BackupWriter};
 use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, Index, LaneId, NodeId, Revision, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
 use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
@@ -364,7 +365,7 @@ fn finalized_parcels() -> Vec<Parcel> {
     let reply =
         |body| Parcel::Reply(Reply { id, outcome: Ok(Answered { node, shard, term, revision, body }) });
     vec![
-        Parcel::Hint(Hint { shard, from: node, kind: HintKind::Finalized }),
+        Parcel::Hint(Hint { shard, from: node, kind: HintKind::Finalized(Level::SHARD_BATCHES) }),
         call(Request::Command(batch)),
         reply(Body::Command(written.answer)),
         call(Request::Query { query, consistency: Consistency::Linearizable }),

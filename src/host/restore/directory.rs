@@ -122,7 +122,7 @@ pub async fn restore_survivor<E: Env>(
     let cluster = cluster_id(settings, &survivor, &shards, attempt);
     let Survivor { identity, keyspaces, mut damages, .. } = survivor;
     damages.append(&mut warnings);
-    create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.is_finalized).await?;
+    create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.level).await?;
     let groups = shards.split_off(layout.shards as usize);
     Ok(DirectoryReport {
         cluster,

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
@@ -129,13 +130,13 @@ pub(super) async fn create_identity<E: Env>(
     cluster: ClusterId,
     keyspaces: &Keyspaces,
     starts: &BTreeMap<ShardId, Revision>,
-    is_finalized: bool,
+    level: Level,
 ) -> Result<(), RestoreError> {
     let (dir, fresh) = (settings.data_dir(), fresh_identity(settings, cores));
     let members = keyspaces
         .are_enabled()
         .then(|| Catalog::restored(cluster, &settings.cluster, keyspaces, starts).encode());
-    IdentityStore::create_copy(env.clone(), &dir, fresh, cluster, members.as_deref(), is_finalized).await?;
+    IdentityStore::create_copy(env.clone(), &dir, fresh, cluster, members.as_deref(), level).await?;
     Ok(())
 }
 

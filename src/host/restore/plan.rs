@@ -9,6 +9,7 @@ use distribkv_archive::source::archived::{ArchivedCluster, ArchivedKeyspace};
 use distribkv_archive::source::backup::Backup;
 use distribkv_archive::source::{BackupFile, Image};
 use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_env::Env;
 use distribkv_log::TableSet;
 use distribkv_shard::config::Settings;
@@ -36,7 +37,7 @@ pub struct Plan<'a> {
     cluster: ClusterId,
     attempt: u64,
     keyspaces: Keyspaces,
-    is_finalized: bool,
+    level: Level,
     /// Any other group starts as in a new cluster.
     groups: BTreeMap<ShardId, (OldPosition, Data<'a>)>,
 }
@@ -92,7 +93,7 @@ impl<'a> Plan<'a> {
 
     fn new(settings: &'a Settings, source: &str, attempt: u64, keyspaces: Keyspaces) -> Self {
         let cluster = ClusterId(stable_hash(&format!("{} {source}", settings.cluster.origin())));
-        Self { settings, cluster, attempt, keyspaces, is_finalized: false, groups: BTreeMap::new() }
+        Self { settings, cluster, attempt, keyspaces, level: Level::UNFINALIZED, groups: BTreeMap::new() }
     }
 
     pub(super) fn of_backup(
@@ -113,7 +114,7 @@ impl<'a> Plan<'a> {
         let again = if attempt > 1 { format!(" attempt={attempt}") } else { String::new() };
         let source = format!("restored_from={}{again}", summary.hash);
         let mut plan = Self::new(settings, &source, attempt, backup.keyspaces.clone());
-        plan.is_finalized = backup.is_finalized;
+        plan.level = backup.is_finalized.into();
         plan.keyspaces.omit(|group| backup.omits(group));
         let mut add_part = |group, part: &BackupPart| {
             plan.groups.insert(group, (highest([part]), Data::Tables(backup, file, part.shard)));
@@ -144,7 +145,7 @@ impl<'a> Plan<'a> {
         let source = format!("etcd_snapshot={} attempt={attempt}", hex(&contents.hash));
         let mut plan = Self::new(settings, &source, attempt, Keyspaces::default());
         // There is no earlier version to return to.
-        plan.is_finalized = true;
+        plan.level = Level::LATEST;
         let old = imported_at(contents.revision, contents.key_count());
         plan.groups.insert(ShardId(settings.cluster.shards), (old, Data::Keys(contents, file)));
         plan.with_policy(&contents.policy, old).checked()
@@ -158,7 +159,7 @@ impl<'a> Plan<'a> {
         let source = format!("archive={} attempt={attempt}", hex(&from.hash));
         let mut plan = Self::new(settings, &source, attempt, from.keyspaces.clone());
         let shards = settings.cluster.shards;
-        plan.is_finalized = from.native.as_ref().is_some_and(|it| it.backup.is_finalized);
+        plan.level = from.native.as_ref().is_some_and(|it| it.backup.is_finalized).into();
         let etcd = &from.groups[&ShardId(shards)];
         // An earlier restore has moved all groups ahead, but the archive may show that only for `etcd`. So
         // every group moves at least as far.
@@ -241,8 +242,7 @@ impl<'a> Plan<'a> {
             };
             create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
         }
-        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts, self.is_finalized)
-            .await
+        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts, self.level).await
     }
 
     async fn write_group<E: Env>(

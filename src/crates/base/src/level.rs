@@ -57,8 +57,27 @@ impl Level {
         &RELEASES[..self.0.into()]
     }
 
-    /// The higher levels with their rows, in ascending order.
-    pub fn pending(self) -> impl DoubleEndedIterator<Item = (Self, &'static Release)> {
-        (self.0..Self::LATEST.0).map(|row| (Self(row + 1), &RELEASES[usize::from(row)]))
+    /// The higher levels, in ascending order.
+    pub fn pending(self) -> impl DoubleEndedIterator<Item = Self> {
+        (self.0 + 1..=Self::LATEST.0).map(Self)
+    }
+
+    /// The features that this level adds to the one below.
+    #[must_use]
+    pub fn features(self) -> &'static [&'static str] {
+        self.enabled().last().map_or(&[], |release| release.features)
+    }
+
+    /// The newest format of a backup.
+    #[must_use]
+    pub fn backup_format(self) -> u32 {
+        self.enabled().last().map_or(3, |release| release.backup_format)
+    }
+}
+
+/// Whether a backup is that of a finalized cluster. That flag grants only the features of 0.5.0.
+impl From<bool> for Level {
+    fn from(is_finalized: bool) -> Self {
+        if is_finalized { Self::SHARD_BATCHES } else { Self::UNFINALIZED }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_base::level::Level;
 
 use super::Cluster;
 use crate::random::Random;
@@ -42,7 +43,7 @@ impl Cluster {
             // The command checks that all members are up, but any of them may fail a moment later.
             let nodes = cluster.nodes();
             if let Some((runner, ..)) = cluster.runner_at(nodes[random.index(nodes.len())], 0) {
-                runner.finalization().request();
+                runner.finalization().request(Level::LATEST);
             }
         });
     }

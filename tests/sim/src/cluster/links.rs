@@ -7,7 +7,7 @@
 //! - A hello goes to each address of a member in turn, and reaches the process that runs there.
 //!
 //! Unlike real links, one handshake serves all cores, and parcels are lost, duplicated and reordered.
-//! So each packet of a finalized node says so, and its receiver drops it until it is finalized too.
+//! So each packet has the level of its sender, and its receiver drops it until it has that level too.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,7 @@ use distribkv::host::link::LinkStatus;
 use distribkv::host::mesh::Question;
 use distribkv::host::node::NodeCore;
 use distribkv_base::ids::{CoreId, NodeId};
+use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_log::RecoveredAt;
@@ -50,7 +51,7 @@ pub(super) struct Packet {
     sender: Process,
     /// Parcels and earlier versions have none.
     introduction: Option<Introduction>,
-    is_finalized: bool,
+    level: Level,
     body: Body,
 }
 
@@ -175,12 +176,7 @@ impl CoreLinks {
             let to = Endpoint { node: host, ..self.endpoint };
             let is_introduced = !matches!(body, Body::Parcel(_)) && !self.cluster.lacks_instance(self.node);
             let introduction = is_introduced.then(|| self.core.runner.node_instance().introduction());
-            let packet = Packet {
-                sender: self.process,
-                introduction,
-                is_finalized: self.core.runner.is_finalized(),
-                body,
-            };
+            let packet = Packet { sender: self.process, introduction, level: self.core.runner.level(), body };
             self.cluster.inner.site.network.send(self.endpoint, to, packet);
         }
     }
@@ -279,12 +275,12 @@ impl CoreLinks {
     }
 
     fn receive(self: &Rc<Self>, packet: Packet) {
-        let Packet { sender, introduction, is_finalized, body } = packet;
+        let Packet { sender, introduction, level, body } = packet;
         let peer = introduction.filter(|_| !self.cluster.lacks_instance(self.node));
         match body {
             _ if !self.may_meet(sender.node) => {}
             Body::Members(catalog) => self.core.runner.offer_members_of(peer, catalog),
-            Body::Parcel(bytes) => self.receive_parcel(bytes, sender, is_finalized),
+            Body::Parcel(bytes) => self.receive_parcel(bytes, sender, level),
             Body::Hello(attempt, ..) if !self.is_connected(&attempt) => {}
             Body::Hello(attempt, hello, greeting) => {
                 match self.core.runner.greet_introduced(&hello, greeting, peer) {
@@ -312,14 +308,14 @@ impl CoreLinks {
         site.listener(&attempt.address) == Some(self.process.node) && site.has_address(attempt.by.node)
     }
 
-    fn receive_parcel(&self, bytes: Bytes, sender: Process, is_finalized: bool) {
+    fn receive_parcel(&self, bytes: Bytes, sender: Process, level: Level) {
         let from = self.cluster.inner.site.node_on(sender.node).expect("parcels stay in their cluster");
         if self.core.runner.members().node(from).is_none() {
             self.send(sender.node, Body::Members(self.core.runner.members()));
         } else if self.open().borrow().incoming.get(&from) == Some(&sender) || self.ignores_admission() {
-            if is_finalized && !self.core.runner.is_finalized() {
+            if level > self.core.runner.level() {
                 self.cluster.marks().set(Mark::FinalizedByPeer);
-                return self.core.runner.finalization().request();
+                return self.core.runner.finalization().request(level);
             }
             self.core.runner.deliver(Parcel::decode(bytes).expect("the network does not change payloads"));
         }

@@ -160,17 +160,17 @@ fn admission_closes_the_older_link_of_a_core_on_any_core() {
 fn a_start_must_name_the_recorded_one_and_an_older_version_is_refused() {
     let scene = Scene::of(1);
     let steps = [
-        (13, 5, 0, true),
-        (13, 4, 0, false),
-        (13, 20, 4, false),
-        (13, 20, 5, true),
-        (13, 20, 0, true),
-        (13, 21, 5, false),
+        (14, 5, 0, true),
+        (14, 4, 0, false),
+        (14, 20, 4, false),
+        (14, 20, 5, true),
+        (14, 20, 0, true),
+        (14, 21, 5, false),
         // The refusal of an older version does not record its start.
-        (12, 30, 20, false),
+        (13, 30, 20, false),
         (0, 30, 0, false),
-        (14, 40, 20, true),
-        (13, 50, 40, true),
+        (15, 40, 20, true),
+        (14, 50, 40, true),
     ];
     for (minor, start, predecessor, is_accepted) in steps {
         let hello = Hello { minor, predecessor, ..scene.hello_of(2, 0, start) };

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
+use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
@@ -85,6 +86,16 @@ pub trait Store: Clone + 'static {
     fn finalization(&self) -> Finalization {
         Finalization::default()
     }
+
+    /// The level to which the node is finalized.
+    #[doc(hidden)]
+    fn level(&self) -> Level {
+        self.is_finalized().into()
+    }
+
+    /// Sends a ping to a member. [`Finalization::has_answered`] shows its answer.
+    #[doc(hidden)]
+    fn ping(&self, _node: NodeId, _number: u64) {}
 
     /// Whether the store may get batches.
     #[doc(hidden)]

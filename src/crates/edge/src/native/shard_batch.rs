@@ -15,7 +15,7 @@ use prost::encoding::{self, WireType};
 use super::batch::OPERATION_BYTES;
 use super::convert::request::{self, Bounds, ShardRequest};
 use super::convert::{answer, expiry};
-use super::features::is_finalized;
+use super::features::require_shard_batches;
 use super::{call_checked, has_room, read_when_free};
 use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status, frame};
@@ -85,9 +85,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
-    if !is_finalized(scope, deadline).await {
-        return Err(Status::unimplemented("ShardBatch needs a finalized cluster: see `kvctl status`"));
-    }
+    require_shard_batches(scope, message.bytes.is_empty(), deadline).await?;
     if message.bytes.is_empty() {
         return super::encode(scope, &v1::ShardBatchResponse::default());
     }

@@ -3,7 +3,8 @@
 //! ```text
 //! 1 to 15    version: u32
 //! 16         version: u32 │ features: u32
-//! features   1 members, 2 keyspaces, 4 spread groups, 8 mirrors, 16 shard batches
+//! features   1 members, 2 keyspaces, 4 spread groups, 8 mirrors, then one bit for each level of
+//!            finalization up to its own: 16 shard batches, 32 ordered session ends
 //! ```
 //!
 //! Versions 1 to 6 add to each other: see [`identity`](super::identity). Versions 7 to 9 are 4 to 6 with
@@ -15,6 +16,7 @@
 use std::path::Path;
 
 use distribkv_base::codec::SliceReader;
+use distribkv_base::level::Level;
 
 use crate::error::OpenError;
 
@@ -28,9 +30,11 @@ const FORMAT_WITH_FEATURES: u32 = 16;
 
 pub(super) const SPREAD_OFFSET: u32 = 3;
 const MIRROR_OFFSET: u32 = 6;
+const SPREAD: u32 = 4;
+const MIRRORS: u32 = 8;
 
-/// The names of the features, from the lowest bit on.
-const NAMES: [&str; 5] = ["members", "keyspaces", "spread-groups", "mirrors", "shard-batches"];
+/// The names of the features, from the lowest bit on. The levels follow.
+const NAMES: [&str; 4] = ["members", "keyspaces", "spread-groups", "mirrors"];
 
 /// What a directory requires of a program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,8 +43,7 @@ pub struct Features {
     pub format: u32,
     pub is_spread: bool,
     pub has_mirrors: bool,
-    /// Its logs and tables may have batches.
-    pub is_finalized: bool,
+    pub level: Level,
 }
 
 impl Features {
@@ -51,25 +54,27 @@ impl Features {
     }
 
     fn flags(self) -> [bool; NAMES.len()] {
-        let Self { format, is_spread, has_mirrors, is_finalized } = self;
-        [format >= FORMAT_WITH_MEMBERS, format >= FORMAT_WITH_KEYSPACES, is_spread, has_mirrors, is_finalized]
+        let Self { format, is_spread, has_mirrors, .. } = self;
+        [format >= FORMAT_WITH_MEMBERS, format >= FORMAT_WITH_KEYSPACES, is_spread, has_mirrors]
     }
 
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        NAMES.into_iter().zip(self.flags()).filter_map(|(name, is_set)| is_set.then_some(name))
+        let used = NAMES.into_iter().zip(self.flags()).filter_map(|(name, is_set)| is_set.then_some(name));
+        used.chain(self.level.enabled().iter().flat_map(|release| release.features).copied())
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
         let offset = u32::from(self.is_spread) * SPREAD_OFFSET + u32::from(self.has_mirrors) * MIRROR_OFFSET;
         assert!(
-            self.format >= DIRECTORY_FORMAT || (offset == 0 && !self.is_finalized),
+            self.format >= DIRECTORY_FORMAT || (offset == 0 && self.level == Level::UNFINALIZED),
             "no version has {self:?}"
         );
-        if !self.is_finalized {
+        if self.level == Level::UNFINALIZED {
             return (self.format + offset).to_le_bytes().into();
         }
-        let bits = (0..).zip(self.flags()).map(|(bit, is_set)| u32::from(is_set) << bit).sum();
-        [FORMAT_WITH_FEATURES, bits].map(u32::to_le_bytes).concat()
+        let bits: u32 = (0..).zip(self.flags()).map(|(bit, is_set)| u32::from(is_set) << bit).sum();
+        let levels = (1 << self.level.number()) - 1;
+        [FORMAT_WITH_FEATURES, bits | levels << NAMES.len()].map(u32::to_le_bytes).concat()
     }
 
     pub(super) fn decode(fields: &mut SliceReader<'_>, path: &Path) -> Result<Self, OpenError> {
@@ -84,17 +89,18 @@ impl Features {
                 let rest = version - u32::from(has_mirrors) * MIRROR_OFFSET;
                 let is_spread = rest > FORMAT_WITH_KEYSPACES;
                 let format = rest - u32::from(is_spread) * SPREAD_OFFSET;
-                Ok(Self { format, is_spread, has_mirrors, is_finalized: false })
+                Ok(Self { format, is_spread, has_mirrors, level: Level::UNFINALIZED })
             }
             FORMAT_WITH_FEATURES => {
                 let bits = fields.u32().unwrap_or(0);
-                if bits >> NAMES.len() != 0 {
+                let levels = bits >> NAMES.len();
+                let has_gap = levels.trailing_ones() != levels.count_ones();
+                let (Some(level), false) = (Level::new(levels.count_ones() as u8), has_gap) else {
                     return Err(unknown(FORMAT_WITH_FEATURES));
-                }
-                let [is_spread, has_mirrors, is_finalized] = [4, 8, 16].map(|bit| bits & bit != 0);
+                };
                 let format =
                     [DIRECTORY_FORMAT, FORMAT_WITH_MEMBERS, 0, FORMAT_WITH_KEYSPACES][bits as usize & 3];
-                Ok(Self { format, is_spread, has_mirrors, is_finalized })
+                Ok(Self { format, is_spread: bits & SPREAD != 0, has_mirrors: bits & MIRRORS != 0, level })
             }
             version => Err(unknown(version)),
         }
@@ -110,17 +116,20 @@ mod tests {
         for version in 4..FORMAT_WITH_FEATURES {
             let before = Features::of(&version.to_le_bytes());
             assert_eq!(before.encode(), version.to_le_bytes());
-            let after = Features { is_finalized: true, ..before };
-            assert_eq!((Features::of(&after.encode()), after.encode()[0]), (after, 16));
+            for level in before.level.pending() {
+                let after = Features { level, ..before };
+                assert_eq!((Features::of(&after.encode()), after.encode()[0]), (after, 16));
+            }
         }
         let names: Vec<_> = Features::of(&[16, 0, 0, 0, 21, 0, 0, 0]).names().collect();
         assert_eq!(names, ["members", "spread-groups", "shard-batches"]);
+        assert_eq!(Features::of(&[16, 0, 0, 0, 48, 0, 0, 0]).level, Level::ORDERED_SESSION_ENDS);
     }
 
     #[test]
     fn an_unknown_feature_is_refused() {
-        let decoded = Features::decode(&mut SliceReader::new(&[16, 0, 0, 0, 48, 0, 0, 0]), Path::new("a"));
-        let text = decoded.expect_err("no feature has the value 32").to_string();
+        let decoded = Features::decode(&mut SliceReader::new(&[16, 0, 0, 0, 112, 0, 0, 0]), Path::new("a"));
+        let text = decoded.expect_err("no feature has the value 64").to_string();
         assert!(text.contains("a feature of a later version"), "{text}");
     }
 }

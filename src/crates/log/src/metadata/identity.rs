@@ -48,6 +48,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
+use distribkv_base::level::Level;
 use distribkv_env::Env;
 
 use super::features::{Features, SPREAD_OFFSET};
@@ -203,7 +204,7 @@ pub struct IdentityStore<E: Env> {
     members: Option<(TwoCopyFile<E>, Vec<u8>)>,
     report: CopiesReport,
     has_mirrors: bool,
-    is_finalized: bool,
+    level: Level,
 }
 
 impl<E: Env> IdentityStore<E> {
@@ -223,7 +224,7 @@ impl<E: Env> IdentityStore<E> {
             TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Identity, Copies::Both).await?;
         let path = dir.join(TwoCopyKind::Identity.names()[0]);
         let damage = |kind| OpenError::Damaged(Damage { file: path.clone(), offset: 0, kind });
-        let Features { has_mirrors, is_finalized, .. } = Features::of(payload.as_deref().unwrap_or_default());
+        let Features { has_mirrors, level, .. } = Features::of(payload.as_deref().unwrap_or_default());
         let mut identity = match payload {
             Some(payload) => decode(&payload, &path)?.ok_or_else(|| damage(DamageKind::Content))?,
             None if names.iter().any(|name| name.starts_with(LANE_DIR_PREFIX)) => {
@@ -247,8 +248,7 @@ impl<E: Env> IdentityStore<E> {
         }
         let instance =
             InstanceStore::open(env, dir, identity.directory, identity.cluster, identity.entitled).await?;
-        let mut store =
-            Self { file, path, identity, starts, instance, members, report, has_mirrors, is_finalized };
+        let mut store = Self { file, path, identity, starts, instance, members, report, has_mirrors, level };
         if may_start {
             store.identity.cluster_hash = config.cluster_hash;
             // A crash may have left one copy without a group that this start will vote in.
@@ -295,7 +295,7 @@ impl<E: Env> IdentityStore<E> {
         fresh: FreshIdentity,
         cluster: ClusterId,
         members: Option<&[u8]>,
-        is_finalized: bool,
+        level: impl Into<Level>,
     ) -> Result<Identity, OpenError> {
         let FreshIdentity { config, is_spread } = fresh;
         let (mut file, payload, _) =
@@ -308,7 +308,7 @@ impl<E: Env> IdentityStore<E> {
             new_members_file(env, dir).await?.write(members, Copies::Both).await?;
             identity.format = FORMAT_WITH_KEYSPACES;
         }
-        file.write(&encode_with(&identity, false, is_finalized), Copies::Both).await?;
+        file.write(&encode_with(&identity, false, level.into()), Copies::Both).await?;
         Ok(identity)
     }
 
@@ -512,14 +512,27 @@ impl<E: Env> IdentityStore<E> {
     #[doc(hidden)]
     #[must_use]
     pub fn is_finalized(&self) -> bool {
-        self.is_finalized
+        self.level >= Level::SHARD_BATCHES
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.level
     }
 
     /// Durably raises a directory of version 4 or later, so that programs without batches refuse it.
     #[doc(hidden)]
     pub async fn finalize(&mut self) -> Result<(), LogFailure> {
-        let before = std::mem::replace(&mut self.is_finalized, true);
-        self.write_or_undo(|store| store.is_finalized = before).await
+        self.raise_level(Level::SHARD_BATCHES).await
+    }
+
+    /// Like [`Self::finalize`], for any level.
+    #[doc(hidden)]
+    pub async fn raise_level(&mut self, level: Level) -> Result<(), LogFailure> {
+        let before = self.level;
+        self.level = before.max(level);
+        self.write_or_undo(|store| store.level = before).await
     }
 
     /// Durably records that this directory may vote.
@@ -551,7 +564,7 @@ impl<E: Env> IdentityStore<E> {
     }
 
     fn payload(&self) -> Vec<u8> {
-        encode_with(&self.identity, self.has_mirrors, self.is_finalized)
+        encode_with(&self.identity, self.has_mirrors, self.level)
     }
 }
 

@@ -23,6 +23,7 @@
 
 use bytes::{Buf, Bytes};
 use distribkv_base::ids::{ClusterId, CoreId, DirectoryId, NodeId};
+use distribkv_base::level::Level;
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 
 use super::settings::PeerSettings;
@@ -32,11 +33,11 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol.
-pub const LINK_MINOR: u16 = 14;
+pub const LINK_MINOR: u16 = 15;
 
 /// The oldest minor version that this one serves beside, and its release.
-const LINK_MINOR_MIN: u16 = 13;
-const OLDEST_RELEASE: &str = "0.3.0";
+const LINK_MINOR_MIN: u16 = 14;
+const OLDEST_RELEASE: &str = "0.5.0";
 
 /// The size of an encoded hello.
 pub const HELLO_BYTES: usize = 64;
@@ -195,11 +196,18 @@ impl Hello {
         self.format == LINK_FORMAT && self.minor >= LINK_MINOR_MIN
     }
 
-    /// Whether the sender knows all that a finalized node may send.
+    /// Whether the sender knows shard batches.
     #[doc(hidden)]
     #[must_use]
     pub fn can_finalize(&self) -> bool {
-        self.minor >= LINK_MINOR
+        self.level() >= Level::SHARD_BATCHES
+    }
+
+    /// The highest level of finalization that the sender knows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn level(&self) -> Level {
+        Level::of_link_minor(self.minor)
     }
 
     /// The hello of the node with this identity, from core 0.
@@ -484,8 +492,8 @@ fn format_text((ours, refuser): (u32, &str), (theirs, refused): (u32, &str)) -> 
     format!(
         "{refused} speaks link format {LINK_FORMAT}.{theirs}, but {refuser} serves only beside distribKV \
          {OLDEST_RELEASE} ({LINK_FORMAT}.{LINK_MINOR_MIN}) or later. Upgrade all nodes to {OLDEST_RELEASE} \
-         first; it also opens the data directory of {refuser}, unless that is finalized. Or stop all older \
-         nodes, and then start them with the new version"
+         first (tuning/upgrade/older-releases.md); it also opens the data directory of {refuser}, unless \
+         that is finalized. Or stop all older nodes, and then start them with the new version"
     )
 }
 
@@ -552,11 +560,11 @@ mod tests {
 
     #[test]
     fn a_node_older_than_the_previous_release_is_refused_before_its_settings() {
-        let (mine, other) = (hello_with_settings(1), Hello { minor: 12, ..hello_with_settings(2) });
+        let (mine, other) = (hello_with_settings(1), Hello { minor: 13, ..hello_with_settings(2) });
         let rejection = mine.compare(&other, None).expect("it is too old");
-        assert_eq!(rejection, Rejection::Format { ours: LINK_MINOR.into(), theirs: 12 });
+        assert_eq!(rejection, Rejection::Format { ours: LINK_MINOR.into(), theirs: 13 });
         let text = rejection.text("this node", "node 2");
-        assert!(text.contains("format 1.12") && text.contains("Upgrade all nodes to 0.3.0 first"), "{text}");
+        assert!(text.contains("format 1.13") && text.contains("Upgrade all nodes to 0.5.0 first"), "{text}");
         let stray = Hello { cluster: ClusterId(9), ..other };
         assert!(matches!(mine.compare(&stray, None), Some(Rejection::Cluster { .. })));
     }

@@ -77,7 +77,7 @@ use crate::members::Catalog;
 use held::HeldLinks;
 use refusals::Refusals;
 
-pub use finalization::{Finalization, MemberVersion, PeerLink};
+pub use finalization::{Finalization, MemberVersion, PeerLink, RecordEffect};
 pub use greeting::Greeting;
 pub use held::LinkPlace;
 pub use hello::{
@@ -187,9 +187,7 @@ impl<E: Env> Admission<E> {
         starts.set(&own, store.starts().get());
         starts.directories.set(store.identity(), false);
         starts.instance().open(own.directory, store.instance().get());
-        if store.is_finalized() {
-            starts.finalization().set_stored();
-        }
+        starts.finalization().set_stored(store.level());
         let admission = Self {
             config,
             inner: Rc::new(RefCell::new(Inner {
@@ -314,7 +312,7 @@ impl<E: Env> Admission<E> {
             && !is_recovering(&inner.own());
         let hello =
             &Hello { settings: if may_differ { inner.own.settings } else { hello.settings }, ..*hello };
-        let is_outdated = inner.starts.finalization().is_finalized() && !hello.can_finalize();
+        let is_outdated = hello.level() < inner.starts.finalization().level();
         let outdated =
             is_outdated.then_some(Rejection::Format { ours: LINK_MINOR.into(), theirs: hello.minor.into() });
         inner.own.compare(hello, inner.members.as_deref()).or(outdated).map(|it| inner.rejected(it))
@@ -436,7 +434,7 @@ impl<E: Env> Admission<E> {
                 None if self.inner.borrow().has_mirrors && !store.has_mirrors() => {
                     store.allow_mirrors().await
                 }
-                None if self.inner.borrow().starts.finalization().is_requested() && !store.is_finalized() => {
+                None if self.inner.borrow().starts.finalization().requested_level() > store.level() => {
                     self.finalize(store).await
                 }
                 None if self.is_due() => self.entitle(store).await,
@@ -607,8 +605,9 @@ impl<E: Env> Admission<E> {
     }
 
     async fn finalize(&self, store: &mut IdentityStore<E>) -> Result<(), LogFailure> {
-        match store.finalize().await {
-            Ok(()) => self.inner.borrow().starts.finalization().set_stored(),
+        let level = self.inner.borrow().starts.finalization().requested_level();
+        match store.raise_level(level).await {
+            Ok(()) => self.inner.borrow().starts.finalization().set_stored(level),
             Err(failure) if failure.is_retried() && !failure.is_full() => {
                 tracing::warn!(target: LOG_TARGET, %failure, "cannot finalize the data directory, retrying");
                 store.env().sleep(SPACE_RETRY_AFTER).await;

@@ -42,6 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_raft as raft;
 use distribkv_state::kv;
 use distribkv_state::mvcc::{self, LeaseId};
@@ -289,7 +290,10 @@ fn encode_hint(hint: &Hint, out: &mut Vec<u8>) {
         HintKind::Wake { silence } => (3, &[micros(silence)]),
         HintKind::DeferCommits => (4, &[]),
         HintKind::AnnounceCommits => (5, &[]),
-        HintKind::Finalized => (7, &[]),
+        HintKind::Finalized(Level::SHARD_BATCHES) => (7, &[]),
+        HintKind::Finalized(level) => (8, &[level.number().into()]),
+        HintKind::Ping(number) => (9, &[number]),
+        HintKind::Pong(number) => (10, &[number]),
         HintKind::Alive { incarnation } => (6, &[incarnation]),
     };
     out.push(HINT);
@@ -314,7 +318,14 @@ fn decode_hint(mut reader: Reader) -> Result<Hint, DecodeError> {
         4 => HintKind::DeferCommits,
         5 => HintKind::AnnounceCommits,
         6 => HintKind::Alive { incarnation: reader.u64()? },
-        7 => HintKind::Finalized,
+        7 => HintKind::Finalized(Level::SHARD_BATCHES),
+        8 => {
+            let number = u8::try_from(reader.u64()?).unwrap_or(u8::MAX);
+            let level = Level::new(number).filter(|level| *level > Level::SHARD_BATCHES);
+            HintKind::Finalized(level.ok_or_else(|| unknown("level of finalization", number))?)
+        }
+        9 => HintKind::Ping(reader.u64()?),
+        10 => HintKind::Pong(reader.u64()?),
         kind => return Err(unknown("kind of hint", kind)),
     };
     reader.end()?;

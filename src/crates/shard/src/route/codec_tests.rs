@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, Sequence, SessionId, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
@@ -195,7 +196,10 @@ fn hints() -> Vec<Parcel> {
         hint(HintKind::Asleep(Round { term: Term(3), number: 4 })),
         hint(HintKind::Wake { silence: Duration::from_millis(350) }),
         hint(HintKind::DeferCommits),
-        hint(HintKind::Finalized),
+        hint(HintKind::Finalized(Level::SHARD_BATCHES)),
+        hint(HintKind::Finalized(Level::LATEST)),
+        hint(HintKind::Ping(3)),
+        hint(HintKind::Pong(3)),
         hint(HintKind::AnnounceCommits),
         hint(HintKind::Alive { incarnation: 6 }),
     ]

@@ -4,12 +4,14 @@
 //! hint   shard u32 | from u32 | kind u8
 //!          1 sleep: term u64 | round u64 | commit u64   2 asleep: term u64 | round u64
 //!          3 wake: silence_us u64   4 defer commits   5 announce commits   6 alive: incarnation u64
-//!          7 finalized
+//!          7 finalized to level 1   8 finalized: level u64, from 2 on   9 ping: number u64
+//!          10 pong: number u64
 //! ```
 
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
+use distribkv_base::level::Level;
 
 /// A message to a replica of a group, or to the core that has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,5 +44,9 @@ pub enum HintKind {
     /// The node runs. It sends this to the core of the system group, on behalf of all sleeping groups.
     Alive { incarnation: u64 },
     /// The node is [finalized](crate::admission::Finalization). Links send and handle it themselves.
-    Finalized,
+    Finalized(Level),
+    /// Asks whether the receiver runs, before a finalization. Only a member of 0.6.0 or later gets it.
+    Ping(u64),
+    /// The answer of its link.
+    Pong(u64),
 }

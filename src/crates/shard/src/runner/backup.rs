@@ -43,6 +43,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, Index, Revision, ShardId};
+use distribkv_base::level::Level;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableSet;
 use distribkv_state::engine::backup::{BackupHeader, BackupPart, BackupWriter};
@@ -306,14 +307,19 @@ impl<E: Env> Backup<E> {
     /// Decides on the format and the keyspaces, and returns the header.
     async fn begin(&mut self) -> Result<Bytes, TableFailure> {
         let (is_system_group_used, keyspaces) = self.read_system_group().await?;
-        self.header.has_groups =
-            is_system_group_used || keyspaces.are_enabled() || self.is_keyspace_used().await?;
+        // The header has no field for a higher level, so a restored cluster needs the record of it.
+        let needs_record = self.runner.level() > Level::SHARD_BATCHES;
+        self.header.has_groups = needs_record
+            || is_system_group_used
+            || keyspaces.are_enabled()
+            || self.is_keyspace_used().await?;
         Ok(self.write_header(&keyspaces).await)
     }
 
     async fn write_header(&mut self, keyspaces: &Keyspaces) -> Bytes {
         self.names = keyspaces.restored_groups().into_iter().map(|(id, it)| (id, it.name.clone())).collect();
-        self.is_finalized = self.runner.finalization().settled(&self.env, self.env.now() + TABLE_WAIT).await;
+        let until = self.env.now() + TABLE_WAIT;
+        self.is_finalized = self.runner.finalization().reaches(Level::SHARD_BATCHES, &self.env, until).await;
         let (writer, bytes) = BackupWriter::with_features(
             &self.header,
             self.names.len() as u32,

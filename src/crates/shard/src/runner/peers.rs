@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use distribkv_base::ids::{Instance, NodeId, ShardId};
+use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
@@ -110,16 +111,35 @@ impl<E: Env> Runner<E> {
         self.core.borrow().offers.recorded.finalization().clone()
     }
 
-    /// Like [`Finalization::is_finalized`], without a write to memory that all cores share.
+    /// Like [`Finalization::level`], without a write to memory that all cores share.
     #[must_use]
-    pub fn is_finalized(&self) -> bool {
-        self.core.borrow().offers.recorded.finalization().is_finalized()
+    pub fn level(&self) -> Level {
+        self.core.borrow().offers.recorded.finalization().level()
     }
 
-    /// The parcel that tells a peer that this node is finalized.
+    /// Whether the node may use shard batches.
+    #[must_use]
+    pub fn is_finalized(&self) -> bool {
+        self.level() >= Level::SHARD_BATCHES
+    }
+
+    /// A hint that concerns no group, and that the receiving link handles.
+    #[must_use]
+    pub fn link_hint(&self, kind: HintKind) -> Parcel {
+        Parcel::Hint(Hint { shard: ShardId(0), from: self.node(), kind })
+    }
+
+    /// Sends such a hint. It is lost if the queue of the link is full.
+    pub fn send_link_hint(&self, to: NodeId, kind: HintKind) {
+        let parcel = self.link_hint(kind);
+        self.core.borrow_mut().routes.try_link(to, parcel);
+        self.outgoing.raise();
+    }
+
+    /// The parcel that announces the level of this finalized node.
     #[must_use]
     pub fn finalized_hint(&self) -> Parcel {
-        Parcel::Hint(Hint { shard: ShardId(0), from: self.node(), kind: HintKind::Finalized })
+        self.link_hint(HintKind::Finalized(self.level()))
     }
 
     /// Sends that parcel to all members, because idle links would send it only with their next frame.

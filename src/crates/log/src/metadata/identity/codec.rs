@@ -5,6 +5,7 @@ use std::path::Path;
 
 use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId};
+use distribkv_base::level::Level;
 
 use super::{
     FORMAT_NODES_MAX, FORMAT_SHARDS_MAX, FORMAT_WITH_MINORS, Identity, PeerDirectory, RecoveredAt,
@@ -18,14 +19,13 @@ const FIXED_BYTES: usize = 80;
 const PEER_BYTES: usize = 24;
 
 pub(super) fn encode(identity: &Identity) -> Vec<u8> {
-    encode_with(identity, false, false)
+    encode_with(identity, false, Level::UNFINALIZED)
 }
 
-pub(super) fn encode_with(identity: &Identity, has_mirrors: bool, is_finalized: bool) -> Vec<u8> {
+pub(super) fn encode_with(identity: &Identity, has_mirrors: bool, level: Level) -> Vec<u8> {
     let count = u32::try_from(identity.peers.len()).expect("at most FORMAT_NODES_MAX peers");
     let mut out =
-        Features { format: identity.format, is_spread: identity.is_spread, has_mirrors, is_finalized }
-            .encode();
+        Features { format: identity.format, is_spread: identity.is_spread, has_mirrors, level }.encode();
     out.reserve(FIXED_BYTES + identity.peers.len() * PEER_BYTES);
     let small = [identity.node.0, identity.nodes, identity.shards, identity.lanes];
     for field in small.iter() {
