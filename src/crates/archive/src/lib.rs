@@ -7,6 +7,7 @@
 //! | [`time`], [`name`], [`events`], [`record`], [`marker`], [`retention`] | the formats |
 //! | [`timeline`], [`cluster_objects`] | what a listing can restore, and what has expired |
 //! | [`native_backups`], [`thinning`] | the backups of the native keys, and which of them stay |
+//! | [`native_age`] | when the next of them is overdue |
 //! | [`history`] | the times of a timeline |
 //! | [`point`], [`cluster`] | finds the objects of a target: for one keyspace, or for all |
 //! | [`pin`] | selects the same objects on another host |
@@ -38,6 +39,7 @@ mod key_file;
 pub mod marker;
 pub mod mirroring;
 pub mod name;
+pub mod native_age;
 pub mod native_backups;
 pub mod pin;
 pub mod point;

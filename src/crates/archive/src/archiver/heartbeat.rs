@@ -41,7 +41,12 @@ pub async fn beat(archiver: &Archiver) -> Result<(), Fault> {
     }
     check_key(archiver).await?;
     let time = archiver.now();
-    let positions = Vec::from_iter(archiver.sources.borrow().values().filter_map(|it| it.position.get()));
+    let mut positions = Vec::from_iter(archiver.sources.borrow().values().filter_map(|it| it.position.get()));
+    if let (Some(schedule), Some(restorable)) =
+        (archiver.native_schedule.get(), archiver.native_restorable.get())
+    {
+        positions.push(schedule.position(restorable));
+    }
     let path = marker::path_of(time, archiver.id);
     archiver.put_and_observe(&path, marker::encode(&positions).into()).await?;
     archiver.confirmed.set(time);

@@ -23,14 +23,11 @@ use super::thinner::keep_thinning;
 use crate::cluster_objects::folder_of;
 use crate::error::ArchiveError;
 use crate::fault::Fault;
+use crate::native_age::{Schedule, period_for};
 use crate::native_backups::{NativeBackup, NativeBackups};
 use crate::time::Time;
 use crate::upload::{Upload, expected_backup_bytes};
 
-/// From the start of a backup to that of the next, at least this multiple of its duration passes.
-const PAUSE_FACTOR: u32 = 10;
-/// The highest average rate of the backups.
-const BYTES_PER_SECOND_MAX: u64 = 2 << 20;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The longest pause after a failed daily backup.
 const DAILY_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -111,12 +108,6 @@ fn is_wanted(session: &Session<'_>) -> bool {
     session.source.name == DEFAULT_NAME && session.archiver.has_settings.get()
 }
 
-/// The shortest time from the start of a backup to that of an additional one.
-fn period_for(duration: Duration, bytes: u64) -> Duration {
-    let for_bytes = Duration::from_millis(bytes.saturating_mul(1000) / BYTES_PER_SECOND_MAX);
-    for_bytes.max(duration.saturating_mul(PAUSE_FACTOR))
-}
-
 impl Task<'_> {
     async fn run(mut self) -> Result<Infallible, End> {
         let (session, progress) = (self.session, &self.session.native);
@@ -179,6 +170,7 @@ impl Task<'_> {
             archiver.native_restorable.set(newest.map(|it| it.time.min(now)));
             self.unfinished = None;
         }
+        self.publish_schedule();
         progress.is_stored.set(self.daily.is_some() && !self.is_requested);
         self.session.notify();
         Ok(())
@@ -212,14 +204,29 @@ impl Task<'_> {
             return last.map_or(Duration::ZERO, |it| config.snapshot_interval.saturating_sub(now.since(it)));
         }
         let by_listing = self.session.native.newest.borrow().as_ref().map(|it| {
-            // Without a seal, the duration is unknown.
-            let duration = it.revisions.map(|_| it.end.since(it.time)).unwrap_or_default();
-            let period = period_for(duration, it.bytes).max(config.native_interval);
+            let period = self.period_after(it);
             // Each writer adds up to an eighth, so that the later one finds the backup of the other.
             let period = period.saturating_add(period / 128 * (archiver.id % 16) as u32);
             period.saturating_sub(now.since(it.time))
         });
         by_listing.unwrap_or_default().max(self.rested_at.duration_since(Instant::now()))
+    }
+
+    fn period_after(&self, backup: &NativeBackup) -> Duration {
+        // Without a seal, the duration is unknown.
+        let duration = backup.revisions.map(|_| backup.end.since(backup.time)).unwrap_or_default();
+        period_for(duration, backup.bytes).max(self.session.archiver.config.native_interval)
+    }
+
+    fn publish_schedule(&self) {
+        let archiver = self.session.archiver;
+        let schedule = self.session.native.newest.borrow().as_ref().map(|it| Schedule {
+            timeline: self.session.timeline,
+            newest: it.time,
+            // A marker is only as current as the last upload.
+            interval: self.period_after(it).max(archiver.config.interval),
+        });
+        archiver.native_schedule.set(schedule);
     }
 
     fn next_check(&self) -> Duration {
@@ -269,6 +276,7 @@ impl Task<'_> {
         let which = if kind == Kind::Daily { "a" } else { "an additional" };
         archiver.log(format_args!("stored {which} backup of the native keys, {} bytes", backup.bytes));
         session.native.newest.replace(Some(backup));
+        self.publish_schedule();
         Ok(())
     }
 

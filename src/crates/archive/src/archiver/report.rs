@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_client::keyspace::Keyspaces;
-use distribkv_client::wire::v1::{ReportArchiverRequest, RestorablePoint};
+use distribkv_client::wire::v1::{ReportArchiverDetailsRequest, ReportArchiverRequest, RestorablePoint};
+use distribkv_state::engine::backup::BACKUP_FORMAT;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -43,7 +44,9 @@ impl Reporter {
     pub async fn stop(&self) {
         self.task.abort();
         let last = ReportArchiverRequest { stopped: true, ..report_of(&self.archiver) };
-        let _ = timeout(LAST_TIMEOUT, self.client.report_archiver(last)).await;
+        let _ =
+            timeout(LAST_TIMEOUT, self.client.report_archiver_details(with_details(&self.archiver, last)))
+                .await;
     }
 }
 
@@ -52,7 +55,15 @@ async fn keep_reporting(archiver: Rc<Archiver>, client: Keyspaces) {
     loop {
         sleep(pause).await;
         pause = PAUSE_MAX.min(pause * 2);
-        let _ = client.report_archiver(report_of(&archiver)).await;
+        let _ = client.report_archiver_details(with_details(&archiver, report_of(&archiver))).await;
+    }
+}
+
+fn with_details(archiver: &Archiver, report: ReportArchiverRequest) -> ReportArchiverDetailsRequest {
+    ReportArchiverDetailsRequest {
+        report: Some(report),
+        backup_format: BACKUP_FORMAT,
+        native_interval_ms: archiver.native_schedule.get().map_or(0, |it| it.interval.as_millis() as u64),
     }
 }
 

@@ -22,6 +22,7 @@ use crate::error::ArchiveError;
 use crate::fault::Fault;
 use crate::marker::Position;
 use crate::name::TimelineId;
+use crate::native_age::Schedule;
 use crate::record::Record;
 use crate::stage::unless_mirrored;
 use crate::store::Store;
@@ -71,6 +72,7 @@ pub struct Archiver {
     pub for_backups: Clerk,
     /// The archive can restore all native writes up to this time. `None`: it has no backup of them.
     pub native_restorable: Cell<Option<Time>>,
+    pub native_schedule: Cell<Option<Schedule>>,
     /// Since when the keyspaces cannot be listed, so that a new one may be missing.
     pub unlisted_since: Cell<Option<Time>>,
     /// The path of this run's marker, and its time.
@@ -155,6 +157,7 @@ impl Archiver {
             for_backups: config.connect(config.keyspace())?,
             config,
             native_restorable: Cell::default(),
+            native_schedule: Cell::default(),
             unlisted_since: Cell::default(),
             marker: Mutex::default(),
             confirmed: Cell::default(),

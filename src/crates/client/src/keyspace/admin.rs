@@ -21,7 +21,8 @@ pub struct Keyspaces(Caller);
 
 impl Clerk {
     /// Ends an upgrade. The nodes then use the features of their version, and cannot return to the one
-    /// before.
+    /// before. The `obstacles` of the answer name the members that have not confirmed it yet. Unlike
+    /// `kvctl cluster finalize`, it does not check the archivers.
     ///
     /// # Errors
     /// A member is down or runs an earlier version, or the user lacks the role root.
@@ -142,6 +143,21 @@ impl Keyspaces {
         self.call_if_known(request, send).await.map(drop)
     }
 
+    /// Sends only the report if the details do not pass.
+    pub async fn report_archiver_details(
+        &self,
+        request: v1::ReportArchiverDetailsRequest,
+    ) -> Result<(), Error> {
+        let send = |channel, request| async move {
+            MaintenanceClient::new(channel).report_archiver_details(request).await
+        };
+        match self.call_if_known(request.clone(), send).await {
+            Ok(Some(_)) => Ok(()),
+            // A proxy may refuse an unlisted method with any status.
+            _ => self.report_archiver(request.report.unwrap_or_default()).await,
+        }
+    }
+
     /// Returns whether the archive had a report.
     pub async fn forget_archiver(&self, url: String) -> Result<bool, Error> {
         let send =
@@ -152,6 +168,13 @@ impl Keyspaces {
     /// Asks one node, without retries.
     pub async fn archivers_at(&self, address: &str) -> Result<v1::ArchiversResponse, Error> {
         let send = |channel| async { ClusterClient::new(channel).archivers(v1::ArchiversRequest {}).await };
+        self.0.call_at(address, send).await
+    }
+
+    /// Like [`Self::archivers_at`]. It needs a node of 0.6.0.
+    pub async fn archiver_details_at(&self, address: &str) -> Result<v1::ArchiverDetailsResponse, Error> {
+        let send =
+            |channel| async { ClusterClient::new(channel).archiver_details(v1::ArchiversRequest {}).await };
         self.0.call_at(address, send).await
     }
 

@@ -36,6 +36,7 @@ impl Requirement {
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
+            | Method::Unary(Unary::ClusterArchiverDetails)
             | Method::Unary(Unary::ClusterArchivers | Unary::ClusterFeatures) => Self::Status,
             Method::Unary(
                 Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch | Unary::ShardBatch,
@@ -47,6 +48,7 @@ impl Requirement {
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
+            | Method::Unary(Unary::ReportArchiverDetails)
             | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
             | Method::Backup
             | Method::BackupShards => Self::Root,
@@ -105,6 +107,7 @@ impl Method {
             Self::Unary(unary) => {
                 matches!(unary, Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
                     || matches!(unary, Unary::ExportSettings | Unary::Mirror)
+                    || matches!(unary, Unary::ClusterArchiverDetails | Unary::ReportArchiverDetails)
                     || matches!(
                         unary,
                         Unary::ClusterArchivers | Unary::ReportArchiver | Unary::ForgetArchiver
@@ -145,6 +148,7 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
+            | Method::Unary(Unary::ClusterArchiverDetails)
             | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers | Unary::ClusterFeatures)
             | Method::HealthWatch
             | Method::Reflection

@@ -379,10 +379,12 @@ async fn serve_unary<E: Env, S: Store>(
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
         Shard(_) | Batch | ShardBatch | ChangeMembers | ChangeKeyspace | ImportKeys | Mirror => None,
-        ReportArchiver | ForgetArchiver | SetRateLimits | SetCertificate | Finalize => None,
+        ReportArchiver | ReportArchiverDetails | ForgetArchiver => None,
+        SetRateLimits | SetCertificate | Finalize => None,
         ListKeyspaces | ListRateLimits | ExportSettings | ExportAccounts | Snapshot => Some(deadline),
         ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),
-        ClusterArchivers | ClusterFeatures | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
+        ClusterArchivers | ClusterArchiverDetails => Some(deadline),
+        ClusterFeatures | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
     };
     let answering = pin!(native::answer_unary(scope, native, budget, caller, method, message, deadline));
     match guard(scope.env(), limit, |context| reply.poll_gone(context), answering).await.flatten() {

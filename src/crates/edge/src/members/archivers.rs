@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 use distribkv_base::keyspace::DEFAULT_NAME;
+use distribkv_base::level::Level;
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
@@ -50,6 +51,25 @@ struct Report {
     other: Option<(u64, u64)>,
     /// The ages at that time, by [`label_of`] the keyspace. `None`: the archive has no point.
     ages_ms: BTreeMap<String, Option<u64>>,
+    /// A node of 0.5.0 drops this field and the next, until the archiver reports again.
+    #[serde(default)]
+    details: Details,
+    /// The other process of this archive that reads the fewest formats.
+    oldest_other: Option<Process>,
+}
+
+/// Archivers before 0.6.0 leave these 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Details {
+    pub(crate) backup_format: u32,
+    pub(crate) native_interval_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Process {
+    run: u64,
+    time_ms: u64,
+    backup_format: u32,
 }
 
 impl Report {
@@ -64,6 +84,17 @@ impl Report {
 
     fn point_age_ms(&self, label: &str, now_ms: u64) -> Option<u64> {
         Some((*self.ages_ms.get(label)?)?.saturating_add(self.age_ms(now_ms)))
+    }
+
+    /// The known processes that have not ended, the one of the last report first.
+    fn processes(&self) -> impl Iterator<Item = Process> {
+        let own = Process { run: self.run, time_ms: self.time_ms, backup_format: self.details.backup_format };
+        (!self.has_ended).then_some(own).into_iter().chain(self.oldest_other)
+    }
+
+    /// The newest format that all processes read.
+    fn backup_format(&self) -> u32 {
+        self.processes().map(|it| it.backup_format).min().unwrap_or(self.details.backup_format)
     }
 
     /// Takes the points of another process that writes to the same archive, if they are newer.
@@ -82,15 +113,24 @@ fn insert(reports: &mut Vec<Report>, mut new: Report) -> bool {
             // It was sent before the last one.
             return false;
         }
+        // An archiver repeats a failed report without its details.
+        if old.run == new.run && new.details == Details::default() {
+            new.details = old.details;
+        }
         let other = if old.run == new.run { old.other } else { Some((old.run, old.time_ms)) };
         new.other =
             other.filter(|(_, time_ms)| !old.has_ended && new.time_ms.abs_diff(*time_ms) <= SILENCE_MS_MAX);
         if new.other.is_some() {
             new.merge(old);
         }
+        new.oldest_other = old
+            .processes()
+            .filter(|it| it.run != new.run && new.time_ms.abs_diff(it.time_ms) <= SILENCE_MS_MAX)
+            .min_by_key(|it| it.backup_format);
         // The line of the archive belongs to the process that still runs.
         if let Some((run, _)) = new.other.take_if(|_| new.has_ended) {
             (new.run, new.has_ended) = (run, false);
+            new.details.backup_format = new.oldest_other.take().map_or(0, |it| it.backup_format);
         }
         reports.remove(position);
     }
@@ -126,12 +166,25 @@ pub(crate) struct ReportStore<'a, E, S> {
 }
 
 impl<E: Env, S: Store> ReportStore<'_, E, S> {
-    pub(crate) async fn add(&self, request: v1::ReportArchiverRequest) -> Result<(), Status> {
+    pub(crate) async fn add(
+        &self,
+        request: v1::ReportArchiverRequest,
+        details: Details,
+    ) -> Result<(), Status> {
         let v1::ReportArchiverRequest { url, run, stopped: has_ended, points } = request;
         let catalog = self.store.catalog();
         let ages = points.iter().filter_map(|it| Some((label_of(&catalog, &it.keyspace)?, it.age_ms)));
         let time_ms = self.store.unix_time_ms();
-        let new = Report { url, run, has_ended, time_ms, other: None, ages_ms: ages.collect() };
+        let new = Report {
+            url,
+            run,
+            has_ended,
+            time_ms,
+            other: None,
+            ages_ms: ages.collect(),
+            details,
+            oldest_other: None,
+        };
         self.edit(|reports| insert(reports, new.clone())).await.map(drop)
     }
 
@@ -252,6 +305,20 @@ pub(crate) async fn list<E: Env, S: Store>(
     store: &S,
     viewer: Viewer,
 ) -> Result<v1::ArchiversResponse, Status> {
+    let v1::ArchiverDetailsResponse { revision, archivers, .. } = list_details(env, store, viewer).await?;
+    Ok(v1::ArchiversResponse {
+        revision,
+        archivers: archivers.into_iter().filter_map(|it| it.status).collect(),
+    })
+}
+
+pub(crate) async fn list_details<E: Env, S: Store>(
+    env: &E,
+    store: &S,
+    viewer: Viewer,
+) -> Result<v1::ArchiverDetailsResponse, Status> {
+    let latest = Level::LATEST.backup_format();
+    let pending_backup_format = if store.level().backup_format() < latest { latest } else { 0 };
     let prefixes = match viewer.tenant {
         Some(_) => vec![key_of(store, viewer.tenant), key_of(store, None)],
         None if viewer.is_root => vec![format!("{PREFIX}{}/", store.identity().cluster).into()],
@@ -264,14 +331,14 @@ pub(crate) async fn list<E: Env, S: Store>(
         stored.extend(found);
     }
     if stored.is_empty() {
-        return Ok(v1::ArchiversResponse { revision, archivers: Vec::new() });
+        return Ok(v1::ArchiverDetailsResponse { revision, archivers: Vec::new(), pending_backup_format });
     }
     let (catalog, now_ms) = (store.catalog(), store.unix_time_ms());
     let archivers = env.offload(move || describe(&stored, &catalog, viewer, now_ms)).await;
-    Ok(v1::ArchiversResponse { revision, archivers })
+    Ok(v1::ArchiverDetailsResponse { revision, archivers, pending_backup_format })
 }
 
-fn describe(stored: &[KeyValue], catalog: &Catalog, viewer: Viewer, now_ms: u64) -> Vec<v1::ArchiverStatus> {
+fn describe(stored: &[KeyValue], catalog: &Catalog, viewer: Viewer, now_ms: u64) -> Vec<v1::ArchiverDetail> {
     let names = viewer.names(catalog);
     let created = catalog.keyspaces().all().iter().map(|it| (it.id, it.name.as_str()));
     let owners: BTreeMap<_, _> = created.chain([(0, DEFAULT_NAME)]).collect();
@@ -287,18 +354,26 @@ fn describe(stored: &[KeyValue], catalog: &Catalog, viewer: Viewer, now_ms: u64)
             };
             let mut points: Vec<_> = report.ages_ms.keys().filter_map(point).collect();
             points.sort_by(|a, b| a.keyspace.cmp(&b.keyspace));
-            archivers.push(v1::ArchiverStatus {
+            let details = Details { backup_format: report.backup_format(), ..report.details };
+            let status = v1::ArchiverStatus {
                 keyspace: owner.into(),
                 stopped: report.is_stopped(now_ms),
                 report_age_ms: report.age_ms(now_ms),
                 url: if has_url { report.url } else { String::new() },
                 points,
-            });
+            };
+            archivers.push((status, details));
         }
     }
-    archivers.retain(|it| !it.points.is_empty());
-    archivers.sort_by(|a, b| (!a.stopped, &a.keyspace, &a.url).cmp(&(!b.stopped, &b.keyspace, &b.url)));
+    archivers.retain(|(it, _)| !it.points.is_empty());
     archivers
+        .sort_by(|(a, _), (b, _)| (!a.stopped, &a.keyspace, &a.url).cmp(&(!b.stopped, &b.keyspace, &b.url)));
+    let detail = |(status, Details { backup_format, native_interval_ms })| v1::ArchiverDetail {
+        status: Some(status),
+        backup_format,
+        native_interval_ms,
+    };
+    archivers.into_iter().map(detail).collect()
 }
 
 #[cfg(test)]
@@ -307,7 +382,16 @@ mod tests {
 
     fn report(run: u64, time_ms: u64, age_ms: Option<u64>) -> Report {
         let ages_ms = [(NATIVE.into(), age_ms)].into();
-        Report { url: "a".into(), run, has_ended: false, time_ms, other: None, ages_ms }
+        Report {
+            url: "a".into(),
+            run,
+            has_ended: false,
+            time_ms,
+            other: None,
+            ages_ms,
+            details: Details::default(),
+            oldest_other: None,
+        }
     }
 
     #[test]
@@ -324,7 +408,8 @@ mod tests {
         let ended = |report| Report { has_ended: true, ..report };
         let mut reports = vec![report(1, 1000, Some(5))];
         assert!(insert(&mut reports, report(2, 1100, Some(9000))));
-        assert_eq!(reports, [Report { other: Some((1, 1000)), ..report(2, 1100, Some(105)) }]);
+        let oldest_other = Some(Process { run: 1, time_ms: 1000, backup_format: 0 });
+        assert_eq!(reports, [Report { other: Some((1, 1000)), oldest_other, ..report(2, 1100, Some(105)) }]);
         for (first, second) in [(2, 1), (1, 2)] {
             let mut reports = reports.clone();
             assert!(insert(&mut reports, ended(report(first, 1200, None))));
@@ -335,6 +420,30 @@ mod tests {
         assert!(!insert(&mut reports, report(2, 1400, Some(1))), "it was sent before the last one");
         assert!(insert(&mut reports, report(3, 1500, None)));
         assert_eq!(reports, [report(3, 1500, None)]);
+    }
+
+    #[test]
+    fn a_new_process_hides_an_old_one_only_after_its_end_or_its_silence() {
+        let mut reports = Vec::new();
+        for (run, time_ms, has_ended, expected) in [
+            (0, 0, false, 0),
+            (1, 1, false, 0),
+            (2, 30_000, false, 0),
+            (1, 30_001, false, 4),
+            (0, 30_002, false, 0),
+            (0, 30_003, true, 4),
+        ] {
+            let details = Details { backup_format: if run == 0 { 0 } else { 4 }, native_interval_ms: 0 };
+            insert(&mut reports, Report { has_ended, details, ..report(run, time_ms, None) });
+            assert_eq!(reports[0].backup_format(), expected, "at {time_ms}");
+        }
+    }
+
+    #[test]
+    fn a_report_of_the_previous_release_is_read() {
+        let stored =
+            br#"[{"url":"a","run":1,"has_ended":false,"time_ms":2,"other":null,"ages_ms":{"native":3}}]"#;
+        assert_eq!(decode(stored), [report(1, 2, Some(3))]);
     }
 
     #[test]

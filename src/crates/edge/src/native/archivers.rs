@@ -9,7 +9,7 @@ use tokio::sync::MutexGuard;
 use super::{Service, UnaryCall};
 use crate::grpc::{RawMessage, Status};
 use crate::keyspace::Store;
-use crate::members::archivers::{self, ReportStore, Viewer};
+use crate::members::archivers::{self, Details, ReportStore, Viewer};
 
 const URL_BYTES_MAX: usize = 256;
 /// The created keyspaces, `etcd` and `native`.
@@ -18,13 +18,34 @@ const POINTS_MAX: usize = KEYSPACES_MAX as usize + 2;
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn list_archivers(&self, message: RawMessage) -> Result<Bytes, Status> {
         let (v1::ArchiversRequest {}, _reserved) = message.decode()?;
-        let is_root = self.require_root().is_ok();
-        let viewer = Viewer { tenant: self.scope.access().keyspace(), is_root };
-        self.encode(&archivers::list(self.scope.env(), self.scope.store(), viewer).await?)
+        self.encode(&archivers::list(self.scope.env(), self.scope.store(), self.viewer()).await?)
+    }
+
+    pub(super) async fn list_archiver_details(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::ArchiversRequest {}, _reserved) = message.decode()?;
+        self.encode(&archivers::list_details(self.scope.env(), self.scope.store(), self.viewer()).await?)
+    }
+
+    fn viewer(&self) -> Viewer {
+        Viewer { tenant: self.scope.access().keyspace(), is_root: self.require_root().is_ok() }
     }
 
     pub(super) async fn report_archiver(&self, message: RawMessage) -> Result<Bytes, Status> {
-        let (request, _reserved) = message.decode::<v1::ReportArchiverRequest>()?;
+        let (request, _reserved) = message.decode()?;
+        self.store_report(request, Details::default()).await
+    }
+
+    pub(super) async fn report_archiver_details(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::ReportArchiverDetailsRequest { report, backup_format, native_interval_ms }, _reserved) =
+            message.decode()?;
+        self.store_report(report.unwrap_or_default(), Details { backup_format, native_interval_ms }).await
+    }
+
+    async fn store_report(
+        &self,
+        request: v1::ReportArchiverRequest,
+        details: Details,
+    ) -> Result<Bytes, Status> {
         self.require_operator().await?;
         if !(1..=URL_BYTES_MAX).contains(&request.url.len()) || request.url.contains(char::is_control) {
             return Err(Status::invalid(format!(
@@ -39,7 +60,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             return Err(Status::invalid("a report may name only the keyspace of its connection"));
         }
         let _turn = take_turn(self.service)?;
-        self.reports().add(request).await?;
+        self.reports().add(request, details).await?;
         self.encode(&v1::ReportArchiverResponse {})
     }
 

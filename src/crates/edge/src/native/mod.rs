@@ -151,6 +151,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterFeatures => scope.data_service(|| unary.features(message)).await,
         Unary::Finalize => scope.data_service(|| unary.finalize(message)).await,
         Unary::ReportArchiver => scope.data_service(|| unary.report_archiver(message)).await,
+        Unary::ReportArchiverDetails => scope.data_service(|| unary.report_archiver_details(message)).await,
+        Unary::ClusterArchiverDetails => scope.data_service(|| unary.list_archiver_details(message)).await,
         Unary::ForgetArchiver => scope.data_service(|| unary.forget_archiver(message)).await,
         Unary::ChangeMembers => scope.data_service(|| unary.change_members(message)).await,
         Unary::ListKeyspaces => scope.data_service(|| unary.list_keyspaces(message)).await,

@@ -47,6 +47,7 @@ impl Topic {
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
             ClusterArchivers | ClusterFeatures | ReportArchiver => None,
+            ClusterArchiverDetails | ReportArchiverDetails => None,
             Batch | ShardBatch => None,
             ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,
         }
