@@ -66,8 +66,8 @@ async fn run(Args { global, command }: Args) -> Result<(), Failure> {
         Command::Archive(ArchiveCommand::List { url, native }) => {
             return archive::list(url, *native, only, global.output).await;
         }
-        Command::Archive(ArchiveCommand::Verify { url, key, without_keyspace }) => {
-            return archive::verify(url, key, only, without_keyspace.clone(), global.output).await;
+        Command::Archive(ArchiveCommand::Verify(args)) => {
+            return archive::verify(args, only, global.output).await;
         }
         Command::Version => {
             let json = json!({"version": env!("CARGO_PKG_VERSION")});

@@ -116,6 +116,58 @@ fn the_age_of_unchanged_keys_grows_only_while_the_store_fails() {
     assert_eq!(late[0]["stopped"], false);
 }
 
+#[test]
+fn native_backups_are_overdue_only_while_they_fail() {
+    let (site, mock) = (Site::start(Cluster::new_quick(1)), S3Mock::start());
+    let command = |line: &str| {
+        let mut command = site.command(line);
+        command.envs(mock.variables());
+        command
+    };
+    let checks = ["status".to_owned(), format!("archive verify {URL}")];
+    let wait_for_checks = |code, text| {
+        for check in &checks {
+            WAIT.block_until(check, || {
+                site.exit_of(command(&format!("{check} --max-age 3s"))).observe(code, text)
+            });
+        }
+    };
+    site.kvctl("status --max-age 1d", 1, "no archiver has reported");
+    let archiver =
+        Process::start(command(&format!("archive run {URL} --interval 100ms --native-interval 100ms")));
+    site.runtime.block_on(archiver.wait_for_line("stored a backup of the native keys"));
+    site.run("backup later; archive verify later --max-age 1h");
+    let is_old = || site.exit_of(command("archive verify later --max-age 3s")).observe(1, "overdue later");
+    WAIT.block_until("both backups are old", is_old);
+    // The keys are unchanged.
+    wait_for_checks(0, "");
+
+    mock.on_request(
+        |it| if it.key.contains("extra-") { Action::Fail(503, "SlowDown") } else { Action::Serve },
+    );
+    site.run("put key value");
+    wait_for_checks(1, "overdue");
+    for check in &checks {
+        assert_exit(site.exit_of(command(check)), 0, "");
+    }
+}
+
+#[test]
+fn the_status_warns_of_a_native_point_that_is_older_than_the_interval_allows() {
+    let site = Site::start(Cluster::new_quick(1));
+    let client = connect(&site, "etcd", None).keyspaces();
+    for (native_interval_ms, age_ms, is_overdue) in
+        [(0, 60_000, false), (0, 200_000, true), (600_000, 200_000, false), (1000, 60_000, true)]
+    {
+        let points = vec![v1::RestorablePoint { keyspace: "native".into(), age_ms: Some(age_ms) }];
+        let report = Some(v1::ReportArchiverRequest { url: "/a".into(), points, ..Default::default() });
+        let request = v1::ReportArchiverDetailsRequest { report, backup_format: 0, native_interval_ms };
+        site.runtime.block_on(client.report_archiver_details(request)).expect("a report");
+        assert_eq!(site.kvctl("status", 0, "running").contains("native keys is overdue"), is_overdue);
+        assert_eq!(archivers(&site)[0]["native_overdue"], is_overdue);
+    }
+}
+
 fn connect(site: &Site, keyspace: &str, user: Option<&str>) -> Clerk {
     let _context = site.runtime.enter();
     let mut security = Security::default().with_keyspace(keyspace);

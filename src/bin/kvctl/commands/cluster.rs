@@ -1,13 +1,16 @@
 //! `kvctl cluster`.
 
 use clap::Subcommand;
-use distribkv_client::ErrorKind;
+use distribkv_base::level::Level;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Plain};
+use distribkv_client::{ErrorKind, NodeStatus};
 use serde_json::json;
 
+use crate::shared::archivers::{name_of, native_point, newest_reports};
 use crate::shared::catalog;
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
+use crate::shared::print::note;
 
 /// Changes the settings of the whole cluster, and finalizes its upgrade
 #[derive(Debug, Subcommand)]
@@ -25,13 +28,21 @@ pub enum ClusterCommand {
     /// Ends an upgrade: turns on the features of the new version, for good
     ///
     /// Until then the nodes write only the formats of the previous version, and can return to it. Afterwards
-    /// that version opens neither their data directories nor new backups, so upgrade archivers first. All
-    /// members must be up. The cluster keeps serving, and the command may be repeated.
-    Finalize,
+    /// that version does not open their data directories. All members must answer. If the format of backups
+    /// changes, every running archiver must have reported that it reads the new one. The cluster keeps
+    /// serving, and the command may be repeated.
+    Finalize {
+        /// Finalizes even if an archiver may then stop its backups of the native keys
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
-    let ClusterCommand::Set { domain, forget_former } = command else { return finalize(context).await };
+    let (domain, forget_former) = match command {
+        ClusterCommand::Set { domain, forget_former } => (domain, forget_former),
+        ClusterCommand::Finalize { force } => return finalize(context, force).await,
+    };
     catalog::change(context, &domain, None, Change::SetDomain(Plain {})).await?;
     if forget_former {
         catalog::change(context, "", None, Change::ForgetDomains(Plain {})).await?;
@@ -39,16 +50,83 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
     context.report(&format!("ok keyspace-domain={domain}"), &json!({"keyspace_domain": domain}))
 }
 
-async fn finalize(context: &Context) -> Result<(), Failure> {
+async fn finalize(context: &Context, is_forced: bool) -> Result<(), Failure> {
+    let nodes = context.statuses().await?;
+    let enabled = check_versions(context, &nodes).await?;
+    check_archivers(context, &nodes, enabled, is_forced).await?;
     let features = context.clerk.finalize().await.map_err(|error| match error.last() {
-        Some(last) if error.is_unknown_call() => {
-            Failure::usage(format!("cannot finalize: {} runs an earlier version", last.address))
-        }
+        Some(last) if error.is_unknown_call() => earlier_version(&last.address),
         Some(last) if error.kind() == ErrorKind::InvalidRequest => Failure::usage(&last.detail),
         _ => error.into(),
     })?;
+    for member in &features.obstacles {
+        note(format_args!("warning: {member}; it is finalized as soon as it reaches another member"));
+    }
     let text = format!("ok finalized features={}", features.enabled.join(","));
-    context.report(&text, &json!({"finalized": true, "features": features.enabled}))
+    context.report(
+        &text,
+        &json!({"finalized": true, "features": features.enabled, "unconfirmed": features.obstacles}),
+    )
+}
+
+fn earlier_version(address: &str) -> Failure {
+    Failure::usage(format!("cannot finalize: {address} runs an earlier version"))
+}
+
+/// Refuses mixed versions, because an earlier node would finalize only its own features, and report success.
+/// Returns the number of enabled features.
+async fn check_versions(context: &Context, nodes: &[NodeStatus]) -> Result<usize, Failure> {
+    let clerk = context.clerk.with_timeout(context.timeout / 5);
+    let (mut known, mut enabled) = (Vec::new(), 0);
+    for node in nodes.iter().rev().filter(|node| node.status.is_ok()) {
+        let Ok(features) = clerk.features(&node.address).await else { continue };
+        let features = features.ok_or_else(|| earlier_version(&node.address))?;
+        known.push((features.enabled.len() + features.pending.len(), &node.address));
+        enabled = enabled.max(features.enabled.len());
+        // The command then goes to a node that answers. A frozen one could execute it much later.
+        let _ = clerk.keyspaces().members_at(&node.address).await;
+    }
+    match known.iter().min().zip(known.iter().max()) {
+        None => Err(Failure::Unreachable),
+        Some(((fewest, address), (most, _))) if fewest < most => Err(earlier_version(address)),
+        Some(_) => Ok(enabled),
+    }
+}
+
+/// Refuses a new format of backups that a running archiver has not confirmed.
+async fn check_archivers(
+    context: &Context,
+    nodes: &[NodeStatus],
+    enabled: usize,
+    is_forced: bool,
+) -> Result<(), Failure> {
+    let reports = match newest_reports(context, nodes).await {
+        Some(reports) => reports,
+        None if is_forced => return Ok(()),
+        None => return Err(Failure::unavailable("cannot finalize: no node lists the archivers; try again")),
+    };
+    // A node of 0.5.0 does not report the format of its finalization.
+    let first_format = if enabled == 0 { Level::SHARD_BATCHES.backup_format() } else { 0 };
+    let format = reports.pending_backup_format.max(first_format);
+    let outdated = reports.archivers.iter().filter(|it| it.backup_format < format);
+    let mut obstacles = Vec::new();
+    for archiver in outdated.filter_map(|it| it.status.as_ref()).filter(|it| native_point(it).is_some()) {
+        let text =
+            format!("the {} has not confirmed that it reads backups of format {format}", name_of(archiver));
+        if is_forced || archiver.stopped {
+            note(format_args!("warning: {text}; upgrade it, or it may save no native keys"));
+        } else {
+            obstacles.push(text);
+        }
+    }
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "cannot finalize: {}. Its backups of the native keys could stop. Upgrade the nodes and the \
+         archiver, and allow 40 s for its report; or pass --force",
+        obstacles.join(", ")
+    )))
 }
 
 fn keyspace_domain(text: &str) -> Result<String, &'static str> {

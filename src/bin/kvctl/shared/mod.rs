@@ -1,5 +1,6 @@
 //! The parts that several commands use. None of them knows a command.
 
+pub mod archivers;
 pub mod backup_target;
 pub mod catalog;
 pub mod connection;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use distribkv_archive::encryption::KeyArgs;
 use distribkv_archive::thinning::Thinning;
-use distribkv_base::input::duration::parse_with_unit;
 use distribkv_base::input::path;
 
+use crate::shared::archivers::period;
 use crate::shared::backup_target::URL_HELP;
 use crate::shared::retries::WaitFlag;
 use crate::shared::values;
@@ -47,16 +47,23 @@ pub enum ArchiveCommand {
     /// The exit status is 1 if an object is damaged or the archive has a gap. TMPDIR, or else /var/tmp, needs
     /// space for one snapshot and the events after it.
     #[command(after_help = URL_HELP)]
-    Verify {
-        /// The archive, or a single file or object
-        #[arg(value_parser = path::parser())]
-        url: PathBuf,
-        #[command(flatten)]
-        key: KeyArgs,
-        /// Created keyspaces that need no objects, such as mirrors
-        #[arg(long, value_name = "NAME", value_delimiter = ',')]
-        without_keyspace: Vec<String>,
-    },
+    Verify(VerifyArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The archive, or a single file or object
+    #[arg(value_parser = path::parser())]
+    pub url: PathBuf,
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// Created keyspaces that need no objects, such as mirrors
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub without_keyspace: Vec<String>,
+    /// Exits with status 1 if the last point of the native keys is older, or missing. Without it, an overdue
+    /// backup causes only a warning
+    #[arg(long, value_parser = period, value_name = "TIME")]
+    pub max_age: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -96,10 +103,4 @@ pub struct RunArgs {
     pub key: KeyArgs,
     #[command(flatten)]
     pub wait: WaitFlag,
-}
-
-/// A bare 7 would mean seconds, and delete the archive.
-fn period(text: &str) -> Result<Duration, &'static str> {
-    let period = parse_with_unit(text).ok().filter(|it| *it >= Duration::from_secs(1));
-    period.ok_or("expected a time of at least 1s with its unit, such as 12h or 30d")
 }

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
 
 use distribkv::host::restore::{self, BackupFile, RestoreError};
 use distribkv_archive::ArchiveError;
 use distribkv_archive::ambiguity::selected_object;
 use distribkv_archive::cluster::{ClusterPoint, Omissions, accounts_at};
 use distribkv_archive::cluster_objects::{ClusterObjects, refuse_lost_timeline};
-use distribkv_archive::encryption::{Key, KeyArgs, decrypt, is_encrypted};
+use distribkv_archive::encryption::{Key, decrypt, is_encrypted};
 use distribkv_archive::history::History;
 use distribkv_archive::marker::Markers;
 use distribkv_archive::name::{EventsName, Mark, Name};
+use distribkv_archive::native_age::NativePoint;
 use distribkv_archive::native_backups::NativeBackups;
 use distribkv_archive::point::Target;
 use distribkv_archive::progress::Progress;
@@ -28,6 +30,7 @@ use distribkv_base::size::Size;
 use distribkv_edge::etcd_snapshot::{Contents, HashCheck, MAGIC_END, SnapshotError, is_snapshot};
 use serde_json::json;
 
+use super::args::VerifyArgs;
 use super::list::contents_of;
 use crate::shared::failure::Failure;
 use crate::shared::print::{Format, note, start_progress};
@@ -42,22 +45,25 @@ struct Verifier {
     unfound: BTreeSet<String>,
     /// The reported problems.
     problems: BTreeSet<String>,
+    /// Ages count up to the start, because a verification may take hours.
+    started: Time,
+    /// The point of the native keys in an archive, and the start of the newest intact backup.
+    native: Option<NativePoint>,
+    newest_backup: Option<Time>,
     progress: Progress,
 }
 
-pub async fn verify(
-    url: &Path,
-    key: &KeyArgs,
-    only: Option<&str>,
-    without_keyspace: Vec<String>,
-    format: Format,
-) -> Result<(), Failure> {
+pub async fn verify(args: &VerifyArgs, only: Option<&str>, format: Format) -> Result<(), Failure> {
+    let VerifyArgs { url, key, without_keyspace, max_age } = args;
     let mut verifier = Verifier {
         format,
         key: key.load()?,
-        omissions: Omissions { without_keyspace, ..Omissions::default() },
+        omissions: Omissions { without_keyspace: without_keyspace.clone(), ..Omissions::default() },
         unfound: BTreeSet::new(),
         problems: BTreeSet::new(),
+        started: Time::now(),
+        native: None,
+        newest_backup: None,
         progress: start_progress(),
     };
     if is_url(url) || url.is_dir() {
@@ -65,6 +71,7 @@ pub async fn verify(
     } else {
         verifier.local_file(url)?;
     }
+    verifier.check_age(&url.to_string_lossy(), *max_age)?;
     match verifier.problems.len() {
         0 => Ok(()),
         count => Err(Failure::negative(format!("the verification has failed; problems found: {count}"))),
@@ -91,6 +98,10 @@ impl Verifier {
         for keyspace in keyspaces {
             let histories = History::list_all(&store, &keyspace, &markers).await?;
             is_empty &= histories.is_empty();
+            if let Some(newest) = histories.last().filter(|_| keyspace == DEFAULT_NAME) {
+                let backups = NativeBackups::list(&store, &keyspace, newest.stored.id).await?;
+                self.native = NativePoint::find(newest.stored.id, &backups, &markers, Time::now());
+            }
             let earlier_problems = self.problems.len();
             for history in &histories {
                 self.timeline(&store, history, &retentions).await?;
@@ -109,6 +120,26 @@ impl Verifier {
             }
         }
         if is_empty { self.report("gap", &store.url_of(""), "it has no objects") } else { Ok(()) }
+    }
+
+    /// Reports a backup of the native keys that is overdue. Only `max_age` makes that a problem.
+    fn check_age(&mut self, url: &str, max_age: Option<Duration>) -> Result<(), Failure> {
+        let Some(limit) = max_age.or(self.native.map(|it| it.age_max)) else { return Ok(()) };
+        let detail = match self.native.map(|it| it.time).or(self.newest_backup) {
+            Some(time) if self.started.since(time) <= limit => return Ok(()),
+            Some(time) => {
+                format!("it may lack the native writes after {time}, more than {}s ago", limit.as_secs())
+            }
+            None => "it has no backup of the native keys".into(),
+        };
+        if max_age.is_some() {
+            return self.report("overdue", url, detail);
+        }
+        note(format_args!(
+            "warning: {url}: the backup of the native keys is overdue: {detail}. Check the log and the \
+             version of the archiver"
+        ));
+        Ok(())
     }
 
     async fn timeline(
@@ -324,14 +355,17 @@ impl Verifier {
         }
         if !is_snapshot(&start) {
             return match restore::verify(&Observed { file, length, progress: start_progress() }) {
-                Ok(backup) => self.report(
-                    "ok",
-                    url,
-                    format_args!(
-                        "backup {} of cluster {:016x}, {length} bytes",
-                        backup.hash, backup.header.cluster.0
-                    ),
-                ),
+                Ok(backup) => {
+                    self.newest_backup = self.newest_backup.max(Some(Time(backup.header.made_ms)));
+                    self.report(
+                        "ok",
+                        url,
+                        format_args!(
+                            "backup {} of cluster {:016x}, {length} bytes",
+                            backup.hash, backup.header.cluster.0
+                        ),
+                    )
+                }
                 Err(RestoreError::Read(error)) => Err(unread(error)),
                 Err(error) => self.report("damaged", url, error),
             };

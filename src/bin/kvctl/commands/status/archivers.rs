@@ -1,13 +1,16 @@
 //! The archivers in `kvctl status`.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
-use distribkv_base::keyspace::{DEFAULT_NAME, is_reserved};
+use distribkv_archive::native_age::age_max;
+use distribkv_base::keyspace::is_reserved;
 use distribkv_client::NodeStatus;
-use distribkv_client::wire::v1::{ArchiverStatus, ArchiversResponse, RestorablePoint};
+use distribkv_client::wire::v1::{ArchiverDetail, ArchiverStatus, RestorablePoint};
 use serde_json::{Value, json};
 
 use super::output::text_of_uptime;
+use crate::shared::archivers::{name_of, native_point, newest_reports};
 use crate::shared::context::Context;
 use crate::shared::escape::escape;
 
@@ -19,32 +22,47 @@ const POINTS_MAX: usize = 7;
 #[derive(Default)]
 pub struct Archivers {
     cluster_id: Option<u64>,
-    newest: ArchiversResponse,
+    all: Vec<ArchiverStatus>,
+    /// For each of them, the warning if its backup of the native keys is overdue.
+    overdue: Vec<Option<String>>,
 }
 
 impl Archivers {
-    /// Asks the nodes that have reported their status. Those before version 0.4 lack the call.
-    pub async fn read(context: &Context, nodes: &[NodeStatus]) -> Self {
-        let (client, mut all) =
-            (context.clerk.with_timeout(context.timeout / 5).keyspaces(), Self::default());
-        for node in nodes {
-            let Ok(status) = &node.status else { continue };
-            // A leftover of an earlier cluster may answer at the address of a member.
-            if *all.cluster_id.get_or_insert(status.cluster_id) == status.cluster_id
-                && let Ok(answer) = client.archivers_at(&node.address).await
-                && answer.revision > all.newest.revision
-            {
-                all.newest = answer;
-            }
+    /// Asks the nodes that have reported their status.
+    pub async fn read(context: &Context, nodes: &[NodeStatus], max_age: Option<Duration>) -> Self {
+        let Some(first) = nodes.iter().find_map(|node| node.status.as_ref().ok()) else {
+            return Self::default();
+        };
+        let bytes = first.replicas.iter().map(|replica| replica.bytes).sum();
+        let mut found = Self { cluster_id: Some(first.cluster_id), ..Self::default() };
+        let reports = newest_reports(context, nodes).await.unwrap_or_default();
+        for ArchiverDetail { status, native_interval_ms, .. } in reports.archivers {
+            let Some(status) = status else { continue };
+            let interval = (native_interval_ms > 0).then(|| Duration::from_millis(native_interval_ms));
+            found.overdue.push(overdue_warning(&status, max_age.unwrap_or(age_max(interval, bytes))));
+            found.all.push(status);
         }
-        all
+        found
+    }
+
+    /// The overdue backups of the native keys. `is_required`: it also counts if no archiver makes any.
+    pub fn warnings(&self, is_required: bool) -> Vec<String> {
+        if is_required && self.all.iter().all(|it| native_point(it).is_none()) {
+            return vec!["warning: no archiver has reported a backup of the native keys".into()];
+        }
+        self.overdue.iter().flatten().cloned().collect()
     }
 
     /// Adds the archivers to the JSON object of a node, if its cluster has any.
     pub fn add_to(&self, object: &mut Value, node: &NodeStatus) {
         let is_member = node.status.as_ref().is_ok_and(|status| Some(status.cluster_id) == self.cluster_id);
-        if is_member && !self.newest.archivers.is_empty() {
-            object["archivers"] = self.newest.archivers.iter().map(json_of).collect();
+        if is_member && !self.all.is_empty() {
+            object["archivers"] = self
+                .all
+                .iter()
+                .zip(&self.overdue)
+                .map(|(it, warning)| json_of(it, warning.is_some()))
+                .collect();
         }
     }
 
@@ -52,7 +70,7 @@ impl Archivers {
     pub fn notes(&self, wants_all: bool) -> Vec<String> {
         let (lines_max, points_max) =
             if wants_all { (usize::MAX, usize::MAX) } else { (LINES_MAX, POINTS_MAX) };
-        let mut archivers = Vec::from_iter(&self.newest.archivers);
+        let mut archivers = Vec::from_iter(&self.all);
         archivers.sort_by_key(|it| (!it.stopped, it.points.iter().map(oldest_first).min()));
         let mut lines: Vec<_> = archivers.iter().take(lines_max).map(|it| text_of(it, points_max)).collect();
         if archivers.len() > lines_max {
@@ -62,19 +80,27 @@ impl Archivers {
     }
 }
 
+fn overdue_warning(archiver: &ArchiverStatus, limit: Duration) -> Option<String> {
+    let name = name_of(archiver);
+    let Some(age_ms) = native_point(archiver)?.age_ms else {
+        return Some(format!("warning: the {name} has no backup of the native keys yet"));
+    };
+    (Duration::from_millis(age_ms) > limit).then(|| {
+        let [age, limit] = [age_ms, limit.as_millis() as u64].map(text_of_uptime);
+        format!(
+            "warning: the backup of the native keys is overdue: a restore may lack the last {age}, more than \
+             {limit}. Check the log and the version of the {name}"
+        )
+    })
+}
+
 /// A missing point counts as the oldest.
 fn oldest_first(point: &RestorablePoint) -> Reverse<u64> {
     Reverse(point.age_ms.unwrap_or(u64::MAX))
 }
 
 fn text_of(archiver: &ArchiverStatus, points_max: usize) -> String {
-    let mut name = String::from("archiver");
-    if archiver.keyspace != DEFAULT_NAME {
-        name = format!("{name} of keyspace {}", escape(archiver.keyspace.as_bytes()));
-    }
-    if !archiver.url.is_empty() {
-        name = format!("{name} to {}", escape(archiver.url.as_bytes()));
-    }
+    let name = name_of(archiver);
     let state = if archiver.stopped {
         format!("STOPPED, last report {} ago", text_of_uptime(archiver.report_age_ms))
     } else {
@@ -93,11 +119,11 @@ fn text_of(archiver: &ArchiverStatus, points_max: usize) -> String {
     format!("{name}: {state}; age of the last restorable point: {}", ages.join(", "))
 }
 
-fn json_of(archiver: &ArchiverStatus) -> Value {
+fn json_of(archiver: &ArchiverStatus, is_overdue: bool) -> Value {
     let ages: Value = archiver.points.iter().map(|it| (it.keyspace.as_str(), it.age_ms)).collect();
     json!({
         "url": archiver.url, "keyspace": archiver.keyspace, "stopped": archiver.stopped,
-        "report_age_ms": archiver.report_age_ms, "restorable_age_ms": ages,
+        "report_age_ms": archiver.report_age_ms, "restorable_age_ms": ages, "native_overdue": is_overdue,
     })
 }
 
@@ -119,7 +145,7 @@ mod tests {
             report_age_ms: 40_000,
             points: vec![point("blue", Some(41_000))],
         });
-        let archivers = Archivers { cluster_id: None, newest: ArchiversResponse { revision: 2, archivers } };
+        let archivers = Archivers { all: archivers, ..Archivers::default() };
         let short = archivers.notes(false);
         assert_eq!(
             [&short[0], &short[9], &short[10]],

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use distribkv_client::NodeStatus;
 
+use crate::shared::archivers::period;
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::groups::Groups;
@@ -24,12 +25,16 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
 /// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
-/// archiver, with the age of its last restorable points.
+/// archiver, with the age of its last restorable points, and a warning if its backup of the native keys is
+/// overdue.
 #[derive(Debug, Default, clap::Args)]
 pub struct Args {
     /// Also prints the status of every replica and every lane, and all archived keyspaces
     #[arg(long)]
     all: bool,
+    /// Exits with status 1 if an archiver's last point of the native keys is older, or if none reports one
+    #[arg(long, value_parser = period, value_name = "TIME")]
+    max_age: Option<Duration>,
 }
 
 /// Whether a node was asked at a port that serves only peers. The routing table has that address until a
@@ -61,7 +66,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         tokio::time::sleep(STATUS_INTERVAL).await;
     };
     let groups = Groups::read(&context.clerk, &nodes).await;
-    let archivers = Archivers::read(context, &nodes).await;
+    let archivers = Archivers::read(context, &nodes, args.max_age).await;
     let objects = nodes.iter().map(|node| {
         let mut object = output::json_of_status(node, &groups, &problems);
         archivers.add_to(&mut object, node);
@@ -78,6 +83,13 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     if nodes.iter().all(|node| node.status.is_err()) {
         return Err(Failure::Unreachable);
     }
+    let warnings = archivers.warnings(args.max_age.is_some());
+    let is_too_old = args.max_age.is_some() && !warnings.is_empty();
+    if is_too_old || context.format == Format::Text {
+        for text in warnings {
+            note(text);
+        }
+    }
     if args.all && context.format == Format::Text {
         let replicas = output::table_of_replicas(&nodes, &groups);
         print(&format!("\n{replicas}\n{}", output::table_of_lanes(&nodes)))?;
@@ -85,5 +97,5 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             note(text);
         }
     }
-    if problems.has_outage() { Err(Failure::Negative) } else { Ok(()) }
+    if problems.has_outage() || is_too_old { Err(Failure::Negative) } else { Ok(()) }
 }

@@ -1,5 +1,6 @@
 //! The problems of each node, for `kvctl status`. The node decides what they are.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use distribkv_client::wire::v1::replica_status::Role;
@@ -81,12 +82,17 @@ impl Problems {
         self.features.get(&node).map(|features| features.pending.is_empty())
     }
 
-    /// The reminder of an upgrade that no node has finalized. A cluster without an instance is still new.
+    /// The reminder of an upgrade that no node has finalized. A cluster without an instance is still new, and
+    /// a node without a leader may have missed the finalization.
     pub fn finalize_note(&self) -> Option<String> {
-        if self.instances.is_empty() || self.features.values().any(|it| it.pending.is_empty()) {
+        // A node of an earlier version does not know all features.
+        let rank = |it: &&v1::FeaturesResponse| {
+            (it.enabled.len() + it.pending.len(), it.enabled.len(), Reverse(it.obstacles.len()))
+        };
+        let features = self.features.values().max_by_key(rank)?;
+        if self.instances.is_empty() || self.has_outage || features.pending.is_empty() {
             return None;
         }
-        let features = self.features.values().min_by_key(|it| it.obstacles.len())?;
         let advice = if features.obstacles.is_empty() {
             "run `kvctl cluster finalize` once you need no way back to the previous version".to_owned()
         } else {
