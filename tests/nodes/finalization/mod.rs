@@ -1,5 +1,9 @@
 //! Which clusters are finalized, and how an operator finalizes the others.
 
+mod archivers;
+mod silence;
+mod versions;
+
 use distribkv::wire::v1;
 use distribkv_base::level::Level;
 use tonic::Code;

@@ -20,7 +20,7 @@ const EXCLUSIVE: [&str; 4] = [
      etcd_watches:: footprint:: keyspace_storage:: kvctl_limits:: long_calls:: mass_close:: \
      members::journey mishaps:: open_files:: tenants::backups tenants::upgrade tls::bursts two_runs:: \
      upgrade:: wiped:: without_io_uring:: tenants::sharing tenants::bulk tenants::routing http2:: \
-     tenants::identities tenants::moves::a_moved copies:: finalization::a_load clerk_calls::the_connections",
+     tenants::identities tenants::moves::a_moved copies:: finalization::vers clerk_calls::the_connections",
     // They format, fill or freeze file systems.
     "damaged_logs:: disk_faults:: disk_full:: expiry::space::a_full power_failure:: tune_cli::",
     // They need a stable leader, or act before a short timeout.
