@@ -238,7 +238,8 @@ impl Status {
         } else {
             format!(
                 "disk full on the shard's leader, although {free} bytes are free: unless space was just \
-                 freed, a quota, a file size limit or a lack of inodes prevents a new segment or table"
+                 freed, a quota, a file size limit, a lack of inodes or full storage below the file system \
+                 prevents a new segment or table"
             )
         };
         Self::new(Code::ResourceExhausted, Reason::DiskFull, message)

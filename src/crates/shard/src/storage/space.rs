@@ -257,20 +257,31 @@ impl CheckedSpace {
     /// Logs a change of the level.
     pub(crate) fn log(self, core: CoreId, dir: &Path) {
         let (Self { level, free, watermark }, dir) = (self, dir.display().to_string());
+        let resume_at = Some(resume_bytes(watermark)).filter(|bytes| free < *bytes);
+        let message = self.message();
         match level {
-            Level::Enough => {
-                tracing::info!(target: LOG_TARGET, %core, dir, free, watermark, "the disk has room again")
+            Level::Enough => tracing::info!(target: LOG_TARGET, %core, dir, free, watermark, "{message}"),
+            Level::Reserved => {
+                tracing::warn!(target: LOG_TARGET, %core, dir, free, watermark, resume_at, "{message}")
             }
-            Level::Reserved => tracing::warn!(
-                target: LOG_TARGET,
-                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
-                "disk space below the watermark: refusing writes that grow the data"
-            ),
-            Level::Exhausted => tracing::error!(
-                target: LOG_TARGET,
-                %core, dir, free, watermark, resume_at = resume_bytes(watermark),
-                "disk full: the log cannot be written until space is freed"
-            ),
+            Level::Exhausted => {
+                tracing::error!(target: LOG_TARGET, %core, dir, free, watermark, resume_at, "{message}")
+            }
+        }
+    }
+
+    fn message(self) -> String {
+        const CAUSES: &str = "although the file system reports free space; unless space was just freed, check \
+                              quotas, the file size limit, inodes, and the storage below the file system";
+        const REFUSING: &str = "refusing writes that grow the data";
+        match (self.level, self.free < self.watermark) {
+            (Level::Enough, _) => "the disk has room again".into(),
+            (Level::Reserved, true) => format!("disk space below the watermark: {REFUSING}"),
+            (Level::Reserved, false) => format!("disk full: {REFUSING}, {CAUSES}"),
+            (Level::Exhausted, true) => "disk full: the log cannot be written until space is freed".into(),
+            (Level::Exhausted, false) => {
+                format!("disk full: the log cannot be written until space is freed, {CAUSES}")
+            }
         }
     }
 }

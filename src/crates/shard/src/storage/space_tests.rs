@@ -114,3 +114,16 @@ fn a_refusal_names_the_free_space_that_ends_it() {
     assert_eq!(refusal(false, true, 0), needs(86), "the next segment");
     assert_eq!(refusal(false, false, usize::MAX), needs(87), "the next table");
 }
+
+#[test]
+fn the_log_blames_the_watermark_only_if_less_is_free() {
+    let message = |free, lanes| {
+        let mut gauge = Gauge::new();
+        gauge.note(check(free, lanes), Instant(0));
+        gauge.space().message()
+    };
+    assert!(message(79, Level::Enough).contains("below the watermark"));
+    for text in [message(351, Level::Reserved), message(351, Level::Exhausted)] {
+        assert!(!text.contains("watermark") && text.contains("storage below the file system"), "{text}");
+    }
+}
