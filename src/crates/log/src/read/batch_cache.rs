@@ -19,6 +19,8 @@ use crate::format::batch::SegmentId;
 pub(crate) const CACHE_BYTES_MAX: usize = 16 << 20;
 /// The same for a small cache. It holds several reads ahead.
 const SMALL_CACHE_BYTES_MAX: usize = 2 << 20;
+/// No further batch is read while those being read have this size. Each shard may need another one.
+const LOADING_BYTES_MAX: usize = 8 << 20;
 
 /// Position of a batch: its segment and offset.
 pub(crate) type BatchAt = (SegmentId, u64);
@@ -31,15 +33,16 @@ pub(crate) struct BatchCache {
     order: VecDeque<BatchAt>,
     bytes: usize,
     pub(crate) is_small: bool,
-    /// Batches that are being read, with the readers that wait for them.
-    loading: BTreeMap<BatchAt, Vec<AnswerSender<()>>>,
+    /// Batches that are being read, with their lengths and the readers that wait for them.
+    loading: BTreeMap<BatchAt, (usize, Vec<AnswerSender<()>>)>,
 }
 
 /// Result of a lookup.
 pub(crate) enum Lookup {
     /// The batch is cached.
     Hit(Rc<Vec<u8>>),
-    /// Another reader is reading the batch. Wait for the signal, then look it up again.
+    /// Another reader is reading the batch, or too much is being read. Wait for the signal,
+    /// then look it up again.
     Loading(AnswerReceiver<()>),
     /// The caller must read the batch, and then call [`BatchCache::finish_load`] whether that succeeded or
     /// not.
@@ -47,19 +50,25 @@ pub(crate) enum Lookup {
 }
 
 impl BatchCache {
-    /// Looks up a batch. After a miss, other readers wait for the caller.
-    pub(crate) fn lookup(&mut self, at: BatchAt) -> Lookup {
+    /// Looks up a batch of this length. After a miss, other readers wait for the caller.
+    pub(crate) fn lookup(&mut self, at: BatchAt, length: usize) -> Lookup {
         if let Some(bytes) = self.batches.get(&at) {
             return Lookup::Hit(Rc::clone(bytes));
         }
-        match self.loading.get_mut(&at) {
-            Some(waiting) => {
+        let is_busy = self.loading.values().map(|(length, _)| length).sum::<usize>() >= LOADING_BYTES_MAX;
+        let awaited = if is_busy && !self.loading.contains_key(&at) {
+            self.loading.values_mut().next()
+        } else {
+            self.loading.get_mut(&at)
+        };
+        match awaited {
+            Some((_, waiting)) => {
                 let (sender, receiver) = answer();
                 waiting.push(sender);
                 Lookup::Loading(receiver)
             }
             None => {
-                self.loading.insert(at, Vec::new());
+                self.loading.insert(at, (length, Vec::new()));
                 Lookup::Miss
             }
         }
@@ -118,15 +127,15 @@ mod tests {
     #[test]
     fn one_reader_loads_a_batch_and_the_others_wait() {
         let mut cache = BatchCache::default();
-        assert!(matches!(cache.lookup(AT), Lookup::Miss));
-        let Lookup::Loading(mut first) = cache.lookup(AT) else { panic!("it is being read") };
+        assert!(matches!(cache.lookup(AT, 10), Lookup::Miss));
+        let Lookup::Loading(mut first) = cache.lookup(AT, 10) else { panic!("it is being read") };
         cache.finish_load(AT, None);
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         let woken = std::pin::Pin::new(&mut first).poll(&mut context);
         assert!(woken.is_ready(), "waiting readers are notified of a failed read");
-        assert!(matches!(cache.lookup(AT), Lookup::Miss), "the next reader must read the batch");
+        assert!(matches!(cache.lookup(AT, 10), Lookup::Miss), "the next reader must read the batch");
         cache.finish_load(AT, Some(&batch(10)));
-        assert!(matches!(cache.lookup(AT), Lookup::Hit(bytes) if bytes.len() == 10));
+        assert!(matches!(cache.lookup(AT, 10), Lookup::Hit(bytes) if bytes.len() == 10));
     }
 
     #[test]
@@ -134,9 +143,9 @@ mod tests {
         let mut cache = BatchCache::default();
         cache.insert_prefetched(AT, &[1; 10]);
         cache.insert_prefetched(AT, &[1; 10]);
-        assert!(matches!(cache.lookup(AT), Lookup::Hit(bytes) if bytes.len() == 10));
+        assert!(matches!(cache.lookup(AT, 10), Lookup::Hit(bytes) if bytes.len() == 10));
         let other = (AT.0, AT.1 + 4096);
-        assert!(matches!(cache.lookup(other), Lookup::Miss));
+        assert!(matches!(cache.lookup(other, 10), Lookup::Miss));
         cache.insert_prefetched(other, &[2; 20]);
         cache.finish_load(other, Some(&batch(20)));
         assert_eq!((cache.batches.len(), cache.order.len(), cache.bytes), (2, 2, 30));
@@ -157,15 +166,24 @@ mod tests {
         let quarter = CACHE_BYTES_MAX / 4;
         for number in 0..6 {
             let at = (SegmentId(number / 3), number * 4096);
-            assert!(matches!(cache.lookup(at), Lookup::Miss));
+            assert!(matches!(cache.lookup(at, 10), Lookup::Miss));
             cache.finish_load(at, Some(&batch(quarter)));
             assert!(cache.bytes <= CACHE_BYTES_MAX);
         }
         assert_eq!(cache.batches.keys().next(), Some(&(SegmentId(0), 2 * 4096)));
         cache.evict_segment(SegmentId(1));
         assert_eq!((cache.batches.len(), cache.order.len(), cache.bytes), (1, 1, quarter));
-        assert!(matches!(cache.lookup(AT), Lookup::Miss));
+        assert!(matches!(cache.lookup(AT, 10), Lookup::Miss));
         cache.finish_load(AT, Some(&batch(CACHE_BYTES_MAX)));
         assert_eq!(cache.bytes, quarter, "a batch larger than half of the cache is not cached");
+    }
+
+    #[test]
+    fn a_large_batch_waits_for_those_that_are_being_read() {
+        let (mut cache, other) = (BatchCache::default(), (AT.0, AT.1 + 1));
+        assert!(matches!(cache.lookup(AT, 2 * LOADING_BYTES_MAX), Lookup::Miss));
+        assert!(matches!(cache.lookup(other, LOADING_BYTES_MAX), Lookup::Loading(_)));
+        cache.finish_load(AT, None);
+        assert!(matches!(cache.lookup(other, LOADING_BYTES_MAX), Lookup::Miss));
     }
 }

@@ -123,7 +123,7 @@ impl<'a, E: Env> Reader<'a, E> {
     async fn read_batch(&self, round: &Round, goes_on: bool) -> Result<Rc<Vec<u8>>, ReadError> {
         let at = (round.span.at.segment, round.span.at.offset);
         loop {
-            let lookup = self.shared.batch_cache.borrow_mut().lookup(at);
+            let lookup = self.shared.batch_cache.borrow_mut().lookup(at, round.span.at.bytes as usize);
             match lookup {
                 Lookup::Hit(bytes) => return Ok(bytes),
                 Lookup::Loading(here) => drop(here.await),
