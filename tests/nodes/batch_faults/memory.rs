@@ -1,6 +1,7 @@
 //! Reads of large values that are not cached stay within the memory of the node.
 
 use distribkv::client::{Clerk, Config, Error};
+use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::v1::{self, Reason};
 use v1::operation::Operation as Op;
 
@@ -8,7 +9,8 @@ use super::{assert_all_ok, concurrently, connect, put_all};
 use crate::batch::{batch, run, value_of};
 use crate::footprint::status_of;
 use crate::processes::stored::noise;
-use crate::processes::{Cluster, WAIT_MAX, get, within};
+use crate::processes::wait::wait_until;
+use crate::processes::{Cluster, WAIT_MAX, etcd, get, within};
 
 const MEMORY_MIB: u64 = 256;
 const KEYS: usize = 600;
@@ -113,5 +115,60 @@ async fn concurrent_scans_stay_within_the_memory() {
     };
     let results = concurrently((0..KEYS).step_by(4).map(|first| read(clerk.clone(), first))).await;
     assert_within_memory(&cluster, "the Scans");
+    assert_all_ok(&results);
+}
+
+#[tokio::test]
+async fn unread_answers_of_a_pipeline_stay_within_the_memory() {
+    let (cluster, _) = cold_node().await;
+    let node = cluster.node(1);
+    let gets = (0..KEYS).map(|number| v1::Operation::get(key(number)));
+    // The put of each tag runs after its gets.
+    let puts = (0..TAGS).map(|tag| v1::Operation::put(key(KEYS + tag), ""));
+    let requests =
+        (0..).zip(gets.chain(puts)).map(|(tag, it)| v1::PipelineRequest { tag, operation: Some(it) });
+    let requests = within(2 * WAIT_MAX, futures_lite::stream::iter(Vec::from_iter(requests)));
+    let mut answers = node.kv().pipeline(requests).await.expect("the stream opens").into_inner();
+    for tag in 0..TAGS {
+        let is_put =
+            async || node.kv().get(get(&key(KEYS + tag))).await.is_ok_and(|it| it.get_ref().kv.is_some());
+        wait_until("the gets have run", is_put).await;
+    }
+    assert_within_memory(&cluster, "the Pipeline");
+    for _ in 0..KEYS + TAGS {
+        let answer = answers.message().await.expect("the stream goes on").expect("each one has an answer");
+        if let Some(v1::pipeline_response::Outcome::Error(error)) = answer.outcome {
+            assert!(error.reason() == Reason::OutcomeUnknown && answer.tag < KEYS as u64, "{error:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn concurrent_comparisons_of_etcd_values_stay_within_the_memory() {
+    const VALUES: usize = 250;
+    let mut cluster = Cluster::new(1, &["--memory-bytes", &format!("{MEMORY_MIB}MiB")]);
+    cluster.start_all().await;
+    let mut kv = etcd::kv(cluster.node(1));
+    for number in 0..VALUES {
+        kv.put(etcd::put(&key(number), vec![7; 1 << 20])).await.expect("the value is stored");
+    }
+    cluster.kill(1);
+    cluster.start_all().await;
+    let kv = etcd::kv(cluster.node(1));
+    let is_greater = |number| pb::Compare {
+        key: key(number % VALUES).into(),
+        result: pb::compare::CompareResult::Greater.into(),
+        target: pb::compare::CompareTarget::Value.into(),
+        target_union: Some(pb::compare::TargetUnion::Value(vec![7].into())),
+        ..Default::default()
+    };
+    let compare = |first| {
+        let txn =
+            pb::TxnRequest { compare: vec![is_greater(first), is_greater(first + 99)], ..Default::default() };
+        let mut kv = kv.clone();
+        async move { kv.txn(within(WAIT_MAX, txn)).await.map(|answer| assert!(answer.get_ref().succeeded)) }
+    };
+    let results = concurrently((0..VALUES).map(compare)).await;
+    assert_within_memory(&cluster, "the Txns");
     assert_all_ok(&results);
 }

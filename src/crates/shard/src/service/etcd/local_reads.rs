@@ -295,6 +295,7 @@ impl LocalReads {
                 started.loads += 1;
                 let placed =
                     if started.loads > SHORT_LOADS_MAX { queue.place_long(started) } else { Some(started) };
+                let placed = placed.and_then(|started| queue.place_load(started, &handles));
                 let Some(started) = placed else { return RANGE_WORK };
                 self.last_number += 1;
                 let waiter = BlocksFor::Read(self.last_number);

@@ -6,10 +6,14 @@
 //! The oldest long read gets most steps. With equal shares, all reads of an overloaded node would finish
 //! together, after their clients have given up. The remaining steps go round, so that one very long read
 //! does not stop the others.
+//!
+//! The edge reserves the memory of an answer, but not that of the values that a read only compares or sorts.
+//! A read that loads many of those is *wide*, and needs one of a few further places in the same way.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use distribkv_env::Instant;
+use distribkv_state::engine::table::BlockHandle;
 use distribkv_state::mvcc::{Query, QueryRun};
 
 use crate::service::caller::Caller;
@@ -19,6 +23,10 @@ use crate::storage::files::cache::Pinned;
 const STARTED_MAX: usize = 256;
 /// The most of them that are long: they have used up a whole step, or wait for blocks again and again.
 const LONG_MAX: usize = STARTED_MAX / 2;
+/// The most of them that are wide. Each holds about 5 MiB.
+const WIDE_MAX: usize = 4;
+/// A wide read has loaded this many bytes of values beyond the limit of its answer.
+const WIDE_BYTES: usize = 64 << 10;
 /// One in this number of steps goes to the long read that has waited longest for one.
 const FAIR_STEP_EVERY: u64 = 4;
 
@@ -38,13 +46,16 @@ pub(super) struct Started {
     pub(super) pinned: Pinned,
     /// Whether it has one of the places of long reads.
     is_long: bool,
+    is_wide: bool,
+    value_bytes: usize,
     /// The number of its waits for blocks.
     pub(super) loads: usize,
 }
 
 impl Started {
     fn new(read: Read) -> Self {
-        Self { read, run: QueryRun::default(), pinned: Pinned::default(), is_long: false, loads: 0 }
+        let (run, pinned) = Default::default();
+        Self { read, run, pinned, is_long: false, is_wide: false, value_bytes: 0, loads: 0 }
     }
 
     pub(super) fn is_long(&self) -> bool {
@@ -63,6 +74,8 @@ pub(super) struct Queue {
     loading: BTreeMap<u64, Started>,
     /// Long reads that wait for a place, the oldest first.
     postponed: VecDeque<Read>,
+    /// Wide reads that wait for a place.
+    wide: VecDeque<Read>,
     long_steps: u64,
 }
 
@@ -78,14 +91,21 @@ impl Queue {
 
     /// The number of reads that are not started.
     pub(super) fn unstarted(&self) -> usize {
-        self.fresh.len() + self.postponed.len()
+        self.fresh.len() + self.wide.len() + self.postponed.len()
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.loaded.is_empty() || !self.long.is_empty() || self.can_start() || self.can_resume()
+        !self.loaded.is_empty()
+            || !self.long.is_empty()
+            || self.can_start()
+            || self.can_resume()
+            || self.can_start_wide()
     }
 
     pub(super) fn next_fresh(&mut self) -> Option<Started> {
+        if self.can_start_wide() {
+            return self.wide.pop_front().map(|read| Started { is_wide: true, ..Started::new(read) });
+        }
         if self.can_start() { self.fresh.pop_front().map(Started::new) } else { None }
     }
 
@@ -107,10 +127,28 @@ impl Queue {
 
     /// Gives a read one of the places of long reads. `None`: it is postponed.
     pub(super) fn place_long(&mut self, started: Started) -> Option<Started> {
-        if started.is_long || self.long_count() + self.postponed.len() < LONG_MAX {
+        // A wide read would lose one place whenever it waits for the other.
+        if started.is_long || started.is_wide || self.long_count() + self.postponed.len() < LONG_MAX {
             return Some(Started { is_long: true, ..started });
         }
         self.push(started.read, true);
+        None
+    }
+
+    /// Counts the values that a read is about to load. `None`: it is wide, and starts again later.
+    pub(super) fn place_load(&mut self, mut started: Started, handles: &[BlockHandle]) -> Option<Started> {
+        let (Query::Range { bytes_max, .. } | Query::Txn { bytes_max, .. }) = started.read.query else {
+            return Some(started);
+        };
+        let values = handles.iter().filter(|it| it.value_id().is_some() || it.length as usize > WIDE_BYTES);
+        started.value_bytes += values.map(|handle| handle.length as usize).sum::<usize>();
+        if started.is_wide || started.value_bytes <= bytes_max.saturating_add(WIDE_BYTES) {
+            return Some(started);
+        }
+        if self.wide_count() + self.wide.len() < WIDE_MAX {
+            return Some(Started { is_wide: true, ..started });
+        }
+        self.wide.push_back(started.read);
         None
     }
 
@@ -134,6 +172,7 @@ impl Queue {
 
     pub(super) fn retain(&mut self, is_kept: impl Fn(&Read) -> bool) {
         self.fresh.retain(&is_kept);
+        self.wide.retain(&is_kept);
         self.postponed.retain(&is_kept);
         self.loaded.retain(|started| is_kept(&started.read));
         self.long.retain(|started| is_kept(&started.read));
@@ -142,7 +181,11 @@ impl Queue {
 
     pub(super) fn into_reads(self) -> impl Iterator<Item = Read> {
         let started = self.loaded.into_iter().chain(self.long).chain(self.loading.into_values());
-        self.fresh.into_iter().chain(self.postponed).chain(started.map(|started| started.read))
+        self.fresh
+            .into_iter()
+            .chain(self.postponed)
+            .chain(self.wide)
+            .chain(started.map(|started| started.read))
     }
 
     fn has_room(&self) -> bool {
@@ -151,6 +194,14 @@ impl Queue {
 
     fn can_start(&self) -> bool {
         !self.fresh.is_empty() && self.has_room()
+    }
+
+    fn wide_count(&self) -> usize {
+        self.loaded.iter().chain(&self.long).chain(self.loading.values()).filter(|it| it.is_wide).count()
+    }
+
+    fn can_start_wide(&self) -> bool {
+        !self.wide.is_empty() && self.has_room() && self.wide_count() < WIDE_MAX
     }
 
     fn long_count(&self) -> usize {
