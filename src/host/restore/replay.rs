@@ -251,9 +251,9 @@ impl<'a, E: Env> Replay<'a, E> {
             return Ok(());
         }
         let command = self.decode(data).map_err(|source| RestoreError::Command { shard, index, source })?;
-        let mut pinned = Pinned::default();
+        let (mut pinned, mut steps) = (Pinned::default(), kv::Steps::default());
         loop {
-            match self.step(index, &command, &pinned) {
+            match self.step(index, &command, &pinned, &mut steps) {
                 Progress::Done(()) => break,
                 Progress::Again => self.check_index()?,
                 Progress::Missing(handles) => {
@@ -261,6 +261,7 @@ impl<'a, E: Env> Replay<'a, E> {
                         // It holds the blocks that it still needs, and a range may cover the whole table.
                         pinned = Pinned::default();
                     }
+                    pinned.release_consumed(&mut steps);
                     for block in read_all(self.env, &self.files, &handles).await? {
                         self.cache.borrow_mut().insert(shard, block.clone());
                         pinned.add(&[block]);
@@ -301,10 +302,19 @@ impl<'a, E: Env> Replay<'a, E> {
     }
 
     /// Continues to apply a command. A refusal is a valid outcome, and no client waits for the answer.
-    fn step(&mut self, index: Index, command: &Decoded, pinned: &Pinned) -> Progress<()> {
+    fn step(
+        &mut self,
+        index: Index,
+        command: &Decoded,
+        pinned: &Pinned,
+        steps: &mut kv::Steps,
+    ) -> Progress<()> {
         let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
         match (&mut self.state, command) {
-            (GroupState::Kv(state), Decoded::Kv(command)) => match state.resolve(command, blocks) {
+            (GroupState::Kv(state), Decoded::Kv(command)) => match state
+                .resolve_in_steps(command, steps, usize::MAX, blocks)
+                .expect("no size exceeds the limit")
+            {
                 Resolved::Done(resolved) => {
                     let _ = state.apply(index, command, &resolved);
                     Progress::Done(())

@@ -3,6 +3,7 @@
 mod connections;
 mod go_aways;
 pub mod http2_proxy;
+mod heavy;
 mod memory;
 mod outcomes;
 mod relay;

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_raft::{Entry, Raft};
 use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::kv::Steps;
 
 use crate::service::caller::{CallResult, Context};
 use crate::service::{ApplyStep, Service};
@@ -53,10 +54,11 @@ struct Blocked {
     entry: Entry,
 
     pinned: Pinned,
+    steps: Steps,
     is_loading: bool,
 }
 
-/// An entry that was applied.
+/// An entry that was applied, or needs memory for that.
 pub(crate) enum AppliedEntry {
     /// The result may be missing if no caller waits for it.
     Command {
@@ -68,6 +70,8 @@ pub(crate) enum AppliedEntry {
     Noop {
         term: Term,
     },
+    /// It is applied once this many bytes are reserved.
+    NeedsMemory(usize),
 }
 
 impl Applying {
@@ -122,8 +126,8 @@ impl Applying {
         let done = |entry: &Entry, operations, result| {
             Some(AppliedEntry::Command { term: entry.term, bytes: entry.cost_bytes(), operations, result })
         };
-        let (entry, mut pinned) = if let Some(Blocked { entry, pinned, .. }) = self.blocked.take() {
-            (entry, pinned)
+        let (entry, mut pinned, mut steps) = if let Some(blocked) = self.blocked.take() {
+            (blocked.entry, blocked.pinned, blocked.steps)
         } else {
             self.prefetch_keys(next, service, cx.raft);
             // The fast path borrows the entry. The general one owns it, because it may have to wait.
@@ -140,14 +144,14 @@ impl Applying {
                 self.fetch(next, cx.raft, cx.turn);
                 return None;
             };
-            (entry, Pinned::default())
+            (entry, Pinned::default(), Steps::default())
         };
         assert_eq!(entry.index, next, "shard {}: entries apply in order", self.shard);
         if entry.data.is_empty() {
             service.state_mut().apply_noop(next);
             return Some(AppliedEntry::Noop { term: entry.term });
         }
-        match service.apply(&entry, has_caller, &pinned, cx) {
+        match service.apply(&entry, has_caller, &pinned, &mut steps, cx) {
             Ok(ApplyStep::Done(result)) => return done(&entry, service.operations_in(&entry), result),
             Ok(ApplyStep::Missing { handles, needs_earlier }) => {
                 let handles =
@@ -155,10 +159,16 @@ impl Applying {
                 if !needs_earlier {
                     pinned = Pinned::default();
                 }
-                self.blocked = Some(Blocked { entry, pinned, is_loading: true });
+                pinned.release_consumed(&mut steps);
+                self.blocked = Some(Blocked { entry, pinned, steps, is_loading: true });
                 cx.load(BlocksFor::Apply, handles, None);
             }
-            Ok(ApplyStep::Again) => self.blocked = Some(Blocked { entry, pinned, is_loading: false }),
+            Ok(ApplyStep::Again) => self.blocked = Some(Blocked { entry, pinned, steps, is_loading: false }),
+            Ok(ApplyStep::NeedsMemory(bytes)) => {
+                let (pinned, steps) = Default::default();
+                self.blocked = Some(Blocked { entry, pinned, steps, is_loading: false });
+                return Some(AppliedEntry::NeedsMemory(bytes));
+            }
             Ok(ApplyStep::IndexLost) => {}
             // It cannot be skipped: the replicas would diverge.
             Err(source) => cx.turn.out.end = Some(RunEnd::Command { shard: self.shard, index: next, source }),

@@ -44,6 +44,8 @@ pub(crate) enum ApplyStep {
     Done(Option<CallResult>),
     /// These blocks have to be loaded. The next attempt may need the earlier ones too.
     Missing { handles: Vec<BlockHandle>, needs_earlier: bool },
+    /// The entry has to reserve this many bytes, and then starts again.
+    NeedsMemory(usize),
     /// The entry needs another turn.
     Again,
     /// The state needs a repair.
@@ -136,10 +138,13 @@ impl Service {
         entry: &Entry,
         has_caller: bool,
         pinned: &Pinned,
+        steps: &mut kv::Steps,
         cx: &Context<'_, '_>,
     ) -> Result<ApplyStep, DecodeError> {
         let step = match self {
-            Self::Native(native) => native.apply(entry, &mut cx.blocks(pinned)),
+            Self::Native(native) => {
+                native.apply(entry, steps, cx.storage.copy_bytes_max(), &mut cx.blocks(pinned))
+            }
             Self::Etcd(etcd) => etcd.apply(entry, has_caller, &mut cx.blocks(pinned), cx.turn.now),
         };
         for replaced in self.state_mut().take_released() {

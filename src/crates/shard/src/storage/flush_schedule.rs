@@ -61,6 +61,7 @@ pub(crate) struct FlushSchedule {
 
     /// The last flush failed because the disk was full.
     found_disk_full: bool,
+    has_failed: bool,
 }
 
 /// What a new table depends on.
@@ -104,6 +105,7 @@ impl FlushSchedule {
             waits_for_disk: false,
 
             found_disk_full: false,
+            has_failed: false,
         }
     }
 
@@ -130,6 +132,11 @@ impl FlushSchedule {
     /// Whether the last table could not be written because the disk was full.
     pub(crate) fn found_disk_full(&self) -> bool {
         self.found_disk_full
+    }
+
+    /// Whether the last table could not be written, for any reason.
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// Whether a due table waits until the applied index is durable on the local disk.
@@ -241,12 +248,13 @@ impl FlushSchedule {
     /// Handles the installation of the written table.
     pub(crate) fn succeeded(&mut self) {
         (self.stage, self.found_disk_full, self.is_awaited) = (Stage::Idle, false, false);
+        self.has_failed = false;
     }
 
     /// Handles a failed flush.
     pub(crate) fn failed(&mut self, is_disk_full: bool, now: Instant) {
         (self.stage, self.found_disk_full) = (Stage::Idle, is_disk_full);
-
+        self.has_failed = true;
         self.rests_until = now + RETRY_AFTER;
     }
 

@@ -10,8 +10,8 @@ use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
-use distribkv_state::engine::Frozen;
 use distribkv_state::engine::table::Block;
+use distribkv_state::engine::{Frozen, RUNS_MAX};
 use distribkv_state::machine::Machine;
 
 use crate::route::call::FailureKind;
@@ -31,6 +31,7 @@ use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
 use crate::storage::stored::Stored;
 use crate::storage::transfer::served::Served;
+use crate::storage::unflushed::{Changes, Charge};
 
 /// What the groups of a core share.
 pub(crate) struct Resources<E: Env> {
@@ -57,6 +58,7 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) is_deleted: bool,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
+    pub(crate) charge: Charge,
     pub(super) writes: Writes,
     /// The memory of its leases from which a leader proposes no further one.
     pub(crate) lease_bytes_max: usize,
@@ -105,6 +107,7 @@ impl<E: Env> GroupStorage<E> {
             is_deleted: false,
             flushes,
             disk: DiskSpace::default(),
+            charge: Charge::unlimited(),
             writes: Writes::default(),
             lease_bytes_max: usize::MAX,
             small_index_bytes_max: u64::MAX,
@@ -136,16 +139,30 @@ impl<E: Env> GroupStorage<E> {
         )
     }
 
-    /// Whether the memtables of other groups slow this one down. Its own flush ends that, even if theirs
-    /// cannot run.
+    /// Whether the memtables of other groups slow this one down, or the node needs its memory. Its own flush
+    /// ends that, even if theirs cannot run.
     pub(super) fn is_crowded(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
         let counted = self.counted_bytes(state, settings);
-        counted > state.memtable_bytes() && settings.is_flush_late(counted)
+        (counted > state.memtable_bytes() && settings.is_flush_late(counted)) || self.charge.needs_flush()
     }
 
     /// Whether no entry may be applied before a flush.
     pub(crate) fn is_memory_full(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
-        settings.is_memory_full(self.counted_bytes(state, settings))
+        self.charge.waits() || settings.is_memory_full(self.counted_bytes(state, settings))
+    }
+
+    /// Counts the entry that was just applied in the budget of the node.
+    #[inline]
+    pub(crate) fn charge_entry(&mut self, state: &dyn Machine, settings: &Snapshots) {
+        if self.charge.is_outdated(state.memtable_bytes()) {
+            self.charge.applied(self.changes(state, settings));
+        }
+    }
+
+    pub(super) fn changes(&self, state: &dyn Machine, settings: &Snapshots) -> Changes {
+        let fits = || state.runs().len() < RUNS_MAX && self.disk.fits(self.flush_bytes(state, settings));
+        let can_flush = !self.flushes.has_failed() && (!self.disk.is_short() || fits());
+        Changes { memtable_bytes: state.memtable_bytes(), frozen_bytes: state.frozen_bytes(), can_flush }
     }
 
     /// Whether applying waits until a flush or a spill takes the bulk deletes from the memtable. They stay in
@@ -161,10 +178,11 @@ impl<E: Env> GroupStorage<E> {
         self.memtables.get().holds_back_answer(self.shard, || state.answer_bytes()) && !state.is_applying()
     }
 
-    /// Whether one of these two waits is likely. No event of the group ends them.
-    pub(crate) fn is_bulk_exceeded(&self) -> bool {
+    /// Whether one of these two waits is likely, or that of the charge. No event of the group ends them.
+    pub(crate) fn may_wait_for_others(&self) -> bool {
         let sum = self.memtables.get();
-        sum.bulk_budget.is_some_and(|budget| sum.bulk_bytes.max(sum.answer_bytes) > budget.bytes)
+        self.charge.waits()
+            || sum.bulk_budget.is_some_and(|budget| sum.bulk_bytes.max(sum.answer_bytes) > budget.bytes)
     }
 
     /// Updates the sums of the core. The state had these sizes before it applied entries.
@@ -287,6 +305,10 @@ fn is_flush_overdue(state: &dyn Machine) -> bool {
 /// What a service needs of its storage.
 pub(crate) trait Blocks {
     fn cache(&self) -> &SharedCache;
+    /// The bytes of stored values that the next entry may copy into the memtable.
+    fn copy_bytes_max(&self) -> usize {
+        usize::MAX
+    }
     /// The length of the value files. A state knows only its runs.
     fn value_file_bytes(&self) -> u64;
 }
@@ -294,6 +316,10 @@ pub(crate) trait Blocks {
 impl<E: Env> Blocks for GroupStorage<E> {
     fn cache(&self) -> &SharedCache {
         &self.cache
+    }
+
+    fn copy_bytes_max(&self) -> usize {
+        self.charge.copy_bytes_max()
     }
 
     fn value_file_bytes(&self) -> u64 {

@@ -95,10 +95,10 @@ impl<E: Env> GroupWork<'_, E> {
         self.repair_from.is_some()
     }
 
-    /// Whether a job runs, or a request waits for one.
+    /// Whether a job runs, or a request or an entry waits for one.
     pub(super) fn has_work(&self) -> bool {
-        let GroupStorage { flushes, merges, requests, .. } = &*self.storage;
-        flushes.is_busy() || merges.kinds().next().is_some() || !requests.is_empty()
+        let GroupStorage { flushes, merges, requests, charge, .. } = &*self.storage;
+        flushes.is_busy() || merges.kinds().next().is_some() || !requests.is_empty() || charge.waits()
     }
 
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
@@ -459,6 +459,7 @@ impl<E: Env> GroupWork<'_, E> {
         assert!(is_taken, "shard {shard}: raft refused the table to {at}");
         (self.storage.files, self.storage.views) = (files, ViewFiles::default());
         self.storage.merges = Merges::default();
+        self.storage.charge.cancel();
         state
     }
 

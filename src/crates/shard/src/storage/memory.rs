@@ -26,6 +26,7 @@ use crate::share::Share;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
 use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_rate};
+use crate::storage::unflushed::{Changes, Unflushed};
 
 /// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
 const MEMTABLE_SHARE: usize = 4;
@@ -59,6 +60,7 @@ pub struct MemoryBudget {
     leases: Arc<[AtomicUsize]>,
     /// The part that the caches leave to the rest of the process.
     withheld: Arc<AtomicUsize>,
+    unflushed: Arc<Unflushed>,
 }
 
 impl MemoryBudget {
@@ -68,7 +70,13 @@ impl MemoryBudget {
     pub fn of_node(memory_bytes: u64, cores: u32) -> Self {
         let bytes = usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX);
         let zeros = || (0..cores).map(|_| AtomicUsize::new(0)).collect();
-        Self { bytes, used: zeros(), leases: zeros(), withheld: Arc::default() }
+        Self {
+            bytes,
+            used: zeros(),
+            leases: zeros(),
+            withheld: Arc::default(),
+            unflushed: Arc::new(Unflushed::new(bytes)),
+        }
     }
 
     /// Shrinks the caches by the excess of the process over its limit, or lets them grow back into the room.
@@ -131,6 +139,8 @@ pub(super) struct CoreMemory {
     budget: Option<MemoryBudget>,
     /// The size of the cache if the settings fix it.
     cache_bytes: Option<usize>,
+    /// The bytes by which the cache could shrink at the last check.
+    cached: usize,
 }
 
 impl CoreMemory {
@@ -140,7 +150,9 @@ impl CoreMemory {
 
     /// Whether the caches have to give way.
     pub(super) fn is_short(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.withheld.load(Ordering::Relaxed) > 0)
+        self.budget.as_ref().is_some_and(|budget| {
+            budget.withheld.load(Ordering::Relaxed) > 0 || budget.unflushed.cache_bytes_max().is_some()
+        })
     }
 
     /// Whether the cores together use more than the budget.
@@ -148,12 +160,29 @@ impl CoreMemory {
         self.budget.as_ref().is_some_and(|budget| {
             let used: usize = budget.used.iter().map(|used| used.load(Ordering::Relaxed)).sum();
             used + budget.withheld.load(Ordering::Relaxed) > budget.bytes
+                || budget.unflushed.cache_bytes_max() == Some(0)
         })
     }
 
     /// The most memory of the views of pinned readers.
     pub(super) fn view_bytes_max(&self) -> usize {
         self.budget.as_ref().map_or(usize::MAX, |it| it.scaled((it.bytes / 2).max(VIEW_BYTES_MIN)))
+    }
+
+    /// Counts the changes of the groups in the budget of the node, and ends the waits for it.
+    pub(super) fn charge<E: Env>(&self, groups: &mut [GroupWork<'_, E>], config: &Config) {
+        let Some(budget) = &self.budget else { return };
+        let of_node = groups.len() * config.cores_with_groups() as usize;
+        // No load may delay the revocation of a permission.
+        for group in groups.iter_mut().filter(|it| it.kind != GroupKind::System) {
+            let changes = if group.is_damaged() {
+                Changes::default()
+            } else {
+                group.storage.changes(group.state, &config.snapshots)
+            };
+            group.storage.charge.join(&budget.unflushed, of_node);
+            group.storage.charge.update(changes);
+        }
     }
 
     /// Adjusts the limits to the present use.
@@ -178,6 +207,12 @@ impl CoreMemory {
             bulk_budget: Some(budget_of(limits.bulk)),
         });
         let mut used = share_entries(groups, limits.entries, config, now);
+        if budget.withheld.load(Ordering::Relaxed) > 0 {
+            // A follower's unapplied entries have no limit of their own, and the log has them too.
+            for group in groups.iter_mut() {
+                group.raft.evict_unapplied();
+            }
+        }
         share_leases(groups, budget, config.core());
         if is_disk_short {
             share_windows(groups, limits.windows_min.min(WINDOW_BYTES_IF_SHORT), 0, now);
@@ -195,7 +230,11 @@ impl CoreMemory {
                 + group.storage.merges.marks().map_or(0, |it| it.memory_bytes());
         }
         let left = budget.claim(config.core(), used + cache.bytes()).saturating_sub(used);
+        let cores = config.cores_with_groups() as usize;
+        let left = budget.unflushed.cache_bytes_max().map_or(left, |bytes| left.min(bytes / cores));
         cache.resize(self.cache_bytes.unwrap_or(left.max(limits.cache_min)));
+        let cached = cache.bytes().saturating_sub(self.cache_bytes.unwrap_or(limits.cache_min));
+        budget.unflushed.set_cached(&mut self.cached, cached);
     }
 }
 
@@ -280,7 +319,7 @@ mod tests {
             budget.claim(CoreId(core), usize::from(core < busy));
         }
         let it = budget.limits(busy, &Config::for_tests(1));
-        let views = CoreMemory { budget: Some(budget), cache_bytes: None }.view_bytes_max();
+        let views = CoreMemory { budget: Some(budget), ..CoreMemory::default() }.view_bytes_max();
         [it.memtables, it.bulk, it.entries, it.windows_min, it.cache_min, it.windows_max, views]
             .map(|bytes| (bytes * busy as usize + (1 << 19)) >> 20)
     }

@@ -10,7 +10,7 @@
 //! | `jobs`, `fetcher`, `scrub`, `deletion`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
-//! | `memory`, `shares`, `space` | the budgets of memory and disk space |
+//! | `memory`, `shares`, `unflushed`, `load_queue`, `space` | the budgets of memory and disk space |
 //! | [`files`], [`transfer`] | tables on disk, and on their way to a peer |
 
 pub mod files;
@@ -22,6 +22,7 @@ pub(crate) mod flush_schedule;
 pub(crate) mod group;
 pub(crate) mod group_work;
 mod jobs;
+mod load_queue;
 pub(crate) mod memory;
 mod merge_policy;
 mod merges;
@@ -33,6 +34,7 @@ pub(crate) mod space;
 pub(crate) mod shares;
 mod skipped_keys;
 mod stored;
+mod unflushed;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -46,7 +48,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::{Lane, Space};
 use distribkv_raft::SnapshotOffer;
 
-use self::files::load;
+use self::files::{GroupFiles, load};
 use self::space::Level;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
@@ -54,6 +56,7 @@ use crate::storage::fetcher::Fetcher;
 use crate::storage::group::Resources;
 use crate::storage::group_work::GroupWork;
 use crate::storage::jobs::Job;
+use crate::storage::load_queue::{LARGE_LOAD_BYTES, LoadQueue};
 use crate::storage::memory::{CoreMemory, MemoryBudget};
 use crate::storage::scheduler::Scheduler;
 use crate::storage::shared::{BlockLoad, DeadValues, LOG_TARGET, Replicas, Shared, StateDamage};
@@ -89,6 +92,7 @@ pub(crate) struct Storage<E: Env> {
     shared: Rc<Shared<E>>,
     fetcher: Rc<Fetcher<E>>,
     memory: RefCell<CoreMemory>,
+    loads: RefCell<LoadQueue<(BlockLoad, GroupFiles<E>)>>,
     gauge: RefCell<Gauge>,
     /// When a lane last began a segment, as of the last turn.
     segment_began: Cell<Option<Instant>>,
@@ -123,6 +127,7 @@ impl<E: Env> Storage<E> {
             fetcher: Fetcher::new(Rc::clone(&shared)),
             shared,
             memory,
+            loads: LoadQueue::new().into(),
             gauge: Gauge::new().into(),
             segment_began,
             checked_at: Cell::default(),
@@ -231,6 +236,8 @@ impl<E: Env> Storage<E> {
 
     pub(crate) fn set_memory_budget(&self, budget: MemoryBudget, cache_bytes: Option<usize>) {
         self.memory.borrow_mut().set_budget(budget, cache_bytes);
+        // The replay of the log begins before the first check.
+        self.memory.borrow().charge(&mut self.shared.replicas.borrow_mut().groups(), &self.shared.config);
     }
 
     /// Records the disk space that another core reserves.
@@ -288,6 +295,7 @@ impl<E: Env> Storage<E> {
             replicas.report_memory_short();
         }
         let mut groups = replicas.groups();
+        self.memory.borrow().charge(&mut groups, &shared.config);
         self.memory.borrow_mut().adjust(&mut groups, shared, level != Level::Enough, now);
         let has_work = self.memory.borrow().is_short()
             || shared.fetching.get().is_some()
@@ -301,14 +309,34 @@ impl<E: Env> Storage<E> {
 
     /// Reads blocks for a replica. It gets none of a replaced table, and requests those of the new one
     /// instead.
-    fn read_blocks(&self, load: BlockLoad) {
-        let shared = Rc::clone(&self.shared);
-        let files = shared.with(load.shard, |GroupWork { storage, .. }| {
+    fn read_blocks(self: &Rc<Self>, load: BlockLoad) {
+        let files = self.shared.with(load.shard, |GroupWork { storage, .. }| {
             load.view.and_then(|view| storage.views.get(view)).unwrap_or(&storage.files).clone()
         });
+        let bytes = load.handles.iter().map(|handle| handle.length as usize).sum();
+        if bytes >= LARGE_LOAD_BYTES && load.shard.0 < self.shared.config.layout.shards {
+            self.loads.borrow_mut().push((load, files), bytes);
+            self.begin_large_loads();
+        } else {
+            self.spawn_load(load, files, 0);
+        }
+    }
+
+    fn begin_large_loads(self: &Rc<Self>) {
+        let begin = || self.loads.borrow_mut().begin();
+        while let Some(((load, files), bytes)) = begin() {
+            self.spawn_load(load, files, bytes);
+        }
+    }
+
+    /// Runs a load that counts with these bytes among the large ones.
+    fn spawn_load(self: &Rc<Self>, load: BlockLoad, files: GroupFiles<E>, bytes: usize) {
+        let storage = Rc::clone(self);
         self.shared.env.spawn(async move {
-            let result = load::read_all(&shared.env, &files, &load.handles).await;
-            shared.replicas.borrow_mut().blocks_read(load, result);
+            let result = load::read_all(&storage.shared.env, &files, &load.handles).await;
+            storage.shared.replicas.borrow_mut().blocks_read(load, result);
+            storage.loads.borrow_mut().end(bytes);
+            storage.begin_large_loads();
         });
     }
 

@@ -62,6 +62,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
         let waits = |it: &GroupWork<'_, E>| {
             it.storage.flushes.is_urgent(it.state.memtable_bytes(), settings)
                 || it.storage.is_bulk_full(it.state, settings)
+                || it.storage.charge.needs_flush()
                 || !it.state.spills().is_empty()
         };
         let is_awaited = permits.snapshots.are_awaited() || self.level != Level::Enough;

@@ -22,6 +22,7 @@ use distribkv_base::ids::{Index, Revision};
 
 use super::layers::LayerItem;
 use super::query::ReadOutcomes;
+use super::steps::BLOCK_BYTES_MAX;
 use crate::engine::memtable::EntryView;
 use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
 
@@ -36,6 +37,18 @@ pub struct Base {
     run: Span,
     /// For a batch of Gets, its whole answer in place of the entries.
     pub(super) outcomes: Option<ReadOutcomes>,
+    /// Set if the only operation that runs is a Txn, which the resolver has decided.
+    pub(super) decision: Option<Decision>,
+    /// Keys with their values after the first Append of that Txn.
+    successors: Vec<(Bytes, Bytes)>,
+}
+
+/// What a Txn will do.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Decision {
+    pub(super) all_hold: bool,
+    /// The bytes of stored values that it copies into the memtable.
+    pub(super) copied_bytes: usize,
 }
 
 /// The entries in a key range of the table that no memtable hides, in order.
@@ -55,6 +68,8 @@ pub(super) struct TableEntry {
     /// `None` if only the length was needed, or the value is not loaded yet.
     value: Option<Bytes>,
     reference: Option<ValueRef>,
+    /// The block of a large inline value that is loaded like a separate one.
+    block: Option<Box<BlockHandle>>,
     value_bytes: usize,
     create_revision: Revision,
     mod_revision: Revision,
@@ -86,7 +101,19 @@ impl Base {
                 *entry = loaded;
             }
         }
-        self
+        Self { decision: other.decision, successors: other.successors, ..self }
+    }
+
+    /// Sets the value of a key after an Append. Its present value is the start of the same buffer.
+    pub(super) fn set_successor(&mut self, key: &Bytes, successor: &Bytes) {
+        if let Some(entry) = self.entry_mut(key) {
+            entry.value = Some(successor.slice(..entry.value_bytes));
+            self.successors.push((key.clone(), successor.clone()));
+        }
+    }
+
+    pub(super) fn successor(&self, key: &[u8]) -> Option<&Bytes> {
+        self.successors.iter().find(|(of, _)| of == key).map(|(_, successor)| successor)
     }
 
     /// Sets the entries for a scan.
@@ -106,6 +133,11 @@ impl Base {
     }
 
     /// The entry of a resolved key that exists.
+    pub(super) fn entry(&self, key: &[u8]) -> Option<&TableEntry> {
+        let at = self.keys.binary_search_by(|(of, _)| of[..].cmp(key)).ok()?;
+        self.keys[at].1.as_ref()
+    }
+
     pub(super) fn entry_mut(&mut self, key: &[u8]) -> Option<&mut TableEntry> {
         let at = self.keys.binary_search_by(|(of, _)| of[..].cmp(key)).ok()?;
         self.keys[at].1.as_mut()
@@ -194,12 +226,22 @@ impl TableEntry {
             key,
             value: if let Some(Data::Inline(value)) = value { Some(value) } else { None },
             reference: row.value.reference(),
+            block: None,
             value_bytes: row.value.length(),
             create_revision: row.create_revision,
             mod_revision: row.mod_revision,
             version: row.version,
             digest: row.digest,
             deadline: row.deadline,
+        }
+    }
+
+    /// An entry that does not pin its block. A large value has to be [loaded](Self::load).
+    pub(super) fn of_large_block(key: Bytes, block: &Block, row: &Row<'_>) -> Self {
+        if row.value.inline().is_some_and(|value| value.len() >= BLOCK_BYTES_MAX / 2) {
+            Self { block: Some(Box::new(block.handle())), ..Self::new(key, block, row, Needed::Length) }
+        } else {
+            Self::new(key, block, row, Needed::Whole)
         }
     }
 
@@ -220,17 +262,25 @@ impl TableEntry {
         self.reference.map(|reference| reference.handle())
     }
 
-    /// Takes a separate value from `get`, unless the entry has it. Returns its handle if it is not available.
+    /// The handle that [`Self::load`] needs.
+    pub(super) fn missing(&self) -> Option<BlockHandle> {
+        if self.value.is_some() { None } else { self.handle().or(self.block.as_deref().copied()) }
+    }
+
+    /// Takes the value from `get`, unless the entry has it. Returns its handle if it is not available.
     pub(super) fn load(&mut self, get: impl FnOnce(BlockHandle) -> Option<Block>) -> Result<(), BlockHandle> {
-        if let Some(handle) = self.handle()
-            && self.value.is_none()
-        {
-            self.value = Some(get(handle).ok_or(handle)?.value().clone());
+        let Some(handle) = self.missing() else { return Ok(()) };
+        let block = get(handle).ok_or(handle)?;
+        if self.block.is_some() {
+            let row = block.row(block.position(&self.key).expect("the entry is from this block"));
+            *self = Self::new(self.key.clone(), &block, &row, Needed::Whole);
+        } else {
+            self.value = Some(block.value().clone());
         }
         Ok(())
     }
 
-    fn view(&self) -> EntryView<'_> {
+    pub(super) fn view(&self) -> EntryView<'_> {
         EntryView {
             value: self.value.as_ref(),
             value_bytes: self.value_bytes,

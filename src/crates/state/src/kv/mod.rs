@@ -21,6 +21,7 @@
 //! | `sessions` | exactly-once retries |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
 //! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
+//! | `steps` | the same for an operation on many large values, a few at a time |
 //! | `merge` | the shard's part in a merge |
 //! | [`redistribution`] | copies keys into another number of shards |
 //! | `codec` | the encoding for logs and links |
@@ -48,6 +49,7 @@ pub mod redistribution;
 mod resolve;
 mod sessions;
 mod state;
+mod steps;
 mod store;
 mod sweep;
 mod txn;
@@ -81,4 +83,6 @@ pub use expiry::{STEP_MS_MAX, TTL_MS_MAX};
 pub use query::{Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, ScanKeys};
 pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
 pub use state::KvState;
+#[doc(hidden)]
+pub use steps::{NeedsMemory, Steps};
 pub use sweep::{Sweep, Swept};

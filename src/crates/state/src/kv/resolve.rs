@@ -11,7 +11,7 @@
 //! That is cheap: an operation needs few blocks, and each costs one lookup.
 //!
 //! Blocks come first, then only the separate values that the operation uses: an overwrite or a delete loads
-//! none.
+//! none. With [`Steps`], an operation on many large values holds only a few of them at a time.
 //!
 //! Invariants:
 //! - A scan collects at most about one page, and visits at most [`RUN_VISITED_MAX`] entries. A page that ends
@@ -23,10 +23,11 @@ use bytes::Bytes;
 use distribkv_base::ids::Index;
 
 use super::answer::Refusal;
-use super::base::{Base, Needed, Span, TableEntry};
+use super::base::{Base, Decision, Needed, Span, TableEntry};
 use super::batch::{self, Member, Meter, ValueUse};
-use super::command::{Change, Command, Condition, Previous, Write};
+use super::command::{Change, Command, Condition, Operation, Previous, Write};
 use super::query::{Query, ReadOutcomes, ReadTxn, ScanKeys};
+use super::steps::{Lookup, NeedsMemory, Steps, step_bytes};
 use super::store::{Keys, Store};
 use super::txn;
 use crate::engine::BlockSource;
@@ -69,20 +70,109 @@ pub struct ScanRun {
 /// The block of a live key, and the number of its row.
 type Found = Option<(Block, usize)>;
 
-/// Checks the limits of a branch.
-type Plan<T> = fn(Keys<'_>, &Limits, &[T]) -> Result<usize, Refusal>;
+/// The rows of several keys.
+struct Rows {
+    found: Vec<Found>,
+    /// The live keys of large blocks, by their numbers. They are not in `found`.
+    of_large_blocks: Vec<(usize, TableEntry)>,
+}
+
+/// An operation in the branch of a Txn.
+trait Branched: Sized {
+    /// Checks the limits of a branch.
+    fn plan(keys: Keys<'_>, limits: &Limits, branch: &[Self]) -> Result<usize, Refusal>;
+    /// Its key, and whether it uses the value.
+    fn key_use(&self) -> (&Bytes, bool);
+    /// The key and the piece of an Append.
+    fn append(&self) -> Option<(&Bytes, &Bytes)>;
+}
+
+impl Branched for Operation {
+    fn plan(keys: Keys<'_>, limits: &Limits, branch: &[Self]) -> Result<usize, Refusal> {
+        txn::plan(keys, limits, branch)
+    }
+
+    fn key_use(&self) -> (&Bytes, bool) {
+        (self.key(), self.uses_value())
+    }
+
+    fn append(&self) -> Option<(&Bytes, &Bytes)> {
+        txn::append_of(self)
+    }
+}
+
+impl Branched for Bytes {
+    fn plan(keys: Keys<'_>, limits: &Limits, branch: &[Self]) -> Result<usize, Refusal> {
+        txn::plan_reads(keys, limits, branch)
+    }
+
+    fn key_use(&self) -> (&Bytes, bool) {
+        (self, true)
+    }
+
+    fn append(&self) -> Option<(&Bytes, &Bytes)> {
+        None
+    }
+}
 
 /// Looks up what an operation needs of the table below a state.
 pub(super) struct Resolver<'a, S> {
     store: &'a Store,
     applied: Index,
     source: &'a mut S,
+    /// `None`: the caller keeps no progress, so all values are loaded at once.
+    steps: Option<&'a mut Steps>,
+    copy_bytes_max: usize,
 }
 
 impl<'a, S: BlockSource> Resolver<'a, S> {
     /// Resolves operations on a state with these keys and this applied index.
     pub(super) fn new(store: &'a Store, applied: Index, source: &'a mut S) -> Self {
-        Self { store, applied, source }
+        Self { store, applied, source, steps: None, copy_bytes_max: usize::MAX }
+    }
+
+    pub(super) fn in_steps(self, steps: &'a mut Steps) -> Self {
+        Self { steps: Some(steps), ..self }
+    }
+
+    /// Like [`Self::command`], unless the command copies more bytes of stored values than this.
+    pub(super) fn command_within(
+        mut self,
+        command: &Command,
+        bytes_max: usize,
+    ) -> Result<Resolved, NeedsMemory> {
+        self.copy_bytes_max = bytes_max;
+        let resolved = self.command(command);
+        let Resolved::Done(base) = &resolved else { return Ok(resolved) };
+        let bytes = base.decision.map_or_else(|| self.copied_bytes(command, base), |it| it.copied_bytes);
+        if bytes > bytes_max { Err(NeedsMemory(bytes)) } else { Ok(resolved) }
+    }
+
+    /// The most bytes of stored values that a command copies, or 0 if they cannot exceed the limit.
+    fn copied_bytes(&self, command: &Command, base: &Base) -> usize {
+        let (keys, limits) = (self.store.reading(base), self.store.limits());
+        // Only a Txn that is alone or first can use more than this.
+        let may_exceed = limits.value_bytes_max.max(limits.answer_bytes_max / 4) > self.copy_bytes_max;
+        let of_branch =
+            |branch: &[Operation]| txn::copied_bytes(keys, branch.iter().filter_map(txn::append_of));
+        let of_write = |write: &Write| match write {
+            Write::Txn(txn) => of_branch(&txn.then).max(of_branch(&txn.otherwise)),
+            Write::Append { key, .. } if may_exceed => keys.copied_bytes(key),
+            _ => 0,
+        };
+        let of_change = |change: &Change| match change {
+            Change::Write(write) | Change::Expiring { write, .. } => of_write(write),
+            Change::SetTtl { key, .. } if may_exceed => keys.copied_bytes(key),
+            _ => 0,
+        };
+        match command {
+            Command::Write { write, .. } => of_write(write),
+            Command::Batch { writes, .. } if may_exceed => {
+                batch::fitting(&writes.0, keys, limits).iter().map(of_change).sum()
+            }
+            Command::Batch { writes, .. } => writes.0.first().map_or(0, of_change),
+            _ => 0,
+        }
     }
 
     /// Resolves what a command needs.
@@ -121,11 +211,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                     || if_mod_revision.is_some_and(|wanted| wanted != row.mod_revision)
             }),
             Write::Append { key, .. } => self.key(key, |_| true),
-            Write::Txn(txn) => {
-                self.txn(&txn.conditions, [&txn.then, &txn.otherwise], txn::plan, |operation| {
-                    (operation.key(), operation.uses_value())
-                })
-            }
+            Write::Txn(txn) => self.txn(&txn.conditions, [&txn.then, &txn.otherwise]),
         }
     }
 
@@ -144,9 +230,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             }
             Query::Get { key } => self.key(key, |_| true),
             Query::Ttl { key, part } => self.key(key, |_| *part == ScanKeys::Whole),
-            Query::Txn(ReadTxn { conditions, then, otherwise }) => {
-                self.txn(conditions, [then, otherwise], txn::plan_reads, |key| (key, true))
-            }
+            Query::Txn(ReadTxn { conditions, then, otherwise }) => self.txn(conditions, [then, otherwise]),
             Query::Batch(reads) => self
                 .gets(&reads.0)
                 .unwrap_or_else(|| self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))),
@@ -163,7 +247,8 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         let records: Vec<_> = keys.iter().map(|key| store.in_memory(key)).collect();
         let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
         let found = match self.find_all(&keys, open) {
-            Ok(found) => found,
+            Ok(rows) if rows.of_large_blocks.is_empty() => rows.found,
+            Ok(_) => return None,
             Err(missing) => return Some(Resolved::Missing(missing)),
         };
         let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
@@ -211,33 +296,54 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     }
 
     /// Resolves the keys of a transaction, then the values of its conditions and of the branch that runs.
-    /// `key_of` returns the key of an operation, and whether it uses the value.
-    fn txn<T>(
-        &mut self,
-        conditions: &[Condition],
-        branches: [&[T]; 2],
-        plan: Plan<T>,
-        key_of: fn(&T) -> (&Bytes, bool),
-    ) -> Resolved {
+    fn txn<T: Branched>(&mut self, conditions: &[Condition], branches: [&[T]; 2]) -> Resolved {
         if self.store.runs().is_empty() {
             return Resolved::Done(self.base());
         }
         let of_conditions = conditions.iter().map(|condition| (&condition.key, true));
-        let all = of_conditions.chain(branches.into_iter().flatten().map(key_of));
+        let all = of_conditions.chain(branches.into_iter().flatten().map(T::key_use));
         let resolved = self.keys(all.collect()).and_then(|mut base| {
-            let compared = conditions.iter().map(|condition| (&condition.key, condition));
-            self.load(&mut base, compared, |condition, entry| {
-                txn::compares_bytes(condition, entry.value_bytes())
-            })?;
-            let keys = self.store.reading(&base);
-            let branch = branches[usize::from(!txn::all_hold(keys, conditions))];
-            // The values of a refused branch may be many times the limit of an answer.
-            if plan(keys, self.store.limits(), branch).is_ok() {
-                self.load(&mut base, branch.iter().map(key_of), |uses_value, _| uses_value)?;
-            }
+            let all_hold = self.all_hold(&mut base, conditions)?;
+            let copied_bytes = self.branch(&mut base, branches[usize::from(!all_hold)])?;
+            base.decision = Some(Decision { all_hold, copied_bytes });
             Ok(base)
         });
         resolved.map_or_else(Resolved::Missing, Resolved::Done)
+    }
+
+    fn all_hold(&mut self, base: &mut Base, conditions: &[Condition]) -> Result<bool, Vec<BlockHandle>> {
+        if let Some(steps) = &mut self.steps {
+            return steps.all_hold(conditions, self.store, base, self.source);
+        }
+        let compared = conditions.iter().map(|condition| (&condition.key, condition));
+        self.load(base, compared, |condition, entry| txn::compares_bytes(condition, entry.value_bytes()))?;
+        Ok(txn::all_hold(self.store.reading(base), conditions))
+    }
+
+    /// Returns the bytes that a branch copies. Loads its values, unless these bytes exceed the limit.
+    fn branch<T: Branched>(&mut self, base: &mut Base, branch: &[T]) -> Result<usize, Vec<BlockHandle>> {
+        let (keys, limits) = (self.store.reading(base), self.store.limits());
+        // The values of a refused branch may be many times the limit of an answer.
+        if T::plan(keys, limits, branch).is_err() {
+            return Ok(0);
+        }
+        let appends = || branch.iter().filter_map(T::append);
+        let copied_bytes = txn::copied_bytes(keys, appends());
+        if copied_bytes > self.copy_bytes_max {
+            return Ok(copied_bytes);
+        }
+        if copied_bytes > step_bytes(limits)
+            && let Some(steps) = &mut self.steps
+        {
+            steps.build_successors(appends(), self.store, base, self.source)?;
+        }
+        // Only the first operation on a key can see its stored value. The plan has counted no other one.
+        let is_first = |at: usize| branch[..at].iter().all(|it| it.key_use().0 != branch[at].key_use().0);
+        let uses = branch.iter().enumerate().map(|(at, operation)| (operation.key_use().0, at));
+        self.load(base, uses, |at, entry| {
+            branch[at].key_use().1 && entry.missing().is_some() && is_first(at)
+        })?;
+        Ok(copied_bytes)
     }
 
     /// Resolves the keys of a batch, then the values of the operations that can run. If that is only the
@@ -250,7 +356,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             Ok(base) => base,
             Err(missing) => return Resolved::Missing(missing),
         };
-        if base.entries().all(|entry| entry.handle().is_none()) {
+        if base.entries().all(|entry| entry.missing().is_none()) {
             return Resolved::Done(base);
         }
         match batch::fitting(members, self.store.reading(&base), self.store.limits()) {
@@ -272,7 +378,7 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         keys.sort_unstable_by_key(|(key, uses_value)| (*key, !uses_value));
         keys.dedup_by_key(|(key, _)| *key);
         let slices: Vec<_> = keys.iter().map(|(key, _)| &key[..]).collect();
-        let found = self.find_all(&slices, (0..keys.len()).collect())?;
+        let Rows { found, of_large_blocks } = self.find_all(&slices, (0..keys.len()).collect())?;
         let entries = keys.into_iter().zip(found).map(|((key, uses_value), found)| {
             let needed = if uses_value { Needed::Whole } else { Needed::Length };
             (
@@ -280,12 +386,17 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed)),
             )
         });
-        Ok(self.base().with_keys(entries.collect()))
+        let mut entries: Vec<_> = entries.collect();
+        for (number, entry) in of_large_blocks {
+            entries[number].1 = Some(entry);
+        }
+        Ok(self.base().with_keys(entries))
     }
 
     /// Like [`Self::find`], for the keys with the numbers in `open`. Each step runs for all of them, so that
     /// cache misses overlap.
-    fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Vec<Found>, Vec<BlockHandle>> {
+    fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Rows, Vec<BlockHandle>> {
+        let (mut of_large_blocks, mut missing_large) = (Vec::new(), Vec::new());
         let (mut found, mut missing) = (vec![None; keys.len()], Vec::new());
         for run in self.store.runs() {
             run.index.warm(open.iter().map(|number| keys[*number]));
@@ -297,6 +408,17 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                     open.push(number);
                     continue;
                 };
+                if !Steps::outlasts_step(&handle)
+                    && let Some(steps) = &mut self.steps
+                {
+                    match steps.look_up(handle, keys[number], self.source) {
+                        Some(Lookup::Live(entry)) => of_large_blocks.push((number, entry)),
+                        Some(Lookup::Deleted) => {}
+                        Some(Lookup::Absent) => open.push(number),
+                        None => missing_large.push(handle),
+                    }
+                    continue;
+                }
                 match self.source.block(&handle) {
                     Some(block) => blocks.push((number, block)),
                     None => missing.push(handle),
@@ -310,7 +432,11 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 }
             }
         }
-        none_of(missing).map(|()| found)
+        none_of(missing)?;
+        if let Some(steps) = &mut self.steps {
+            steps.request(missing_large, self.store.limits())?;
+        }
+        Ok(Rows { found, of_large_blocks })
     }
 
     /// Loads the separate values that are used.

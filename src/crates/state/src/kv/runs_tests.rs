@@ -17,6 +17,8 @@ pub(super) struct Shard {
     plain: KvState,
     pub(super) files: TestFiles,
     value_loads: usize,
+    /// The most bytes that an operation has had loaded at once.
+    loaded_peak: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -39,20 +41,34 @@ impl Shard {
         let config = Config::new(ShardId(7), limits);
         let mut files = TestFiles::default();
         files.value_bytes_min = Some(20);
-        Self { config, state: KvState::new(config), plain: KvState::new(config), files, value_loads: 0 }
+        Self {
+            config,
+            state: KvState::new(config),
+            plain: KvState::new(config),
+            files,
+            value_loads: 0,
+            loaded_peak: 0,
+        }
     }
 
-    /// Like the driver, it keeps what it loads for a point operation, and only the last request of a scan.
-    fn resolve(&mut self, keeps: bool, mut ask: impl FnMut(&KvState, &mut Loaded) -> Resolved) -> Base {
-        let mut loaded = Loaded::default();
+    /// Like the driver, it keeps what a point operation still needs, and only the last request of a scan.
+    fn resolve(
+        &mut self,
+        keeps: bool,
+        mut ask: impl FnMut(&KvState, &mut Steps, &mut Loaded) -> Resolved,
+    ) -> Base {
+        let (mut loaded, mut steps) = (Loaded::default(), Steps::default());
         loop {
-            let handles = match ask(&self.state, &mut loaded) {
+            let handles = match ask(&self.state, &mut steps, &mut loaded) {
                 Resolved::Done(base) => return base,
                 Resolved::Missing(handles) => handles,
             };
             self.value_loads += handles.iter().filter_map(BlockHandle::value_id).count();
-            loaded.0.retain(|_| keeps);
+            let has_stepped = steps.take_stepped();
+            loaded.0.retain(|block| keeps && (!has_stepped || Steps::outlasts_step(&block.handle())));
             loaded.0.extend(handles.into_iter().map(|handle| self.files.load(handle)));
+            let bytes = loaded.0.iter().map(|block| block.handle().length as usize).sum();
+            self.loaded_peak = self.loaded_peak.max(bytes);
         }
     }
 
@@ -61,8 +77,10 @@ impl Shard {
     }
 
     pub(super) fn outcome(&mut self, command: &Command) -> Result<Applied, Refusal> {
-        let (index, base) =
-            (self.state.applied().next(), self.resolve(true, |state, source| state.resolve(command, source)));
+        let index = self.state.applied().next();
+        let base = self.resolve(true, |state, steps, source| {
+            state.resolve_in_steps(command, steps, usize::MAX, source).expect("it has no limit")
+        });
         let outcome = self.state.apply(index, command, &base);
         assert_eq!(outcome, self.plain.apply(index, command, &Base::default()));
         assert_eq!((self.state.digest(), self.state.bytes()), (self.plain.digest(), self.plain.bytes()));
@@ -94,7 +112,8 @@ impl Shard {
 
     pub(super) fn query(&mut self, query: &Query) -> QueryAnswer {
         let (run, keeps) = (&mut ScanRun::default(), !matches!(query, Query::Scan { .. }));
-        let base = self.resolve(keeps, |state, source| state.resolve_query(query, run, source));
+        let base = self
+            .resolve(keeps, |state, steps, source| state.resolve_query_in_steps(query, run, steps, source));
         self.state.query(query, &base).expect("it is small").1
     }
 
@@ -293,4 +312,88 @@ fn a_batch_loads_no_value_after_its_stop_and_a_resend_stops_there_too() {
     assert_eq!(shard.write_all(id, &deletes), first);
     let rest = Command::Batch { id, writes: deletes[2..].iter().cloned().collect() };
     assert_eq!((shard.outcome(&rest), shard.state.keys()), (Err(Refusal::SequenceReused), 2));
+}
+
+const LARGE_BYTES: usize = 40_000;
+
+/// A shard whose run has large values, and their keys. An answer holds four of them.
+fn with_large_values(are_inline: bool) -> (Shard, Vec<Bytes>) {
+    let limits = Limits { value_bytes_max: LARGE_BYTES + 9, answer_bytes_max: 170_000, ..Limits::DEFAULT };
+    let (mut shard, keys) = (Shard::with(limits), Vec::from_iter((0..24).map(|at| Bytes::from(vec![at]))));
+    shard.files.value_bytes_min = (!are_inline).then_some(20);
+    for key in &keys {
+        shard.write_all(None, &[plain_put(key.clone(), key.repeat(LARGE_BYTES).into())]);
+    }
+    shard.flush();
+    (shard, keys)
+}
+
+fn is_greater(key: &Bytes) -> Condition {
+    Condition { key: key.clone(), comparison: Comparison::Greater, target: Target::Value(key.clone()) }
+}
+
+fn append_to(key: &Bytes, piece: &'static str) -> Operation {
+    Operation::Append { key: key.clone(), value: piece.into() }
+}
+
+#[test]
+fn operations_on_many_large_values_hold_few_at_a_time() {
+    for are_inline in [false, true] {
+        let (mut shard, keys) = with_large_values(are_inline);
+        let conditions: Vec<_> = keys.iter().map(is_greater).collect();
+        let read = ReadTxn { conditions: conditions.clone(), then: keys[..2].into(), otherwise: Vec::new() };
+        shard.read_all(&Reads([Query::Txn(read)].into()));
+        shard.read_all(&Reads(keys.iter().map(|key| Query::Get { key: key.clone() }).collect()));
+
+        let get = |key: &Bytes| Operation::Get { key: key.clone() };
+        let delete = |key: &Bytes| Operation::Delete { key: key.clone(), return_previous: Previous::Omit };
+        let mut appends = vec![get(&keys[0]), get(&keys[1]), delete(&keys[2])];
+        appends.extend(keys[1..].iter().flat_map(|key| [append_to(key, "a"), append_to(key, "b")]));
+        let hidden_gets = keys.iter().flat_map(|key| [delete(key), get(key)]).collect();
+        for then in [appends, hidden_gets] {
+            let txn = Write::Txn(Txn { conditions: conditions.clone(), then, otherwise: Vec::new() });
+            let outcomes = shard.write_all(None, &[txn, plain_put("next".into(), Bytes::new())]);
+            assert!(matches!(
+                outcomes[..],
+                [Ok(Applied { answer: Answer::Txn { succeeded: true, .. }, .. })]
+            ));
+            shard.flush();
+        }
+        assert!(shard.loaded_peak < 6 * LARGE_BYTES, "{} bytes, inline: {are_inline}", shard.loaded_peak);
+    }
+}
+
+#[test]
+fn a_read_compares_a_value_again_that_changes_between_its_steps() {
+    let (mut shard, keys) = with_large_values(false);
+    let conditions = keys.iter().map(is_greater).collect();
+    let query = Query::Txn(ReadTxn { conditions, then: Vec::new(), otherwise: Vec::new() });
+    let (run, steps) = (&mut ScanRun::default(), &mut Steps::default());
+    for succeeded in [true, false] {
+        let base =
+            shard.resolve(true, |state, _, source| state.resolve_query_in_steps(&query, run, steps, source));
+        let answer = shard.state.query(&query, &base).map(|(_, answer)| answer);
+        assert_eq!(answer, Ok(QueryAnswer::Txn { succeeded, results: Vec::new() }));
+        shard.write_all(None, &[plain_put(keys[1].clone(), vec![0; LARGE_BYTES].into())]);
+        shard.flush();
+    }
+}
+
+#[test]
+fn copies_from_a_frozen_memtable_need_memory_and_changes_in_place_do_not() {
+    let (mut shard, keys) = with_large_values(false);
+    let then = keys.iter().map(|key| append_to(key, "")).collect();
+    let txn = Write::Txn(Txn { conditions: Vec::new(), then, otherwise: Vec::new() });
+    let renewal = Change::SetTtl { key: keys[0].clone(), ttl_ms: 1000, if_mod_revision: None };
+    let commands =
+        [Change::Write(txn), renewal].map(|it| Command::Batch { id: None, writes: Writes([it].into()) });
+    let needs = |state: &KvState| {
+        commands
+            .each_ref()
+            .map(|it| state.resolve_in_steps(it, &mut Steps::default(), 0, &mut NoBlocks).err())
+    };
+    shard.apply(&commands[0]);
+    assert_eq!(needs(&shard.state), [None, None]);
+    drop(shard.state.freeze_with(0, Term(1), Bytes::new()));
+    assert_eq!(needs(&shard.state), [keys.len(), 1].map(|count| Some(NeedsMemory(count * LARGE_BYTES))));
 }

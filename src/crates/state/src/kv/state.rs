@@ -31,6 +31,7 @@ use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ReadOutcomes, Reads, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
 use super::sessions::{Admission, Sessions};
+use super::steps::{NeedsMemory, Steps};
 use super::store::{Effect, Keys, Store};
 use super::sweep::{Sweep, Swept};
 use super::{txn, write};
@@ -122,6 +123,37 @@ impl KvState {
     /// Scan between calls; other queries ignore it.
     pub fn resolve_query(&self, query: &Query, run: &mut ScanRun, source: &mut impl BlockSource) -> Resolved {
         Resolver::new(&self.store, self.applied, source).query(query, &self.config.limits, run)
+    }
+
+    /// Like [`Self::resolve`], in bounded memory. `steps` keeps the progress until the command is applied,
+    /// and no other one may be applied meanwhile.
+    #[doc(hidden)]
+    pub fn resolve_in_steps(
+        &self,
+        command: &Command,
+        steps: &mut Steps,
+        copy_bytes_max: usize,
+        source: &mut impl BlockSource,
+    ) -> Result<Resolved, NeedsMemory> {
+        Resolver::new(&self.store, self.applied, source)
+            .in_steps(steps)
+            .command_within(command, copy_bytes_max)
+    }
+
+    /// Like [`Self::resolve_query`], in bounded memory. The state may change between two calls.
+    #[doc(hidden)]
+    pub fn resolve_query_in_steps(
+        &self,
+        query: &Query,
+        run: &mut ScanRun,
+        steps: &mut Steps,
+        source: &mut impl BlockSource,
+    ) -> Resolved {
+        Resolver::new(&self.store, self.applied, source).in_steps(steps).query(
+            query,
+            &self.config.limits,
+            run,
+        )
     }
 
     /// Applies the entry at `index`, which must follow the last applied one. A refusal is a valid outcome of

@@ -198,6 +198,16 @@ impl<'a> Keys<'a> {
         self.find(key).map(|view| view.value_bytes)
     }
 
+    /// The bytes that an Append or a new deadline copies from a lower layer into the memtable.
+    pub(super) fn copied_bytes(self, key: &[u8]) -> usize {
+        if self.store.layers.active.get(key).is_some() { 0 } else { self.length(key).unwrap_or(0) }
+    }
+
+    /// Whether the conditions of the Txn hold, if the resolver has evaluated them.
+    pub(super) fn decided(self) -> Option<bool> {
+        self.base.decision.map(|decision| decision.all_hold)
+    }
+
     /// The version of a key, or 0 if it does not exist.
     pub(super) fn version(self, key: &[u8]) -> u64 {
         self.find(key).map_or(0, |view| view.version)
@@ -263,9 +273,12 @@ impl KeysMut<'_> {
     /// Appends to a value and returns its new length and the key's new version.
     pub(super) fn append(&mut self, key: &[u8], piece: &[u8], at: Revision) -> (u64, u64) {
         let change = |entry: &mut Entry| entry.append(key, piece, at);
-        let make = |before: Option<EntryView<'_>>| match before {
-            Some(before) => Entry::appended(key, before, piece, at),
-            None => Entry::put(key, piece, None, at),
+        // Only the first write of a key finds it below the memtable.
+        let base = self.base;
+        let make = |before: Option<EntryView<'_>>| match (before, base.successor(key)) {
+            (Some(before), Some(successor)) => Entry::succeeding(key, before, successor, at),
+            (Some(before), None) => Entry::appended(key, before, piece, at),
+            (None, _) => Entry::put(key, piece, None, at),
         };
         let (after, version) = self.change_or_make(key, change, make);
         (after.value_bytes, version)

@@ -179,7 +179,23 @@ impl<'a> Plan<'a> {
 
 /// Whether all conditions hold.
 pub(super) fn all_hold(keys: Keys<'_>, conditions: &[Condition]) -> bool {
-    conditions.iter().all(|condition| holds(keys, condition))
+    keys.decided().unwrap_or_else(|| conditions.iter().all(|it| holds(keys.find(&it.key), it)))
+}
+
+/// The key and the piece of an Append.
+pub(super) fn append_of(operation: &Operation) -> Option<(&Bytes, &Bytes)> {
+    if let Operation::Append { key, value } = operation { Some((key, value)) } else { None }
+}
+
+/// The most bytes of stored values that these Appends copy into the memtable.
+pub(super) fn copied_bytes<'a>(
+    keys: Keys<'_>,
+    appends: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+) -> usize {
+    let mut appended: Vec<_> = appends.map(|(key, _)| key).collect();
+    appended.sort_unstable();
+    // The base shares the result of a key's first Append, so the second one copies it again.
+    appended.chunk_by(|a, b| a == b).map(|same| keys.copied_bytes(same[0]) * same.len().min(2)).sum()
 }
 
 /// Whether a condition needs a stored value of this length. Values of different lengths are not equal.
@@ -188,8 +204,8 @@ pub(super) fn compares_bytes(condition: &Condition, length: usize) -> bool {
     value.len() == length || matches!(condition.comparison, Comparison::Less | Comparison::Greater)
 }
 
-fn holds(keys: Keys<'_>, condition: &Condition) -> bool {
-    let found = keys.find(&condition.key);
+/// Whether a condition holds for the entry of its key.
+pub(super) fn holds(found: Option<EntryView<'_>>, condition: &Condition) -> bool {
     let number = |of: fn(&EntryView<'_>) -> u64| found.as_ref().map_or(0, of);
     let ordering = match &condition.target {
         Target::Version(version) => number(|view| view.version).cmp(version),

@@ -277,7 +277,7 @@ impl<E: Env> Replica<E> {
         let is_busy =
             self.repair.is_state_damaged() || !self.transfers.is_empty() || self.balance.is_campaigning();
         let waits_for_memory = self.applied() < self.applying.committed()
-            && (self.storage.is_bulk_exceeded() || !self.service.state().spills().is_empty());
+            && (self.storage.may_wait_for_others() || !self.service.state().spills().is_empty());
         if is_busy || waits_for_memory { 1 } else { self.raft.ticks_until_due() }
     }
 
@@ -468,6 +468,10 @@ impl<E: Env> Replica<E> {
                 proposals.refuse_older(term, &mut cx);
                 1
             }
+            Some(AppliedEntry::NeedsMemory(bytes)) => {
+                self.storage.charge.reserve(bytes);
+                return None;
+            }
             None => {
                 if self.service.state().is_applying() {
                     self.cost += Cost::STEP;
@@ -475,6 +479,7 @@ impl<E: Env> Replica<E> {
                 return None;
             }
         };
+        self.storage.charge_entry(self.service.state(), &turn.config.snapshots);
         self.digests.record(self.service.state());
         if self.applied() == self.recovered_last {
             self.service.restarted();
@@ -486,7 +491,7 @@ impl<E: Env> Replica<E> {
     /// - the state is damaged;
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
-    /// - the memtable is full until the next table is written;
+    /// - the memtable is full until the next table is written, or the node has no memory for the entry;
     /// - its answer is large, and those of other groups fill the memory.
     ///
     /// An entry that is applied in part waits only for a spill, because any other table waits for it.

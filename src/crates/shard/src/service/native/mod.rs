@@ -12,7 +12,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_raft::{Entry, Raft, ReadState, Role};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::kv::{self, Applied, Command, Peek, Query, Resolved, ScanRun};
+use distribkv_state::kv::{self, Applied, Command, NeedsMemory, Peek, Query, Resolved, ScanRun, Steps};
 use distribkv_state::machine::Machine;
 
 use super::ApplyStep;
@@ -28,6 +28,8 @@ use crate::storage::shared::BlocksFor;
 /// shard's part if it is alone.
 const LOADING_BYTES_MAX: usize = 16 << 20;
 const SHARD_LOADING_BYTES_MIN: usize = 256 << 10;
+/// The values of a Txn that copies more are not loaded before its turn.
+const LOOK_AHEAD_COPY_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Native {
     pub(super) state: kv::KvState,
@@ -55,6 +57,7 @@ struct Read {
 struct Reading {
     read: Read,
     run: ScanRun,
+    steps: Steps,
     pinned: Pinned,
     /// The bytes that it has loaded, and its part of `loading_bytes`.
     loaded: usize,
@@ -63,7 +66,8 @@ struct Reading {
 
 impl Reading {
     fn new(read: Read, reserved: usize) -> Self {
-        Self { read, run: ScanRun::default(), pinned: Pinned::default(), loaded: 0, reserved }
+        let (run, steps, pinned) = Default::default();
+        Self { read, run, steps, pinned, loaded: 0, reserved }
     }
 }
 
@@ -94,13 +98,16 @@ impl Native {
     pub(super) fn apply(
         &mut self,
         entry: &Entry,
+        steps: &mut Steps,
+        copy_bytes_max: usize,
         blocks: &mut CachedBlocks<'_>,
     ) -> Result<ApplyStep, DecodeError> {
         let command = Command::decode(entry.data.clone())?;
-        Ok(match self.state.resolve(&command, blocks) {
+        Ok(match self.state.resolve_in_steps(&command, steps, copy_bytes_max, blocks) {
             _ if self.state.is_index_lost() => ApplyStep::IndexLost,
-            Resolved::Missing(handles) => ApplyStep::Missing { handles, needs_earlier: true },
-            Resolved::Done(base) => {
+            Err(NeedsMemory(bytes)) => ApplyStep::NeedsMemory(bytes),
+            Ok(Resolved::Missing(handles)) => ApplyStep::Missing { handles, needs_earlier: true },
+            Ok(Resolved::Done(base)) => {
                 let keys = self.state.keys();
                 let outcome = self.state.apply(entry.index, &command, &base);
                 if let Command::Free { .. } = command {
@@ -116,9 +123,10 @@ impl Native {
         data: Bytes,
         blocks: &mut CachedBlocks<'_>,
     ) -> Option<Vec<BlockHandle>> {
-        match self.state.resolve(&Command::decode(data).ok()?, blocks) {
-            Resolved::Missing(handles) => Some(handles),
-            Resolved::Done(_) => Some(Vec::new()),
+        let (command, steps) = (Command::decode(data).ok()?, &mut Steps::default());
+        match self.state.resolve_in_steps(&command, steps, LOOK_AHEAD_COPY_BYTES_MAX, blocks) {
+            Ok(Resolved::Missing(handles)) => Some(handles),
+            Ok(Resolved::Done(_)) | Err(_) => Some(Vec::new()),
         }
     }
 
@@ -183,8 +191,8 @@ impl Native {
 
     /// Answers a read, or loads the blocks that it needs.
     fn step(&mut self, mut reading: Reading, cx: &mut Context<'_, '_>) {
-        let Reading { read: Read { caller, query }, run, pinned, .. } = &mut reading;
-        let result = match self.state.resolve_query(query, run, &mut cx.blocks(pinned)) {
+        let Reading { read: Read { caller, query }, run, steps, pinned, loaded, .. } = &mut reading;
+        let result = match self.state.resolve_query_in_steps(query, run, steps, &mut cx.blocks(pinned)) {
             _ if self.state.is_index_lost() => Err(FailureKind::NotProposed),
             Resolved::Done(base) => self.state.query(query, &base).map_err(FailureKind::Refused),
             Resolved::Missing(_)
@@ -197,6 +205,7 @@ impl Native {
                 if let Query::Scan { .. } = query {
                     *pinned = Pinned::default();
                 }
+                *loaded -= pinned.release_consumed(steps);
                 return self.load(reading, handles, cx);
             }
         };

@@ -21,6 +21,7 @@ use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_state::engine::BlockSource;
 use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::kv::Steps;
 
 use crate::storage::files::clock_map::ClockMap;
 
@@ -165,6 +166,18 @@ pub struct Pinned(BTreeMap<BlockHandle, Block>);
 impl Pinned {
     pub fn add(&mut self, blocks: &[Block]) {
         self.0.extend(blocks.iter().map(|block| (block.handle(), block.clone())));
+    }
+
+    /// Releases the values that an operation has consumed. Returns their size.
+    #[doc(hidden)]
+    pub fn release_consumed(&mut self, steps: &mut Steps) -> usize {
+        if !steps.take_stepped() {
+            return 0;
+        }
+        let consumed = self.0.keys().filter(|handle| !Steps::outlasts_step(handle));
+        let bytes = consumed.map(|handle| handle.length as usize).sum();
+        self.0.retain(|handle, _| Steps::outlasts_step(handle));
+        bytes
     }
 }
 

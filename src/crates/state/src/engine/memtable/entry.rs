@@ -20,6 +20,9 @@ use crate::engine::deadlines::NEVER;
 use crate::engine::digest::{self, Hasher, Kind};
 use crate::engine::table::{Data, Row, RowValue, ValueRef};
 
+/// The most spare capacity of a value that an Append has just copied.
+const SPARE_BYTES_MAX: usize = 64 << 10;
+
 /// An entry owned by a memtable.
 pub(crate) struct Entry {
     value: Value,
@@ -80,6 +83,13 @@ impl Entry {
         let mut value = Value::Put(before.value().clone());
         let value_hash = value.grow(piece);
         let mut entry = Self::new(key, value, value_hash, Some(before), at);
+        entry.set_deadline(key, before.deadline);
+        entry
+    }
+
+    /// The same if the whole new value is built already. It is shared instead of copied.
+    pub(crate) fn succeeding(key: &[u8], before: EntryView<'_>, value: &Bytes, at: Revision) -> Self {
+        let mut entry = Self::new(key, Value::Put(value.clone()), digest::of_value(value), Some(before), at);
         entry.set_deadline(key, before.deadline);
         entry
     }
@@ -265,7 +275,8 @@ impl Value {
         };
         grown.hasher.put(piece);
         let mut buffer = std::mem::take(&mut grown.value).try_into_mut().unwrap_or_else(|shared| {
-            let mut copy = BytesMut::with_capacity(2 * shared.len() + piece.len());
+            let mut copy =
+                BytesMut::with_capacity(shared.len() + piece.len() + shared.len().min(SPARE_BYTES_MAX));
             copy.extend_from_slice(&shared);
             copy
         });
