@@ -395,7 +395,8 @@ async fn replica_starts<E: Env>(
                 StartTable::Lost { named: *named, source: TableReadError::Doubted { path } }
             }
             Some(named) => {
-                match OpenSnapshot::open(env, opened.dir(), shard, &recovery.snapshots[&shard]).await {
+                let files = &recovery.snapshots[&shard];
+                match OpenSnapshot::open_as(group.kind.machine(), env, opened.dir(), shard, files).await {
                     Ok(snapshot) => StartTable::Snapshot(snapshot),
                     Err(source) if has_peers && !source.is_out_of_file_handles() => {
                         StartTable::Lost { named: *named, source }

@@ -14,7 +14,6 @@ use std::time::Duration;
 use distribkv_base::ids::{CoreId, Index, LaneId, ShardId};
 use distribkv_env::Env;
 use distribkv_log::{Recovery, Survivor};
-use distribkv_shard::tables::OpenTable;
 use distribkv_shard::{ReplicaStart, StartTable};
 use distribkv_state::engine::table::TableIndex;
 
@@ -107,15 +106,18 @@ impl StartupReport {
             let in_table = match table {
                 StartTable::None => Index(0),
                 StartTable::Open { table, base } => {
-                    self.add_table(table);
+                    self.add_table(&table.index);
                     if let Some(base) = base {
-                        self.add_table(base);
+                        self.add_table(&base.index);
                     }
                     table.index.meta().applied
                 }
                 StartTable::Snapshot(snapshot) => {
                     for run in &snapshot.runs {
-                        self.add_table(run);
+                        self.add_table(&run.index);
+                    }
+                    for (_, run) in &snapshot.older {
+                        self.add_table(run.index());
                     }
                     for values in &snapshot.values {
                         self.add_file(values.table.index());
@@ -132,9 +134,9 @@ impl StartupReport {
     }
 
     /// Adds an opened run.
-    fn add_table<E: Env>(&mut self, table: &OpenTable<E>) {
-        self.add_file(&table.index);
-        self.table_keys += table.index.meta().sums.keys;
+    fn add_table(&mut self, index: &TableIndex) {
+        self.add_file(index);
+        self.table_keys += index.meta().sums.keys;
     }
 
     fn add_file(&mut self, index: &TableIndex) {

@@ -1,5 +1,7 @@
 //! What one client can take of a node: its memory under the limit of a cgroup, and its time.
 
+mod stored_answers;
+
 use std::time::Duration;
 
 use distribkv::wire::etcdserverpb as pb;

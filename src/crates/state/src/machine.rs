@@ -154,6 +154,11 @@ pub trait Machine {
         0
     }
 
+    /// The approximate memory of the answers that sessions store.
+    fn stored_answer_bytes(&self) -> usize {
+        0
+    }
+
     /// The approximate memory of the leases.
     fn lease_bytes(&self) -> usize {
         0
@@ -199,6 +204,10 @@ impl Machine for kv::KvState {
 
     fn take_skipped(&self) -> u64 {
         Self::take_skipped(self)
+    }
+
+    fn stored_answer_bytes(&self) -> usize {
+        self.stored_answers().total()
     }
 
     fn freeze_flush(&mut self, applied_term: Term, membership: Bytes) -> Frozen {

@@ -26,6 +26,7 @@ mod planted;
 mod repairs;
 #[cfg(debug_assertions)]
 mod scenarios;
+mod overload;
 mod own_writes;
 mod queues;
 mod seeds;
@@ -35,6 +36,7 @@ mod spills;
 mod stalled_cores;
 mod storage;
 #[cfg(debug_assertions)]
+mod stored_answers;
 mod strangers;
 mod tenants;
 mod two_runs;

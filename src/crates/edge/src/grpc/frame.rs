@@ -82,6 +82,19 @@ struct Partial {
     reserved: Reservation,
 }
 
+impl Partial {
+    /// A message up to this length may be a batch of renewals, so it may use the room for short calls.
+    const SHORT_BYTES_MAX: usize = 16 << 10;
+
+    fn try_grow(&mut self, bytes: usize) -> bool {
+        if self.length <= Self::SHORT_BYTES_MAX {
+            self.reserved.try_grow(bytes)
+        } else {
+            self.reserved.try_grow_bulk(bytes)
+        }
+    }
+}
+
 impl Deframer {
     pub(crate) fn new(budget: Budget, message_bytes_max: usize, encoding: Encoding) -> Self {
         let pending = Bytes::new();
@@ -174,7 +187,7 @@ impl Deframer {
         }
         let Some(mut partial) = self.partial.take() else { return Ok(None) };
         if partial.bytes.is_empty() && self.pending.len() >= partial.length {
-            if !partial.reserved.try_grow(partial.length) {
+            if !partial.try_grow(partial.length) {
                 return Err(Status::too_many_bytes_in_flight());
             }
             let bytes = self.pending.split_to(partial.length);
@@ -182,7 +195,7 @@ impl Deframer {
         }
         let missing = partial.length - partial.bytes.len();
         let part = self.pending.split_to(missing.min(self.pending.len()));
-        if !partial.reserved.try_grow(part.len()) {
+        if !partial.try_grow(part.len()) {
             return Err(Status::too_many_bytes_in_flight());
         }
         partial.bytes.extend_from_slice(&part);

@@ -12,6 +12,7 @@
 //!
 //! Large etcd requests wait for an `UploadPermit` instead, which keeps them well below the limits.
 //!
+//! Long messages and shard batches leave the last part of each limit to renewals and other short calls.
 //! A few bytes are guaranteed to each connection, so that other clients cannot block its small calls.
 //! A created keyspace gets three quarters of what the others leave. Its answers and guarantees can exceed
 //! that, so the others count at most half of the core's limit for it.
@@ -40,6 +41,8 @@ const GUARANTEES_PER_CORE: usize = 4096;
 const FULL_GUARANTEE_MULTIPLE_MAX: usize = 3;
 /// The reduced guarantee: the task and the message of one small call.
 const REDUCED_GUARANTEE_BYTES: usize = 8 << 10;
+/// The fraction of each limit that a bulk load leaves free.
+const SHORT_CALL_SHARE: usize = 16;
 
 /// The announced lengths of admitted uploads may add up to a quarter of a limit. The rest is for tasks,
 /// answers and the first bytes of waiting uploads.
@@ -410,6 +413,17 @@ impl Reservation {
         self.bytes -= released.bytes;
     }
 
+    /// Like [`Self::try_grow`], but leaves room for short calls, unless this request alone needs most of it.
+    pub(crate) fn try_grow_bulk(&mut self, bytes: usize) -> bool {
+        let leaves_room = |counter: &Counter| {
+            let bytes_max = counter.bytes_max.get();
+            bytes + bytes_max / SHORT_CALL_SHARE <= counter.free() || self.bytes + bytes > bytes_max / 2
+        };
+        leaves_room(&self.budget.connection)
+            && (leaves_room(&self.budget.core) || self.budget.guarantees(bytes))
+            && self.try_grow(bytes)
+    }
+
     /// Reserves more bytes if both limits permit it.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let Some(mut more) = self.budget.try_reserve(bytes) else { return false };
@@ -441,6 +455,19 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
+
+    #[test]
+    fn a_bulk_load_leaves_room_for_short_calls() {
+        for (core_bytes, connection_bytes) in [(1600, 16_000), (16_000, 1600)] {
+            let budget = CoreBudget::new(core_bytes).connection(connection_bytes);
+            let mut requests = [(); 200].map(|()| budget.force_reserve(0));
+            let admitted: usize = requests.iter_mut().map(|it| usize::from(it.try_grow_bulk(10))).sum();
+            assert_eq!(admitted, 150);
+            assert!(budget.try_reserve(100).is_some());
+            drop(requests);
+            assert!(budget.force_reserve(0).try_grow_bulk(1600), "a single request may take all");
+        }
+    }
 
     #[test]
     fn waiting_tasks_are_served_in_order() {

@@ -91,7 +91,10 @@ pub(super) async fn answer<E: Env, S: Store>(
     }
     let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     let (batch, mut reserved) = decode(message, &bounds)?;
-    if !reserved.try_grow(batch.request.operations() * OPERATION_BYTES) {
+    let bytes = batch.request.operations() * OPERATION_BYTES;
+    let renews = matches!(&batch.request, Request::Command(command) if command.renews());
+    let is_admitted = if renews { reserved.try_grow(bytes) } else { reserved.try_grow_bulk(bytes) };
+    if !is_admitted {
         return Err(Status::too_many_bytes_in_flight());
     }
     let at = scope.env().now();

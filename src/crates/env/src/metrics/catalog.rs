@@ -187,6 +187,8 @@ catalog! {
     Sessions: Gauge distribkv_sessions(group);
     /// The most sessions in one shard.
     ShardSessions: Max distribkv_shard_sessions_max(group);
+    /// The size of the answers that sessions store for resends.
+    SessionAnswerBytes: Gauge distribkv_session_answers_size_bytes(group);
     /// Stored native keys with a time to live.
     ExpiringKeys: Gauge distribkv_shard_expiring_keys(group);
     /// Expired native keys that were freed.

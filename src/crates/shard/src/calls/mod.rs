@@ -17,7 +17,8 @@
 //! - If an attempt was lost, a change ends with its stored answer or with an unknown outcome, never with "not
 //!   executed".
 //! - A read of the local replica may take long. If its caller is gone, it is cancelled at the next tick.
-//! - At most `calls_max` calls are held, so there is always room for the answer to an accepted call.
+//! - At most `calls_max` calls are held, and an eighth more for renewals. So there is always room for the
+//!   answer to an accepted call.
 //!   A created keyspace gets three quarters of what the other groups leave.
 
 pub(crate) mod outgoing_streams;
@@ -227,7 +228,7 @@ impl Calls {
         if stream.is_some() && !has_parking && waits() {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
-        if let Err(kind) = self.take_place(shard, request.operations()) {
+        if let Err(kind) = self.take_place(shard, &request) {
             return sender.send(Err(Failure::of(kind)));
         }
         if let more @ 1.. = request.operations() - 1 {
@@ -266,8 +267,10 @@ impl Calls {
     }
 
     /// Counts a new call towards `calls_max`, and towards the share of its created keyspace, or refuses it.
-    fn take_place(&mut self, shard: ShardId, operations: usize) -> Result<(), FailureKind> {
-        let free = self.config.limits.calls_max - self.count;
+    fn take_place(&mut self, shard: ShardId, request: &Request) -> Result<(), FailureKind> {
+        let (calls_max, operations) = (self.config.limits.calls_max, request.operations());
+        let reserve = if request.is_renewal() { calls_max.div_ceil(8) } else { 0 };
+        let free = (calls_max + reserve).saturating_sub(self.count);
         // A shard's batches take as much as they leave, so that one without a leader blocks no other.
         let is_over_share =
             operations > 1 && self.batched_total + self.batched.get(&shard).unwrap_or(&0) >= free;

@@ -388,3 +388,34 @@ fn a_local_read_that_a_replaying_replica_refuses_is_retried_without_a_leader() {
     bench.pass(Duration::from_millis(200));
     assert_eq!(bench.sent().request, first.request);
 }
+
+#[test]
+fn a_renewal_passes_the_limits_that_writes_have_reached() {
+    use distribkv_state::kv::{Change, Writes};
+    use distribkv_state::mvcc::LeaseId;
+
+    use crate::route::etcd::{self, Question};
+    use crate::route::outbox::Outbox;
+    use crate::route::parcel::Parcel;
+    use crate::service::demand::throttled_bytes;
+
+    let writes = Writes([Change::SetTtl { key: "k".into(), ttl_ms: 1, if_mod_revision: None }].into());
+    for renewal in [
+        Request::Command(Command::Batch { id: None, writes }),
+        Request::Command(Command::KeepAlive { session: SessionId(1), acknowledged: Sequence(0) }),
+        Request::Ordered(Box::new(etcd::Request::Leader(Question::KeepAlive(LeaseId::NONE)))),
+    ] {
+        let mut bench = Bench::new(Planted::default());
+        let _writes = [(); 5].map(|()| bench.start(change(None), None));
+        let writes = std::mem::take(&mut bench.out);
+        assert_eq!(writes.len(), 4);
+        let _renewals = [(); 2].map(|()| bench.start(renewal.clone(), None));
+        let sent = Parcel::Call(bench.sent());
+
+        let mut outbox = Outbox::new(10_000);
+        while outbox.push(OTHER, Parcel::Call(writes[0].1.clone())).is_ok() {}
+        let queued = (0..1000).take_while(|_| outbox.push(OTHER, sent.clone()).is_ok()).count();
+        assert!((5..1000).contains(&queued), "{queued} of {renewal:?}");
+        assert_eq!(throttled_bytes(&renewal), None);
+    }
+}

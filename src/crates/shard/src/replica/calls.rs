@@ -24,7 +24,7 @@ use crate::service::Service;
 use crate::service::caller::{Caller, Context};
 use crate::service::demand::Demand;
 use crate::service::streams::{StreamKey, Streams};
-use crate::storage::group::GroupStorage;
+use crate::storage::group::{GroupStorage, Load};
 
 /// The parts of a replica that a call borrows.
 pub(crate) struct ReplicaCalls<'a, 't, E: Env> {
@@ -60,16 +60,32 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
     fn follow(&mut self, admission: Admission) {
         let now = self.cx.turn.now;
         match admission {
-            Admission::Now(call @ Call { order: Some(order), .. }) => {
-                self.cx.refuse_queued(|streams| {
-                    streams.accept(StreamKey::of(&call.id, &order), order, call, now)
-                });
-                self.serve_streams();
+            Admission::Now(call) => {
+                if let Some(call) = self.service.prepare(call, &self.cx) {
+                    self.serve_in_order(call);
+                }
             }
-            Admission::Now(call) => self.serve(call),
             Admission::Queued => {}
             Admission::Refused(call) => self.cx.fail(&Caller::of(&call, now), FailureKind::Overloaded),
         }
+    }
+
+    fn serve_in_order(&mut self, call: Call) {
+        let (Some(order), now) = (call.order, self.cx.turn.now) else { return self.serve(call) };
+        self.cx.refuse_queued(|streams| streams.accept(StreamKey::of(&call.id, &order), order, call, now));
+        self.serve_streams();
+    }
+
+    /// Serves the calls that no longer wait for the service or for their streams.
+    pub(super) fn serve_waiting(&mut self) {
+        while let Some(call) = self.service.next_prepared(self.is_damaged, &mut self.cx) {
+            if call.remaining.is_zero() && call.order.is_none() {
+                self.follow(Admission::Refused(call));
+            } else {
+                self.serve_in_order(call);
+            }
+        }
+        self.serve_streams();
     }
 
     /// Serves the calls that the throttle no longer delays.
@@ -82,7 +98,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
 
     /// Serves the calls of streams that no longer wait for earlier ones, and refuses those after a refused
     /// one.
-    pub(super) fn serve_streams(&mut self) {
+    fn serve_streams(&mut self) {
         while let Some((mut call, arrived_at)) = self.cx.streams.next() {
             call.remaining = call.remaining.saturating_sub(self.cx.turn.now.since(arrived_at));
             if call.remaining.is_zero() {
@@ -106,8 +122,8 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         }
         let Self { cx, service, .. } = self;
         match demand {
-            Demand::Entry { .. } | Demand::Renewal => {
-                if let Some(refusal) = service.refuse(&call.request, self.storage.lease_bytes_max) {
+            Demand::Entry(_) => {
+                if let Some(refusal) = service.refuse(&call.request, self.storage.lease_bytes_max, cx) {
                     cx.reply(&caller, refusal);
                 } else if self.proposals.propose(&call.request, caller, cx) {
                     service.proposed(&call.request, cx.raft);
@@ -132,11 +148,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
     fn refusal(&mut self, demand: &Demand, term: Option<Term>) -> Option<FailureKind> {
         let raft = &*self.cx.raft;
         match *demand {
-            Demand::Entry { grows } => self.entry_refusal(grows, term),
-            Demand::Renewal => {
-                let settings = &self.cx.turn.config.snapshots;
-                self.entry_refusal(!self.storage.has_room_for_expiry(self.service.state(), settings), term)
-            }
+            Demand::Entry(load) => self.entry_refusal(load, term),
             Demand::Leader(kind) => self.is_damaged.then_some(kind),
             Demand::StateAt(index) => {
                 self.lag.note_committed(index);
@@ -170,14 +182,14 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
             .then_some(FailureKind::NotProposed)
     }
 
-    fn entry_refusal(&self, grows: bool, term: Option<Term>) -> Option<FailureKind> {
+    fn entry_refusal(&self, load: Load, term: Option<Term>) -> Option<FailureKind> {
         let config = self.cx.turn.config;
         if !term.is_some_and(|term| self.cx.raft.leads_in(term)) {
             let is_forgiven =
                 self.cx.raft.role() == Role::Leader && config.planted.is(PlantedBug::ProposedInLaterTerm);
             return (!is_forgiven).then_some(FailureKind::NotProposed);
         }
-        let kind = self.storage.refusal(grows, self.service.state(), &config.snapshots)?;
+        let kind = self.storage.refusal(load, self.service.state(), &config.snapshots)?;
         let conditions = LeaderConditions {
             shard: self.cx.shard,
             lane: self.lane,

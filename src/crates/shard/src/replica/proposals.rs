@@ -19,6 +19,8 @@ use crate::service::streams::Streams;
 
 /// Bytes of the buffer that native proposals are encoded into.
 const BUFFER_BYTES: usize = 16 << 10;
+/// This fraction of the uncommitted bytes is kept for renewals, and for the entries of the leader's clocks.
+const RENEWAL_SHARE: usize = 16;
 
 /// The callers of proposed entries.
 pub(crate) struct Proposals {
@@ -46,6 +48,12 @@ impl Proposals {
     /// Proposes a change, or fails its caller. Returns whether it is in the log.
     pub(crate) fn propose(&mut self, request: &Request, caller: Caller, cx: &mut Context<'_, '_>) -> bool {
         let data = entry_of(request, &mut self.buffer).expect("only a change demands an entry");
+        let (uncommitted, most) = (cx.raft.uncommitted_bytes(), cx.turn.config.limits.uncommitted_bytes_max);
+        if uncommitted > 0 && uncommitted + data.len() > most - most / RENEWAL_SHARE && !request.is_renewal()
+        {
+            self.fail(&caller, FailureKind::Overloaded, cx);
+            return false;
+        }
         let refusal = match cx.raft.propose(data) {
             Ok((index, term)) => {
                 let commit = cx.raft.commit();

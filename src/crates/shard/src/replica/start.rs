@@ -122,7 +122,7 @@ fn recover<E: Env>(
             Err(source) => Ok(missing(at, source)),
         }
     };
-    let of_runs = |runs| OpenSnapshot { runs, values: Vec::new() };
+    let of_runs = OpenSnapshot::of_runs;
     let (at, state, files, lost) = match table {
         StartTable::None => open(of_runs(Vec::new()))?,
         StartTable::Open { table, base } => {

@@ -162,6 +162,26 @@ impl Request {
         }
     }
 
+    /// Whether it keeps keys or a lease alive, or manages the session for that, and adds no data. Queues
+    /// keep room for such requests, because the clocks run on during an overload.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_renewal(&self) -> bool {
+        match self {
+            Self::Command(
+                Command::OpenSession { .. }
+                | Command::KeepAlive { .. }
+                | Command::CloseSession { .. }
+                | Command::EnterEpoch { .. },
+            ) => true,
+            Self::Command(command) => !command.grows() && command.renews(),
+            Self::Ordered(request) => {
+                matches!(**request, etcd::Request::Leader(etcd::Question::KeepAlive(_)))
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the request may change the state. If its answer is lost, the outcome is unknown.
     #[must_use]
     pub fn is_change(&self) -> bool {

@@ -6,6 +6,7 @@
 //! - Short replies are always accepted. Their number is limited, because the number of calls in flight is. A
 //!   long reply that does not fit is returned, and the caller replaces it by a short one.
 //! - If one group has most of a full queue, the others get half of the limit in addition.
+//! - Renewals get three quarters of the limit in addition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
@@ -81,9 +82,11 @@ impl<P: Ord + Copy> Outbox<P> {
         let weight = parcel.weight();
         let is_short_reply = matches!(&parcel, Parcel::Reply(reply) if weight <= short_bytes(reply));
         let excess = (queue.bytes + weight).saturating_sub(self.bytes_max);
+        let is_renewal = || matches!(&parcel, Parcel::Call(call) if call.request.is_renewal());
         let fits = excess == 0
             || is_short_reply
             || queue.parcels.is_empty()
+            || (excess <= self.bytes_max / 4 * 3 && is_renewal())
             || (excess <= self.bytes_max / 2 && queue.is_filled_by_other_than(owner_of(&parcel)));
         if !fits {
             return Err(parcel);

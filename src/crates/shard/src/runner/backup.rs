@@ -57,7 +57,8 @@ use crate::route::etcd::{self, After, Question};
 use crate::route::place::{etcd_group, system_group};
 use crate::runner::Runner;
 use crate::runner::event::MeshItem;
-use crate::storage::files::{OpenSnapshot, OpenTable, TableReadError};
+use crate::storage::files::group_files::Opened;
+use crate::storage::files::{OpenSnapshot, TableReadError};
 use crate::storage::snapshot_requests::{SnapshotAnswer, TablePlace, Wanted, WriteFault};
 use crate::storage::transfer::listing;
 use crate::storage::transfer::server::TableServer;
@@ -172,7 +173,7 @@ pub struct Backup<E: Env> {
     /// The read indexes of the groups among them whose tables are requested.
     requested: BTreeMap<ShardId, Index>,
     /// The files of the next shard that are open while its snapshot changes, by generation.
-    opened: BTreeMap<u64, OpenTable<E>>,
+    opened: Opened<E>,
 }
 
 /// The next step of a backup.
@@ -375,9 +376,9 @@ impl<E: Env> Backup<E> {
         match self.runner.ask_snapshot(shard, wanted, TABLE_WAIT).await {
             Some(SnapshotAnswer::Durable(Some(TablePlace { path, files, .. }))) => {
                 let dir = path.parent().expect("a table is in the directory of its lane");
-                match OpenSnapshot::open_rest(&self.env, dir, shard, &files, &mut self.opened).await {
+                match OpenSnapshot::open_rest(kind, &self.env, dir, shard, &files, &mut self.opened).await {
                     Ok(snapshot) => {
-                        self.opened.clear();
+                        self.opened = Opened::default();
                         let (part, reading) =
                             open_part(kind, shard, snapshot).map_err(|failure| self.named(shard, failure))?;
                         let bytes = writer.begin_part(&part);

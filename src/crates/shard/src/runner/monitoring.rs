@@ -149,6 +149,7 @@ fn measure_replicas<E: Env>(
         if let Some((sessions, _)) = replica.service.session_count() {
             totals.add(Metric::Sessions, sessions as u64);
             totals.add(Metric::ShardSessions, sessions as u64);
+            totals.add(Metric::SessionAnswerBytes, replica.service.state().stored_answer_bytes() as u64);
         }
         for follower in replica.measure(totals) {
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);

@@ -340,6 +340,9 @@ impl Routes {
         assert!(core != self.config.core(), "core {core} sends to itself by mesh");
         let queue = self.mesh.entry(core).or_default();
         let always_fits = match &item {
+            MeshItem::Parcel(Parcel::Call(call)) => {
+                queue.len() < 2 * MESH_ITEMS_MAX && call.request.is_renewal()
+            }
             MeshItem::Parcel(parcel) => matches!(parcel, Parcel::Reply(_)),
             MeshItem::Leader(_) | MeshItem::Notice(_) | MeshItem::Reserve { .. } => true,
             MeshItem::StatusAsk { .. } | MeshItem::GroupStatusAsk { .. } | MeshItem::StatusReply { .. } => {

@@ -2,20 +2,16 @@
 
 use bytes::{Bytes, BytesMut};
 use distribkv_base::ids::{Index, NodeId};
-use distribkv_state::kv::{Change, Command};
 use distribkv_state::mvcc;
 
 use crate::route::call::{Consistency, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, After, PLAIN_ENTRY_BYTES_MAX};
 use crate::route::place::GroupKind;
+use crate::storage::group::Load;
 
 pub(crate) enum Demand {
-    /// An entry in the log. It `grows` if a disk that is short of space has to refuse it.
-    Entry {
-        grows: bool,
-    },
-    /// An entry that renews keys, and so copies their values. It is refused only while no key can expire.
-    Renewal,
+    /// An entry in the log.
+    Entry(Load),
     /// The intact state of the leader. This failure makes the caller try again.
     Leader(FailureKind),
     /// The local state, as soon as it includes this committed entry.
@@ -36,11 +32,11 @@ impl Demand {
             (Request::Members, _) => Self::Members,
             (Request::Ordered(request), GroupKind::Etcd) => Self::of_etcd(request),
             (Request::Ordered(_), _) | (_, GroupKind::Etcd) => return None,
-            (Request::Command(command), _) if !command.grows() && renews(command) => Self::Renewal,
             // Users and roles are small, and a permission must be revocable on a full disk.
-            (Request::Command(command), _) => {
-                Self::Entry { grows: command.grows() && kind != GroupKind::System }
-            }
+            (Request::Command(command), _) => Self::Entry(Load {
+                grows: command.grows() && kind != GroupKind::System,
+                renews: command.renews(),
+            }),
             (Request::Query { consistency: Consistency::Stale, .. }, _) => Self::AnyState,
             (Request::Witnessed(Witnessed::Term), _) => Self::Witness,
             (Request::Query { .. } | Request::Witnessed(_), _) => Self::Leader(FailureKind::NotProposed),
@@ -51,7 +47,8 @@ impl Demand {
         match request {
             // The end of a full log is reserved for entries of the usual size.
             etcd::Request::Change(command) => {
-                Self::Entry { grows: command.grows() || command.encoded_len() > PLAIN_ENTRY_BYTES_MAX }
+                let grows = command.grows() || command.encoded_len() > PLAIN_ENTRY_BYTES_MAX;
+                Self::Entry(Load { grows, renews: false })
             }
             etcd::Request::Leader(_) => Self::Leader(FailureKind::NotProposed),
             etcd::Request::Read { after, .. } => match *after {
@@ -61,11 +58,6 @@ impl Demand {
             },
         }
     }
-}
-
-fn renews(command: &Command) -> bool {
-    let Command::Batch { writes, .. } = command else { return false };
-    writes.0.iter().any(|change| matches!(change, Change::SetTtl { .. }))
 }
 
 /// Whether a request needs more than the local state, and so a group that is awake.
@@ -91,10 +83,10 @@ pub(crate) fn entry_of(request: &Request, buffer: &mut BytesMut) -> Option<Bytes
     Some(data.into())
 }
 
-/// The size of a change that may be delayed. The renewal of a session may not, or it would expire.
+/// The size of a change that may be delayed.
 pub(crate) fn throttled_bytes(request: &Request) -> Option<usize> {
     match request {
-        Request::Command(Command::KeepAlive { .. }) => None,
+        _ if request.is_renewal() => None,
         Request::Command(command) => Some(command.encoded_len()),
         other => etcd_command(other).map(mvcc::Command::encoded_len),
     }

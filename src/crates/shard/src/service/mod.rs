@@ -25,7 +25,7 @@ use distribkv_state::machine::{GroupState, Machine};
 use crate::fair_queue::Cost;
 use crate::route::call::{Body, FailureKind, Request, Witnessed};
 use crate::route::groups::Group;
-use crate::route::parcel::{CallId, LeaseTimes};
+use crate::route::parcel::{Call, CallId, LeaseTimes};
 use crate::route::place::{GroupKind, system_group};
 use crate::runner_config::Config;
 use crate::service::caller::{CallResult, Caller, Context};
@@ -171,15 +171,35 @@ impl Service {
         }
     }
 
+    /// Keeps a call until [`Self::refuse`] can judge it, or returns it if it need not wait.
+    pub(crate) fn prepare(&mut self, call: Call, cx: &Context<'_, '_>) -> Option<Call> {
+        if let Self::Native(it) = self { it.lookups.admit(call, &it.state, cx) } else { Some(call) }
+    }
+
+    /// The next call that [`Self::prepare`] no longer keeps.
+    pub(crate) fn next_prepared(&mut self, is_damaged: bool, cx: &mut Context<'_, '_>) -> Option<Call> {
+        if let Self::Native(it) = self { it.lookups.next(&it.state, is_damaged, cx) } else { None }
+    }
+
     /// The answer to a change that must not be proposed, as in a mirror.
-    pub(crate) fn refuse(&self, request: &Request, lease_bytes_max: usize) -> Option<CallResult> {
-        let Self::Etcd(etcd) = self else { return None };
-        etcd.refuse(demand::etcd_command(request)?, lease_bytes_max)
+    pub(crate) fn refuse(
+        &mut self,
+        request: &Request,
+        lease_bytes_max: usize,
+        cx: &mut Context<'_, '_>,
+    ) -> Option<CallResult> {
+        match (self, request) {
+            (Self::Native(native), Request::Command(command)) => native.refuse(command, cx),
+            (Self::Native(_), _) => None,
+            (Self::Etcd(etcd), _) => etcd.refuse(demand::etcd_command(request)?, lease_bytes_max),
+        }
     }
 
     /// Records that a client's change is the last entry of the log.
     pub(crate) fn proposed(&mut self, request: &Request, raft: &Raft) {
-        if let (Self::Etcd(etcd), Some(command)) = (self, demand::etcd_command(request)) {
+        if let (Self::Native(native), Request::Command(command)) = (&mut *self, request) {
+            native.answers.proposed(command, raft.last_index());
+        } else if let (Self::Etcd(etcd), Some(command)) = (self, demand::etcd_command(request)) {
             etcd.proposed(command, raft);
         }
     }

@@ -24,6 +24,7 @@ use crate::storage::files::group_files::GroupFiles;
 use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
+use crate::storage::memory::AnswerShare;
 use crate::storage::merges::Merges;
 use crate::storage::shares::{Memtables, Rate};
 use crate::storage::skipped_keys::SkippedKeys;
@@ -62,10 +63,20 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) writes: Writes,
     /// The memory of its leases from which a leader proposes no further one.
     pub(crate) lease_bytes_max: usize,
+    pub(super) answer_share: Option<AnswerShare>,
     /// The memory that the indexes of small blocks may take.
     pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
     memtables: Rc<Cell<Memtables>>,
+}
+
+/// The effect of an entry on disk and memory.
+#[derive(Clone, Copy)]
+pub(crate) struct Load {
+    /// It adds data, so a disk that is short of space has to refuse it.
+    pub(crate) grows: bool,
+    /// It renews keys, and so copies their values.
+    pub(crate) renews: bool,
 }
 
 /// How much a group writes.
@@ -110,6 +121,7 @@ impl<E: Env> GroupStorage<E> {
             charge: Charge::unlimited(),
             writes: Writes::default(),
             lease_bytes_max: usize::MAX,
+            answer_share: None,
             small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
 
@@ -143,7 +155,9 @@ impl<E: Env> GroupStorage<E> {
     /// ends that, even if theirs cannot run.
     pub(super) fn is_crowded(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
         let counted = self.counted_bytes(state, settings);
-        (counted > state.memtable_bytes() && settings.is_flush_late(counted)) || self.charge.needs_flush()
+        (counted > state.memtable_bytes() && settings.is_flush_late(counted))
+            || self.charge.needs_flush()
+            || self.charge.is_nearly_full()
     }
 
     /// Whether no entry may be applied before a flush.
@@ -228,25 +242,35 @@ impl<E: Env> GroupStorage<E> {
     /// leave room for their flush, and for the deletes of clients.
     pub(crate) fn has_room_for_expiry(&self, state: &dyn Machine, settings: &Snapshots) -> bool {
         let flush_fits = || self.disk.fits(self.flush_bytes(state, settings) + state.memtable_bytes() as u64);
-        !settings.has_too_many_changes(self.counted_bytes(state, settings))
-            && (!self.disk.is_short() || flush_fits())
+        if self.disk.is_short() || self.flushes.found_disk_full() {
+            return !settings.has_too_many_changes(self.counted_bytes(state, settings)) && flush_fits();
+        }
+        !self.is_memory_full(state, settings)
     }
 
-    /// Returns the reason if disk or memory have no room for a command. It `grows` if it adds data.
+    /// Returns the reason if disk or memory have no room for a command. One that only renews keys is
+    /// refused only while no key can expire.
     pub(crate) fn refusal(
         &self,
-        grows: bool,
+        load: Load,
         state: &dyn Machine,
         settings: &Snapshots,
     ) -> Option<FailureKind> {
+        let grows = load.grows || (load.renews && !self.has_room_for_expiry(state, settings));
+        let mut memtable_bytes = self.counted_bytes(state, settings);
+        if load.grows && load.renews && !self.flushes.found_disk_full() {
+            // A Clerk batches its renewals with its puts. Their limit is halfway to that of the clock.
+            memtable_bytes = memtable_bytes / 3 * 2;
+        }
         let pressure = Pressure {
             is_log_full: self.lane.is_exhausted(),
             segment_bytes: self.lane.segment_bytes(),
             table_bytes: &|| self.flush_bytes(state, settings),
             found_disk_full: self.flushes.found_disk_full(),
-            memtable_bytes: self.counted_bytes(state, settings),
+            memtable_bytes,
         };
-        self.disk.refusal(grows, &pressure, settings)
+        let is_nearly_full = load.grows && !load.renews && self.charge.is_nearly_full();
+        self.disk.refusal(grows, &pressure, settings).or(is_nearly_full.then_some(FailureKind::Overloaded))
     }
 
     /// The approximate space for the next flush, with the segments that the log needs meanwhile.
@@ -311,6 +335,10 @@ pub(crate) trait Blocks {
     }
     /// The length of the value files. A state knows only its runs.
     fn value_file_bytes(&self) -> u64;
+    /// `None`: the node has no budget.
+    fn answer_share(&self) -> Option<&AnswerShare> {
+        None
+    }
 }
 
 impl<E: Env> Blocks for GroupStorage<E> {
@@ -320,6 +348,10 @@ impl<E: Env> Blocks for GroupStorage<E> {
 
     fn copy_bytes_max(&self) -> usize {
         self.charge.copy_bytes_max()
+    }
+
+    fn answer_share(&self) -> Option<&AnswerShare> {
+        self.answer_share.as_ref()
     }
 
     fn value_file_bytes(&self) -> u64 {

@@ -113,7 +113,7 @@ async fn write<E: Env>(
     };
     let (named, files) = match &mut merge {
         Some(merge) => write_files(&shared.env, job, merge).await?,
-        None => (TableSet::default(), OpenSnapshot { runs: Vec::new(), values: Vec::new() }),
+        None => (TableSet::default(), OpenSnapshot::of_runs(Vec::new())),
     };
     let inputs = job.inputs.iter().map(|input| input.file.salt()).collect();
     // The merge is dropped here: the state frees the frozen memtable in steps, from the last reference.

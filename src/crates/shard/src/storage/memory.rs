@@ -37,6 +37,8 @@ const BULK_BYTES_MIN: usize = 2 << 20;
 /// The leases of a node take at most this fraction of the budget. Each keyspace may have the second size.
 const LEASE_SHARE: usize = 2;
 const LEASE_BYTES_MIN: usize = 32 << 10;
+/// The shards divide this fraction of the budget for the large answers that their sessions store.
+const STORED_ANSWER_SHARE: usize = 8;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -58,6 +60,8 @@ pub struct MemoryBudget {
     used: Arc<[AtomicUsize]>,
     /// The part of it that leases take.
     leases: Arc<[AtomicUsize]>,
+    /// See [`AnswerShare::excess`].
+    answer_excess: Arc<AtomicUsize>,
     /// The part that the caches leave to the rest of the process.
     withheld: Arc<AtomicUsize>,
     unflushed: Arc<Unflushed>,
@@ -74,8 +78,9 @@ impl MemoryBudget {
             bytes,
             used: zeros(),
             leases: zeros(),
-            withheld: Arc::default(),
             unflushed: Arc::new(Unflushed::new(bytes)),
+            answer_excess: Arc::default(),
+            withheld: Arc::default(),
         }
     }
 
@@ -113,6 +118,15 @@ impl MemoryBudget {
         }
     }
 
+    fn answer_share(&self, shards: u32) -> AnswerShare {
+        let of_node = self.bytes / STORED_ANSWER_SHARE;
+        AnswerShare {
+            bytes: of_node / shards as usize,
+            excess: Arc::clone(&self.answer_excess),
+            excess_max: of_node,
+        }
+    }
+
     /// Publishes the use of a core. Returns the most that it may use.
     pub(crate) fn claim(&self, core: CoreId, used: usize) -> usize {
         self.used[core.0 as usize].store(used, Ordering::Relaxed);
@@ -120,6 +134,14 @@ impl MemoryBudget {
         let bytes = self.bytes - self.withheld.load(Ordering::Relaxed);
         bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
     }
+}
+
+/// The memory for the stored answers of one shard.
+pub(crate) struct AnswerShare {
+    pub(crate) bytes: usize,
+    /// The bytes that all shards of the node have above their shares.
+    pub(crate) excess: Arc<AtomicUsize>,
+    pub(crate) excess_max: usize,
 }
 
 /// The limits of one core, in bytes.
@@ -223,6 +245,7 @@ impl CoreMemory {
         for group in groups {
             group.storage.small_index_bytes_max =
                 (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(config.layout.shards);
+            group.storage.answer_share.get_or_insert_with(|| budget.answer_share(config.layout.shards));
             for handle in group.state.take_released() {
                 cache.release(group.storage.shard, &handle);
             }

@@ -76,12 +76,12 @@ impl<E: Env> Stored<'_, E> {
         }
     }
 
-    /// The memory of the memtables, the event window, the leases, the next answer and the indexes.
+    /// The memory of the memtables, the event window, the leases, the answers and the indexes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let runs = self.state.runs().iter().chain(self.state.spills()).map(|run| run.memory_bytes());
         let values = self.files.values().iter().map(|values| values.table.index().memory_bytes());
         let history = self.state.view_bytes() + self.state.window_bytes().0;
-        let held = self.state.lease_bytes() + self.state.answer_bytes();
+        let held = self.state.lease_bytes() + self.state.answer_bytes() + self.state.stored_answer_bytes();
         self.unmerged_bytes() as usize + history + held + runs.chain(values).sum::<usize>()
     }
 

@@ -158,6 +158,14 @@ impl Charge {
         self.ticket.is_some() || (self.held_for.is_some() && self.reserved == 0)
     }
 
+    /// Whether a leader has to refuse further data and flush, because the entries in flight could use up the
+    /// budget. A group that waits for memory can neither renew keys nor advance its clock.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.changes.can_flush
+            && self.changes.memtable_bytes > self.part
+            && self.node.bytes.load(Relaxed) > self.node.bytes_max / 8 * 5
+    }
+
     /// Whether the node needs the memory of this group's changes.
     pub(super) fn needs_flush(&self) -> bool {
         self.excess > self.reserved && self.node.wanted_bytes() > self.node.bytes_max

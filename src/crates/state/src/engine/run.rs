@@ -96,11 +96,8 @@ impl RunFacts {
 
 impl Run {
     /// Verifies the pages of a trailer. Returns the run with the state machine's part of the trailer.
-    pub(crate) fn open(
-        shard: ShardId,
-        index: TableIndex,
-        pages: &Bytes,
-    ) -> Result<(Self, Bytes), TableError> {
+    #[doc(hidden)]
+    pub fn open(shard: ShardId, index: TableIndex, pages: &Bytes) -> Result<(Self, Bytes), TableError> {
         let (facts, rest) = split_trailer(&index, pages)?;
         let run = Self { index: Rc::new(index), facts };
         run.check("the shard", shard.0.into(), run.index.footer().header.shard.0.into())?;

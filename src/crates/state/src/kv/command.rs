@@ -122,6 +122,14 @@ impl Command {
         }
     }
 
+    /// Whether it sets the time to live of an existing key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renews(&self) -> bool {
+        let Self::Batch { writes, .. } = self else { return false };
+        writes.0.iter().any(|change| matches!(change, Change::SetTtl { .. }))
+    }
+
     /// The session that the command names, if any.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {

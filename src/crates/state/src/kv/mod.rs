@@ -19,6 +19,7 @@
 //! | `batch` | many operations in one entry or query |
 //! | `expiry`, `sweep` | the time of keys that expire; the search for expired ones |
 //! | `sessions` | exactly-once retries |
+//! | `answer_bounds` | the size that the answer to a write can have |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
 //! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
 //! | `steps` | the same for an operation on many large values, a few at a time |
@@ -36,6 +37,7 @@
 //! not depend on Raft, leadership, routing or the protobuf messages.
 
 mod answer;
+mod answer_bounds;
 mod base;
 mod batch;
 mod check;
@@ -71,6 +73,7 @@ pub use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 pub use answer::{
     Answer, Applied, Incremented, KeyValue, LimitKind, Malformed, OperationResult, Refusal, WriteOutcomes,
 };
+pub use answer_bounds::{AnswerBound, PendingValues, returns_values};
 pub use base::Base;
 pub use batch::BATCH_OPERATIONS_MAX;
 pub use codec::{Peek, operations_in};
@@ -82,6 +85,7 @@ pub use distribkv_base::codec::DecodeError;
 pub use expiry::{STEP_MS_MAX, TTL_MS_MAX};
 pub use query::{Query, QueryAnswer, ReadOutcomes, ReadTxn, Reads, ScanKeys};
 pub use resolve::{RUN_AHEAD_MAX, RUN_VISITED_MAX, Resolved, ScanRun};
+pub use sessions::AnswerBytes;
 pub use state::KvState;
 #[doc(hidden)]
 pub use steps::{NeedsMemory, Steps};

@@ -51,13 +51,51 @@ const EPOCH_RECORD: SessionId = SessionId(0);
 /// The outcome of a request. Resends get the same one.
 pub(super) type Outcome = Result<Applied, Refusal>;
 
+/// The total sizes of stored answers, by the size of each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AnswerBytes {
+    pub short: usize,
+    pub medium: usize,
+    pub long: usize,
+}
+
+impl AnswerBytes {
+    pub const SHORT_MAX: usize = 4 << 10;
+    pub const MEDIUM_MAX: usize = 320 << 10;
+
+    /// Counts an answer of this size.
+    pub fn add(&mut self, bytes: usize) {
+        *self.total_for(bytes) += bytes;
+    }
+
+    /// Reverts [`Self::add`].
+    pub fn remove(&mut self, bytes: usize) {
+        *self.total_for(bytes) -= bytes;
+    }
+
+    #[must_use]
+    pub fn total(self) -> usize {
+        self.short + self.medium + self.long
+    }
+
+    fn total_for(&mut self, bytes: usize) -> &mut usize {
+        if bytes <= Self::SHORT_MAX {
+            &mut self.short
+        } else if bytes <= Self::MEDIUM_MAX {
+            &mut self.medium
+        } else {
+            &mut self.long
+        }
+    }
+}
+
 /// The sessions of a shard.
 pub(super) struct Sessions {
     config: Config,
     /// `None` until access control is first enabled.
     epoch: Option<SessionEpoch>,
     table: BTreeMap<SessionId, Rc<Session>>,
-    answer_bytes: usize,
+    answer_bytes: AnswerBytes,
     digest: u64,
 }
 
@@ -97,7 +135,7 @@ pub(super) enum Admission {
 impl Sessions {
     /// No sessions.
     pub(super) fn new(config: Config) -> Self {
-        Self { config, epoch: None, table: BTreeMap::new(), answer_bytes: 0, digest: 0 }
+        Self { config, epoch: None, table: BTreeMap::new(), answer_bytes: AnswerBytes::default(), digest: 0 }
     }
 
     /// Decodes the sessions section of a table.
@@ -116,6 +154,25 @@ impl Sessions {
     /// The sessions: id, ttl in milliseconds, and the last entry that used the session.
     pub(super) fn iter(&self) -> impl Iterator<Item = (SessionId, u64, Index)> + '_ {
         self.table.iter().map(|(id, session)| (*id, session.ttl_ms, session.last_active))
+    }
+
+    pub(super) fn answer_bytes(&self) -> AnswerBytes {
+        self.answer_bytes
+    }
+
+    /// The same without the answers of a session up to a sequence.
+    pub(super) fn answer_bytes_without(&self, id: SessionId, last: Sequence) -> AnswerBytes {
+        let mut bytes = self.answer_bytes;
+        for (_, stored) in self.table.get(&id).into_iter().flat_map(|it| it.answers.range(..=last)) {
+            bytes.remove(stored.bytes);
+        }
+        bytes
+    }
+
+    /// Whether a request has a live session that has neither stored nor dropped its answer.
+    pub(super) fn is_new(&self, id: RequestId) -> bool {
+        let session = self.table.get(&id.session);
+        session.is_some_and(|it| id.sequence > it.acknowledged && !it.answers.contains_key(&id.sequence))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -217,13 +274,13 @@ impl Sessions {
         let answer = SessionAnswer { sequence: id.sequence, request_hash, outcome: outcome.clone() };
         let stored = StoredAnswer::new(id.session, answer);
         session.answer_bytes += stored.bytes;
-        self.answer_bytes += stored.bytes;
+        self.answer_bytes.add(stored.bytes);
         self.digest = self.digest.wrapping_add(stored.digest);
         if let Some(before) = session.answers.insert(id.sequence, stored) {
             let is_planted = self.config.planted.is(PlantedBug::SequenceReusedApplied);
             assert!(is_planted, "session {} stored sequence {} twice", id.session, id.sequence);
             session.answer_bytes -= before.bytes;
-            self.answer_bytes -= before.bytes;
+            self.answer_bytes.remove(before.bytes);
             self.digest = self.digest.wrapping_sub(before.digest);
         }
         let count = session.answers.len() as u64;
@@ -247,8 +304,8 @@ impl Sessions {
         self.digest = self.digest.wrapping_add(session.rehash(id));
         for stored in session.answers.values() {
             self.digest = self.digest.wrapping_add(stored.digest);
+            self.answer_bytes.add(stored.bytes);
         }
-        self.answer_bytes += answer_bytes;
         self.table.insert(id, Rc::new(session));
     }
 
@@ -272,7 +329,7 @@ impl Sessions {
         if is_beyond || session.answer_bytes >= limits.session_answer_bytes_max {
             return Some(Refusal::TooManyUnacknowledged);
         }
-        (self.answer_bytes >= limits.sessions_answer_bytes_max).then_some(Refusal::TooManyAnswers)
+        (self.answer_bytes.total() >= limits.sessions_answer_bytes_max).then_some(Refusal::TooManyAnswers)
     }
 
     /// Records activity in the entry at `index`, and drops the answers that the client acknowledges.
@@ -288,7 +345,7 @@ impl Sessions {
             }
             let stored = first.remove();
             session.answer_bytes -= stored.bytes;
-            self.answer_bytes -= stored.bytes;
+            self.answer_bytes.remove(stored.bytes);
             self.digest = self.digest.wrapping_sub(stored.digest);
         }
         let is_empty = session.answers.is_empty();
@@ -299,12 +356,12 @@ impl Sessions {
 
     fn remove(&mut self, id: SessionId) -> Result<(), Refusal> {
         let session = self.table.remove(&id).ok_or(Refusal::SessionExpired)?;
-        self.answer_bytes -= session.answer_bytes;
         self.digest = self.digest.wrapping_sub(session.digest);
         for stored in session.answers.values() {
             self.digest = self.digest.wrapping_sub(stored.digest);
+            self.answer_bytes.remove(stored.bytes);
         }
-        let (bytes, digest) = (self.answer_bytes, self.digest);
+        let (bytes, digest) = (self.answer_bytes.total(), self.digest);
         let is_empty = self.table.is_empty();
         assert!(!is_empty || (bytes == 0 && digest == 0), "no session, {bytes} bytes, digest {digest}");
         Ok(())

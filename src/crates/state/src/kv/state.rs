@@ -18,10 +18,11 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use distribkv_base::ids::{Index, Revision, SessionId, Term};
-use distribkv_base::planted::PlantedBug;
+use distribkv_base::ids::{Index, Revision, Sequence, SessionId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::answer::{Answer, Applied, KeyValue, Refusal, WriteOutcomes};
+use super::answer_bounds::{self, AnswerBound, PendingValues};
 use super::base::Base;
 use super::batch::{self, BATCH_OPERATIONS_MAX, Meter};
 use super::codec::put_outcome;
@@ -30,7 +31,7 @@ use super::expiry::{self, STEP_MS_MAX};
 use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ReadOutcomes, Reads, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
-use super::sessions::{Admission, Sessions};
+use super::sessions::{Admission, AnswerBytes, Sessions};
 use super::steps::{NeedsMemory, Steps};
 use super::store::{Effect, Keys, Store};
 use super::sweep::{Sweep, Swept};
@@ -99,6 +100,13 @@ impl KvState {
         state.runs()[0].check_below(None).map(|()| state)
     }
 
+    /// Continues a state that is being opened with a run whose sessions a newer run replaces.
+    #[doc(hidden)]
+    pub fn with_older_run(self, run: Run) -> Result<Self, TableError> {
+        run.check_below(self.runs().first().map(|below| &**below))?;
+        Ok(Self { store: Store::of_runs(self.config, run, self.runs()), ..self })
+    }
+
     /// Continues a state that was just opened with a newer run. The caller checks that none is missing.
     pub(crate) fn with_run(self, table: TableIndex, trailer: &Bytes) -> Result<Self, TableError> {
         let (config, (run, sessions)) = (self.config, Run::open(self.config.shard, table, trailer)?);
@@ -135,9 +143,18 @@ impl KvState {
         copy_bytes_max: usize,
         source: &mut impl BlockSource,
     ) -> Result<Resolved, NeedsMemory> {
-        Resolver::new(&self.store, self.applied, source)
+        let resolved = Resolver::new(&self.store, self.applied, source)
             .in_steps(steps)
-            .command_within(command, copy_bytes_max)
+            .command_within(command, copy_bytes_max);
+        // A resend executes nothing. If it took as long as a slow original, its client would resend again.
+        if !matches!(resolved, Ok(Resolved::Done(_)))
+            && let Command::Write { id: Some(id), .. } | Command::Batch { id: Some(id), .. } = command
+            && !self.sessions.is_new(*id)
+            && self.config.planted == Planted::NONE
+        {
+            return Ok(Resolved::Done(Base::new(self.table().map(|table| &**table), self.applied)));
+        }
+        resolved
     }
 
     /// Like [`Self::resolve_query`], in bounded memory. The state may change between two calls.
@@ -462,6 +479,41 @@ impl KvState {
     #[must_use]
     pub fn session_count(&self) -> (usize, bool) {
         (self.sessions.len(), self.sessions.len() >= self.config.limits.sessions_max)
+    }
+
+    /// The size of the answers that the sessions store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_answers(&self) -> AnswerBytes {
+        self.sessions.answer_bytes()
+    }
+
+    /// The same without the answers of a session up to a sequence.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_answers_without(&self, session: SessionId, last: Sequence) -> AnswerBytes {
+        self.sessions.answer_bytes_without(session, last)
+    }
+
+    /// Whether a request with this id can store a further answer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_new_request(&self, id: RequestId) -> bool {
+        self.sessions.is_new(id)
+    }
+
+    /// Resolves the table entries that [`Self::answer_bound`] needs. It loads no separate values.
+    #[doc(hidden)]
+    pub fn resolve_answer(&self, command: &Command, source: &mut impl BlockSource) -> Resolved {
+        Resolver::new(&self.store, self.applied, source)
+            .without_values(&answer_bounds::returned_keys(command))
+    }
+
+    /// The most that the answer to a command can contain, if it is applied after the pending entries.
+    #[doc(hidden)]
+    pub fn answer_bound(&self, command: &Command, base: &Base, pending: &mut PendingValues) -> AnswerBound {
+        let bound = pending.bound(command, self.store.reading(base));
+        AnswerBound { bytes: bound.bytes.min(self.config.limits.answer_bytes_max), ..bound }
     }
 
     /// Triggers [`PlantedBug::SessionsLostOnRestart`], and has no

@@ -302,7 +302,7 @@ impl<E: Env> Replica<E> {
             // Both an entry and a read may find the index lost. No call may use the state afterwards.
             self.check_index(turn);
             self.serve(turn, Service::advance);
-            self.calls(turn).serve_streams();
+            self.calls(turn).serve_waiting();
             self.check_index(turn);
             // The calls that were just served may have proposed entries or asked for reads.
             if !self.raft.has_ready() {

@@ -46,9 +46,15 @@ impl SessionClock {
             let mut data = Vec::new();
             Command::Expire { session, last_active_index }.encode(&mut data);
             if raft.propose(data.into()).is_err() {
-                // Leadership is being transferred, or the log is full: start again with the next check.
-                return self.restart();
+                // Leadership is being transferred, or the log is full: try again with the next check.
+                self.not_proposed(session);
             }
+        }
+    }
+
+    fn not_proposed(&mut self, session: SessionId) {
+        if let Some(seen) = self.seen.get_mut(&session) {
+            seen.is_proposed = false;
         }
     }
 
@@ -108,6 +114,8 @@ mod tests {
         assert_eq!(check(&mut clock, 2, 1000, 2000), [], "it was active");
         assert_eq!(check(&mut clock, 2, 2000, 2001), [(SessionId(1), Index(2))]);
         assert_eq!(check(&mut clock, 2, 2250, 9000), [], "already proposed");
+        clock.not_proposed(SessionId(1));
+        assert_eq!(check(&mut clock, 2, 9000, 9001), [(SessionId(1), Index(2))], "its time does not restart");
     }
 
     #[test]

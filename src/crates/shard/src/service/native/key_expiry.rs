@@ -150,7 +150,7 @@ impl Leading {
     }
 }
 
-fn encoded(command: &Command) -> Bytes {
+pub(super) fn encoded(command: &Command) -> Bytes {
     let mut data = Vec::new();
     command.encode(&mut data);
     data.into()

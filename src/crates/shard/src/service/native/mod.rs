@@ -1,7 +1,9 @@
 //! The service of a hashed shard or of the system group: keys without history, and sessions.
 
+mod answer_gate;
 mod expiry;
 mod key_expiry;
+mod lookups;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,8 +20,10 @@ use distribkv_state::machine::Machine;
 use super::ApplyStep;
 use crate::route::call::{Body, Consistency, FailureKind};
 use crate::service::caller::{CallResult, Caller, Context};
+use crate::service::native::answer_gate::AnswerGate;
 use crate::service::native::expiry::SessionClock;
 use crate::service::native::key_expiry::KeyExpiry;
+use crate::service::native::lookups::Lookups;
 use crate::service::read_indexes::ReadIndexes;
 use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::shared::BlocksFor;
@@ -36,6 +40,8 @@ pub(crate) struct Native {
     pub(super) is_system: bool,
     sessions: SessionClock,
     pub(super) keys: KeyExpiry,
+    pub(super) answers: AnswerGate,
+    pub(super) lookups: Lookups,
     /// The expired keys that were freed since the start.
     pub(super) freed_keys: u64,
     reads: ReadIndexes<Read>,
@@ -79,6 +85,8 @@ impl Native {
             is_system,
             sessions,
             keys: KeyExpiry::default(),
+            answers: AnswerGate::default(),
+            lookups: Lookups::default(),
             freed_keys: 0,
             reads: ReadIndexes::new(reads_max),
             loading,
@@ -86,6 +94,12 @@ impl Native {
             loading_bytes,
             deferred,
         }
+    }
+
+    /// The answer to a write that must not be proposed, because the shard has no room for its answer.
+    pub(super) fn refuse(&mut self, command: &Command, cx: &mut Context<'_, '_>) -> Option<CallResult> {
+        let is_admitted = self.answers.admit(command, &self.state, self.lookups.pinned(), cx);
+        (!is_admitted).then_some(Err(FailureKind::Overloaded))
     }
 
     /// Applies a plain Put of a key that is in the memtable, the most common command. `None`: it is another
@@ -175,6 +189,7 @@ impl Native {
     }
 
     pub(super) fn advance(&mut self, cx: &mut Context<'_, '_>) {
+        self.answers.settle(&self.state, cx);
         self.keys.advance(&self.state, cx);
         self.state.warm(self.reads.applied(self.state.applied()).filter_map(key_of));
         while let Some(read) = self.reads.next_applied(self.state.applied()) {
@@ -260,6 +275,8 @@ impl Native {
     pub(super) fn blocks_loaded(&mut self, load: u64, blocks: &[Block], cx: &mut Context<'_, '_>) {
         if load == key_expiry::LOAD {
             self.keys.blocks_loaded(blocks);
+        } else if load == lookups::LOAD {
+            self.lookups.blocks_loaded(blocks);
         } else if let Some(mut reading) = self.loading.remove(&load) {
             self.loading_bytes -= reading.reserved;
             reading.pinned.add(blocks);
@@ -271,6 +288,7 @@ impl Native {
     pub(super) fn refuse_all(&mut self, cx: &mut Context<'_, '_>) {
         // A load that has found the damage returns no blocks.
         self.keys = KeyExpiry::default();
+        self.lookups.blocks_loaded(&[]);
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);
         self.loading_bytes = 0;
         for read in loading.chain(self.deferred.drain(..).map(|(read, _)| read)).chain(self.reads.take_all())

@@ -4,12 +4,14 @@
 //! drop and remove any file at any time.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::rc::Rc;
 
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 use distribkv_log::{TableRef, TableSet};
+use distribkv_state::engine::Run;
 use distribkv_state::engine::table::{Part, TableError, TableErrorKind};
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::kv;
@@ -97,24 +99,80 @@ impl<E: Env> GroupFiles<E> {
 pub struct OpenSnapshot<E: Env> {
     /// Newest first.
     pub runs: Vec<OpenTable<E>>,
+    /// The runs of a native shard below the newest one, in the same order. Each file has a copy of all stored
+    /// answers, so their sessions are verified one by one, and not kept.
+    pub older: Vec<(TableFile<E>, Run)>,
     pub values: Vec<ValueFile<E>>,
 }
 
+/// The files of a snapshot that are open so far, by generation.
+pub(crate) struct Opened<E: Env> {
+    tables: BTreeMap<u64, OpenTable<E>>,
+    older: BTreeMap<u64, (TableFile<E>, Run)>,
+}
+
+impl<E: Env> Default for Opened<E> {
+    fn default() -> Self {
+        Self { tables: BTreeMap::new(), older: BTreeMap::new() }
+    }
+}
+
 impl<E: Env> OpenSnapshot<E> {
-    /// Opens the files that a manifest names.
-    pub async fn open(env: &E, dir: &Path, shard: ShardId, files: &TableSet) -> Result<Self, TableReadError> {
-        Self::open_rest(env, dir, shard, files, &mut BTreeMap::new()).await
+    pub(crate) fn of_runs(runs: Vec<OpenTable<E>>) -> Self {
+        Self { runs, older: Vec::new(), values: Vec::new() }
+    }
+
+    /// Opens the snapshot that a manifest names, for [`Self::into_state`].
+    pub async fn open_as(
+        kind: Kind,
+        env: &E,
+        dir: &Path,
+        shard: ShardId,
+        files: &TableSet,
+    ) -> Result<Self, TableReadError> {
+        Self::open_rest(kind, env, dir, shard, files, &mut Opened::default()).await
     }
 
     /// The same for a snapshot that changes meanwhile. After a failure, `opened` has the files that could be
-    /// opened, by generation, for an attempt with the next snapshot.
+    /// opened, for an attempt with the next snapshot.
     pub(crate) async fn open_rest(
+        kind: Kind,
+        env: &E,
+        dir: &Path,
+        shard: ShardId,
+        files: &TableSet,
+        opened: &mut Opened<E>,
+    ) -> Result<Self, TableReadError> {
+        let mut whole = files.clone();
+        let older =
+            if kind == Kind::Kv && whole.runs.len() > 1 { whole.runs.split_off(1) } else { Vec::new() };
+        // The newest run is replaced most often, so it is opened first.
+        Self::open_tables(env, dir, shard, &whole, &mut opened.tables).await?;
+        for named in &older {
+            if let Entry::Vacant(place) = opened.older.entry(named.generation) {
+                let OpenTable { file, index, sessions } = open_table(env, dir, shard, named).await?;
+                let (run, _) = Run::open(shard, index, &sessions).map_err(|source| file.damaged(source))?;
+                place.insert((file, run));
+            }
+        }
+        let older = older.iter().filter_map(|named| opened.older.remove(&named.generation)).collect();
+        Ok(Self { older, ..Self::of_tables(dir, shard, &whole, &mut opened.tables)? })
+    }
+
+    /// Opens files with all their trailers.
+    pub async fn open(env: &E, dir: &Path, shard: ShardId, files: &TableSet) -> Result<Self, TableReadError> {
+        let opened = &mut BTreeMap::new();
+        Self::open_tables(env, dir, shard, files, opened).await?;
+        Self::of_tables(dir, shard, files, opened)
+    }
+
+    async fn open_tables(
         env: &E,
         dir: &Path,
         shard: ShardId,
         files: &TableSet,
         opened: &mut BTreeMap<u64, OpenTable<E>>,
-    ) -> Result<Self, TableReadError> {
+    ) -> Result<(), TableReadError> {
         let open = |named: &TableRef| {
             let (env, dir, named) = (env.clone(), dir.to_path_buf(), *named);
             async move { open_table(&env, &dir, shard, &named).await }
@@ -128,7 +186,15 @@ impl<E: Env> OpenSnapshot<E> {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        failure.map_or(Ok(()), Err)?;
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn of_tables(
+        dir: &Path,
+        shard: ShardId,
+        files: &TableSet,
+        opened: &mut BTreeMap<u64, OpenTable<E>>,
+    ) -> Result<Self, TableReadError> {
         let mut take = |named: &TableRef| {
             let path = || dir.join(distribkv_log::table_name(shard, named.generation));
             opened
@@ -138,7 +204,7 @@ impl<E: Env> OpenSnapshot<E> {
         let runs = files.runs.iter().map(&mut take).collect::<Result<_, _>>()?;
         let values =
             files.values.iter().map(|named| ValueFile::open(take(named)?)).collect::<Result<_, _>>()?;
-        Ok(Self { runs, values })
+        Ok(Self { values, ..Self::of_runs(runs) })
     }
 
     /// Returns the state that the files contain.
@@ -148,6 +214,11 @@ impl<E: Env> OpenSnapshot<E> {
         config: kv::Config,
     ) -> Result<(GroupState, GroupFiles<E>), TableReadError> {
         let (mut state, mut files) = (GroupState::new(kind, config), GroupFiles::default());
+        for (file, run) in self.older.into_iter().rev() {
+            let GroupState::Kv(below) = state else { panic!("the snapshot was opened as another kind") };
+            state = GroupState::Kv(below.with_older_run(run).map_err(|source| file.damaged(source))?);
+            files.edit(&[], Some(file), Vec::new());
+        }
         for OpenTable { file, index, sessions } in self.runs.into_iter().rev() {
             state = state.with_run(index, &sessions).map_err(|source| file.damaged(source))?;
             files.edit(&[], Some(file), Vec::new());

@@ -427,7 +427,7 @@ impl<'a, E: Env> Receiver<'a, E> {
             renamed.push((part, path));
         }
         env.sync_dir(dir).await.map_err(failed(dir))?;
-        let opened = OpenSnapshot::open(*env, dir, fetch.shard, files).await;
+        let opened = OpenSnapshot::open_as(fetch.kind, *env, dir, fetch.shard, files).await;
         opened.and_then(|opened| opened.into_state(fetch.kind, fetch.kv)).map_err(FetchError::Damaged)
     }
 
