@@ -178,8 +178,13 @@ impl<E: Env> InstanceTask<E> {
         };
         let found = self.call(Request::Query { query, consistency: Consistency::Linearizable }).await?;
         let Body::Query(kv::QueryAnswer::Scan { kvs, .. }) = found else { return Ok(own) };
+        // The keys of earlier restores remain, so the source is the cluster with the newest instance.
+        let instances =
+            kvs.iter().filter_map(|it| Some((it.mod_revision, it.key.strip_suffix(b"/instance")?)));
+        let Some((_, source)) = instances.max() else { return Ok(own) };
         let has_record = |level: &Level| {
-            kvs.iter().any(|it| it.key.ends_with(Finalization::key_suffix(*level).as_bytes()))
+            let key = [source, Finalization::key_suffix(*level).as_bytes()].concat();
+            kvs.iter().any(|it| it.key == key)
         };
         Ok(own.pending().rfind(has_record).unwrap_or(own))
     }
