@@ -12,6 +12,9 @@ use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::print::note;
 
+/// After this time without a report, the nodes count an archiver as stopped.
+const SILENCE_MS_MAX: u64 = 30_000;
+
 /// Changes the settings of the whole cluster, and finalizes its upgrade
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -51,6 +54,8 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
 }
 
 async fn finalize(context: &Context, is_forced: bool) -> Result<(), Failure> {
+    // Unlike the following reads, this one is retried. So it waits for a slow login or a starting node.
+    context.clerk.shards().await?;
     let nodes = context.statuses().await?;
     let enabled = check_versions(context, &nodes).await?;
     check_archivers(context, &nodes, enabled, is_forced).await?;
@@ -103,17 +108,24 @@ async fn check_archivers(
     let reports = match newest_reports(context, nodes).await {
         Some(reports) => reports,
         None if is_forced => return Ok(()),
-        None => return Err(Failure::unavailable("cannot finalize: no node lists the archivers; try again")),
+        None => {
+            return Err(Failure::unavailable(
+                "cannot finalize: no node lists the archivers; try again, or pass --force",
+            ));
+        }
     };
     // A node of 0.5.0 does not report the format of its finalization.
     let first_format = if enabled == 0 { Level::SHARD_BATCHES.backup_format() } else { 0 };
     let format = reports.pending_backup_format.max(first_format);
     let outdated = reports.archivers.iter().filter(|it| it.backup_format < format);
+    let has_new_node = nodes.iter().flat_map(|it| &it.status).any(|it| it.uptime_ms <= SILENCE_MS_MAX);
     let mut obstacles = Vec::new();
     for archiver in outdated.filter_map(|it| it.status.as_ref()).filter(|it| native_point(it).is_some()) {
         let text =
             format!("the {} has not confirmed that it reads backups of format {format}", name_of(archiver));
-        if is_forced || archiver.stopped {
+        // Shortly after a start of the nodes, a silent archiver may not have reached them yet.
+        let has_reported_end = archiver.report_age_ms <= SILENCE_MS_MAX;
+        if is_forced || (archiver.stopped && (has_reported_end || !has_new_node)) {
             note(format_args!("warning: {text}; upgrade it, or it may save no native keys"));
         } else {
             obstacles.push(text);
