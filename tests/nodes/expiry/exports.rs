@@ -99,3 +99,14 @@ async fn no_proxy_makes_an_export_lose_times_silently() {
         assert_eq!(cluster.dir().join("keys").exists(), code == 0);
     }
 }
+
+#[tokio::test]
+async fn an_export_may_pass_through_pandas() {
+    let cluster = Cluster::quick(1).await;
+    let lines = r#"{"create_revision":2,"key":"a\/1","ttl_ms":1799481.0,"value":"1","value_base64":null}
+        {"create_revision":2,"key":"a\/2","ttl_ms":null,"value":null,"value_base64":"MA=="}
+        {"key":"a\/3","ttl_ms":"7200000","value":"2"}"#;
+    fs::write(cluster.dir().join("edited"), lines).expect("the directory exists");
+    cluster.kvctl("import edited").await.assert_prints(&["ok keys=3 "]);
+    assert_times_match_values(&export(&cluster).await);
+}

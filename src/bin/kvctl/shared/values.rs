@@ -41,10 +41,16 @@ pub fn check_ttl_ms(ttl_ms: u64) -> Result<u64, InvalidTtl> {
 /// Reads the JSON field `ttl_ms`. The parser's own error would not name it.
 pub fn read_ttl_ms<'a, D: Deserializer<'a>>(field: D) -> Result<Option<u64>, D::Error> {
     let Some(value) = Option::<Value>::deserialize(field)? else { return Ok(None) };
-    value
-        .as_u64()
-        .map(Some)
-        .ok_or_else(|| D::Error::custom("`ttl_ms` must be a positive integer such as 5000"))
+    let invalid = || D::Error::custom("`ttl_ms` must be a positive integer such as 5000");
+    whole_number(&value).map(Some).ok_or_else(invalid)
+}
+
+/// pandas writes the integers of a column with gaps as floats, and protobuf's JSON has them in strings.
+fn whole_number(value: &Value) -> Option<u64> {
+    let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
+    // The JSON parser may miss the last bit of a number with many digits.
+    let is_whole = (number - number.round()).abs() <= number.abs() * 2.0 * f64::EPSILON;
+    (is_whole && number >= 0.0).then_some(number.round() as u64)
 }
 
 /// A name that a created keyspace can have.
@@ -126,6 +132,14 @@ mod tests {
         assert!(ttl_ms("100y").is_err_and(|it| it.ends_with("h and d")));
         for bad in ["", "0", "-1", "never", "36600d", "18446744073709551615s"] {
             assert!(ttl_ms(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_fraction_is_no_whole_number() {
+        let read = |text| whole_number(&serde_json::from_str(text).expect(text));
+        for bad in ["3155759999999.9", "1.000001", "-1.0", r#""NaN""#, r#""inf""#, r#""""#, "true", "[1]"] {
+            assert_eq!(read(bad), None, "{bad}");
         }
     }
 

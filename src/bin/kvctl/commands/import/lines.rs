@@ -161,6 +161,7 @@ mod tests {
     use std::io::{self, BufReader};
 
     use distribkv_client::wire::v1;
+    use distribkv_state::kv::TTL_MS_MAX;
     use proptest::collection::vec;
     use proptest::prelude::*;
     use proptest::sample::Index;
@@ -215,7 +216,8 @@ mod tests {
             (br#"{"key":"k","value_base64":"!"}"#, "`value_base64` is not base64"),
             (br#"{"key":"k","value":"v","ttl_ms":0}"#, "from 1ms to 100 years"),
             (br#"{"key":"k","value":"v","ttl_ms":-1}"#, "`ttl_ms` must be a positive integer"),
-            (br#"{"key":"k","value":"v","ttl_ms":5000.0}"#, "`ttl_ms` must be a positive integer"),
+            (br#"{"key":"k","value":"v","ttl_ms":5000.5}"#, "`ttl_ms` must be a positive integer"),
+            (br#"{"key":"k","value":"v","ttl_ms":"5s"}"#, "`ttl_ms` must be a positive integer"),
             (br#"{"key":"k","value":7}"#, "expected a string at column 20"),
             (br#"{"key":"k","value":"v","value":"w"}"#, "duplicate field `value`"),
             (br#"{"key":"k","value":"v","event":"put"}"#, "unknown field `event`"),
@@ -276,6 +278,18 @@ mod tests {
             let is_between_lines = cut == 0 || text[cut - 1] == b'\n' || text[cut] == b'\n';
             let expected = (before.len() as u64 + 1, LineFault::CutOff.to_string());
             prop_assert_eq!(fault, (!is_between_lines).then_some(expected));
+        }
+
+        #[test]
+        fn a_time_may_have_any_form_of_a_whole_number(ms in 1..=TTL_MS_MAX) {
+            for number in [format!("{ms}"), format!("{ms}.0"), format!("{ms}.000000"), format!("{ms:.18e}")] {
+                for field in [format!("{number:?}"), number] {
+                    let line = format!(r#"{{"key":"k","value":"v","ttl_ms":{field}}}"#);
+                    let (records, fault) = read(line.as_bytes());
+                    prop_assert_eq!(fault, None, "{}", line);
+                    prop_assert_eq!(records[0].ttl_ms, Some(ms));
+                }
+            }
         }
 
         #[test]
