@@ -4,11 +4,14 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use distribkv_base::http2::frame::PREFACE;
 use distribkv_edge::EdgeLimits;
+use distribkv_edge::connection::accept::bind;
+use distribkv_env::Env as _;
 
 use crate::h2_client::{WAIT_MAX, call, connect, get, request, run, whole};
 use crate::raw::assert_serves;
-use crate::support::{Order, TestEdge};
+use crate::support::{Order, TestEdge, with_pipe};
 use crate::wait::wait_until;
 use crate::wire::time_to_close;
 
@@ -39,7 +42,8 @@ fn a_burst_of_clients_is_served_despite_the_handshake_limit() {
 
 #[test]
 fn silent_connections_are_closed_in_favour_of_new_ones() {
-    let edge = TestEdge::start_with(EdgeLimits { handshakes_max: 2, ..EdgeLimits::DEFAULT });
+    let edge =
+        TestEdge::start_with(EdgeLimits { handshakes_max: 2, connections_max: 3, ..EdgeLimits::DEFAULT });
     let mut silent: Vec<_> =
         (0..5).map(|_| TcpStream::connect(edge.address).expect("the edge listens")).collect();
     assert_serves(&edge);
@@ -47,6 +51,40 @@ fn silent_connections_are_closed_in_favour_of_new_ones() {
         time_to_close(&mut silent[0]) < Duration::from_secs(5),
         "the oldest silent connection must be closed"
     );
+}
+
+#[test]
+fn silent_connections_of_one_listener_return_their_sockets_to_another() {
+    let limits =
+        EdgeLimits { handshake_timeout: Duration::from_secs(3600), ..EdgeLimits::for_connections(32) };
+    with_pipe(limits, 1, async |env, edge, _| {
+        let [first, second] = [(); 2].map(|()| {
+            let mut bound = bind("127.0.0.1", 0, 1).expect("the loopback has a free port");
+            let listener = bound.cores.remove(0).remove(0);
+            let edge = edge.clone();
+            env.spawn(async move { edge.accept(listener, drop).await });
+            bound.addresses[0]
+        });
+        let open = |address, bytes: &[u8]| {
+            let mut stream = TcpStream::connect(address).expect("the edge listens");
+            stream.write_all(bytes).and_then(|()| stream.set_nonblocking(true)).expect("it is open");
+            stream
+        };
+        let until_answered = async |stream: &TcpStream| {
+            let start = env.now();
+            while !stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0) {
+                assert!(env.now().since(start) < WAIT_MAX, "a client gets no socket");
+                env.sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let mut streams = Vec::from_iter((0..28).map(|_| open(first, b"")));
+        // The first client is accepted after the silent connections. The others need their sockets.
+        for address in [first].into_iter().chain([second; 24]) {
+            let client = open(address, PREFACE);
+            until_answered(&client).await;
+            streams.push(client);
+        }
+    });
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Handshakes at the limits of a node: many at once, and without a further thread.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use distribkv::edge::EdgeLimits;
@@ -32,6 +33,26 @@ async fn more_slow_handshakes_than_the_limit_of_silent_connections_all_succeed()
     let mut head = [0; 4];
     streams.retain_mut(|stream| stream.read_exact(&mut head).is_ok() && head[3] == SETTINGS);
     assert_eq!(streams.len(), clients, "{:?}", cluster.node(1).process().output_lines());
+}
+
+#[tokio::test]
+async fn clients_that_are_late_with_their_hello_use_the_free_room() {
+    let clients = EdgeLimits::DEFAULT.handshakes_max + 100;
+    if raise_open_files().expect("a limit") < 4 * clients as u64 {
+        return skip("the limit on open files is too low");
+    }
+    let pki = Pki::new();
+    let cluster = pki.cluster(1, "--cores 1 --cert-file node.crt --key-file node.key").await;
+    let address = &cluster.node(1).address;
+    let silent = Vec::from_iter((0..clients).map(|_| TcpStream::connect(address).expect("the node listens")));
+    // This client is accepted after the silent ones, so the node has made room for all of them.
+    let page = b"GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    exchange(&pki, "client", address, &[], page).expect("a handshake");
+    let is_open = |stream: &&TcpStream| {
+        let read = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+        read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    assert_eq!(silent.iter().filter(is_open).count(), clients);
 }
 
 #[tokio::test]

@@ -12,8 +12,8 @@
 //!
 //! Invariants:
 //! - The address stays bound from the check that it is free until the node listens on it.
-//! - Connections that have not identified themselves have their own limit and timeout, so they never keep
-//!   others out. Only the time that the node waits for a connection counts against it.
+//! - Connections that have not identified themselves have a timeout, and are evicted when others need their
+//!   places. Only the time that the node waits for a connection counts against it.
 //! - A core has at most `sockets_max` accepted sockets besides its links, so clients cannot take the file
 //!   descriptors of the node.
 //!
@@ -42,7 +42,7 @@ use crate::keyspace::Store;
 use crate::scope::port::{BACKLOG, Entrance};
 
 /// The most free connections that the handshakes of a listener may use. It bounds the queue of signatures.
-const TLS_HANDSHAKES_MAX: usize = 4096;
+const BORROWED_PLACES_MAX: usize = 4096;
 
 /// The handshakes that the port of a keyspace may have although other ports have taken all places.
 const GUARANTEED_HANDSHAKES: usize = 4;
@@ -191,6 +191,7 @@ impl<E: Env, S: Store> Acceptor<E, S> {
         handshakes: Rc<Handshakes>,
         on_peer: Rc<dyn Fn(TcpIo)>,
     ) -> Self {
+        edge.slots().register(&handshakes);
         Self { edge: edge.clone(), entrance, handshakes, on_peer, own: Occupancy::default() }
     }
 
@@ -226,11 +227,12 @@ impl<E: Env, S: Store> Acceptor<E, S> {
             let free = scope.limits().connections_max.saturating_sub(self.edge.connections());
             let fit = if !self.edge.slots().has_socket_for(self.entrance, scope.limits()) {
                 handshakes.evict_silent(scope.env().now());
+                self.edge.slots().reclaim_sockets(scope.env().now());
                 Fit::No { retry_after: SOCKET_PAUSE }
             } else if is_of_keyspace && self.own.count() < GUARANTEED_HANDSHAKES {
                 Fit::Yes
             } else {
-                handshakes.make_room(free.min(TLS_HANDSHAKES_MAX), scope.env().now())
+                handshakes.make_room(free.min(BORROWED_PLACES_MAX), scope.env().now())
             };
             match fit {
                 Fit::Yes => return,

@@ -4,9 +4,9 @@
 //! the node's cryptography does not count.
 //!
 //! Invariants:
-//! - No connection is accepted while `count_max` ones are [`Stage::Unidentified`], except for the few that
-//!   are guaranteed to the port of each keyspace.
-//! - TLS handshakes take longer, so they may also use the free places for client connections of the core.
+//! - A listener has `count_max` places, and the port of each keyspace a few more. Beyond them, connections in
+//!   any stage borrow the free places for client connections of the core.
+//! - If `count_max` connections are [`Stage::Unidentified`], no TLS handshake is evicted for a place.
 //! - Only a connection with a silence of [`GRACE`] is evicted. Until there is one, new connections stay in
 //!   the kernel's backlog, so that a burst of reconnecting clients is served and not closed.
 //! - An evicted connection that makes progress before it is closed gets its place back.
@@ -70,12 +70,13 @@ impl Handshakes {
     pub(crate) fn make_room(&self, free: usize, now: Instant) -> Fit {
         loop {
             let total: usize = self.stages.iter().map(|stage| stage.borrow().len()).sum();
+            if total < self.count_max.max(free) {
+                return Fit::Yes;
+            }
             let stages: &[Stage] = if self.in_stage(Stage::Unidentified).borrow().len() >= self.count_max {
                 &[Stage::Unidentified]
-            } else if total >= self.count_max.max(free) {
-                &[Stage::Unidentified, Stage::Tls]
             } else {
-                return Fit::Yes;
+                &[Stage::Unidentified, Stage::Tls]
             };
             let first = |stage: &Stage| Some((*self.in_stage(*stage).borrow().first_key_value()?.0, *stage));
             let Some((key, stage)) = stages.iter().filter_map(first).min_by_key(|(key, _)| *key) else {
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_handshakes_use_the_free_places_of_clients() {
+    fn connections_in_any_stage_use_the_free_places_of_clients() {
         let handshakes = Rc::new(Handshakes::new(1));
         let clients = [0, 1, 2].map(|millis| handshakes.begin(at(millis)));
         clients[..2].iter().for_each(|client| client.enter(Stage::Tls, at(5)));
@@ -185,7 +186,8 @@ mod tests {
             assert_eq!(handshakes.make_room(free, at(5000)), Fit::Yes);
             clients.each_ref().map(Handshake::is_evicted)
         };
-        assert_eq!(evicted_with(9), [false, false, true]);
+        assert_eq!(evicted_with(4), [false, false, false]);
+        assert_eq!(evicted_with(3), [false, false, true]);
         clients[2].enter(Stage::Signing, at(5000));
         assert_eq!(evicted_with(4), [false, false, false]);
         assert_eq!(evicted_with(3), [true, false, false]);

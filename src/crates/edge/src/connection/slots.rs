@@ -3,14 +3,16 @@
 //! HTTP/1 connections have their own limit, so that probes work while gRPC clients are refused. From its
 //! first request to the gateway on, a connection counts as a gRPC connection instead.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
-use distribkv_env::Env;
 use distribkv_env::metrics::{Metric, Readings};
 use distribkv_env::occupancy::{Occupancy, Place};
 use distribkv_env::signal::Signal;
+use distribkv_env::{Env, Instant};
 use distribkv_shard::share::Share;
 
+use super::handshakes::Handshakes;
 use crate::keyspace::Store;
 use crate::limits::EdgeLimits;
 use crate::scope::Scope;
@@ -22,6 +24,8 @@ pub(super) struct Slots {
     http: Occupancy,
     /// The accepted sockets that are no admitted links.
     sockets: Occupancy,
+    /// The handshakes of all listeners.
+    handshakes: RefCell<Vec<Weak<Handshakes>>>,
     /// Raised when a connection or a guest ends.
     pub(super) ended: Signal,
     /// The refused connections that wait until their client has read its GOAWAY.
@@ -42,6 +46,20 @@ impl Slots {
             Role::Metrics | Role::Peers => 0,
         };
         self.sockets.count() + left_free < limits.sockets_max()
+    }
+
+    /// Adds the handshakes of a listener. Several listeners may share them.
+    pub(super) fn register(&self, handshakes: &Rc<Handshakes>) {
+        let mut all = self.handshakes.borrow_mut();
+        all.retain(|other| other.upgrade().is_some_and(|other| !Rc::ptr_eq(&other, handshakes)));
+        all.push(Rc::downgrade(handshakes));
+    }
+
+    /// Evicts the silent connections in borrowed places, so that those of one listener block no other.
+    pub(super) fn reclaim_sockets(&self, now: Instant) {
+        for handshakes in self.handshakes.borrow().iter().filter_map(Weak::upgrade) {
+            handshakes.make_room(0, now);
+        }
     }
 
     pub(super) fn take_socket(&self) -> Place {

@@ -45,7 +45,7 @@ pub struct EdgeLimits {
     pub connections_max: usize,
     /// Connections of one listener that have not sent enough bytes yet to tell a client from a peer. A
     /// further connection waits in the kernel's backlog, or replaces the oldest one if that was silent for
-    /// a second. TLS handshakes may also use 4096 of the places that `connections_max` has left. 1024.
+    /// a second. They may also use 4096 of the places that `connections_max` has left. 1024.
     pub handshakes_max: usize,
     /// Open streams of one connection, as announced in SETTINGS. Further streams are refused. Long-lived
     /// calls, such as Watch and Lock, raise the announced limit. 1024.
