@@ -549,6 +549,22 @@ def test_an_unfence_does_not_skip_the_member_behind_a_closed_forward(scene):
     mirror.call("unfence", ",".join(member.client_url for member in members))
 
 
+def test_an_unfence_needs_evidence_that_an_unreachable_member_has_stopped(scene: Scene) -> None:
+    members, node = scene.three(), scene.node()
+    *others, hidden = members
+    hidden.settings["advertise-client-urls"] = f"http://127.0.0.1:{free_port()}"
+    set_initial_cluster(members)
+    start_all([*members, node])
+    forward = forward_to(scene, hidden)
+    mirror = scene.mirror([*others, forward], node)
+    mirror.start()
+    mirror.fence()
+    forward.kill()
+    assert "perhaps a forward" in mirror.refusal(UNKNOWN, "unfence", *mirror.source)
+    hidden.stop()
+    mirror.call("unfence", *mirror.source)
+
+
 def test_a_forced_promotion_warns_of_members_that_it_cannot_see(scene):
     _, forward, mirror = forwarded(scene, "advertise-client-urls", "initial-advertise-peer-urls")
     forward.kill()

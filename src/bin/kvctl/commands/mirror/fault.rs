@@ -112,7 +112,7 @@ pub enum MirrorFault {
     NotSealed(Duration),
     #[error(
         "the source takes writes now, but its member at {0} does not answer, and may still deliver the \
-         alarm. Repair or stop that member. If its host is off, leave its address out"
+         alarm. Repair or stop that member. If it has stopped or its host is off, leave its address out"
     )]
     MayHoldAlarm(String),
     #[error("interrupted")]

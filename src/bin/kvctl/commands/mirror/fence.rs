@@ -12,7 +12,7 @@ use distribkv_archive::mirroring::{End, Fence, KeyspaceFence, Peer as _};
 use distribkv_base::ids::Revision;
 use distribkv_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use distribkv_client::wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use distribkv_state::mvcc::{LeaseId, Stage};
+use distribkv_state::mvcc::{LeaseId, Mirror, Stage};
 use tokio::time::{Instant, sleep};
 
 use super::args::quoted;
@@ -20,7 +20,7 @@ use super::fault::MirrorFault;
 use super::members::behind_forward;
 use super::pair::Pair;
 use super::ports::{Port, probe};
-use super::recorded::dialed;
+use super::recorded::{Members, Recorded, dialed};
 use super::remote::Remote;
 use super::source::{PROBE_TIMEOUT, members_at};
 
@@ -37,6 +37,7 @@ pub struct SourceFence<'a> {
     pair: &'a Pair<'a>,
     keyspace: Option<KeyspaceFence<'a, Remote>>,
     prefetched_ttls: BTreeMap<LeaseId, u64>,
+    members: Members,
 }
 
 impl<'a> SourceFence<'a> {
@@ -48,7 +49,12 @@ impl<'a> SourceFence<'a> {
             mirror_id: pair.target.id,
             mirror_address: format!("{endpoints} --source-keyspace {target_keyspace}"),
         });
-        Self { pair, keyspace, prefetched_ttls: BTreeMap::new() }
+        Self { pair, keyspace, prefetched_ttls: BTreeMap::new(), members: Members::default() }
+    }
+
+    /// Takes the ports that show whether a member has stopped. The target may be lost when they are needed.
+    pub fn with_members_of(self, mirror: &Mirror) -> Self {
+        Self { members: Recorded::of(mirror).members, ..self }
     }
 
     /// Fails if the source has a version or an alarm that could lift the fence.
@@ -137,8 +143,11 @@ impl<'a> SourceFence<'a> {
             while let Err(error) = calls.alarms_at(address).await {
                 if error.is_from_learner() {
                     break;
-                } else if probe(dialed.clone()).await.port == Port::Closed {
-                    let Some(member) = behind_forward(&self.pair.source, &dialed).await? else { break };
+                }
+                let probed = probe(dialed.clone()).await;
+                if probed.port == Port::Closed {
+                    let member = behind_forward(&self.pair.source, &probed, &self.members).await?;
+                    let Some(member) = member else { break };
                     return Err(MirrorFault::MayHoldAlarm(format!(
                         "{address}, perhaps a forward to {member},"
                     )));

@@ -1,4 +1,4 @@
-//! Finds the addresses at which a promotion can see whether the members of the source still run.
+//! Finds the addresses at which `promote` and `unfence` can see whether the source's members still run.
 //!
 //! A closed port shows that a member has stopped only if that was its own port. An address of `SOURCE` may be
 //! a forward or a proxy, and an advertised one may belong to another network, or be the loopback of a pod. So
@@ -53,10 +53,8 @@ fn classify(
     probes.retain(|it| is_local || !it.is_loopback());
     // A firewall often hides the peer ports.
     probes.retain(|it| clients.contains(&it.address) || is_open(it));
-    // An address that several members advertise is a load balancer.
-    let owners = |address| listed.iter().filter(move |it| addresses_of(it).contains(address)).map(|it| it.id);
     let is_visible = |member: &Member| {
-        let mut own = probes.iter().filter(|it| owners(&it.address).eq([member.id]));
+        let mut own = probes.iter().filter(|it| is_own(listed, member, &it.address));
         // A member without a name has never started.
         member.name.is_empty() || own.any(|it| is_open(it) || !answering.contains(&member.id))
     };
@@ -71,16 +69,48 @@ fn classify(
     Members { clients, peers, visible: Some(visible) }
 }
 
-/// An address of a running member that a closed address of `SOURCE` may have been a forward to.
-pub async fn behind_forward(source: &Source, closed: &str) -> Result<Option<String>, MirrorFault> {
-    let (listed, closed) = (list(source).await?, sockets_of([closed.to_owned()]).await);
-    if sockets_of(listed.iter().flat_map(clients_of)).await.iter().any(|it| closed.contains(it)) {
-        return Ok(None);
-    }
-    let answering = answering_ids(source).await?;
-    let others = listed.iter().filter(|it| !it.is_learner && !answering.contains(&it.id));
-    let probes = probe_all(others.flat_map(clients_of)).await;
-    Ok(probes.into_iter().find(|it| it.port == Port::Open).map(|it| it.address))
+/// A member that may still run, and that a closed address of `SOURCE` may have been a forward to.
+pub async fn behind_forward(
+    source: &Source,
+    closed: &Probed,
+    recorded: &Members,
+) -> Result<Option<String>, MirrorFault> {
+    let listed = list(source).await?;
+    let (answering, probes) =
+        tokio::join!(answering_ids(source), probe_all(listed.iter().flat_map(addresses_of)));
+    let member = maybe_running(&listed, &answering?, &probes, closed, recorded);
+    Ok(member.map(|it| format!("{:x} ({})", it.id, clients_of(it).join(", "))))
+}
+
+/// A member that does not answer has stopped only if the ports at which it was seen refuse connections.
+fn maybe_running<'a>(
+    listed: &'a [Member],
+    answering: &[u64],
+    probes: &[Probed],
+    closed: &Probed,
+    recorded: &Members,
+) -> Option<&'a Member> {
+    let are_visible = recorded.are_visible_here();
+    let own_ports = |member: &Member| -> Vec<_> {
+        let was_seen = |address| recorded.clients.contains(address) || recorded.peers.contains(address);
+        let seen = probes.iter().filter(|it| are_visible && was_seen(&it.address));
+        seen.filter(|it| is_own(listed, member, &it.address)).collect()
+    };
+    let has_stopped = |member: &Member| {
+        let ports = own_ports(member);
+        !ports.is_empty() && ports.iter().all(|it| it.port == Port::Closed)
+    };
+    // The port of one member leads to no other.
+    let owner = listed.iter().find(|member| own_ports(member).iter().any(|it| it.is_among(&closed.sockets)));
+    let candidates = owner.map_or(listed, std::slice::from_ref);
+    let mut voters = candidates.iter().filter(|it| !it.is_learner && !it.name.is_empty());
+    voters.find(|it| !answering.contains(&it.id) && !has_stopped(it))
+}
+
+/// An address that several members advertise is a load balancer.
+fn is_own(listed: &[Member], member: &Member, address: &str) -> bool {
+    let owners = listed.iter().filter(|it| addresses_of(it).iter().any(|other| other == address));
+    owners.map(|it| it.id).eq([member.id])
 }
 
 /// The target may take over the addresses of the source. If it lists none, a promotion only refuses more.
@@ -119,6 +149,37 @@ mod tests {
         let members = [1, 2].map(|id| Member { id, ..member.clone() });
         let probes = vec![Probed { address, sockets: Vec::new(), port: Open }];
         assert_eq!(classify(&members, &[1], probes, &[]).visible, Some(Visible::Nowhere));
+    }
+
+    #[test]
+    fn only_its_own_closed_ports_show_that_a_member_has_stopped() {
+        let probed = |number: u16, port| {
+            let socket = SocketAddr::from(([192, 0, 2, 1], number));
+            Probed { address: socket.to_string(), sockets: vec![socket], port }
+        };
+        let listed = [1, 2].map(|id: u16| {
+            let [client_ur_ls, peer_ur_ls] = [id, 10 + id].map(|it| vec![probed(it, Open).address]);
+            Member { id: id.into(), name: "a".into(), client_ur_ls, peer_ur_ls, is_learner: false }
+        });
+        let probes = |[client, peer]: [Port; 2]| {
+            vec![probed(1, Open), probed(11, Open), probed(2, client), probed(12, peer)]
+        };
+        let (own, forward) = (2, 99);
+        for (closed, answering, at_fence, now, expected) in [
+            (forward, &[1][..], [Open, Open], [Closed, Closed], None),
+            (forward, &[1], [Open, Silent], [Closed, Silent], None),
+            (forward, &[1, 2], [Open, Open], [Open, Open], None),
+            (forward, &[1], [Open, Open], [Open, Open], Some(2)),
+            (forward, &[1], [Open, Open], [Silent, Silent], Some(2)),
+            (forward, &[1], [Closed, Closed], [Closed, Closed], Some(2)),
+            (forward, &[], [Open, Open], [Closed, Closed], Some(1)),
+            (own, &[], [Open, Open], [Closed, Closed], None),
+            (own, &[1], [Open, Open], [Closed, Open], Some(2)),
+        ] {
+            let recorded = classify(&listed, &[1, 2], probes(at_fence), &[]);
+            let found = maybe_running(&listed, answering, &probes(now), &probed(closed, Closed), &recorded);
+            assert_eq!(found.map(|it| it.id), expected, "{closed} {answering:?} {at_fence:?} {now:?}");
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub struct Recorded<'a> {
     pub members: Members,
 }
 
+#[derive(Default)]
 pub struct Members {
     pub clients: BTreeSet<String>,
     pub peers: BTreeSet<String>,

@@ -53,6 +53,7 @@ pub async fn fence(
     }
     record_members(pair).await?;
     let status = check(pair, &fence).await?;
+    let fence = fence.with_members_of(&status.mirror);
     note(format_args!("to undo the fence, run `{unfence}`"));
     if pair.source.remote.is_none() {
         note(
@@ -199,8 +200,8 @@ pub async fn unfence(context: &MirrorContext<'_>, pair: &Pair<'_>) -> Result<(),
         let text = "the mirror is promoted, and a source that took writes again would be a second history";
         return Err(MirrorFault::Refused(text.into()).into());
     }
-    pair.following().await?;
-    match open(context, pair, &SourceFence::new(pair, context.keyspace)).await {
+    let fence = SourceFence::new(pair, context.keyspace).with_members_of(&pair.following().await?.mirror);
+    match open(context, pair, &fence).await {
         Err(fault @ MirrorFault::MayHoldAlarm(_)) => {
             let again = context.command("unfence", &pair.address);
             return Err(MirrorFault::StillFenced(fault.into(), again).into());
