@@ -3,10 +3,11 @@
 import shutil
 import sysconfig
 import venv
+from pathlib import Path
 
 import pytest
 
-from fleet import NativeNode
+from fleet import NativeNode, Store
 from pages import CHECKS, ROOT, LocalCluster, Reader, blocks, commands
 from processes import run
 
@@ -24,6 +25,28 @@ func main() {
     fmt.Println(visit, err, session.TTL > 0)
     %s
     fmt.Println(result.Succeeded, err)
+}
+"""
+# Both print the answer of a request, which is the argument of their first run, and the tokens of five locks.
+PYTHON_USER = """import sys, distribkv, recipes
+with distribkv.Clerk("localhost:10001", timeout=60) as clerk:
+    print(recipes.once(clerk, "pay", 3600, sys.argv[1].encode).decode())
+    for _ in range(5):
+        lock = recipes.Lock(clerk, "{7}/lock", 3600)
+        print(lock.token)
+        lock.release()
+"""
+GO_USER = """package main
+import ("context"; "fmt"; "os"; "time"; "distribkv.example/distribkv")
+func must[T any](value T, err error) T { if err != nil { panic(err) }; return value }
+func main() {
+    ctx := context.Background()
+    c := must(distribkv.New(distribkv.Config{Endpoints: []string{"localhost:10001"}, Timeout: time.Minute}))
+    fmt.Println(string(must(Once(ctx, c, "pay", time.Hour, func() []byte { return []byte(os.Args[1]) }))))
+    for range 5 {
+        lock := must(Acquire(ctx, c, "{7}/lock", time.Hour))
+        fmt.Println(must(lock.Token, lock.Release(ctx)))
+    }
 }
 """
 
@@ -103,6 +126,43 @@ def test_recipes_in_go(go):
     go.save("recipes/recipes_test.go", (CHECKS / "recipes_test.go").read_text())
     assert go.run("gofmt -d recipes") == ""
     assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 7
+
+
+def test_answers_and_tokens_survive_imports_and_restores(
+    wheel: Reader, go: Reader, kvserver: Store, directory: Path, tmp_path: Path
+) -> None:
+    tokens: list[int] = []
+
+    def use(work: str) -> None:
+        for output in [wheel.run(f"python user.py {work}"), go.run(f"user/user {work}")]:
+            answer, *numbers = output.split()
+            tokens.extend(map(int, numbers))
+            assert (answer, tokens) == ("first", sorted(set(tokens))), work
+
+    with NativeNode("moved", kvserver, directory) as node:
+        wheel.save("recipes.py", "".join(blocks(RECIPES, "python")))
+        wheel.save("user.py", PYTHON_USER, [node.address])
+        go.save("user/page.go", "\n".join(blocks(RECIPES, "go")).replace("package recipes", "package main"))
+        go.save("user/main.go", GO_USER, [node.address])
+        go.run("go build -o user/user ./user")
+        node.start()
+        use("first")
+        # In the second round, the tokens are above the revisions even after the restore.
+        for number in range(2):
+            export, backup = tmp_path / f"{number}.jsonl", tmp_path / f"{number}.backup"
+            node.kvctl("export", str(export))
+            node.stop()
+            shutil.rmtree(node.data)
+            node.start()
+            node.kvctl("import", str(export))
+            node.kvctl("backup", str(backup))
+            use("imported")
+            node.stop()
+            shutil.rmtree(node.data)
+            run(kvserver.program, "restore", "--from", backup, *node.identity_flags(), *kvserver.small_flags)
+            node.start()
+            use("restored")
+    assert len(tokens) == 50
 
 
 def test_programs_in_python(wheel, plain):

@@ -15,6 +15,8 @@ import recipes
 # No check needs a key with the short time to be alive, or one with the long time to expire.
 SHORT, LONG = 0.001, 3600
 THREADS = 8
+# No window of this length ends before the year 2049.
+DECADES = 40 * 365 * 86400
 
 
 @pytest.fixture(scope="module")
@@ -86,6 +88,7 @@ def test_idempotency_keys(clerk, name):
     answers = concurrently(lambda _: eventually(lambda: recipes.once(clerk, name, LONG, work)))
     assert (answers, len(runs)) == ([b"paid"] * THREADS, 1)
     assert clerk.get_ttl(f"requests/{name}").ttl <= LONG
+    assert [recipes.once(clerk, f"{name}2", LONG, it) for it in [bytes, work]] == [b"", b""]
 
 
 def test_an_expired_claim_stores_no_answer(clerk, name):
@@ -98,11 +101,12 @@ def test_an_expired_claim_stores_no_answer(clerk, name):
 
 
 def test_rate_limiter(clerk, name):
-    assert sum(concurrently(lambda _: recipes.allow(clerk, name, 5, LONG))) == 5
-    # Refused calls do not extend the window.
-    assert recipes.allow(clerk, f"{name}2", 1, SHORT)
-    eventually(lambda: recipes.allow(clerk, f"{name}2", 1, LONG))
-    assert not recipes.allow(clerk, f"{name}2", 1, LONG)
+    assert sum(concurrently(lambda _: recipes.allow(clerk, name, 5, DECADES))) == 5
+    # A window ends although its counter has not expired yet.
+    for _ in range(5):
+        assert recipes.allow(clerk, f"{name}2", 1, SHORT)
+        time.sleep(2 * SHORT)
+    eventually(lambda: not list(clerk.scan(f"rates/{name}2")))
 
 
 def test_lock(clerk, name):

@@ -19,6 +19,9 @@ import (
 const short, long = time.Millisecond, time.Hour
 const goroutines = 8
 
+// No window of this length ends before the year 2049.
+const decades = 40 * 365 * 24 * time.Hour
+
 var ctx = context.Background()
 var clerk = must(distribkv.New(distribkv.Config{
 	Endpoints: []string{"localhost:10001"},
@@ -111,6 +114,8 @@ func TestIdempotencyKeys(t *testing.T) {
 	})
 	equal(t, runs.Load(), 1)
 	equal(t, hoursLeft("requests/pay"), 1)
+	must(Once(ctx, clerk, "empty", long, func() []byte { return nil }))
+	equal(t, len(must(Once(ctx, clerk, "empty", long, nil))), 0)
 }
 
 func TestAnExpiredClaimStoresNoAnswer(t *testing.T) {
@@ -125,15 +130,16 @@ func TestAnExpiredClaimStoresNoAnswer(t *testing.T) {
 func TestRateLimiter(t *testing.T) {
 	var allowed atomic.Int64
 	concurrently(func(int) {
-		if must(Allow(ctx, clerk, "alice", 5, long)) {
+		if must(Allow(ctx, clerk, "alice", 5, decades)) {
 			allowed.Add(1)
 		}
 	})
 	equal(t, allowed.Load(), 5)
-	// Refused calls do not extend the window.
-	equal(t, must(Allow(ctx, clerk, "bob", 1, short)), true)
-	eventually(func() bool { return must(Allow(ctx, clerk, "bob", 1, long)) })
-	equal(t, must(Allow(ctx, clerk, "bob", 1, long)), false)
+	// A window ends although its counter has not expired yet.
+	for range 5 {
+		equal(t, must(Allow(ctx, clerk, "bob", 1, short)), true)
+		time.Sleep(2 * short)
+	}
 }
 
 func TestLock(t *testing.T) {
