@@ -27,10 +27,11 @@
 //!
 //! # Why only nodes of the same restore form a cluster
 //!
-//! The initial state of a shard (entry, term, revision, keys, digest) depends only on the file and the
-//! attempt. The random salts in file names and tables differ between nodes, which is harmless. The cluster id
-//! is a hash of the settings, as always, and of the hash of the file. So a node with the same name and
-//! addresses but other data, or none, belongs to another cluster and is refused.
+//! The initial state of a shard (entry, term, revision, keys, digest) depends only on the file, the attempt
+//! and the elapsed time that the operator gives. No clock is read. The random salts in file names and tables
+//! differ between nodes, which is harmless. The cluster id is a hash of the settings, as always, and of those
+//! inputs. So a node with the same name and addresses but other data, or none, belongs to another cluster and
+//! is refused.
 //!
 //! # Why a crash is safe at any point
 //!

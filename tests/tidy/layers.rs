@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("state::auth", "state::kv state::mvcc"),
     ("state::etcd_snapshot", "state::auth state::mvcc"),
     ("state::machine", "state::engine state::kv state::mvcc"),
+    ("state::expiring", "state::machine"),
     ("client::wire", ""),
     ("client::tls", "base::input"),
     ("client", "base::input client::wire client::tls"),
@@ -77,8 +78,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "archive",
-        "base::input state::engine state::kv state::mvcc state::auth state::machine state::etcd_snapshot \
-         client client::wire log shard::members shard::tables",
+        "base::input state::engine state::kv state::mvcc state::auth state::machine state::expiring \
+         state::etcd_snapshot client client::wire log shard::members shard::tables",
     ),
     ("distribkv::flags", ""),
     ("distribkv::tune", "shard::config shard::route edge"),
@@ -90,8 +91,8 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "distribkv::host",
         "base::input raft log env env::metrics state::engine state::kv state::mvcc state::auth \
-         state::machine client::tls shard shard::config shard::admission shard::route shard::tables edge \
-         shard::members shard::fair_queue state::etcd_snapshot archive distribkv::inspect",
+         state::machine state::expiring client::tls shard shard::config shard::admission shard::route \
+         shard::tables edge shard::members shard::fair_queue state::etcd_snapshot archive distribkv::inspect",
     ),
 ];
 

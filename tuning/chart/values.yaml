@@ -139,6 +139,7 @@ restore:
   nativeBackup: ""
   pin: ""
   expectClusterId: ""
+  elapsed: ""
   redistribute: false
   # What the restored cluster does not get: keyspaces by name, and the native keys.
   withoutKeyspaces: []

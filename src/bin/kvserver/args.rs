@@ -144,6 +144,14 @@ pub fn missing_equals(all: &[OsString], rest: &[OsString]) -> Option<clap::Error
     Some(command.error(ErrorKind::NoEquals, text))
 }
 
+/// Rounds down, so that no key ends early.
+fn elapsed_ms(text: &str) -> Result<u64, String> {
+    /// A shard's clock covers 136 years, of which a time to live may take 100.
+    const DAYS_MAX: u64 = 3650;
+    let millis = u64::try_from(duration::parse(text)?.as_millis()).unwrap_or(u64::MAX);
+    if millis <= DAYS_MAX * 86_400_000 { Ok(millis) } else { Err(format!("it must be at most {DAYS_MAX}d")) }
+}
+
 #[derive(Args)]
 #[command(args = node_flags(1))]
 pub struct RestoreArgs {
@@ -180,6 +188,13 @@ pub struct RestoreArgs {
     /// shards is refused with exit code 2. Every later start of the nodes needs the new number.
     #[arg(long)]
     pub redistribute: bool,
+    /// Subtract this time, such as 90m, from the time to live of each native key; the same on all nodes.
+    ///
+    /// Pass the time since the backup ended or the survivor stopped, so that ended sessions and locks do not
+    /// return. Too large a figure ends keys early. Without this flag, each key lives for the time that
+    /// remained when it was saved. Leases of the etcd API always start their full time again.
+    #[arg(long, value_name = "DURATION", value_parser = elapsed_ms)]
+    pub elapsed: Option<u64>,
     /// The data directory of a stopped node, if a majority of its cluster is lost for good.
     ///
     /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
@@ -187,6 +202,8 @@ pub struct RestoreArgs {
     /// shard reached. Acknowledged writes that the survivor had not received are missing, and writes that
     /// were never acknowledged may be included. A shard with a damaged log is restored up to its first lost
     /// entry.
+    ///
+    /// The command prints the flags for the other nodes, with `--expect-cluster-id`.
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
     #[arg(conflicts_with_all = ["without_keyspace", "without_native_keys"])]
@@ -211,8 +228,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=ATTEMPTS_MAX))]
     pub attempt: Option<u64>,
-    /// With --from: restore nothing unless the node gets this cluster id, which the first node has printed.
-    #[arg(long, value_name = "ID", conflicts_with = "from_data_dir", hide = true)]
+    /// Restore nothing unless the node gets this cluster id, which the first node has printed.
+    #[arg(long, value_name = "ID", hide = true)]
     #[arg(value_parser = |text: &str| u64::from_str_radix(text, 16))]
     pub expect_cluster_id: Option<u64>,
     /// With --from: verify the source and print what would be restored, but change nothing.

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::directory::SourceDirectory;
+use distribkv::host::restore::directory::{Changes, SourceDirectory};
 use distribkv::host::start::directory::{Content, Convertible};
 use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
@@ -58,7 +58,7 @@ fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> R
         from,
         None,
         attempt,
-        restore::Changes::default(),
+        Changes::default(),
     )?;
     history.record(settings, attempt);
     Ok(())
@@ -69,7 +69,7 @@ fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
     let history = History::of_survivor(store);
     let attempt = history.default_attempt(settings)?;
     let source = SourceDirectory { path: store.into(), skip_damaged: false };
-    let report = restore::store_survivor(settings, source, attempt, false)?;
+    let report = restore::store_survivor(settings, source, attempt, Changes::default())?;
     history.record(settings, attempt);
     // A later conversion has to start above these revisions too. It has no created keyspaces.
     let converted = additional_groups(settings.cluster.shards);

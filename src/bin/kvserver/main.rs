@@ -17,6 +17,7 @@ mod logging;
 mod output;
 mod placement;
 mod restore;
+mod restore_expiry;
 mod restore_history;
 mod restore_progress;
 mod restore_source;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
+use distribkv::host::restore::directory::{Changes, SourceDirectory, restore_survivor};
 use distribkv::host::restore::progress::WorkCounter;
 use distribkv::host::restore::report::DirectoryReport;
 use distribkv::host::restore::{Plan, RestoreError};
@@ -19,6 +19,7 @@ use distribkv_archive::source::{Image, Source};
 use distribkv_base::ids::ClusterId;
 use distribkv_env::os::process;
 use distribkv_env::ring::RingEnv;
+use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
@@ -30,7 +31,7 @@ use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_progress::{start_progress, text_of_work};
 use crate::serve::follow_parent;
-use crate::{executor, inspect, logging, output, restore_source, restore_text};
+use crate::{executor, inspect, logging, output, restore_expiry, restore_source, restore_text};
 use distribkv_shard::config::CLUSTER_NODES_MAX;
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
@@ -47,25 +48,23 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
     ".snapshots",
 ];
 
-/// How the new cluster differs from its source.
-#[derive(Clone, Copy, Default)]
-pub struct Changes {
-    without_ports: bool,
-    redistribute: bool,
-    /// The id that the new cluster must get.
-    cluster: Option<ClusterId>,
+fn changes_of(args: &RestoreArgs) -> Changes {
+    Changes {
+        without_ports: args.without_ports,
+        redistribute: args.redistribute,
+        elapsed_ms: args.elapsed,
+        cluster: args.expect_cluster_id.map(ClusterId),
+    }
 }
 
-impl Changes {
-    fn check_cluster(self, found: ClusterId) -> Result<(), Exit> {
-        let Some(expected) = self.cluster.filter(|it| *it != found) else { return Ok(()) };
-        Err(Exit::Usage(format!(
-            "this node would get the cluster id {found} instead of {expected}. Either its settings or flags \
-             differ from those of the first node, or the source has changed, as an archive does when it gets \
-             a new timeline. In that case restore all nodes again, or start this one with --recover if the \
-             others serve already. Nothing was restored"
-        )))
-    }
+fn check_cluster(changes: Changes, found: ClusterId) -> Result<(), Exit> {
+    let Some(expected) = changes.cluster.filter(|it| *it != found) else { return Ok(()) };
+    Err(Exit::Usage(format!(
+        "this node would get the cluster id {found} instead of {expected}. Either its source, settings or \
+         flags differ from those of the first node, or the source has changed, as an archive does when it \
+         gets a new timeline, and a survivor when it runs. In that case restore all nodes again, or start \
+         this one with --recover if the others serve already. Nothing was restored"
+    )))
 }
 
 pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
@@ -119,11 +118,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
-    let changes = Changes {
-        without_ports: args.without_ports,
-        redistribute: args.redistribute,
-        cluster: args.expect_cluster_id.map(ClusterId),
-    };
+    let changes = changes_of(args);
     if args.dry_run || chosen.is_some() {
         let details = restore_text::details(&image, args.without_ports);
         for line in details.map_err(|fault| fault.of(source.name()))? {
@@ -139,7 +134,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
         }
         let plan =
             plan(&image, settings, attempt, changes).map_err(|source| Exit::Restore { from, dir, source })?;
-        changes.check_cluster(plan.cluster())?;
+        check_cluster(changes, plan.cluster())?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
         let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
@@ -159,7 +154,7 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     Ok(())
 }
 
-/// Plans a restore, and prints its redistribution and its ports.
+/// Plans a restore, and prints its redistribution, its expiring keys and its ports.
 fn plan<'a>(
     image: &'a Image,
     settings: &'a Settings,
@@ -173,6 +168,10 @@ fn plan<'a>(
     if changes.without_ports {
         plan.remove_ports();
     }
+    if let Some(elapsed_ms) = changes.elapsed_ms {
+        plan.subtract(elapsed_ms);
+    }
+    restore_expiry::print(restore_expiry::count(image)?, changes.elapsed_ms);
     print_ports(plan.keyspaces());
     Ok(plan)
 }
@@ -210,7 +209,7 @@ pub fn store_image(
         restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
             let (progress, keys) = (start_progress(), restore_text::key_count(&image));
             let plan = plan(&image, settings, attempt, changes).map_err(failed)?;
-            changes.check_cluster(plan.cluster())?;
+            check_cluster(changes, plan.cluster())?;
             let on_keys = |stored| progress.show(|| format!("stored {stored} of {keys} keys"));
             let on_work = |work| progress.show(|| text_of_work(work));
             plan.write(env, cores, &on_keys, &WorkCounter::new(&on_work)).await.map_err(failed)?;
@@ -233,9 +232,12 @@ fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArg
     let _lock = lock_empty(&settings.data_dir())?;
     let history = History::of_survivor(&source.path);
     let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    let report = store_survivor(&settings, source, attempt, args.without_ports)?;
+    let report = store_survivor(&settings, source, attempt, changes_of(args))?;
     if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
         print_ports(catalog.keyspaces());
+    }
+    if settings.cluster.peers.len() > 1 {
+        restore_source::print_flags(None, report.cluster, &settings, args);
     }
     history.finish(&settings, attempt, args.attempt.is_some(), output::stdout());
     print_report(&report, &settings);
@@ -247,16 +249,34 @@ pub fn store_survivor(
     settings: &Settings,
     source: SourceDirectory,
     attempt: u64,
-    without_ports: bool,
+    changes: Changes,
 ) -> Result<DirectoryReport, Exit> {
     let from = format!("--from-data-dir {}", source.path.display());
     restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
         let progress = start_progress();
-        let report = |work| progress.show(|| text_of_work(work));
-        restore_survivor(env, settings, cores, &source, attempt, without_ports, &WorkCounter::new(&report))
-            .await
-            .map_err(failed)
+        let on_work = |work| progress.show(|| text_of_work(work));
+        let counter = WorkCounter::new(&on_work);
+        let restored = restore_survivor(env, settings, cores, &source, attempt, changes, &counter).await;
+        let (report, expiring) = restored.map_err(failed)?;
+        if let Err(exit) = check_cluster(changes, report.cluster) {
+            let path = settings.data_dir();
+            remove_lanes(&path).map_err(|source| failed(RestoreError::Write { path, source }))?;
+            return Err(exit);
+        }
+        restore_expiry::print(expiring, changes.elapsed_ms);
+        Ok(report)
     })
+}
+
+/// Removes the output of a refused restore from its directory, which was empty and is still locked.
+fn remove_lanes(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(LANE_DIR_PREFIX) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 pub fn print_report(report: &DirectoryReport, settings: &Settings) {

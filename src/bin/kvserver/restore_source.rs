@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
 
 use distribkv::host::exit::Exit;
 use distribkv_archive::cluster::ClusterPoint;
@@ -69,6 +70,8 @@ pub fn print_flags(chosen: Option<&Chosen>, cluster: ClusterId, settings: &Setti
     flags.extend(args.attempt.map(|it| format!("--attempt {it}")));
     flags.extend(args.without_ports.then(|| "--without-ports".into()));
     flags.extend(args.redistribute.then(|| format!("--shards {} --redistribute", settings.cluster.shards)));
+    flags.extend(args.skip_damaged.then(|| "--skip-damaged".into()));
+    flags.extend(args.elapsed.map(|ms| format!("--elapsed {:?}", Duration::from_millis(ms))));
     flags.push(format!("--expect-cluster-id {cluster}"));
     note(format!("note: restore every node with {}, before any of them starts", flags.join(" ")));
 }

@@ -8,8 +8,9 @@
 //! may have acknowledged any entry that the survivor stored. A shard stops before its first lost entry,
 //! because later entries may depend on it.
 //!
-//! The cluster id is a hash of the settings, the survivor's identity, the attempt, the list of keyspaces, and
-//! the position and digest of every shard. So only nodes with the same survivor and state accept each other.
+//! The cluster id is a hash of the settings, the survivor's identity, the attempt, any elapsed time, the list
+//! of keyspaces, and the position and digest of every shard. So only nodes with the same survivor and state
+//! accept each other.
 //!
 //! Invariants:
 //! - The survivor's directory is only read.
@@ -27,6 +28,7 @@ use distribkv_log::read::read_only::read_features;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspace;
 use distribkv_shard::route::place::additional_groups;
+use distribkv_state::expiring::Expiring;
 use distribkv_state::machine::Kind;
 use distribkv_state::mvcc::Stage;
 
@@ -48,6 +50,19 @@ pub struct SourceDirectory {
     pub skip_damaged: bool,
 }
 
+/// How a new cluster differs from its source.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Changes {
+    pub without_ports: bool,
+    /// Not for a survivor.
+    pub redistribute: bool,
+    /// Subtracted from the time to live of each native key.
+    pub elapsed_ms: Option<u64>,
+    /// The id that the new cluster must get.
+    pub cluster: Option<ClusterId>,
+}
+
 /// Creates the data directory of a node from that of a survivor. The new directory must be empty, and no
 /// other process may use it.
 ///
@@ -60,10 +75,12 @@ pub async fn restore_directory<E: Env>(
     from: &SourceDirectory,
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
-    restore_survivor(env, settings, cores, from, attempt, false, &WorkCounter::new(&drop)).await
+    let counter = WorkCounter::new(&drop);
+    Ok(restore_survivor(env, settings, cores, from, attempt, Changes::default(), &counter).await?.0)
 }
 
-/// Like [`restore_directory`], and can leave out the ports of keyspaces, and report its progress.
+/// Like [`restore_directory`], with changes and progress. The id of the cluster is known only when the lanes
+/// are written. If it is not the expected one, they get no identity, and the caller has to remove them.
 #[doc(hidden)]
 pub async fn restore_survivor<E: Env>(
     env: &E,
@@ -71,11 +88,11 @@ pub async fn restore_survivor<E: Env>(
     cores: u32,
     from: &SourceDirectory,
     attempt: u64,
-    without_ports: bool,
+    changes: Changes,
     counter: &WorkCounter<'_>,
-) -> Result<DirectoryReport, RestoreError> {
+) -> Result<(DirectoryReport, Expiring), RestoreError> {
     let mut survivor = read_survivor(env, settings, &from.path, from.skip_damaged, counter).await?;
-    if without_ports {
+    if changes.without_ports {
         survivor.keyspaces.remove_ports();
     }
     let features =
@@ -84,6 +101,7 @@ pub async fn restore_survivor<E: Env>(
     let layout = fresh_layout(settings, cores);
     let created = survivor.keyspaces.restored_groups();
     let (mut shards, mut starts, mut warnings) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let mut expiring = Expiring::default();
     for lane in (0..layout.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
             let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
@@ -113,25 +131,22 @@ pub async fn restore_survivor<E: Env>(
             shards.push(report);
             let ahead = old.ahead(attempt, &layout);
             starts.insert(shard, ahead.revision);
-            replay.finish(ahead).await.map(Some)
+            expiring += replay.expiring();
+            replay.finish(ahead, changes.elapsed_ms.unwrap_or(0)).await.map(Some)
         };
         create_lane(env, settings, &layout, lane, &survivor.keyspaces, table_of).await?;
     }
     survivor.keyspaces.omit(|group| !starts.contains_key(&group));
     shards.sort_by_key(|report| report.shard);
-    let cluster = cluster_id(settings, &survivor, &shards, attempt);
+    let cluster = cluster_id(settings, &survivor, &shards, attempt, changes.elapsed_ms);
     let Survivor { identity, keyspaces, mut damages, .. } = survivor;
     damages.append(&mut warnings);
-    create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.level).await?;
+    if changes.cluster.is_none_or(|expected| expected == cluster) {
+        create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.level).await?;
+    }
     let groups = shards.split_off(layout.shards as usize);
-    Ok(DirectoryReport {
-        cluster,
-        old_cluster: identity.cluster,
-        survivor: identity.node,
-        damages,
-        shards,
-        groups,
-    })
+    let Identity { cluster: old_cluster, node: survivor, .. } = identity;
+    Ok((DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups }, expiring))
 }
 
 /// The warning if the survivor's replica of a keyspace is ahead of its catalog, or behind it.
@@ -159,10 +174,17 @@ fn earlier_restores(survivor: &Survivor) -> Result<u64, RestoreError> {
     Ok(restores)
 }
 
-fn cluster_id(settings: &Settings, survivor: &Survivor, shards: &[ShardReport], attempt: u64) -> ClusterId {
+fn cluster_id(
+    settings: &Settings,
+    survivor: &Survivor,
+    shards: &[ShardReport],
+    attempt: u64,
+    elapsed_ms: Option<u64>,
+) -> ClusterId {
     let Identity { cluster, node, directory, .. } = survivor.identity;
     let origin = settings.cluster.origin();
     let mut text = format!("{origin} survivor={}/{}/{} attempt={attempt}", cluster.0, node.0, directory.0);
+    text.extend(elapsed_ms.map(|ms| format!(" elapsed_ms={ms}")));
     text.extend(shards.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)));
     text += &String::from_utf8_lossy(&survivor.keyspaces.encode());
     ClusterId(stable_hash(&text))

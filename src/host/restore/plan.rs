@@ -36,6 +36,7 @@ pub struct Plan<'a> {
     settings: &'a Settings,
     cluster: ClusterId,
     attempt: u64,
+    elapsed_ms: u64,
     keyspaces: Keyspaces,
     level: Level,
     /// Any other group starts as in a new cluster.
@@ -86,6 +87,12 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Shortens the time to live of every native key. The cluster gets another id, like its state.
+    pub fn subtract(&mut self, elapsed_ms: u64) {
+        self.elapsed_ms = elapsed_ms;
+        self.cluster = ClusterId(stable_hash(&format!("{} elapsed_ms={elapsed_ms}", self.cluster.0)));
+    }
+
     #[must_use]
     pub fn keyspaces(&self) -> &Keyspaces {
         &self.keyspaces
@@ -93,7 +100,15 @@ impl<'a> Plan<'a> {
 
     fn new(settings: &'a Settings, source: &str, attempt: u64, keyspaces: Keyspaces) -> Self {
         let cluster = ClusterId(stable_hash(&format!("{} {source}", settings.cluster.origin())));
-        Self { settings, cluster, attempt, keyspaces, level: Level::UNFINALIZED, groups: BTreeMap::new() }
+        Self {
+            settings,
+            cluster,
+            attempt,
+            keyspaces,
+            level: Level::UNFINALIZED,
+            elapsed_ms: 0,
+            groups: BTreeMap::new(),
+        }
     }
 
     pub(super) fn of_backup(
@@ -262,15 +277,16 @@ impl<'a> Plan<'a> {
                 let all = if let Some(all) = redistributed.get() {
                     all
                 } else {
-                    let all =
-                        Redistribution { backup, file, shards, at }.run(env, &data_dir, on_keys).await?;
+                    let all = Redistribution { backup, file, shards, at, elapsed_ms: self.elapsed_ms }
+                        .run(env, &data_dir, on_keys)
+                        .await?;
                     redistributed.get_or_init(|| all)
                 };
                 all.move_shard(env, group, &data_dir, dir).await
             }
             Data::Tables(backup, file, old_id) => {
                 let mut part = backup.open(file, old_id)?;
-                let frozen = part.freeze().restored_as(group, at);
+                let frozen = part.freeze().restored_as(group, at, self.elapsed_ms);
                 let read_block = async |handle| {
                     counter.copied(handle);
                     Ok(Some(part.block(handle)?))
@@ -291,9 +307,9 @@ impl<'a> Plan<'a> {
                 for entry in policy_entries(policy) {
                     replay.apply(entry).await?;
                 }
-                replay.finish(at).await
+                replay.finish(at, 0).await
             }
-            Data::EmptyShard => empty().finish(at).await,
+            Data::EmptyShard => empty().finish(at, 0).await,
         }
     }
 }

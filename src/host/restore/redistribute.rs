@@ -54,6 +54,8 @@ pub(super) struct Redistribution<'a> {
     pub(super) shards: u32,
     /// The position of every new shard.
     pub(super) at: RestoredAt,
+    /// Subtracted from each time to live.
+    pub(super) elapsed_ms: u64,
 }
 
 impl Redistribution<'_> {
@@ -127,6 +129,7 @@ struct Pass<'a> {
     shards: u32,
     old: Vec<OldShard<'a>>,
     old_shards: u32,
+    elapsed_ms: u64,
 }
 
 struct OldShard<'a> {
@@ -150,12 +153,12 @@ impl<'a> Pass<'a> {
             values.sort_by_key(|file| (file.ids().start, file.ids().end));
             old.push(OldShard { id, runs: part.take_runs(), values, part });
         }
-        Ok(Self { new, shards, old, old_shards })
+        Ok(Self { new, shards, old, old_shards, elapsed_ms: whole.elapsed_ms })
     }
 
     fn entries(&self) -> LiveEntries<impl FnMut(usize, BlockHandle) -> Result<Block, RestoreError>> {
         let read_block = |input: usize, handle| Ok(self.old[input].part.block(handle)?);
-        LiveEntries::new(self.old.iter().map(|old| &old.runs[..]), read_block)
+        LiveEntries::new(self.old.iter().map(|old| &old.runs[..]), self.elapsed_ms, read_block)
     }
 
     /// The position of a key's new shard in this pass, if it is among them.

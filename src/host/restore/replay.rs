@@ -26,6 +26,7 @@ use distribkv_shard::tables::load::read_all;
 use distribkv_shard::tables::{GroupFiles, OpenSnapshot};
 use distribkv_state::engine::table::{Block, BlockHandle};
 use distribkv_state::engine::{Frozen, RestoredAt, Run};
+use distribkv_state::expiring::Expiring;
 use distribkv_state::kv::{self, Command, Resolved, session_id};
 use distribkv_state::machine::{GroupState, Kind, Machine};
 use distribkv_state::mvcc::{self, Progress, Refusal};
@@ -148,6 +149,10 @@ impl<'a, E: Env> Replay<'a, E> {
         matches!(&self.state, GroupState::Mvcc(state) if state.is_closed())
     }
 
+    pub(super) fn expiring(&self) -> Expiring {
+        Expiring::of(&self.state)
+    }
+
     pub(super) fn mirror_stage(&self) -> mvcc::Stage {
         self.state.mirror_stage()
     }
@@ -169,9 +174,10 @@ impl<'a, E: Env> Replay<'a, E> {
         Ok(found.map(|found| found.value))
     }
 
-    /// Writes the first files of the new cluster.
-    pub(super) async fn finish(mut self, at: RestoredAt) -> Result<TableSet, RestoreError> {
-        let frozen = self.state.freeze(self.term, Bytes::new()).restored_at(at);
+    /// Writes the first files of the new cluster. `elapsed_ms` counts only now, because the log may have
+    /// renewed or compared a key that it ends.
+    pub(super) async fn finish(mut self, at: RestoredAt, elapsed_ms: u64) -> Result<TableSet, RestoreError> {
+        let frozen = self.state.freeze(self.term, Bytes::new()).restored_as(self.shard, at, elapsed_ms);
         let mut files = self.merge(frozen, &[]).await?;
         let values = self.files.values().iter().map(|values| &values.table);
         files.values =

@@ -290,9 +290,9 @@ def test_objects_for_a_restore():
     assert {"A", "AWS_CA_BUNDLE"} <= {variable["name"] for variable in container["env"]}
     assert spec["serviceAccountName"] == "default"
     assert "only `helm install`" in attempt(*template, "--is-upgrade").stderr
-    native = "restore.from=s3://b,restore.redistribute=true,restore.nativeBackup=extra-1"
+    native = "restore.from=s3://b,restore.redistribute=true,restore.nativeBackup=extra-1,restore.elapsed=2h"
     command = pod_of(render(f"{values},{native}"))["spec"]["containers"][0]["command"]
-    assert command[-3:] == ["--redistribute", "--from=s3://b", "--native-backup=extra-1"]
+    assert command[-4:] == ["--redistribute", "--elapsed=2h", "--from=s3://b", "--native-backup=extra-1"]
 
 
 def test_dry_run(api):

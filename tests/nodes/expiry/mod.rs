@@ -8,6 +8,7 @@ mod clocks;
 mod commands;
 mod copies;
 mod counters;
+mod elapsed;
 mod exports;
 mod permissions;
 mod space;

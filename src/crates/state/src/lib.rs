@@ -15,6 +15,7 @@ mod body;
 mod config;
 pub mod engine;
 pub mod etcd_snapshot;
+pub mod expiring;
 pub mod kv;
 mod limits;
 pub mod machine;

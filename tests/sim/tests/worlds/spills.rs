@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
-use distribkv::host::restore::directory::{SourceDirectory, restore_survivor};
+use distribkv::host::restore::directory::{Changes, SourceDirectory, restore_survivor};
 use distribkv::host::restore::progress::WorkCounter;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_env::metrics::{Metric, Readings};
@@ -150,8 +150,10 @@ fn a_restore_of_a_directory_replays_a_delete_with_spills() {
     let restoring = async move {
         let work = Cell::default();
         let on_work = |done| work.set(done);
-        let report = restore_survivor(&env, &settings, 1, &from, 1, false, &WorkCounter::new(&on_work)).await;
-        (report.expect("the files are intact"), work.get())
+        let report =
+            restore_survivor(&env, &settings, 1, &from, 1, Changes::default(), &WorkCounter::new(&on_work))
+                .await;
+        (report.expect("the files are intact").0, work.get())
     };
     let (report, work) = story.world.run(process, LONG, restoring).expect("it ends");
     assert!(

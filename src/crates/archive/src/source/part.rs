@@ -13,6 +13,7 @@ use distribkv_state::engine::table::{
 };
 use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{BlockSource, Frozen, Pin, Run};
+use distribkv_state::expiring::Expiring;
 use distribkv_state::kv;
 use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun, Stage};
@@ -88,6 +89,11 @@ impl<'a> OpenPart<'a> {
     #[must_use]
     pub fn key_count(&self) -> u64 {
         self.state.keys()
+    }
+
+    #[must_use]
+    pub fn expiring(&self) -> Expiring {
+        Expiring::of(&self.state)
     }
 
     pub(super) fn mirror_stage(&self) -> Stage {

@@ -54,8 +54,8 @@ pub(crate) trait FrozenContent {
     /// The approximate memory use.
     fn memory_bytes(&self) -> usize;
 
-    /// See [`Frozen::restored_at`]. It sets the totals and the digest in `meta`, which has the new position.
-    fn restored_at(&self, meta: &mut TableMeta) -> Rc<dyn FrozenContent>;
+    /// See [`Frozen::restored_as`]. It sets the totals and the digest in `meta`, which has the new position.
+    fn restored_at(&self, meta: &mut TableMeta, elapsed_ms: u64) -> Rc<dyn FrozenContent>;
 
     /// Starts a merge.
     fn merger(self: Rc<Self>, frozen: &Frozen) -> Box<dyn Merger>;
@@ -176,20 +176,20 @@ impl Frozen {
     /// leases, and all older revisions count as compacted.
     #[must_use]
     pub fn restored_at(&self, at: RestoredAt) -> Self {
-        self.restored_as(self.shard(), at)
+        self.restored_as(self.shard(), at, 0)
     }
 
     /// Like [`Self::restored_at`], for a group that gets another id. Only the header and the footer of a
-    /// table have that id: no entry and no digest does.
+    /// table have that id: no entry and no digest does. Native keys lose `elapsed_ms` of their time to live.
     #[doc(hidden)]
     #[must_use]
-    pub fn restored_as(&self, group: ShardId, at: RestoredAt) -> Self {
+    pub fn restored_as(&self, group: ShardId, at: RestoredAt, elapsed_ms: u64) -> Self {
         let before = self.meta();
         let is_ahead = at.applied > before.applied && at.revision > before.revision;
         assert!(is_ahead, "{at:?} is not above entry {}, revision {}", before.applied, before.revision);
         let RestoredAt { applied, term: applied_term, revision, membership } = at;
         let mut meta = TableMeta { applied, applied_term, revision, membership, ..*before };
-        let content = self.content().restored_at(&mut meta);
+        let content = self.content().restored_at(&mut meta, elapsed_ms);
         let lower = self.0.lower.iter().map(|run| run.upgrade().expect("the state still has its runs"));
         let runs: Vec<_> = self.inputs().iter().cloned().chain(lower).collect();
         Self::new(group, self.planted(), meta, content, &runs, runs.len())

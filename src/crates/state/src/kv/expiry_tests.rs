@@ -1,12 +1,13 @@
 //! Keys that expire and increments, in memory and in runs.
 
 use bytes::Bytes;
-use distribkv_base::ids::Revision;
+use distribkv_base::ids::{Index, Revision, Term};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::runs_tests::{Shard, plain_put};
 use super::*;
+use crate::engine::RestoredAt;
 use crate::engine::test_files::Loaded;
 
 /// Applies a command as it comes from a log.
@@ -65,6 +66,19 @@ fn all_keys(shard: &mut Shard) -> Vec<KeyValue> {
     let page = shard.query(&Query::Scan { start, end, limit, bytes_max: u32::MAX, keys: ScanKeys::Whole });
     let QueryAnswer::Scan { kvs, more: None } = page else { panic!("one page has all keys") };
     kvs
+}
+
+#[test]
+fn a_restore_moves_the_clock_only_of_a_shard_with_expiring_keys() {
+    for ttl_ms in [0, 5000] {
+        let mut shard = Shard::new();
+        put(&mut shard, "key", "v", ttl_ms);
+        let frozen = shard.state.freeze(Term(1), Bytes::new());
+        let at =
+            RestoredAt { applied: Index(9), term: Term(2), revision: Revision(9), membership: Bytes::new() };
+        let digest = |elapsed_ms| frozen.restored_as(frozen.shard(), at.clone(), elapsed_ms).meta().digest;
+        assert_eq!(digest(0) == digest(1000), ttl_ms == 0);
+    }
 }
 
 #[test]

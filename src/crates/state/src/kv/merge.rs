@@ -38,11 +38,15 @@ impl FrozenContent for Snapshot {
         self.memtable.memory_bytes()
     }
 
-    fn restored_at(&self, meta: &mut TableMeta) -> Rc<dyn FrozenContent> {
-        meta.digest =
-            digest::of_state(meta.revision, meta.sums.digest, digest::of_clock(self.expiry.clock_ms));
+    fn restored_at(&self, meta: &mut TableMeta, elapsed_ms: u64) -> Rc<dyn FrozenContent> {
+        let mut expiry = self.expiry;
+        // A clock above 0 changes the format of the run, which an unfinalized cluster must keep.
+        if expiry.keys > 0 {
+            expiry.clock_ms = expiry.clock_ms.saturating_add(elapsed_ms);
+        }
+        meta.digest = digest::of_state(meta.revision, meta.sums.digest, digest::of_clock(expiry.clock_ms));
         let sessions = StoredSessions::Frozen(Vec::new());
-        Rc::new(Self { memtable: Rc::clone(&self.memtable), sessions, ..*self })
+        Rc::new(Self { memtable: Rc::clone(&self.memtable), sessions, expiry, ..*self })
     }
 
     fn merger(self: Rc<Self>, frozen: &Frozen) -> Box<dyn Merger> {

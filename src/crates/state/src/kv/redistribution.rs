@@ -81,9 +81,11 @@ impl Eq for LiveEntry {}
 
 impl<E, R: FnMut(usize, BlockHandle) -> Result<Block, E>> LiveEntries<R> {
     /// Each input has all runs of a shard, newest first. `read_block` gets the position of the input.
-    pub fn new<'a>(inputs: impl Iterator<Item = &'a [Rc<Run>]>, read_block: R) -> Self {
-        let clock_of =
-            |runs: &[Rc<Run>]| runs.first().map_or(0, |newest| newest.facts.deadlines.state.clock_ms);
+    /// `elapsed_ms` is added to each clock.
+    pub fn new<'a>(inputs: impl Iterator<Item = &'a [Rc<Run>]>, elapsed_ms: u64, read_block: R) -> Self {
+        let clock_of = |runs: &[Rc<Run>]| {
+            runs.first().map_or(0, |newest| newest.facts.deadlines.state.clock_ms).saturating_add(elapsed_ms)
+        };
         let cursors: Vec<_> = inputs.map(|runs| (RunCursor::new(runs.iter(), &[]), clock_of(runs))).collect();
         Self { unread: (0..cursors.len()).collect(), cursors, heads: BinaryHeap::new(), read_block }
     }

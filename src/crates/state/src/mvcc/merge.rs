@@ -46,7 +46,8 @@ impl FrozenContent for Snapshot {
         self.memory.memory_bytes()
     }
 
-    fn restored_at(&self, meta: &mut TableMeta) -> Rc<dyn FrozenContent> {
+    /// A lease stores only its granted time. A shorter one would also shorten every later renewal.
+    fn restored_at(&self, meta: &mut TableMeta, _elapsed_ms: u64) -> Rc<dyn FrozenContent> {
         let mut ledger = self.ledger.clone();
         ledger.restart_at(meta.revision);
         ledger.alarms.clear();
