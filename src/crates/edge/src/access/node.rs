@@ -35,10 +35,14 @@ pub enum NodePolicy {
     Known(Stored),
 }
 
+type NewSecret = Box<dyn Fn() -> Secret + Send + Sync>;
+
 /// Access control of one node.
 pub struct NodeAccess {
     /// Whether access control is off, and cannot be enabled without a confirmation from this process.
     is_off: AtomicBool,
+    /// It is set before `is_off`.
+    was_ever_on: AtomicBool,
     /// Whether the node was started with a password for root, and whether it still waits for its effect.
     expects_root: AtomicBool,
     awaits_root: AtomicBool,
@@ -47,7 +51,7 @@ pub struct NodeAccess {
     accounts: Accounts,
     changing: Mutex<()>,
     tokens: Tokens,
-    new_secret: fn() -> Secret,
+    new_secret: NewSecret,
     planted: Planted,
 }
 
@@ -55,20 +59,21 @@ impl NodeAccess {
     /// A node that does not know the policy yet.
     #[must_use]
     pub fn new(token_ttl: Duration) -> Arc<Self> {
-        Self::with(token_ttl, || Secret(random_bytes()), Planted::NONE)
+        Self::with(token_ttl, Box::new(|| Secret(random_bytes())), Planted::NONE)
     }
 
     /// A node of the simulator, whose runs must be repeatable. Its tokens can be forged.
     #[doc(hidden)]
     #[must_use]
-    pub fn simulated(planted: Planted) -> Arc<Self> {
-        Self::with(Duration::from_secs(3600), Secret::default, planted)
+    pub fn simulated(planted: Planted, new_secret: NewSecret) -> Arc<Self> {
+        Self::with(Duration::from_secs(3600), new_secret, planted)
     }
 
-    fn with(token_ttl: Duration, new_secret: fn() -> Secret, planted: Planted) -> Arc<Self> {
+    fn with(token_ttl: Duration, new_secret: NewSecret, planted: Planted) -> Arc<Self> {
         let node_policy = watch::Sender::new(NodePolicy::Loading);
         Arc::new(Self {
             is_off: AtomicBool::new(false),
+            was_ever_on: AtomicBool::new(false),
             expects_root: AtomicBool::new(false),
             awaits_root: AtomicBool::new(false),
             node_policy,
@@ -115,6 +120,7 @@ impl NodeAccess {
                 Mode::Enabling => self.planted.is(PlantedBug::EnablingTakenForOff),
                 Mode::On => false,
             };
+            self.was_ever_on.store(newest.policy.was_ever_enabled(), Ordering::SeqCst);
             self.is_off.store(is_off, Ordering::SeqCst);
             if is_new {
                 *node_policy = NodePolicy::Known(read.clone());
@@ -160,6 +166,12 @@ impl NodeAccess {
     #[inline]
     pub fn is_off(&self) -> bool {
         self.is_off.load(Ordering::SeqCst)
+    }
+
+    /// Whether access control is on or has been on, as far as the node has [learned](Self::learn).
+    #[inline]
+    pub(crate) fn was_ever_on(&self) -> bool {
+        self.was_ever_on.load(Ordering::SeqCst)
     }
 
     pub(super) fn node_policy(&self) -> NodePolicy {

@@ -41,6 +41,7 @@ mod mirror;
 pub(super) mod pipeline;
 pub(super) mod reflection;
 pub(super) mod scan;
+mod session_ends;
 mod settings;
 pub(crate) mod shard_batch;
 
@@ -126,7 +127,7 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
             if let Ok(Answered { body: Body::Command(kv::Answer::SessionOpened { session, .. }), .. }) =
                 &mut outcome
             {
-                scope.access().bind_session(caller, session)?;
+                session_ends::bind(scope, caller, session, deadline).await?;
             }
             match answer(scope, budget, call, outcome)? {
                 Answer::Frame(frame) => Ok(frame),
@@ -236,7 +237,8 @@ pub(super) fn send_to_shard<E: Env, S: Store>(
         | Request::Witnessed(_) => None,
     };
     // Without a check, nothing can wait before the shard, so the call needs no boxed future.
-    let answer = if scope.access().is_off() && !scope.depends_on_catalog() {
+    let is_unchecked = scope.access().is_off() && !scope.depends_on_catalog();
+    let answer = if is_unchecked && !session_ends::depends_on_epoch(scope, &request) {
         Answering::Sent(scope.store().call(shard, request, deadline))
     } else {
         let (scope, budget, caller) = (scope.clone(), budget.clone(), caller.clone());
@@ -272,7 +274,7 @@ async fn call_checked<E: Env, S: Store>(
     }
     fresh.await?;
     access.check_request(caller, &mut request)?;
-    send(request).await
+    session_ends::call(scope, shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
 }
 
 /// Decodes and validates a message.

@@ -37,6 +37,7 @@ use futures_lite::future::poll_once;
 use prost::Message as _;
 use slab::Slab;
 
+use super::session_ends::Stream;
 use super::{ANSWER_BYTES_SHORT, Scope};
 use crate::access::Caller;
 use crate::call::{Answers, Messages, Reply};
@@ -61,7 +62,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
 ) {
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let state = PipelineState {
-        order: scope.store().pipeline(),
+        order: Stream::new(scope),
         cluster: scope.store().identity().cluster,
         message_bytes_max: scope.limits().message_bytes_max,
         bytes_max: scope.limits().pipeline_bytes_max,
@@ -259,7 +260,7 @@ async fn write<E: Env, O: PipelineOrder>(
 async fn read<E: Env, S: Store>(
     scope: &Scope<E, S>,
     caller: &Caller,
-    state: &PipelineState<S::Pipeline>,
+    state: &PipelineState<Stream<E, S>>,
     mut messages: Messages,
     deadline: Option<Instant>,
 ) -> Result<(), CallError> {
@@ -302,7 +303,7 @@ async fn read<E: Env, S: Store>(
 /// requests, if it has arrived too.
 async fn gather<E: Env, S: Store>(
     scope: &Scope<E, S>,
-    state: &PipelineState<S::Pipeline>,
+    state: &PipelineState<Stream<E, S>>,
     messages: &mut Messages,
     batch: &mut Vec<Decoded>,
     deadline: Option<Instant>,
@@ -326,7 +327,7 @@ async fn gather<E: Env, S: Store>(
 async fn submit_checked<E: Env, S: Store>(
     scope: &Scope<E, S>,
     caller: &Caller,
-    state: &PipelineState<S::Pipeline>,
+    state: &PipelineState<Stream<E, S>>,
     batch: Vec<Decoded>,
 ) {
     scope.access().renew(caller);
@@ -343,7 +344,7 @@ async fn submit_checked<E: Env, S: Store>(
 /// Decodes one operation. An invalid one is answered immediately.
 fn decode<E: Env, S: Store>(
     scope: &Scope<E, S>,
-    state: &PipelineState<S::Pipeline>,
+    state: &PipelineState<Stream<E, S>>,
     message: RawMessage,
     deadline: Option<Instant>,
 ) -> Result<Option<Decoded>, CallError> {

@@ -175,4 +175,10 @@ impl Policy {
     pub fn is_enabled(&self) -> bool {
         self.mode == Mode::On
     }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_ever_enabled(&self) -> bool {
+        self.is_enabled() || self.secret != Secret::default()
+    }
 }

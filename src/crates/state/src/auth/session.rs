@@ -22,7 +22,7 @@ impl SessionEpoch {
     /// The epoch of a policy. `None`: access control was never on.
     #[must_use]
     pub fn of(policy: &Policy) -> Option<Self> {
-        if !policy.is_enabled() && policy.secret == Secret::default() {
+        if !policy.was_ever_enabled() {
             return None;
         }
         // `auth enable` replaces the secret, and `auth disable` keeps it. No user has the empty name.

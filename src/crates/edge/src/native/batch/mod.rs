@@ -29,6 +29,7 @@ use crate::keyspace::{PipelineOrder as _, Store};
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::answer;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
+use crate::native::session_ends::Stream;
 use crate::scope::counters::{Begun, Row};
 use crate::scope::{PolicyWait, Scope};
 use groups::{Group, Groups};
@@ -80,7 +81,7 @@ pub(super) async fn answer<E: Env, S: Store>(
     let policy = PolicyWait::of(scope, caller, requests, deadline).await;
     // Clients log in again after the status of a call, not after that of an operation.
     scope.access().check(caller, |_| Ok(()))?;
-    let stream = scope.store().pipeline();
+    let stream = Stream::new(scope);
     let mut groups = Groups::default();
     for Decoded { number, round, request: ShardRequest { shard, mut request } } in valid {
         if scope.store().planted().is(PlantedBug::BatchAppliedTwice)
@@ -121,7 +122,7 @@ pub(super) async fn answer<E: Env, S: Store>(
 /// Submits the groups, and waits for all outcomes. The numbers of the groups follow those of the operations.
 async fn collect<E: Env, S: Store>(
     scope: &Scope<E, S>,
-    stream: &S::Pipeline,
+    stream: &Stream<E, S>,
     groups: Vec<Group>,
     outcomes: &mut Outcomes,
     deadline: Instant,
