@@ -7,6 +7,8 @@
 //! Check: a call that runs entirely under one settled policy is served only if that policy permits it, and
 //! denied only if it does not.
 
+mod sessions;
+
 use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::rc::Rc;
@@ -50,6 +52,8 @@ struct Context {
     random: RefCell<Random>,
     /// The number of changes that have begun.
     changes: Cell<u64>,
+    /// The same for the changes that turn access control on or off.
+    switches: Cell<u64>,
     /// `None` during a change.
     settled: Cell<Option<Policy>>,
     checked: Cell<usize>,
@@ -69,6 +73,7 @@ impl AccessWorkload {
             edges: Rc::clone(edges),
             random: RefCell::new(world.random(0x6163_6365_7373_0000)),
             changes: Cell::new(0),
+            switches: Cell::new(0),
             settled: Cell::new(Some(Policy::default())),
             checked: Cell::new(0),
             violation: RefCell::new(None),
@@ -76,6 +81,11 @@ impl AccessWorkload {
             is_done: Cell::new(false),
         });
         world.spawn(context.process, Rc::clone(&context).administer());
+        if edges.has_sessions() {
+            for number in 0..sessions::CLIENTS {
+                world.spawn(context.process, sessions::run(Rc::clone(&context), number));
+            }
+        }
         let user = Rc::clone(&context);
         world.spawn(context.process, async move {
             while !user.is_done.get() {
@@ -126,8 +136,9 @@ impl Context {
         let mut policy = Policy::default();
         while !self.is_stopping.get() {
             let mut next = policy;
-            // Most of the time, access control is on.
-            match self.draw(6) < if policy.is_enabled { 1 } else { 5 } {
+            // Most of the time, access control is on. Sessions need more switches.
+            let disabling = if self.edges.has_sessions() { 3 } else { 1 };
+            match self.draw(6) < if policy.is_enabled { disabling } else { 5 } {
                 true => next.is_enabled ^= true,
                 false => next.has_role ^= true,
             }
@@ -154,6 +165,7 @@ impl Context {
     /// Returns when the change is settled, and no attempt is left that could repeat it after the next one.
     async fn change(self: &Rc<Self>, old: Policy, new: Policy) {
         self.changes.set(self.changes.get() + 1);
+        self.switches.update(|count| count + u64::from(old.is_enabled != new.is_enabled));
         self.settled.set(None);
         while self.settled.get().is_none() {
             self.cores().into_iter().for_each(|at| self.spawn_probe(at));

@@ -1,9 +1,10 @@
 //! Converts between the workload's calls and the messages of a client with concurrent calls.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{NodeId, Revision, ShardId, Term};
+use distribkv_base::ids::{NodeId, Revision, SessionId, ShardId, Term};
 use distribkv_client::combiner::Outgoing;
 use distribkv_client::status::{self, Verdict};
 use distribkv_client::tracker::{Operation, Reply};
@@ -14,7 +15,7 @@ use distribkv_state::kv::{self, Previous, Query, QueryAnswer, Write};
 use prost::Message as _;
 
 use crate::clerk::Payload;
-use crate::edges::{self, BATCH};
+use crate::edges::{self, BATCH, CLOSE, KEEP_ALIVE, OPEN};
 
 pub fn operation(payload: Payload) -> Operation {
     let (id, number) = (None, |revision: Option<Revision>| revision.map(|revision| revision.0));
@@ -41,6 +42,41 @@ pub fn operation(payload: Payload) -> Operation {
 pub fn request(members: &[Outgoing<Arc<Operation>>]) -> edges::Request {
     let operations = members.iter().map(|member| stamped(&member.request)).collect();
     edges::Request::new("clerk", BATCH, &v1::BatchRequest { operations, unordered: true })
+}
+
+/// The call for a request that opens, renews or closes a session.
+pub fn session_request(request: &Request<Payload>) -> Option<edges::Request> {
+    Some(match request.clone() {
+        Request::Open { key, ttl } => edges::Request::new(
+            "clerk",
+            OPEN,
+            &v1::OpenSessionRequest { key, ttl_ms: ttl.as_millis() as u64 },
+        ),
+        Request::KeepAlive { session, acknowledged } => {
+            let message = v1::KeepAliveRequest { session: session.0, acknowledged: acknowledged.0 };
+            edges::Request::new("clerk", KEEP_ALIVE, &message)
+        }
+        Request::Close { session } => {
+            edges::Request::new("clerk", CLOSE, &v1::CloseSessionRequest { session: session.0 })
+        }
+        Request::Call { .. } | Request::Shards => return None,
+    })
+}
+
+/// Decodes the answer to such a call.
+pub fn session_answer(path: &str, answer: Bytes) -> Answer<Box<Reply>> {
+    match path {
+        OPEN => {
+            let opened = v1::OpenSessionResponse::decode(answer).expect("the edge has encoded it");
+            let ttl = Duration::from_millis(opened.ttl_ms);
+            Answer::Opened { session: SessionId(opened.session), ttl, shard: ShardId(opened.shard) }
+        }
+        KEEP_ALIVE => {
+            let kept = v1::KeepAliveResponse::decode(answer).expect("the edge has encoded it");
+            Answer::KeptAlive { ttl: Duration::from_millis(kept.ttl_ms) }
+        }
+        _ => Answer::Closed,
+    }
 }
 
 fn stamped(request: &Request<Arc<Operation>>) -> v1::Operation {

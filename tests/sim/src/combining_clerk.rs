@@ -13,6 +13,7 @@ use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId
 use distribkv_client::shard_batch::{self, ShardBatch};
 use distribkv_client::tracker::{Intake, Operation, Pending, Reply, Tracker};
 use distribkv_client::{AttemptId, Config, Error, Event, Request, Stamp, Target, Writes};
+use distribkv_state::auth::ROOT;
 use futures_lite::future::{or, poll_once};
 
 use crate::batches;
@@ -137,7 +138,16 @@ impl CombiningClerk {
             Request::Close { session } => Request::Close { session },
             Request::Shards => Request::Shards,
         };
-        self.transport.send(attempt, node_of(&address), request, timeout);
+        let Some(call) = batches::session_request(&request).filter(|_| self.edges.has_sessions()) else {
+            return self.transport.send(attempt, node_of(&address), request, timeout);
+        };
+        let (events, error, path) = (Rc::clone(&self.transport.events), Rc::clone(&call.error), call.path);
+        self.call(target, call, timeout, move |outcome| {
+            events.push(match outcome {
+                Ok(answer) => Event::Answered { attempt, answer: batches::session_answer(path, answer) },
+                Err(code) => batches::failure(attempt, code, error.take().as_deref()),
+            });
+        });
     }
 
     fn send_batch(&mut self, target: Target, batch: ShardBatch, timeout: Duration) {
@@ -200,12 +210,15 @@ impl CombiningClerk {
     fn call(
         &mut self,
         target: Target,
-        request: edges::Request,
+        mut request: edges::Request,
         timeout: Duration,
         on_end: impl FnOnce(Outcome) + 'static,
     ) {
         let Transport { world, cluster, process, random, loss, events, .. } = &mut self.transport;
         self.edges.start_missing();
+        if self.edges.follows.policy {
+            request.user = ROOT;
+        }
         let node = node_of(&self.tracker.policy.address(target));
         let at = EdgeCore { node, core: random.index(cluster.config().cores as usize) };
         let (request_lost, answer_lost) = (random.happens(*loss), random.happens(*loss));

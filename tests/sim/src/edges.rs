@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
@@ -18,7 +19,7 @@ use distribkv_edge::watch::WatchLimits;
 use distribkv_edge::{ClientInfo, Edge, EdgeLimits, EdgeOptions, EtcdOptions, KeyspacePorts, Services};
 use distribkv_env::Env as _;
 use distribkv_env::signal::{AnswerReceiver, answer};
-use distribkv_state::auth::Mode;
+use distribkv_state::auth::{Mode, Secret};
 use distribkv_state::kv;
 use futures_lite::future::or;
 
@@ -29,6 +30,9 @@ use crate::executor::{Process, WorldHandle};
 /// The code of a call that ended without a status.
 pub const UNKNOWN: i32 = 2;
 pub const FAILED_PRECONDITION: i32 = 9;
+pub const OPEN: &str = "/distribkv.v1.Session/Open";
+pub const KEEP_ALIVE: &str = "/distribkv.v1.Session/KeepAlive";
+pub const CLOSE: &str = "/distribkv.v1.Session/Close";
 /// The calls whose outcomes are read to their end.
 pub const BATCH: &str = "/distribkv.v1.KV/Batch";
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -83,12 +87,42 @@ pub struct Edges {
     cluster: Cluster,
     pub follows: Follows,
     nodes: RefCell<BTreeMap<NodeId, Running>>,
+    /// The number of secrets that the nodes have drawn. `None`: all secrets are the same.
+    secrets: Option<Arc<AtomicU64>>,
+}
+
+fn secret(number: u64) -> Secret {
+    let mut secret = Secret::default();
+    secret.0[..8].copy_from_slice(&number.to_le_bytes());
+    secret
 }
 
 impl Edges {
     #[must_use]
     pub fn new(world: &WorldHandle, cluster: &Cluster, follows: Follows) -> Self {
-        Self { world: world.clone(), cluster: cluster.clone(), follows, nodes: RefCell::default() }
+        Self {
+            world: world.clone(),
+            cluster: cluster.clone(),
+            follows,
+            nodes: RefCell::default(),
+            secrets: None,
+        }
+    }
+
+    /// Sets whether sessions pass through the edges. Each `auth enable` then needs a new secret.
+    #[must_use]
+    pub fn with_sessions(self, has_sessions: bool) -> Self {
+        Self { secrets: has_sessions.then(Arc::default), ..self }
+    }
+
+    #[must_use]
+    pub fn has_sessions(&self) -> bool {
+        self.secrets.is_some()
+    }
+
+    /// The secrets that the nodes have drawn so far.
+    pub fn secrets(&self) -> impl Iterator<Item = Secret> {
+        self.secrets.iter().flat_map(|count| 1..=count.load(Ordering::Relaxed)).map(secret)
     }
 
     /// Starts the edges of the nodes that have come up since the last call.
@@ -105,8 +139,14 @@ impl Edges {
     fn start(&self, node: NodeId) -> Option<Running> {
         let process = self.world.process_of(node).filter(|_| self.cluster.is_up(node))?;
         let config = self.cluster.config();
-        let access =
-            if self.follows.policy { NodeAccess::simulated(config.planted) } else { NodeAccess::off() };
+        let drawn = self.secrets.clone();
+        let new_secret =
+            move || secret(drawn.as_ref().map_or(0, |it| it.fetch_add(1, Ordering::Relaxed) + 1));
+        let access = if self.follows.policy {
+            NodeAccess::simulated(config.planted, Box::new(new_secret))
+        } else {
+            NodeAccess::off()
+        };
         let watches = if node == NodeId(2) { WatchLimits::DEFAULT } else { WatchLimits::TINY };
         let options = EdgeOptions {
             limits: EdgeLimits { deadline_default: Duration::from_secs(2), ..EdgeLimits::DEFAULT },

@@ -102,6 +102,10 @@ pub enum Mark {
     // --access
     /// A call is denied under a settled policy.
     CallDenied,
+    /// With --expiry: a shard refuses a held write, after a node has reported the end of its session.
+    HeldWriteRefused,
+    /// With --expiry: another user is told that a session has ended.
+    ForeignSessionRefused,
     /// A call is served under a settled policy because the user has the role.
     CallPermitted,
     /// Access control is turned off again.

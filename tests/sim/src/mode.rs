@@ -23,8 +23,8 @@ pub struct Mode {
     /// Run Clerks with concurrent calls, which they combine into batches for the product's edge.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
     batches: bool,
-    /// Run Clerks with keys that expire, and with a shared counter.
-    #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
+    /// Run Clerks with keys that expire, and with a shared counter; with --access, check how sessions end.
+    #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "storage"])]
     expiry: bool,
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]

@@ -180,7 +180,8 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
     run.keyspace = start_keyspace(&run, options);
     let follows = Follows { policy: options.changes_policy, keyspaces: options.has_tenants };
-    let edges = Rc::new(Edges::new(&run.world, &run.cluster, follows));
+    let has_sessions = options.has_expiry && options.changes_policy;
+    let edges = Rc::new(Edges::new(&run.world, &run.cluster, follows).with_sessions(has_sessions));
     run.tenants = options.has_tenants.then(|| TenantWorkload::start(&run.world, &run.cluster, &edges));
     run.access = options.changes_policy.then(|| AccessWorkload::start(&run.world, &run.cluster, &edges));
     run.expiry =
@@ -315,7 +316,7 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         return WorkloadConfig {
             clients: 1,
             streams: 0,
-            operations: drawn.operations / 3,
+            operations: drawn.operations / if options.changes_policy { 2 } else { 3 },
             pause_us_max: 400_000,
             ..drawn
         };

@@ -161,6 +161,12 @@ fn deliberate_faults_of_expiry_are_detected() {
 }
 
 #[test]
+fn a_session_that_is_reported_as_ended_too_early_is_detected() {
+    let options = Options { has_expiry: true, changes_policy: true, ..Options::default() };
+    find_all([("SessionEndedEarly", 0)].iter(), &options);
+}
+
+#[test]
 fn deliberate_faults_with_tenants_are_detected() {
     find_all(OF_TENANTS.iter(), &Options { has_tenants: true, ..Options::default() });
 }

@@ -117,6 +117,11 @@ fn runs_with_expiring_keys_are_correct() {
 }
 
 #[test]
+fn sessions_end_in_order_across_switches_of_access_control() {
+    run_seeds("--expiry --access", 0..6, &[HeldWriteRefused, ForeignSessionRefused, ExpiredKeyCreated]);
+}
+
+#[test]
 fn runs_with_many_shards_are_correct() {
     run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
