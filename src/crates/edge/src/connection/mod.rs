@@ -91,6 +91,9 @@ const DISCARD_BYTES: usize = 8 << 10;
 const WARM_CONNECTIONS_MAX: usize = 256;
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;
+/// Turns with that many reads before the executor polls for IO. While a task is runnable, it does so only
+/// every 100 ms, so a flood of refused requests would starve the log, the timers and all other sockets.
+const FULL_TURNS_MAX: usize = 4;
 
 /// A connection between two calls, without its socket.
 struct Paused {
@@ -177,6 +180,9 @@ struct Driver<IO, E: Env, S: Store> {
     placement: Placement,
     /// Until this time, the connection holds its input back, so that its streams end and it can move.
     moves_by: Option<Instant>,
+    /// The turns that have used all their reads since the last wait for IO, and that wait.
+    full_turns: usize,
+    io_wait: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
 impl<IO, E, S> Driver<IO, E, S>
@@ -232,6 +238,8 @@ where
             web,
             placement,
             moves_by: None,
+            full_turns: 0,
+            io_wait: None,
             is_brief,
             edge,
             scope,
@@ -257,6 +265,10 @@ where
 
     /// Runs one turn. Ready when the connection has ended.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        if self.io_wait.as_mut().is_some_and(|wait| wait.as_mut().poll(context).is_pending()) {
+            return Poll::Pending;
+        }
+        self.io_wait = None;
         self.channel.set_awake();
         self.channel.session().begin_turn();
         self.poll_drain(context);
@@ -334,6 +346,10 @@ where
             }
         }
         // The socket may have more input, but the other connections and the shards of this core run first.
+        self.full_turns = (self.full_turns + 1) % FULL_TURNS_MAX;
+        if self.full_turns == 0 {
+            self.io_wait = Some(Box::pin(self.scope.env().poll_io()));
+        }
         context.waker().wake_by_ref();
         Poll::Pending
     }
