@@ -265,7 +265,7 @@ pub async fn preload(settings: &Settings, routing: Routing) -> Result<bool, RunE
     }
 }
 
-/// Runs the engines, then the audit if requested. With `has_pending_writes`, writes that were sent before the
+/// Runs the engines, and the audit if requested. With `has_pending_writes`, writes that were sent before the
 /// run may still take effect during it.
 async fn run_engines(
     settings: &Arc<Settings>,
@@ -291,6 +291,7 @@ async fn run_engines(
     if !settings.quiet {
         output::write_stderr(header::row("connected", &format!("{} up", connected.up)));
     }
+    let auditor = audit::Auditor::start(settings, &shared, has_pending_writes).map_err(RunError::Io)?;
     let start_ns = shared.now_ns();
     engines.start.send_replace(Some(start_ns));
     activity.start();
@@ -303,7 +304,9 @@ async fn run_engines(
     let duration_s = duration_s(settings, start_ns, end_ns, shared.stopped_ns());
     total.activity = activity.finish().await.map_err(RunError::Activity)?;
     total.is_interrupted = interrupt::has_arrived();
-    total.audit = audit::finish(settings, &shared, has_pending_writes).await;
+    if let Some(auditor) = auditor {
+        total.audit = Some(auditor.finish().await);
+    }
     Ok(Measurement { total, duration_s, series, log_error, server_info: None, host: Host::here() })
 }
 

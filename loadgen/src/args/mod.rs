@@ -50,7 +50,7 @@ Exit status:
   0  success
   1  no measured operation succeeded, or the failures exceed --errors-max-percent;
      --load or --preload could not write a key;
-     --audit found a wrong response or had nothing to check;
+     --audit found a wrong response, had nothing to check, or could not read the final values;
      --find-max found no rate within the limits;
      --workload kubernetes could not complete a phase, or lost a watcher or an event
   2  invalid options
@@ -279,16 +279,16 @@ pub struct Args {
 
     /// Check that the server's responses are linearizable
     ///
-    /// Records every operation on a sample of the keys, from the start of the run and also with --load. The
-    /// sample is all keys if there are up to 4096, otherwise about that many. After the run the last value of
-    /// each key is read, and the history is checked: it must be linearizable, with every write executed
-    /// exactly once. The result states what was checked and found. At most 524288 operations (64 MiB) are
-    /// recorded; then recording ends, the last values are not read, and the result says so. Scans are not
-    /// checked. No other client may write to the keys meanwhile. Written values begin with a mark, so they
-    /// must have at least 16 bytes.
+    /// Checks every operation on a sample of the keys, during the whole run and also with --load, and then
+    /// reads the final value of each. The history must be linearizable, with every write executed exactly
+    /// once. The sample is all keys if there are up to 4096, otherwise about that many. Inserted keys join it
+    /// at the same share, which is halved whenever the sample reaches 8192 keys. The result states what was
+    /// checked and found. Scans are not checked. No other client may write to the keys meanwhile. Written
+    /// values begin with a mark, so they must have at least 16 bytes.
     ///
-    /// With --ttl, no key may expire early, return, or outlive a later put of its shard. Without it, no key
-    /// of an earlier run may expire. Of inserted keys, the same share is sampled as of --keys.
+    /// With --ttl, no key may expire early, return, or outlive a later put of its shard. The audit then also
+    /// reads keys during the run: one for 100 operations, and at most 100 a second. Without --ttl, no key of
+    /// an earlier run may expire.
     #[arg(long, help_heading = "Checks")]
     pub audit: bool,
 

@@ -3,36 +3,22 @@
 //! Any surplus must be explained by increments with an unknown outcome that were sent before the answer that
 //! shows it. The first sum is taken as it is, because the counter may be older than the run.
 
-use crate::audit::check::{Violation, ViolationKind, Violations, order_of};
-use crate::audit::event::{History, Outcome};
+use crate::audit::event::{Event, Outcome};
+use crate::audit::unknown::Unknown;
+use crate::audit::violation::ViolationKind;
 
-/// Checks the events of a counter, given by their indexes.
-pub fn check(history: &History, events: &[usize], violations: &mut Violations) {
-    let mut sums = Vec::new();
-    let mut unknown_sent_ns = Vec::new();
-    for index in events {
-        let event = &history.events[*index];
-        if let Outcome::Counted { at, sum } = event.outcome {
-            sums.push((order_of(at.revision, !event.is_read()), sum.map(i128::from), *index));
-        } else if event.outcome == Outcome::Unknown {
-            unknown_sent_ns.push(event.sent_ns);
-        }
-    }
-    sums.sort_unstable();
-    unknown_sent_ns.sort_unstable();
-    let mut explained = 0;
-    for (&(_, previous_sum, previous), &(_, sum, index)) in sums.iter().zip(sums.iter().skip(1)) {
-        let event = &history.events[index];
-        let unknown = unknown_sent_ns.partition_point(|sent_ns| *sent_ns < event.ended_ns) as i128;
-        let amount = i128::from(!event.is_read());
-        let kind = match sum.zip(previous_sum).map(|(sum, previous_sum)| sum - previous_sum - amount) {
-            Some(..0) => ViolationKind::LostWrite,
-            Some(surplus) if explained + surplus <= unknown => {
-                explained += surplus;
-                continue;
-            }
-            Some(_) | None => ViolationKind::WrongSum,
-        };
-        violations.add(Violation { kind, key: event.key, event: index, conflicts_with: Some(previous) });
-    }
+/// Checks a sum against the one before it.
+pub fn check(previous: &Event, event: &Event, unknown: &mut Unknown) -> Result<(), ViolationKind> {
+    let surplus = surplus(previous, event)?;
+    if unknown.explain(surplus, event.ended_ns) { Ok(()) } else { Err(ViolationKind::WrongSum) }
+}
+
+/// The number of other increments between two operations.
+pub fn surplus(earlier: &Event, later: &Event) -> Result<u64, ViolationKind> {
+    let sum_of = |event: &Event| match event.outcome {
+        Outcome::Counted { sum: Some(sum), .. } => Ok(i128::from(sum)),
+        _ => Err(ViolationKind::WrongSum),
+    };
+    let surplus = sum_of(later)? - sum_of(earlier)? - i128::from(!later.is_read());
+    u64::try_from(surplus).map_err(|_| ViolationKind::LostWrite)
 }

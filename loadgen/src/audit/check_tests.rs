@@ -1,10 +1,13 @@
 //! Tests the check with small histories: one per kind of violation, and some that must pass.
 
-use crate::audit::check::{ViolationKind, check, truncate};
+use crate::audit::check::Checker;
 use crate::audit::event::{
-    Event, FinalRead, History, NEVER_NS, ObservedValue, Outcome, Piece, Position, Request, Tail,
+    Event, Handover, NEVER_NS, ObservedValue, Outcome, Piece, Position, Request, Tail,
 };
+use crate::audit::mark::Placed;
+use crate::audit::rules::Rules;
 use crate::audit::verdict::Verdict;
+use crate::audit::violation::ViolationKind;
 
 /// Length of every piece, in bytes.
 const SIZE: u32 = 20;
@@ -45,21 +48,25 @@ fn unmarked_value(mod_revision: u64) -> Option<ObservedValue> {
 
 /// Builds a history operation by operation. Each operation takes 10 ns.
 #[derive(Default)]
-struct Builder(History);
+struct Builder {
+    rules: Rules,
+    events: Vec<Event>,
+    final_read: Option<(Event, Vec<Placed>)>,
+}
 
 impl Builder {
     fn new() -> Self {
-        Self(History { keys: vec![b"a"[..].into(), b"b"[..].into()], ..History::default() })
+        Self::default()
     }
 
     /// Every put lives for 100 ns.
     fn expiring() -> Self {
-        Self(History { ttl_ns: Some(100), ..Self::new().0 })
+        Self { rules: Rules { ttl_ns: Some(100), ..Rules::default() }, ..Self::new() }
     }
 
     /// A counter from before the run, which a first increment takes to 41.
     fn counter() -> Self {
-        Self(History { has_counters: true, ..Self::new().0 }).increment(0, 5, 41)
+        Self::new().increment(0, 5, 41)
     }
 
     fn increment(self, sent_ns: u64, revision: u64, sum: i64) -> Self {
@@ -72,7 +79,7 @@ impl Builder {
 
     fn add(mut self, sent_ns: u64, request: Request, outcome: Outcome) -> Self {
         let ended_ns = if outcome == Outcome::Unknown { NEVER_NS } else { sent_ns + 10 };
-        self.0.events.push(Event { key: 0, request, sent_ns, ended_ns, outcome });
+        self.events.push(Event { key: b"a"[..].into(), request, sent_ns, ended_ns, outcome });
         self
     }
 
@@ -98,22 +105,65 @@ impl Builder {
     }
 
     fn last(mut self, sent_ns: u64, revision: u64, value: Option<ObservedValue>, marks: &[u64]) -> Self {
-        self.0.final_reads.push(FinalRead { key: 0, event: self.0.events.len(), marks: marks.to_vec() });
-        self.get(sent_ns, revision, value)
-    }
-
-    fn on_the_other_key(mut self) -> Self {
-        self.0.events.last_mut().expect("one was added").key = 1;
+        self = self.get(sent_ns, revision, value);
+        let marks =
+            marks.iter().zip((0..).step_by(SIZE as usize)).map(|(&mark, offset)| Placed { mark, offset });
+        self.final_read = self.events.pop().map(|read| (read, marks.collect()));
         self
     }
 
+    /// Delays the last operation's answer. No operation may wait for it.
+    fn overdue_until(mut self, ended_ns: u64) -> Self {
+        self.rules.limits.pending_max = 0;
+        self.events.last_mut().expect("one was added").ended_ns = ended_ns;
+        self
+    }
+
+    fn on_the_other_key(mut self) -> Self {
+        self.events.last_mut().expect("one was added").key = b"b"[..].into();
+        self
+    }
+
+    /// Checks the history in rounds of this length.
+    fn check(&self, round_ns: u64) -> Checker {
+        let mut checker = Checker::new(self.rules, 0, u64::MAX);
+        let mut rest = self.events.clone();
+        let mut at_ns = 0;
+        while !rest.is_empty() {
+            at_ns += round_ns;
+            let has_ended =
+                |it: &mut Event| at_ns > if it.ended_ns == NEVER_NS { it.sent_ns } else { it.ended_ns };
+            let ended: Vec<Event> = rest.extract_if(.., has_ended).collect();
+            let unanswered =
+                |it: &Event| Event { ended_ns: NEVER_NS, outcome: Outcome::Unknown, ..it.clone() };
+            let in_flight = rest.iter().filter(|it| it.sent_ns < at_ns).map(unanswered).collect();
+            checker.round(vec![Handover { at_ns, started: ended.len() as u64, ended, in_flight }]);
+        }
+        checker.round(Vec::new());
+        if let Some((read, marks)) = &self.final_read {
+            checker.check_final(read, marks);
+        }
+        checker
+    }
+
+    fn verdict(&self) -> Verdict {
+        Verdict::of(&self.check(10_000), 0)
+    }
+
+    /// Asserts the kinds of violations in one round. Shorter rounds must pass or fail alike.
     #[track_caller]
     fn expect(&self, wanted: &[ViolationKind]) {
         let mut kinds: Vec<ViolationKind> =
-            check(&self.0).kept.iter().map(|violation| violation.kind).collect();
-        kinds.sort_unstable();
+            self.check(10_000).violations().kept().map(|it| it.kind).collect();
         kinds.dedup();
         assert_eq!(kinds, wanted);
+        for round_ns in [1, 7, 25, 60] {
+            assert_eq!(
+                self.check(round_ns).violations().count() == 0,
+                wanted.is_empty(),
+                "rounds of {round_ns} ns"
+            );
+        }
     }
 }
 
@@ -137,10 +187,11 @@ fn a_linearizable_history_passes() {
 fn a_stale_read() {
     let builder = Builder::new().put(0, 1, 5, 1).put(20, 2, 6, 2).get(40, 5, value(5, 1, 1, 1));
     builder.expect(&[ViolationKind::StaleRead]);
-    let violations = check(&builder.0);
-    let text = Verdict::of(&builder.0, &violations, 3, 0).text();
+    let text = builder.verdict().text();
     let wanted =
-        "audit        FAILED: 1 wrong answers among 3 operations on 2 keys (100.0 % of all operations)
+        "audit        FAILED: 1 wrong answers among 3 operations on 1 keys (100.0 % of all operations)
+             it covers 0.0 s and 0 final values
+             the final values of 1 keys could not be read
   stale read, a
     get, sent at 0.000000 s, answered at 0.000000 s: read the value of revision 5, version 1, \
                   at revision 5 of shard 2
@@ -255,37 +306,52 @@ fn operations_with_unknown_outcome_explain_gaps() {
 
 #[test]
 fn late_preload_writes_are_not_violations() {
-    let mut builder = Builder::new().put(0, 1, 5, 1).get(20, 7, unmarked_value(7));
-    builder.0.has_strays = true;
+    let stray = unmarked_value(7).map(|value| ObservedValue { create_revision: 5, version: 3, ..value });
+    let mut builder = Builder::new().put(0, 1, 5, 1).get(20, 7, stray);
+    builder.rules.has_strays = true;
     builder.expect(&[]);
     // They may have written the key again, but cannot have deleted it.
     let mut builder = Builder::new().put(0, 1, 5, 1).get(20, 7, None);
-    builder.0.has_strays = true;
+    builder.rules.has_strays = true;
     builder.expect(&[ViolationKind::LostWrite]);
 }
 
 #[test]
-fn a_truncated_history_is_checked() {
-    let mut builder = Builder::new().put(0, 1, 5, 1).put(20, 2, 6, 2).get(25, 6, value(6, 2, 2, 1));
-    // These reads return a write that was not recorded.
-    builder = builder.get(40, 9, value(9, 5, 77, 1)).last(60, 9, value(9, 5, 77, 1), &[77]);
-    builder.0.recorded_until_ns = Some(32);
-    truncate(&mut builder.0);
-    assert_eq!((builder.0.events.len(), builder.0.final_reads.len()), (2, 0));
-    builder.expect(&[]);
+fn an_overdue_write_is_checked_when_its_answer_arrives() {
+    let slow = || Builder::new().put(0, 1, 5, 1).put(20, 2, 6, 2).overdue_until(500);
+    slow().get(100, 7, value(6, 2, 2, 1)).expect(&[]);
+    slow().put(100, 3, 7, 3).expect(&[]);
+    slow().get(100, 7, value(5, 1, 1, 1)).expect(&[ViolationKind::LostWrite]);
+    let passed = slow().put(100, 3, 7, 1).on_the_other_key();
+    passed.last(600, 7, value(5, 1, 1, 1), &[1]).expect(&[ViolationKind::LostWrite]);
+    // After its answer, it no longer explains a surplus.
+    let slow = Builder::counter().increment(20, 7, 43).overdue_until(500).increment(100, 6, 42);
+    slow.last_sum(8, Some(44)).expect(&[ViolationKind::WrongSum]);
+}
+
+#[test]
+fn a_forgotten_write_lands_at_most_once() {
+    let landed = || {
+        let mut builder = Builder::new().add(0, Request::Put(piece(9)), Outcome::Unknown);
+        builder.rules.limits.unknown_max = 0;
+        builder.put(20, 1, 5, 1).get(900, 6, value(6, 2, 9, 1))
+    };
+    landed().expect(&[]);
+    landed().get(950, 7, value(7, 3, 9, 1)).expect(&[ViolationKind::ExecutedTwice]);
 }
 
 #[test]
 fn verdicts() {
-    let builder = Builder::new().put(0, 1, 5, 1);
-    let passed = Verdict::of(&builder.0, &check(&builder.0), 1000, 3);
-    assert!(passed.verdict().is_ok() && passed.text().contains("passed: 1 operations on 2 keys"));
-    assert!(passed.text().contains("final values of 3 keys could not be read"));
-    assert_eq!((&passed.json()["passed"], &passed.json()["sampled_percent"]), (&true.into(), &0.1.into()));
-    let nothing = Verdict::of(&History::default(), &check(&History::default()), 1000, 0);
+    let unread = Builder::new().put(0, 1, 5, 1).add(20, Request::Delete, Outcome::Unknown).verdict();
+    assert!(unread.verdict().is_err() && unread.text().contains("INCOMPLETE"));
+    let passed = unread.interrupted();
+    assert!(passed.verdict().is_ok() && passed.text().contains("passed: 1 operations on 1 keys"));
+    assert_eq!((&passed.json()["passed"], &passed.json()["sampled_percent"]), (&true.into(), &50.0.into()));
+    assert_eq!((&passed.json()["covered_s"], &passed.json()["unread"]), (&1e-8.into(), &1.into()));
+    let nothing = Builder::new().verdict();
     assert!(nothing.verdict().is_err() && nothing.text().contains("nothing to check"));
     let builder = Builder::new().put(0, 1, 6, 2).put(20, 2, 5, 1);
-    let json = Verdict::of(&builder.0, &check(&builder.0), 2, 0).json();
+    let json = builder.verdict().json();
     assert_eq!((&json["passed"], &json["violations_total"]), (&false.into(), &1.into()));
     assert_eq!(json["violations"][0]["kind"], "write out of order");
     assert_eq!(json["violations"][0]["key"], "a");
@@ -308,7 +374,7 @@ fn keys_that_expire_pass() {
         .add(980, Request::Put(piece(4)), Outcome::Unknown)
         .put(2000, 5, 9, 2);
     builder.expect(&[]);
-    assert_eq!(Verdict::of(&builder.0, &check(&builder.0), 10, 0).json()["expired_reads"], 1);
+    assert_eq!(builder.verdict().json()["expired_reads"], 1);
 }
 
 #[test]
@@ -339,7 +405,7 @@ fn a_key_that_outlives_a_later_put() {
     both().get(200, 6, None).get(220, 6, value(6, 1, 2, 1)).on_the_other_key().expect(&[]);
     let late = both().get(220, 6, value(5, 1, 1, 1));
     late.expect(&[]);
-    assert!(Verdict::of(&late.0, &check(&late.0), 3, 0).text().contains("no read found an expired key"));
+    assert!(late.verdict().text().contains("no read found an expired key"));
     late.get(200, 6, None).on_the_other_key().expect(&[ViolationKind::ExpiredValueRead]);
 }
 

@@ -1,10 +1,13 @@
-//! Recorded operations, and the history that they form.
+//! Recorded operations, and their way to the checker.
+
+use std::sync::Arc;
+
+pub type KeyName = Arc<[u8]>;
 
 /// A recorded operation on a sampled key.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// Index of the key in [`History::keys`].
-    pub key: u32,
+    pub key: KeyName,
     pub request: Request,
     /// Time just before the request was sent.
     pub sent_ns: u64,
@@ -21,6 +24,37 @@ impl Event {
             (Outcome::Observed { .. }, _) | (Outcome::Counted { .. }, Request::Get)
         )
     }
+
+    /// The revision that it created, or at which it was served.
+    pub fn position(&self) -> Option<Position> {
+        match self.outcome {
+            Outcome::Wrote { at, .. }
+            | Outcome::Deleted { at }
+            | Outcome::Observed { at, .. }
+            | Outcome::Counted { at, .. } => Some(at),
+            Outcome::Unknown | Outcome::NotExecuted => None,
+        }
+    }
+
+    /// Its sort key in its shard's order; 0 without a position.
+    pub fn order(&self) -> u64 {
+        self.position().map_or(0, |at| order_of(at.revision, !self.is_read()))
+    }
+
+    /// The time of its answer, or of its sending if it has no position.
+    pub fn known_ns(&self) -> u64 {
+        if self.position().is_some() { self.ended_ns } else { self.sent_ns }
+    }
+
+    /// The mark of the value that it writes.
+    pub fn mark(&self) -> Option<u64> {
+        self.request.piece().map(|piece| piece.mark)
+    }
+}
+
+/// The sort key in a shard's order: reads at a revision come after the write that created it.
+pub fn order_of(revision: u64, is_write: bool) -> u64 {
+    revision.saturating_mul(2).saturating_add(u64::from(!is_write))
 }
 
 /// `ended_ns` of an operation without an answer.
@@ -148,32 +182,14 @@ impl Request {
     }
 }
 
-/// The recorded operations on the sampled keys.
-#[derive(Clone, Debug, Default)]
-pub struct History {
-    pub keys: Vec<Box<[u8]>>,
-    /// The operations, in no particular order.
-    pub events: Vec<Event>,
-    /// The final read of each key, if it succeeded.
-    pub final_reads: Vec<FinalRead>,
-    /// End of the recorded time, if recording stopped before the run ended.
-    pub recorded_until_ns: Option<u64>,
-    /// Whether puts of `--preload` may still take effect during the run. They write values without a mark and
-    /// delete nothing.
-    pub has_strays: bool,
-    /// The time to live of every put. A history with one has no other writes.
-    pub ttl_ns: Option<u64>,
-    /// Whether the keys are counters, with increments as their only writes.
-    pub has_counters: bool,
-}
-
-/// A read of a key's final value, after the run.
-#[derive(Clone, Debug)]
-pub struct FinalRead {
-    /// Index of the key in [`History::keys`].
-    pub key: u32,
-    /// Index of the read in [`History::events`].
-    pub event: usize,
-    /// All marks in the value, in order.
-    pub marks: Vec<u64>,
+/// The operations of one thread since its previous handover.
+#[derive(Debug, Default)]
+pub struct Handover {
+    /// Every operation that was sent before this time is in this handover, or ended in an earlier one.
+    pub at_ns: u64,
+    pub ended: Vec<Event>,
+    /// The calls that await their answer, with an unknown outcome.
+    pub in_flight: Vec<Event>,
+    /// Number of started operations, sampled or not. A read-modify-write counts as two.
+    pub started: u64,
 }

@@ -30,15 +30,22 @@ pub fn last(salt: u64, value: &[u8]) -> Option<(u64, usize)> {
     places.into_iter().find_map(|at| mark_at(&salt, value, at).map(|mark| (mark, at)))
 }
 
+/// A mark, and its offset in a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Placed {
+    pub mark: u64,
+    pub offset: u64,
+}
+
 /// All marks in a value, in order.
-pub fn all(salt: u64, value: &[u8]) -> Vec<u64> {
+pub fn all(salt: u64, value: &[u8]) -> Vec<Placed> {
     let salt = salt.to_le_bytes();
     let mut marks = Vec::new();
     let mut at = 0;
     while at + MARK_BYTES <= value.len() {
         match mark_at(&salt, value, at) {
             Some(mark) => {
-                marks.push(mark);
+                marks.push(Placed { mark, offset: at as u64 });
                 at += MARK_BYTES;
             }
             None => at += 1,
@@ -64,7 +71,8 @@ mod tests {
         value.extend_from_slice(b"filler");
         write(salt, mark_of(3, 0), &mut value);
         write(salt + 1, mark_of(9, 9), &mut value);
-        assert_eq!(all(salt, &value), [mark_of(0, 7), mark_of(3, 0)]);
+        let placed = [Placed { mark: mark_of(0, 7), offset: 6 }, Placed { mark: mark_of(3, 0), offset: 28 }];
+        assert_eq!(all(salt, &value), placed);
         assert_eq!(last(salt, &value), Some((mark_of(3, 0), 28)));
         // A truncated mark is not recognized.
         assert_eq!(last(salt, &value[..40]), Some((mark_of(0, 7), 6)));

@@ -1,368 +1,368 @@
-//! Tests the check with simulated histories: clients with random delays, some without answers, on one
-//! in-memory shard that is either correct or has one planted bug.
+//! Tests the checker with seeded runs of loadgen's workloads against the [`Model`]: correct ones, and some
+//! with one planted bug. A call takes about 50 ns.
 
 use std::collections::BTreeMap;
 
-use crate::audit::check::{Violations, check};
-use crate::audit::event::{
-    Event, FinalRead, History, NEVER_NS, ObservedValue, Outcome, Piece, Position, Request, Tail,
-};
+use crate::audit::check::Checker;
+use crate::audit::event::{Event, Handover, KeyName, NEVER_NS, Outcome, Piece, Request};
+use crate::audit::model::Model;
+use crate::audit::recorder::request_of;
+use crate::audit::rules::{Limits, Rules};
+use crate::audit::verdict::Verdict;
+use crate::protocol::method::Method;
+use crate::protocol::response::Reply;
+use crate::testing::settings;
+use crate::workload::engine_thread::EngineThread;
+use crate::workload::keys::{KEY_BYTES, format_key};
 use crate::workload::random::Random;
+use crate::workload::{Op, Source};
 
-const KEYS: u64 = 3;
-const CLIENTS: usize = 4;
-const PIECE_BYTES: u32 = 20;
-/// Operations per client.
-const TURNS: usize = 25;
+const THREADS: usize = 2;
+/// Limits that a short run reaches.
+const TIGHT: Limits = Limits { keys_max: 32, pending_max: 8, unknown_max: 6 };
+/// Operations of a long run: several times as many as the checker may keep.
+const LONG: u64 = 540_000;
 
-/// A planted bug, which the store shows once, near a given operation.
+/// A bug that the server shows once, at the first suitable operation from a given one on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
-    /// Acknowledges a write and loses it.
+enum Bug {
+    /// All keys return to their state before the run; the revisions go on.
+    LosesAllWrites,
+    LosesAllKeys,
     LosesWrite,
-    /// Executes a write twice.
     DuplicatesWrite,
-    /// Executes a write and reports it as not executed.
     ExecutesRefused,
-    /// Returns a state from before the last write that was acknowledged when the read was sent.
+    /// Answers a get from the state before the run.
     ReadsStaleValue,
-    /// Returns bytes that no client wrote.
     CorruptsRead,
-    /// Swaps the revisions of two writes of a key that did not overlap.
-    ReordersRevisions,
 }
 
-/// A key's state in the store.
-#[derive(Clone, Debug, Default)]
-struct StoredValue {
-    mod_revision: u64,
-    create_revision: u64,
-    version: u64,
-    marks: Vec<u64>,
+#[derive(Clone, Copy, Debug, Default)]
+struct Plan<'a> {
+    /// Options of loadgen.
+    line: &'a str,
+    /// If there are any, each operation has a random one of these methods.
+    methods: &'a [Method],
+    ttl_ns: Option<u64>,
+    seed: u64,
+    operations: u64,
+    /// The share of the calls for each mishap: no answer, a refusal, a slow request, a slow answer.
+    mishaps_permille: u64,
+    limits: Limits,
+    bug: Option<(Bug, u64)>,
 }
 
-impl StoredValue {
-    fn observed(&self) -> ObservedValue {
-        let count = self.marks.len() as u32;
-        let last = self.marks.last().copied().unwrap_or(0);
-        let crc = self.marks.iter().fold(0, |crc: u32, mark| crc.wrapping_mul(31).wrapping_add(*mark as u32));
-        let tail = Tail { mark: last, offset: (count - 1) * PIECE_BYTES, crc: last as u32 };
-        ObservedValue {
-            mod_revision: self.mod_revision,
-            create_revision: self.create_revision,
-            version: self.version,
-            length: count * PIECE_BYTES,
-            crc,
-            last: Some(tail),
-        }
-    }
+enum Action {
+    Execute(usize),
+    /// Executes a request whose client has given up.
+    Land(KeyName, Request),
+    End(usize, Outcome),
+    HandOver(usize),
+    EndProbe(Event),
 }
 
-/// An operation and the time at which it takes effect, if it does.
-struct Planned {
-    client: usize,
-    key: u64,
-    sent_ns: u64,
-    ended_ns: u64,
-    effect_ns: Option<u64>,
-    is_known: bool,
-    choice: u64,
+struct Run<'a> {
+    plan: Plan<'a>,
+    random: Random,
+    source: Source,
+    model: Model,
+    initial: Model,
+    checker: Checker,
+    now_ns: u64,
+    /// By time, and in a random order within one nanosecond.
+    agenda: BTreeMap<(u64, u64), Action>,
+    calls: Vec<Option<(Op, Event)>>,
+    started: u64,
+    recording: [Handover; THREADS],
+    handovers: Vec<Handover>,
 }
 
-#[derive(Default)]
-struct Store {
-    keys: BTreeMap<u64, StoredValue>,
-    revision: u64,
-    /// Every state of every key, by key and revision.
-    states: BTreeMap<(u64, u64), Option<ObservedValue>>,
-    /// The revision that each client last read of each key.
-    last_read: BTreeMap<(usize, u64), u64>,
-}
-
-impl Store {
-    fn write(&mut self, key: u64, mark: u64, is_append: bool) -> Outcome {
-        self.revision += 1;
-        let held = self.keys.entry(key).or_default();
-        if held.version == 0 {
-            held.create_revision = self.revision;
-        }
-        (held.mod_revision, held.version) = (self.revision, held.version + 1);
-        if !is_append {
-            held.marks.clear();
-        }
-        held.marks.push(mark);
-        let observed = held.observed();
-        self.states.insert((key, self.revision), Some(observed));
-        let length = if is_append { observed.length.into() } else { 0 };
-        Outcome::Wrote { at: self.position(), version: observed.version, length }
+/// Runs a plan, and asserts after each round that the checker keeps its limits.
+fn simulate(plan: Plan<'_>) -> Verdict {
+    let settings = settings("localhost:1", plan.line);
+    let (is_etcd, has_counters) = (plan.line.contains("etcd"), plan.line.contains("increment"));
+    let mut model = Model { is_etcd, has_counters, ttl_ns: plan.ttl_ns, ..Model::default() };
+    for key in (0..settings.keys).filter(|_| settings.preload) {
+        model.execute(&format_key(key).into(), Request::Put(Piece { size: 5, ..Piece::default() }), 0);
     }
-
-    fn read(&self, key: u64) -> Outcome {
-        Outcome::Observed { at: self.position(), value: self.keys.get(&key).map(StoredValue::observed) }
-    }
-
-    fn delete(&mut self, key: u64) -> Outcome {
-        if self.keys.remove(&key).is_none() {
-            return self.read(key);
-        }
-        self.revision += 1;
-        self.states.insert((key, self.revision), None);
-        Outcome::Deleted { at: self.position() }
-    }
-
-    fn position(&self) -> Position {
-        Position { shard: 0, revision: self.revision }
-    }
-
-    fn execute(&mut self, key: u64, request: &Request) -> Outcome {
-        match request {
-            Request::Get => self.read(key),
-            Request::Put(piece) => self.write(key, piece.mark, false),
-            Request::Append(piece) => self.write(key, piece.mark, true),
-            Request::Delete => self.delete(key),
-            Request::Increment => panic!("the store has no counters"),
-            Request::Cas(piece, expected) => {
-                let there = self.keys.get(&key).map_or(0, |held| held.mod_revision);
-                if there == *expected { self.write(key, piece.mark, false) } else { self.read(key) }
-            }
-        }
-    }
-}
-
-/// Simulates a history. `unknown_percent` of the operations get no answer. Returns `None` if no operation was
-/// suitable for the bug.
-pub fn simulate(seed: u64, unknown_percent: u64, bug: Option<Bug>) -> Option<History> {
-    let mut random = Random::of(seed, 0);
-    let planned = plan(&mut random, unknown_percent);
-    let end_ns = planned.iter().map(|planned| planned.sent_ns).max().unwrap_or(0) + 100_000;
-    let bug_after = planned.len() / 4 + random.below(planned.len() as u64 / 2) as usize;
-    let mut store = Store { revision: 10, ..Store::default() };
-    let mut history =
-        History { keys: (0..KEYS).map(|key| key.to_be_bytes().into()).collect(), ..History::default() };
-    let mut has_bug = false;
-    for (number, planned) in planned.iter().enumerate() {
-        let is_now = bug.filter(|_| !has_bug && number >= bug_after);
-        let request = request_of(planned, number, &store);
-        let is_in_time = planned.effect_ns.is_some_and(|at| at < end_ns);
-        let outcome = match is_now {
-            Some(bug) if planned.is_known && is_in_time => {
-                let (outcome, showed_bug) = execute_with_bug(&mut store, bug, planned.key, &request);
-                has_bug |= showed_bug;
-                outcome
-            }
-            Some(_) | None if is_in_time => store.execute(planned.key, &request),
-            Some(_) | None => Outcome::Unknown,
-        };
-        record(&mut history, &mut store, planned, request, outcome);
-    }
-    add_finals(&mut history, &store, end_ns);
-    match bug {
-        Some(Bug::ReadsStaleValue | Bug::CorruptsRead | Bug::ReordersRevisions) => {
-            has_bug = falsify(&mut history, &store, bug?, &mut random);
-        }
-        Some(Bug::LosesWrite | Bug::DuplicatesWrite | Bug::ExecutesRefused) | None => {}
-    }
-    (has_bug || bug.is_none()).then_some(history)
-}
-
-/// The operations of all clients, in the order in which they take effect.
-fn plan(random: &mut Random, unknown_percent: u64) -> Vec<Planned> {
-    let mut all = Vec::new();
-    for client in 0..CLIENTS {
-        let mut now_ns = random.below(100);
-        for _ in 0..TURNS {
-            let sent_ns = now_ns;
-            let effect = sent_ns + 1 + random.below(50);
-            let is_known = random.below(100) >= unknown_percent;
-            let ended_ns = effect + 1 + random.below(50);
-            // An operation without an answer may take effect much later, or never.
-            let late = effect + random.below(400);
-            let effect_ns = match (is_known, random.below(2)) {
-                (true, _) => Some(effect),
-                (false, 0) => Some(late),
-                (false, _) => None,
-            };
-            let (key, choice) = (random.below(KEYS), random.below(100));
-            all.push(Planned { client, key, sent_ns, ended_ns, effect_ns, is_known, choice });
-            now_ns = ended_ns + 1 + random.below(20);
-        }
-    }
-    all.sort_by_key(|planned| planned.effect_ns.unwrap_or(NEVER_NS));
-    all
-}
-
-fn request_of(planned: &Planned, number: usize, store: &Store) -> Request {
-    let mark = number as u64 + 1;
-    let piece = Piece { mark, size: PIECE_BYTES, crc: mark as u32 };
-    match planned.choice {
-        0..40 => Request::Get,
-        40..60 => Request::Put(piece),
-        60..80 => Request::Append(piece),
-        80..88 => Request::Delete,
-        _ => Request::Cas(piece, store.last_read.get(&(planned.client, planned.key)).copied().unwrap_or(0)),
-    }
-}
-
-/// Executes an operation with the bug, if the operation is suitable. Returns whether it was.
-fn execute_with_bug(store: &mut Store, bug: Bug, key: u64, request: &Request) -> (Outcome, bool) {
-    let is_write = matches!(request, Request::Put(_) | Request::Append(_));
-    match bug {
-        Bug::LosesWrite if is_write => {
-            let (keys, revision, states) = (store.keys.clone(), store.revision, store.states.clone());
-            let outcome = store.execute(key, request);
-            (store.keys, store.revision, store.states) = (keys, revision, states);
-            (outcome, true)
-        }
-        Bug::DuplicatesWrite if is_write => {
-            store.execute(key, request);
-            (store.execute(key, request), true)
-        }
-        Bug::ExecutesRefused if is_write => {
-            store.execute(key, request);
-            (Outcome::NotExecuted, true)
-        }
-        _ => (store.execute(key, request), false),
-    }
-}
-
-fn record(history: &mut History, store: &mut Store, planned: &Planned, request: Request, outcome: Outcome) {
-    let outcome = if planned.is_known { outcome } else { Outcome::Unknown };
-    match &outcome {
-        Outcome::Wrote { at, .. } => {
-            store.last_read.insert((planned.client, planned.key), at.revision);
-        }
-        Outcome::Observed { value, .. } => {
-            let mod_revision = value.map_or(0, |observed| observed.mod_revision);
-            store.last_read.insert((planned.client, planned.key), mod_revision);
-        }
-        Outcome::Unknown | Outcome::NotExecuted | Outcome::Deleted { .. } | Outcome::Counted { .. } => {}
-    }
-    if request == Request::Get && outcome == Outcome::Unknown {
-        return;
-    }
-    let ended_ns = if outcome == Outcome::Unknown { NEVER_NS } else { planned.ended_ns };
-    let (key, sent_ns) = (planned.key as u32, planned.sent_ns);
-    history.events.push(Event { key, request, sent_ns, ended_ns, outcome });
-}
-
-fn add_finals(history: &mut History, store: &Store, end_ns: u64) {
-    for key in 0..KEYS {
-        let marks = store.keys.get(&key).map(|held| held.marks.clone()).unwrap_or_default();
-        history.final_reads.push(FinalRead { key: key as u32, event: history.events.len(), marks });
-        let (outcome, request) = (store.read(key), Request::Get);
-        let (sent_ns, ended_ns) = (end_ns + 1, end_ns + 2);
-        history.events.push(Event { key: key as u32, request, sent_ns, ended_ns, outcome });
-    }
-}
-
-/// Falsifies the answer of the first suitable operation from a random one on. Returns whether there was one.
-fn falsify(history: &mut History, store: &Store, bug: Bug, random: &mut Random) -> bool {
-    let count = history.events.len() - KEYS as usize;
-    let from = random.below(count as u64) as usize;
-    (0..count).any(|step| {
-        let at = (from + step) % count;
-        match bug {
-            Bug::ReadsStaleValue => make_stale(history, store, at),
-            Bug::CorruptsRead => corrupt(history, at),
-            Bug::ReordersRevisions => reorder(history, at),
-            Bug::LosesWrite | Bug::DuplicatesWrite | Bug::ExecutesRefused => false,
-        }
-    })
-}
-
-fn wrote_at(event: &Event) -> Option<u64> {
-    match event.outcome {
-        Outcome::Wrote { at, .. } => Some(at.revision),
-        Outcome::Observed { .. }
-        | Outcome::Unknown
-        | Outcome::NotExecuted
-        | Outcome::Deleted { .. }
-        | Outcome::Counted { .. } => None,
-    }
-}
-
-fn make_stale(history: &mut History, store: &Store, at: usize) -> bool {
-    let (key, sent_ns) = (history.events[at].key, history.events[at].sent_ns);
-    if history.events[at].request != Request::Get {
-        return false;
-    }
-    let answered = history.events.iter().filter(|event| event.key == key && event.ended_ns < sent_ns);
-    let Some(newest) = answered.filter_map(wrote_at).max() else { return false };
-    let key = u64::from(key);
-    let before = store.states.range((key, 0)..(key, newest)).next_back();
-    let value = before.and_then(|(_, value)| *value);
-    history.events[at].outcome = Outcome::Observed { at: Position { shard: 0, revision: newest - 1 }, value };
-    true
-}
-
-fn corrupt(history: &mut History, at: usize) -> bool {
-    let Outcome::Observed { value: Some(ObservedValue { last: Some(tail), .. }), .. } =
-        &mut history.events[at].outcome
-    else {
-        return false;
+    let rules = Rules { ttl_ns: plan.ttl_ns, limits: plan.limits, ..Rules::of(&settings, false) };
+    let mut run = Run {
+        plan,
+        random: Random::of(plan.seed, 0),
+        source: Source::new(&settings, Random::of(plan.seed, 1), EngineThread { number: 0, threads: 1 }),
+        initial: model.clone(),
+        model,
+        checker: Checker::new(rules, plan.seed, u64::MAX),
+        now_ns: 0,
+        agenda: BTreeMap::new(),
+        calls: vec![None; settings.in_flight],
+        started: 0,
+        recording: Default::default(),
+        handovers: Vec::new(),
     };
-    tail.crc ^= 1;
-    true
+    for call in 0..settings.in_flight {
+        run.send(call, None);
+    }
+    run.schedule(100, Action::HandOver(0));
+    while run.started < plan.operations || run.calls.iter().any(Option::is_some) {
+        run.step();
+    }
+    run.finish()
 }
 
-fn reorder(history: &mut History, at: usize) -> bool {
-    let Some(mine) = wrote_at(&history.events[at]) else { return false };
-    let (key, ended_ns) = (history.events[at].key, history.events[at].ended_ns);
-    let is_later = |event: &Event| event.key == key && event.sent_ns > ended_ns && wrote_at(event).is_some();
-    let Some(other) = history.events.iter().position(is_later) else { return false };
-    let Some(theirs) = wrote_at(&history.events[other]) else { return false };
-    for (event, revision) in [(at, theirs), (other, mine)] {
-        if let Outcome::Wrote { at, .. } = &mut history.events[event].outcome {
-            at.revision = revision;
+impl Run<'_> {
+    fn schedule(&mut self, delay_ns_max: u64, action: Action) {
+        self.agenda.insert((self.now_ns + 1 + self.random.below(delay_ns_max), self.random.next()), action);
+    }
+
+    fn has_mishap(&mut self) -> bool {
+        self.random.below(1000) < self.plan.mishaps_permille
+    }
+
+    fn transmit(&mut self, action: Action) {
+        let delay_ns_max = if self.has_mishap() { 2000 } else { 50 };
+        self.schedule(delay_ns_max, action);
+    }
+
+    fn step(&mut self) {
+        let ((now_ns, _), action) = self.agenda.pop_first().expect("a handover is always scheduled");
+        self.now_ns = now_ns;
+        match action {
+            Action::Execute(call) => {
+                let Event { key, request, .. } = self.calls[call].clone().expect("it is in flight").1;
+                let outcome = self.execute(&key, request);
+                self.transmit(Action::End(call, outcome));
+            }
+            Action::Land(key, request) => {
+                self.model.execute(&key, request, now_ns);
+            }
+            Action::End(call, outcome) => self.end(call, outcome),
+            Action::HandOver(thread) => self.hand_over(thread),
+            Action::EndProbe(read) => self.checker.add_probe(Event { ended_ns: now_ns, ..read }),
         }
     }
-    true
+
+    fn send(&mut self, call: usize, next: Option<Op>) {
+        if self.started == self.plan.operations {
+            return;
+        }
+        self.started += 1;
+        self.recording[call % THREADS].started += 1;
+        let mut op = next.or_else(|| self.source.next(self.now_ns)).expect("the workload has more");
+        if !self.plan.methods.is_empty() {
+            op.method = self.plan.methods[self.random.below(self.plan.methods.len() as u64) as usize];
+        }
+        let key: KeyName = self.source.key(&op, &mut [0; KEY_BYTES]).into();
+        let request = request_of(&op, self.started).expect("it is no scan");
+        if self.has_mishap() {
+            // It lands soon, at any time of the run, or after it.
+            let run_ns = 1 + 200 * self.plan.operations / self.calls.len() as u64;
+            let delay_ns_max = [50, run_ns][self.random.below(2) as usize];
+            self.schedule(delay_ns_max, Action::Land(key.clone(), request));
+            self.transmit(Action::End(call, Outcome::Unknown));
+        } else if self.has_mishap() {
+            self.transmit(Action::End(call, Outcome::NotExecuted));
+        } else {
+            self.transmit(Action::Execute(call));
+        }
+        let event =
+            Event { key, request, sent_ns: self.now_ns, ended_ns: NEVER_NS, outcome: Outcome::Unknown };
+        self.calls[call] = Some((op, event));
+    }
+
+    fn execute(&mut self, key: &KeyName, request: Request) -> Outcome {
+        let Some((bug, _)) = self.plan.bug.filter(|(_, from)| self.started >= *from) else {
+            return self.model.execute(key, request, self.now_ns);
+        };
+        let before = self.model.keys.get(key).cloned();
+        let mut outcome = self.model.execute(key, request, self.now_ns);
+        let is_write = matches!(request, Request::Put(_) | Request::Append(_) | Request::Increment);
+        match (bug, &mut outcome) {
+            (Bug::LosesAllWrites, _) => self.model.keys.clone_from(&self.initial.keys),
+            (Bug::LosesAllKeys, _) => self.model.keys.clear(),
+            (Bug::LosesWrite, _) if is_write => {
+                self.model.keys.remove(key);
+                self.model.keys.extend(before.map(|stored| (key.clone(), stored)));
+            }
+            (Bug::DuplicatesWrite, _) if is_write => outcome = self.model.execute(key, request, self.now_ns),
+            (Bug::ExecutesRefused, _) if is_write => outcome = Outcome::NotExecuted,
+            (Bug::ReadsStaleValue, _) if request == Request::Get => {
+                outcome = self.initial.execute(key, request, self.now_ns);
+            }
+            (Bug::CorruptsRead, Outcome::Observed { value: Some(value), .. }) => value.length += 1,
+            _ => return outcome,
+        }
+        self.plan.bug = None;
+        outcome
+    }
+
+    fn end(&mut self, call: usize, outcome: Outcome) {
+        let (op, event) = self.calls[call].take().expect("it is in flight");
+        let reply = match (event.request, &outcome) {
+            (_, Outcome::Unknown | Outcome::NotExecuted) => Err(()),
+            (Request::Cas(..), Outcome::Wrote { at, .. }) => Ok(Reply::Swapped(at.revision)),
+            (Request::Cas(..), Outcome::Observed { value, .. }) => {
+                Ok(Reply::Conflict(value.map_or(0, |it| it.mod_revision)))
+            }
+            _ => Ok(Reply::Done),
+        };
+        let ended_ns = if outcome == Outcome::Unknown { NEVER_NS } else { self.now_ns };
+        self.recording[call % THREADS].ended.push(Event { ended_ns, outcome, ..event });
+        let next = self.source.ended(&op, &reply);
+        self.send(call, next);
+    }
+
+    fn hand_over(&mut self, thread: usize) {
+        let calls = self.calls.iter().skip(thread).step_by(THREADS).flatten();
+        let in_flight = calls.map(|(_, event)| event.clone()).collect();
+        let recorded = std::mem::take(&mut self.recording[thread]);
+        self.handovers.push(Handover { at_ns: self.now_ns, in_flight, ..recorded });
+        self.schedule(100, Action::HandOver((thread + 1) % THREADS));
+        if self.handovers.len() < THREADS {
+            return;
+        }
+        self.checker.round(std::mem::take(&mut self.handovers));
+        let Limits { keys_max, pending_max, unknown_max } = self.plan.limits;
+        // Each waiting operation may be a step of a frontier. Those of the last round may wait in any case.
+        let kept_max = 2 * pending_max + unknown_max + 10 * self.calls.len() + 40;
+        let kept = self.checker.kept_events();
+        assert!(kept <= kept_max && self.checker.sample().key_count() <= keys_max, "{kept}: {:?}", self.plan);
+        for key in self.checker.next_probes(self.now_ns) {
+            let read = self.read(key);
+            self.transmit(Action::EndProbe(read));
+        }
+    }
+
+    fn read(&mut self, key: KeyName) -> Event {
+        let outcome = self.model.execute(&key, Request::Get, self.now_ns);
+        Event { key, request: Request::Get, sent_ns: self.now_ns, ended_ns: self.now_ns, outcome }
+    }
+
+    fn finish(mut self) -> Verdict {
+        assert!(self.plan.bug.is_none(), "no operation was suitable: {:?}", self.plan);
+        for thread in self.handovers.len()..2 * THREADS {
+            self.hand_over(thread % THREADS);
+        }
+        self.checker.round(Vec::new());
+        for key in self.checker.sample().newest_first() {
+            self.now_ns += 1;
+            let read = self.read(key);
+            self.checker.check_final(&read, self.model.keys.get(&read.key).map_or(&[], |it| &it.marks));
+        }
+        Verdict::of(&self.checker, 0)
+    }
 }
 
+#[track_caller]
+fn assert_passes(plan: Plan<'_>) -> serde_json::Value {
+    let verdict = simulate(plan);
+    assert!(verdict.verdict().is_ok(), "{plan:?}\n{}", verdict.text());
+    verdict.json()
+}
+
+fn is_found(plan: Plan<'_>) -> bool {
+    simulate(plan).json()["violations_total"] != 0
+}
+
+/// Set `SEEDS` for a longer search.
 #[test]
-fn a_correct_store_passes() {
-    for seed in 0..500 {
-        let history = simulate(seed, seed % 30, None).expect("a history without a bug");
-        let violations = check(&history);
-        assert_eq!(violations.kept, [], "seed {seed}");
+fn a_correct_server_passes() {
+    use Method::{Append, Cas, Delete, Get, Put};
+    let workloads: [(&str, &[Method], Option<u64>); 11] = [
+        ("cas", &[Get, Put, Append, Delete, Cas], None),
+        ("cas --preload", &[Get, Append, Append, Append, Delete], None),
+        ("cas --target etcd --preload", &[Get, Put, Put, Delete, Cas], None),
+        ("cas", &[], None),
+        ("append --preload", &[], None),
+        ("increment", &[], None),
+        ("ycsb-d", &[], None),
+        ("ycsb-d", &[], Some(300)),
+        ("mixed:80 --preload", &[], Some(40)),
+        ("put", &[], Some(200)),
+        ("insert", &[], Some(300)),
+    ];
+    for seed in 0..std::env::var("SEEDS").map_or(60, |seeds| seeds.parse().expect("a number")) {
+        for (number, (workload, methods, ttl_ns)) in workloads.into_iter().enumerate() {
+            let mut random = Random::of(seed, 2 + number);
+            let mut one_of = |choices: [u64; 4]| choices[random.below(4) as usize];
+            let (keys, in_flight) = (one_of([1, 2, 5, 60]), one_of([2, 4, 16, 64]));
+            let line = &format!("--workload {workload} --keys {keys} --in-flight {in_flight}");
+            let mishaps_permille = one_of([2, 10, 50, 300]);
+            let limits = if seed % 3 == 0 { Limits::default() } else { TIGHT };
+            assert_passes(Plan {
+                line,
+                methods,
+                ttl_ns,
+                seed,
+                operations: 600,
+                mishaps_permille,
+                limits,
+                bug: None,
+            });
+        }
     }
 }
 
 #[test]
-fn a_correct_store_passes_if_recording_stops_early() {
-    for seed in 0..300 {
-        let mut history = simulate(seed, 8, None).expect("a history without a bug");
-        history.recorded_until_ns = Some(200 + 10 * seed);
-        crate::audit::check::truncate(&mut history);
-        assert_eq!(check(&history).kept, [], "seed {seed}");
+fn a_key_that_is_never_idle_is_checked_within_the_limits() {
+    for workload in ["increment", "append", "mixed:50"] {
+        let line = &format!("--workload {workload} --keys 1 --in-flight 1024");
+        let plan = Plan { line, operations: 60_000, mishaps_permille: 5, limits: TIGHT, ..Plan::default() };
+        assert!(assert_passes(plan)["sampled_percent"].as_f64() > Some(99.0), "{line}");
+        assert!(is_found(Plan { bug: Some((Bug::LosesAllKeys, plan.operations)), ..plan }), "{line}");
     }
-}
-
-/// The percentage of histories with this bug in which the check finds a violation.
-fn found_percent(bug: Bug, unknown_percent: u64) -> usize {
-    let of = |seed| simulate(seed, unknown_percent, Some(bug)).map(|history| check(&history));
-    let checked: Vec<Violations> = (0..400).filter_map(of).collect();
-    assert!(checked.len() > 200, "{bug:?} showed in only {} histories", checked.len());
-    100 * checked.iter().filter(|violations| violations.count > 0).count() / checked.len()
 }
 
 #[test]
-fn bugs_are_found() {
-    // These bugs falsify an answer, so every history shows them.
-    for bug in [Bug::ReadsStaleValue, Bug::CorruptsRead, Bug::ReordersRevisions] {
-        assert_eq!(found_percent(bug, 8), 100, "{bug:?}");
+fn a_loss_near_the_end_of_a_long_run_is_found() {
+    for (line, ttl_ns, bug) in [
+        ("--keys 8 --workload increment", None, Bug::LosesWrite),
+        ("--keys 8 --workload put", None, Bug::LosesWrite),
+        ("--keys 8 --workload put --target etcd", None, Bug::LosesAllKeys),
+        ("--keys 8 --workload append", None, Bug::LosesWrite),
+        ("--keys 8 --workload cas", None, Bug::LosesAllKeys),
+        ("--keys 8 --workload get --preload", None, Bug::LosesAllKeys),
+        ("--keys 8 --workload delete --preload", None, Bug::LosesAllWrites),
+        ("--keys 8 --workload mixed:50", Some(1000), Bug::LosesAllKeys),
+        ("--keys 8 --workload ycsb-f", None, Bug::LosesWrite),
+        ("--keys 1 --workload insert", None, Bug::LosesAllKeys),
+        ("--keys 1 --workload insert", Some(1000), Bug::LosesAllKeys),
+    ] {
+        let line = &format!("{line} --in-flight 1024");
+        let bug = Some((bug, LONG - 100));
+        assert!(is_found(Plan { line, ttl_ns, operations: LONG, bug, ..Plan::default() }), "{line}");
     }
-    // The revision of a lost write is used again by a later write, or the final read misses the write. This
-    // cannot be seen if that later write has an unknown outcome.
-    assert!(found_percent(Bug::LosesWrite, 8) >= 95);
-    assert_eq!(found_percent(Bug::LosesWrite, 0), 100);
-    // These bugs show in a read, in the next version or in the final value, unless a delete comes first or
-    // the key's previous state is unknown. A write with an unknown outcome can also explain them.
-    for (bug, least, least_unknown) in [(Bug::DuplicatesWrite, 85, 50), (Bug::ExecutesRefused, 85, 50)] {
-        let (percent, unknown_percent) = (found_percent(bug, 0), found_percent(bug, 8));
-        assert!(
-            percent >= least && unknown_percent >= least_unknown,
-            "{bug:?}: {percent} %, {unknown_percent} %"
-        );
+}
+
+#[test]
+fn a_loss_of_keys_that_would_have_expired_by_the_end_is_found() {
+    let (line, limits) = ("--workload insert --keys 1", Limits { keys_max: 64, ..Limits::default() });
+    let plan = Plan { line, ttl_ns: Some(1000), operations: 20_000, limits, ..Plan::default() };
+    assert!(assert_passes(plan)["expired_reads"].as_u64() > Some(0));
+    for seed in 1..10 {
+        assert!(is_found(Plan { seed, bug: Some((Bug::LosesAllKeys, 2000 * seed)), ..plan }), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_single_wrong_answer_is_found() {
+    let of_writes = [Bug::LosesWrite, Bug::DuplicatesWrite, Bug::ExecutesRefused];
+    let of_reads = [Bug::ReadsStaleValue, Bug::CorruptsRead];
+    // A write with an unknown outcome can explain an additional one, so those runs have no mishaps.
+    let cases: [(&str, &[Bug], u64); 6] = [
+        ("mixed:50", &of_writes, 0),
+        ("mixed:50 --target etcd", &of_writes, 0),
+        ("append", &of_writes, 0),
+        ("increment", &of_writes, 0),
+        ("append", &[Bug::LosesAllKeys], 50),
+        ("mixed:50", &of_reads, 50),
+    ];
+    for (workload, bugs, mishaps_permille) in cases {
+        let line = &format!("--workload {workload} --keys 3 --in-flight 8");
+        for (bug, seed) in bugs.iter().flat_map(|bug| (0..30).map(|seed| (*bug, seed))) {
+            let bug = Some((bug, 150 + 4 * seed));
+            let plan = Plan { line, seed, operations: 300, mishaps_permille, bug, ..Plan::default() };
+            assert!(is_found(plan), "{plan:?}");
+        }
     }
 }

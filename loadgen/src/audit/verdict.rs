@@ -1,12 +1,15 @@
 //! The result of an audit, as text and as JSON.
 //!
 //! ```text
-//! passed            whether operations were checked and all answers were right
-//! operations, keys  number of checked operations and keys; operations without an answer do not count
+//! passed            whether operations were checked, all answers were right, and the final reads succeeded
+//! operations        number of checked operations; those without an answer do not count
+//! keys              number of keys in the sample at the end
 //! sampled_percent   checked operations in percent of all operations; a read-modify-write counts as two
-//! reads             answers that contained the state of a key, final reads included
+//! reads             answers that contained the state of a key, the audit's own reads included
 //! expired_reads     with --ttl, else null: reads that found a put of the run expired
-//! recorded_s        the recorded part of the run in seconds, if recording stopped early
+//! covered_s         seconds from the first connection to the last checked answer of the load
+//! delayed_s         seconds for which a thread of the load has waited for the audit
+//! recorded_s        always null, which means that the whole run was recorded
 //! unread            keys whose final value could not be read
 //! has_strays        whether puts of --preload may have taken effect during the run: checks that they could
 //!                   fail are skipped
@@ -16,8 +19,9 @@
 
 use std::fmt::Write as _;
 
-use crate::audit::check::{Violation, ViolationKind, Violations};
-use crate::audit::event::{Event, History, NEVER_NS, Outcome, Request};
+use crate::audit::check::Checker;
+use crate::audit::event::{Event, NEVER_NS, Outcome, Request};
+use crate::audit::violation::{Violation, ViolationKind};
 
 /// Maximum number of violations that the report describes.
 const REPORTED_MAX: usize = 6;
@@ -34,13 +38,17 @@ pub struct Verdict {
     /// Checked operations in percent of all operations of the run.
     sampled_percent: f64,
     /// Answers that contained the state of a key.
-    reads: usize,
+    reads: u64,
     /// With `--ttl`: the reads that found a put expired.
     expired_reads: Option<u64>,
-    /// Seconds after which recording stopped, if it stopped before the run ended.
-    recorded_s: Option<f64>,
+    /// Time of the last checked answer of the load.
+    covered_s: f64,
+    /// Time for which a thread of the load has waited for the audit.
+    delayed_s: f64,
     /// Number of keys whose final value could not be read.
     unread: usize,
+    /// Whether a signal ended the final reads.
+    is_interrupted: bool,
     /// Whether puts of `--preload` may have taken effect during the run.
     has_strays: bool,
     violations: Vec<ReportedViolation>,
@@ -56,45 +64,41 @@ struct ReportedViolation {
 }
 
 impl Verdict {
-    /// The verdict about a run. `operations_all` counts the operations that were not recorded too, `unread`
-    /// the keys that could not be read at the end.
-    pub fn of(history: &History, found: &Violations, operations_all: u64, unread: usize) -> Self {
-        let answered = history.events.iter().filter(|event| event.outcome != Outcome::Unknown).count();
-        let operations = (answered - history.final_reads.len()) as u64;
-        let mut first = found.kept.clone();
+    /// The verdict after the final reads.
+    pub fn of(checker: &Checker, delayed_ns: u64) -> Self {
+        let mut first: Vec<&Violation> = checker.violations().kept().collect();
         // Violations within one key and early ones come first: they are the easiest to understand.
-        first.sort_by_key(|violation| {
-            let key_of = |at: usize| history.events[at].key;
-            let is_of_two = violation
-                .conflicts_with
-                .is_some_and(|conflicts_with| key_of(conflicts_with) != violation.key);
-            (violation.kind, is_of_two, history.events[violation.event].sent_ns)
+        first.sort_by_key(|Violation { kind, event, conflicts_with }| {
+            (*kind, conflicts_with.as_ref().is_some_and(|other| other.key != event.key), event.sent_ns)
         });
         let mut reported: Vec<&Violation> = Vec::new();
-        for violation in &first {
+        for violation in first {
             let alike = reported.iter().filter(|other| other.kind == violation.kind).count();
             if reported.len() < REPORTED_MAX && alike < REPORTED_OF_KIND_MAX {
                 reported.push(violation);
             }
         }
-        let violations =
-            reported.into_iter().map(|violation| describe_violation(history, violation)).collect();
+        let counts = checker.counts();
+        let keys = checker.sample().key_count();
         Self {
-            operations,
-            keys: history.keys.len(),
-            sampled_percent: 100.0 * operations as f64 / (operations_all.max(1) as f64),
-            reads: history
-                .events
-                .iter()
-                .filter(|event| matches!(event.outcome, Outcome::Observed { .. } | Outcome::Counted { .. }))
-                .count(),
-            expired_reads: history.ttl_ns.map(|_| found.expired_reads),
-            recorded_s: history.recorded_until_ns.map(|recorded_until_ns| recorded_until_ns as f64 / 1e9),
-            unread,
-            has_strays: history.has_strays,
-            violations,
-            violations_total: found.count,
+            operations: counts.checked,
+            keys,
+            sampled_percent: 100.0 * counts.checked as f64 / (counts.started.max(1) as f64),
+            reads: counts.reads,
+            expired_reads: checker.rules().ttl_ns.map(|_| counts.expired_reads),
+            covered_s: counts.covered_ns as f64 / 1e9,
+            delayed_s: delayed_ns as f64 / 1e9,
+            unread: keys - counts.final_reads,
+            is_interrupted: false,
+            has_strays: checker.rules().has_strays,
+            violations: reported.into_iter().map(describe_violation).collect(),
+            violations_total: checker.violations().count(),
         }
+    }
+
+    /// The verdict if a signal has ended the final reads: the unread keys do not fail it.
+    pub fn interrupted(self) -> Self {
+        Self { is_interrupted: true, ..self }
     }
 
     /// Whether the audit passed; the error says why not.
@@ -102,6 +106,9 @@ impl Verdict {
         match (self.violations_total, self.operations) {
             (0, 0) => {
                 Err("the audit had nothing to check: no operation on its sample has a known outcome".into())
+            }
+            (0, _) if self.unread > 0 && !self.is_interrupted => {
+                Err(format!("the audit is incomplete: {} final values could not be read", self.unread))
             }
             (0, _) => Ok(()),
             (count, _) => Err(format!("the audit failed: {count} wrong answers")),
@@ -117,6 +124,9 @@ impl Verdict {
                 format!("audit        passed: {operations} operations on {keys} keys checked ({share})\n")
             }
             Err(_) if self.operations == 0 => "audit        FAILED: there was nothing to check\n".to_owned(),
+            Err(_) if self.violations_total == 0 => {
+                format!("audit        INCOMPLETE: no wrong answer among {operations} operations ({share})\n")
+            }
             Err(_) => {
                 let wrong = grouped(self.violations_total);
                 let among = format!("among {operations} operations on {keys} keys ({share})");
@@ -124,13 +134,13 @@ impl Verdict {
             }
         };
         // Writing to a string cannot fail.
-        if let Some(recorded_s) = self.recorded_s {
-            let until = format!("recording stopped after {recorded_s:.1} s");
-            let _ = writeln!(text, "             {until}: its limit was reached; final values were not read");
+        if self.operations > 0 {
+            let (covered_s, read) = (self.covered_s, grouped((self.keys - self.unread) as u64));
+            let _ = writeln!(text, "             it covers {covered_s:.1} s and {read} final values");
         }
-        if self.reads == 0 && self.operations > 0 {
-            text += "             the run read no key: only revisions, versions and lengths were checked;\n";
-            text += "             to check values, use a workload with reads or more --keys\n";
+        if self.delayed_s > 0.0 {
+            let waited = format!("the load waited {:.3} s for the audit", self.delayed_s);
+            let _ = writeln!(text, "             {waited}: with more --keys, it checks a smaller share");
         }
         match self.expired_reads {
             Some(0) => {
@@ -145,8 +155,8 @@ impl Verdict {
             let _ = writeln!(text, "             the final values of {} keys could not be read", self.unread);
         }
         if self.has_strays {
-            text += "             writes of --preload may have taken effect during the run: versions,\n";
-            text += "             lengths, values without a mark and lost appends were not checked\n";
+            text += "             writes of --preload may have taken effect during the run: gaps in\n";
+            text += "             versions, values without a mark and lost appends were not checked\n";
         }
         for violation in &self.violations {
             let ReportedViolation { kind, key, what } = violation;
@@ -168,7 +178,9 @@ impl Verdict {
             "sampled_percent": (self.sampled_percent * 100.0).round() / 100.0,
             "reads": self.reads,
             "expired_reads": self.expired_reads,
-            "recorded_s": self.recorded_s,
+            "covered_s": self.covered_s,
+            "delayed_s": self.delayed_s,
+            "recorded_s": null,
             "unread": self.unread,
             "has_strays": self.has_strays,
             "violations": self.violations.iter().map(to_json).collect::<Vec<_>>(),
@@ -178,18 +190,15 @@ impl Verdict {
 }
 
 /// Describes a violation: the operation that shows it, and the one that contradicts it.
-fn describe_violation(history: &History, violation: &Violation) -> ReportedViolation {
+fn describe_violation(violation: &Violation) -> ReportedViolation {
     let (kind, link) = kind_and_link(violation.kind);
-    let mut what = format!("    {}", describe_event(history, violation.event, violation.key));
-    if let Some(conflicts_with) = violation.conflicts_with {
+    let key = &violation.event.key;
+    let mut what = format!("    {}", describe_event(&violation.event, key));
+    if let Some(conflicts_with) = &violation.conflicts_with {
         // Writing to a string cannot fail.
-        let _ = write!(what, "\n    {link} {}", describe_event(history, conflicts_with, violation.key));
+        let _ = write!(what, "\n    {link} {}", describe_event(conflicts_with, key));
     }
-    ReportedViolation {
-        kind,
-        key: String::from_utf8_lossy(&history.keys[violation.key as usize]).into_owned(),
-        what,
-    }
+    ReportedViolation { kind, key: String::from_utf8_lossy(key).into_owned(), what }
 }
 
 /// The name of a kind of violation, and the words that introduce the contradicting operation.
@@ -206,7 +215,7 @@ fn kind_and_link(kind: ViolationKind) -> (&'static str, &'static str) {
         ViolationKind::DuplicateRevision => ("two writes of one revision", "the other write:"),
         ViolationKind::WrongCount => ("versions or lengths do not add up", "previous revision:"),
         ViolationKind::WrongCas => ("swap against its condition", "previous revision:"),
-        ViolationKind::AppendsReordered => ("appends out of order", "in the value, it comes before:"),
+        ViolationKind::AppendsReordered => ("appends out of order", "contradicts:"),
         ViolationKind::ExpiredEarly => ("key expired early", "its last put:"),
         ViolationKind::ExpiredValueRead => ("expired value read", "but this or a later put had expired:"),
         ViolationKind::WrongSum => ("sum that the increments do not explain", "previous sum:"),
@@ -214,12 +223,11 @@ fn kind_and_link(kind: ViolationKind) -> (&'static str, &'static str) {
 }
 
 /// Describes an operation. Names its key only if it is not `key`.
-fn describe_event(history: &History, at: usize, key: u32) -> String {
-    let event = &history.events[at];
+fn describe_event(event: &Event, key: &[u8]) -> String {
     let name = event.request.name();
-    let on = match event.key {
+    let on = match &*event.key {
         same if same == key => String::new(),
-        other => format!(" of {}", String::from_utf8_lossy(&history.keys[other as usize])),
+        other => format!(" of {}", String::from_utf8_lossy(other)),
     };
     let expecting = match event.request {
         Request::Cas(_, expected) => format!(" expecting revision {expected}"),

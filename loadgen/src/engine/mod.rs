@@ -259,7 +259,7 @@ impl Engine {
                 self.sweep(now_ns);
                 self.end_meter(now_ns);
                 record::lock(&self.record).total.lost = self.transport.count_lost(now_ns) as u64;
-                if let Some(recorder) = &mut self.recorder {
+                if let Some(recorder) = self.recorder.take() {
                     recorder.finish();
                 }
                 return Poll::Ready(Ok(()));
@@ -293,6 +293,9 @@ impl Engine {
         let now_ns = self.shared.now_ns();
         if now_ns >= self.sweep_ns {
             self.sweep(now_ns);
+            if let Some(recorder) = &mut self.recorder {
+                recorder.hand_over();
+            }
         }
         self.poll_links(now_ns);
         self.retry_waiting(now_ns);
@@ -531,7 +534,12 @@ impl Engine {
                 call.sent(route, now_ns);
                 true
             }
-            None => false,
+            None => {
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.not_sent(index);
+                }
+                false
+            }
         }
     }
 

@@ -38,7 +38,7 @@ async fn outcome(address: &str, line: &str) -> Result<Measurement, RunError> {
     supervise(&Arc::new(settings(address, line))).await
 }
 
-pub(super) fn settings(address: &str, line: &str) -> Settings {
+pub fn settings(address: &str, line: &str) -> Settings {
     let words = ["loadgen", "--endpoints", address].into_iter().chain(line.split_whitespace());
     Settings::check(Args::parse_from(words)).expect("good settings")
 }
@@ -452,6 +452,7 @@ async fn audited(server: &TestServer, line: &str) -> serde_json::Value {
     for duration in (0..8).map(|doublings| 200 << doublings) {
         let line = format!("{line} --audit --in-flight 8 --duration {duration}ms --warmup 0s --threads 2");
         let audit = run(server, &line).await.total.audit.expect("--audit was given").json();
+        assert_eq!(audit["unread"], 0, "{line}: {audit}");
         if audit["violations_total"] != 0 || audit["operations"].as_u64() > Some(250) {
             return audit;
         }
@@ -479,7 +480,7 @@ async fn an_audit_passes_on_a_correct_server() {
             };
             let audit = audited(&server, &line).await;
             assert_eq!(audit["passed"], true, "{line}: {audit}");
-            assert!(audit["operations"].as_u64() > Some(20) && audit["unread"] == 0, "{line}: {audit}");
+            assert!(audit["operations"].as_u64() > Some(20), "{line}: {audit}");
             let whole = audit["sampled_percent"].as_f64().expect("a number");
             assert!((99.9..=100.0).contains(&whole) || workload == "ycsb-e", "{line}: {audit}");
         }

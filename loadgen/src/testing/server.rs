@@ -82,6 +82,8 @@ pub enum Fault {
     StaleEvery(u64),
     /// Acknowledges and loses a put at every n-th call.
     LoseEvery(u64),
+    /// Loses all keys when one is read.
+    LoseAllAtRead,
     /// Does not implement Batch, like a node of version 0.3.
     NoBatch,
     /// Reports no instance in these calls of Identify (counted from 1), like a node of a new cluster.
@@ -369,6 +371,9 @@ fn reply(path: &str, message: Bytes, state: &ServerState) -> (Reply, Option<Inst
         Some(Fault::StaleEvery(every)) if inner.calls.is_multiple_of(every) => {
             inner.snapshot = (inner.keys.clone(), inner.revision);
         }
+        Some(Fault::LoseAllAtRead) if path.ends_with("/Get") || path.ends_with("/Range") => {
+            inner.keys.clear()
+        }
         Some(_) | None => {}
     }
     (store_once(path, message, &mut inner), inner.stalled_until)
@@ -509,6 +514,7 @@ impl Inner {
                 Fault::RefuseEvery(_)
                 | Fault::StaleEvery(_)
                 | Fault::UnknownEvery(_)
+                | Fault::LoseAllAtRead
                 | Fault::NoBatch
                 | Fault::NoInstance { .. }
                 | Fault::Stall { .. },
