@@ -1,12 +1,15 @@
 //! The load generator's audit against real processes: it passes on a correct cluster, also while a node is
-//! killed and restarted, and fails if reads are stale. Its watch lag shows a stopped node.
+//! killed and restarted, and fails if reads are stale or keys are lost. Its watch lag shows a stopped
+//! node.
 
 use std::process::Command;
 use std::time::Duration;
 
+use distribkv::client::Clerk;
+use distribkv::wire::v1;
 use serde_json::Value;
 
-use crate::processes::loadgen::{LOADGEN, audit_of, result_of};
+use crate::processes::loadgen::{AuditedLoad, LOADGEN, audit_of, result_of};
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Process, etcd};
 
@@ -36,16 +39,34 @@ async fn the_audit_passes_on_a_correct_cluster() {
 #[tokio::test]
 async fn the_audit_passes_while_a_node_is_killed_and_restarted() {
     let mut cluster = Cluster::quick(3).await;
-    let mut load =
-        start_load(&cluster, "--workload mixed:50 --duration 4s --timeout 1s --errors-max-percent 100");
-    load.wait_for_line("op/s").await;
+    let arguments = "--workload mixed:50 --keys 8 --in-flight 32 --route any --timeout 1s".split(' ');
+    let load = AuditedLoad::start(&cluster.addresses(), arguments).await;
     cluster.kill(2);
     wait_until("the others lead all shards", async || !cluster.leaders(1).await.contains(&2)).await;
-    cluster.start(2);
-    let exit = load.wait_for_exit().await;
-    let audit = audit_of(&exit);
-    assert_eq!((exit.code, &audit["passed"]), (Some(0), &Value::Bool(true)), "{}", exit.output);
-    assert_eq!(audit["unread"], 0, "{audit}");
+    cluster.start_ready(&[2]).await;
+    load.stop_and_check().await;
+}
+
+#[tokio::test]
+async fn the_audit_fails_on_lost_keys() {
+    let cluster = Cluster::quick(1).await;
+    let clerk = Clerk::connect(cluster.addresses()).expect("well-formed addresses");
+    for (workload, kind) in [
+        ("--workload increment --keys 8 --in-flight 1024", "acknowledged write lost"),
+        ("--workload insert --keys 1 --ttl 10m --rate 500", "key expired early"),
+    ] {
+        let load = AuditedLoad::start(&cluster.addresses(), workload.split(' ')).await;
+        let mut scan = clerk.scan(v1::ScanRequest { limit: 16, ..Default::default() });
+        while let Some(kvs) = scan.next().await.expect("the scan succeeds") {
+            for kv in kvs {
+                clerk.delete(kv.key).await.expect("the delete succeeds");
+            }
+        }
+        let exit = load.stop().await;
+        let audit = audit_of(&exit);
+        assert_eq!((exit.code, &audit["violations"][0]["kind"]), (Some(1), &kind.into()), "{}", exit.output);
+        assert!(audit["reads"].as_u64() > audit["keys"].as_u64(), "only the final values were read: {audit}");
+    }
 }
 
 #[cfg(debug_assertions)]

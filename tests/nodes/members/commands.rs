@@ -1,11 +1,10 @@
 //! The procedures of an operator: learners, replacements, moves, mistakes, lost directories and restores.
 
-use std::process::Command;
 use std::time::Duration;
 
 use distribkv::client::Clerk;
 
-use crate::processes::loadgen::LOADGEN;
+use crate::processes::loadgen::AuditedLoad;
 use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Exit, KVSERVER, Process, QUICK_FLAGS, free_port, web};
 
@@ -236,13 +235,9 @@ async fn a_node_that_missed_its_removal_exits_and_a_restore_forgets_the_members(
 
 #[tokio::test]
 async fn loadgen_follows_a_replacement_of_its_only_endpoint() {
-    let mut command = Command::new(&*LOADGEN);
     let mut cluster = Cluster::elastic(1).await;
-    command.args(["--endpoints", cluster.address(1)]);
-    command.args("--audit --workload mixed:50 --keys 8 --rate 200 --warmup 0s --duration 10m".split(' '));
-    command.args(["--errors-max-percent", "100"]);
-    let mut load = Process::start(command);
-    load.wait_for_line("op/s").await;
+    let arguments = "--workload mixed:50 --keys 8 --rate 200".split(' ');
+    let load = AuditedLoad::start(&cluster.addresses(), arguments).await;
     let new = cluster.prepare();
     cluster.start(new);
     cluster
@@ -257,9 +252,7 @@ async fn loadgen_follows_a_replacement_of_its_only_endpoint() {
     let before = revision().await;
     wait_until("loadgen writes to the new node", async || observe(revision().await, |it| *it > before + 20))
         .await;
-    load.signal("INT");
-    let exit = load.wait_for_exit().await;
-    assert!(exit.output.contains("passed") && !exit.output.contains("could not be read"), "{}", exit.output);
+    load.stop_and_check().await;
 }
 
 #[tokio::test]

@@ -101,8 +101,10 @@ impl Load {
         OFTEN.until("further writes", async || observe(self.tally(), |it| it.acknowledged >= wanted)).await;
     }
 
-    /// Stops the writers, and asserts that the data matches the reported outcomes.
+    /// Stops the writers, and asserts that the data matches the reported outcomes. The check covers the last
+    /// fault: it includes an acknowledged write that began after this call.
     pub async fn stop_and_check(self) -> Tally {
+        self.wait_for_writes(self.writers.len() + 1).await;
         self.stop.set(true);
         let minimum = self.tally();
         for writer in self.writers {
