@@ -1,7 +1,7 @@
 //! How current the native keys of an archive are, and when their next backup is overdue.
 //!
 //! Unchanged keys get no backup, so the age of the newest one does not show a failure. A writer therefore
-//! adds a [`Position`] to its marker. That has the inverted id of the timeline, so earlier versions ignore it.
+//! adds a [`Position`] to its marker. It has the inverted id of the timeline, so earlier versions ignore it.
 
 use std::time::Duration;
 

@@ -74,7 +74,7 @@ mod status;
 mod counters;
 
 #[doc(hidden)]
-pub use admission::{Finalization, MemberVersion};
+pub use admission::{Finalization, MemberVersion, RecordEffect};
 pub use calls::Answering;
 pub use calls::directory::{Directory, LeaderUpdate, ShardLeader};
 pub use replica::start::{ReplicaStart, StartError, StartTable, Unreadable, initial_standing};

@@ -11,8 +11,8 @@ use distribkv_base::ids::NodeId;
 use distribkv_base::level::Level;
 use distribkv_client::wire::v1;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::admission::{Finalization, MemberVersion, RecordEffect};
 use distribkv_shard::route::call::{Body, Consistency, Request};
+use distribkv_shard::{Finalization, MemberVersion, RecordEffect};
 use distribkv_state::kv::{Command, Previous, Query, QueryAnswer, Write};
 
 use super::UnaryCall;
