@@ -2,6 +2,7 @@ package distribkv
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -44,6 +45,8 @@ type connection struct {
 	socket    *socket
 	login     login
 	hasServed atomic.Bool // a shard has answered on it
+	// certificate has the credential of requests without a token, if the connection has a client certificate.
+	certificate atomic.Value
 }
 
 type request struct {
@@ -61,7 +64,7 @@ func connect(ctx context.Context, address string, config *Config) (*connection, 
 	}
 	c := &connection{config: config, address: address, socket: &socket{Conn: tcp, openedAt: time.Now()}}
 	c.login.turn = make(chan struct{}, 1)
-	if c.channel, err = newChannel(c.socket, address, config); err != nil {
+	if c.channel, err = newChannel(c.socket, address, c.tlsConfig()); err != nil {
 		tcp.Close()
 		return nil, unavailable("%s: %v", address, err)
 	}
@@ -85,10 +88,32 @@ func connect(ctx context.Context, address string, config *Config) (*connection, 
 	return nil, unavailable("%s", f.text)
 }
 
-func newChannel(socket net.Conn, address string, config *Config) (*grpc.ClientConn, error) {
+// tlsConfig returns the configuration for this connection, which records its client certificate.
+func (c *connection) tlsConfig() *tls.Config {
+	config := c.config.TLS.Clone()
+	if config == nil {
+		return nil
+	}
+	if get := config.GetClientCertificate; get != nil {
+		config.GetClientCertificate = func(info *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			chosen, err := get(info)
+			if chosen != nil && len(chosen.Certificate) > 0 {
+				c.certificate.Store(credential(chosen.Certificate[0]))
+			}
+			return chosen, err
+		}
+	} else if len(config.Certificates) == 1 {
+		c.certificate.Store(credential("the only certificate"))
+	} else if len(config.Certificates) > 1 {
+		c.certificate.Store(credential("the certificate for " + c.address))
+	}
+	return config
+}
+
+func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
-	if config.TLS != nil {
-		security = credentials.NewTLS(config.TLS)
+	if config != nil {
+		security = credentials.NewTLS(config)
 	}
 	var isUsed atomic.Bool
 	return grpc.NewClient("passthrough:///"+address,

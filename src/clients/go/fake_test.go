@@ -31,6 +31,7 @@ type fake struct {
 	advertised  string // the address of node 2, which then leads all shards
 	password    string
 	token       string
+	feature     string
 	outcomesMax int
 	values      map[string]string
 	sessions    map[uint64]*fakeSession
@@ -157,6 +158,8 @@ func (f *fake) execute(method string, headers metadata.MD, body wire.Message) (m
 		return nil, refusal{code: codes.Unauthenticated}
 	case method == wire.Cluster_Shards:
 		return f.table(), nil
+	case method == wire.Cluster_Features:
+		return m.AddText(wire.FeaturesResponse_Enabled, f.feature), nil
 	case method == wire.KV_Scan:
 		return nil, nil
 	case method == wire.Session_Open:

@@ -24,25 +24,54 @@ type login struct {
 
 var noToken = new(string)
 
+// A credential is the source from which a node takes the user of a request.
+type credential string
+
+const (
+	anonymous credential = ""
+	loggedIn  credential = "login"
+)
+
+// conflictsWith reports whether they may name two users. An anonymous request passes only while access
+// control is off.
+func (c credential) conflictsWith(other credential) bool {
+	return c != other && c != anonymous && other != anonymous
+}
+
+func (c *connection) credential(token string) credential {
+	if token != "" {
+		return loggedIn
+	}
+	certificate, _ := c.certificate.Load().(credential)
+	return certificate
+}
+
 // call makes an attempt as the user. If the node refuses the token, it logs in and repeats the request once.
 func (c *connection) call(ctx context.Context, r request) (wire.Message, *failure) {
+	answer, _, f := c.callWithCredential(ctx, r)
+	return answer, f
+}
+
+// callWithCredential also returns the credential of the request that the node has answered.
+func (c *connection) callWithCredential(ctx context.Context, r request) (wire.Message, credential, *failure) {
 	token, f := c.token(ctx, nil, r.timeout)
 	if f != nil {
-		return nil, f
+		return nil, anonymous, f
 	}
 	answer, f := c.invoke(ctx, r, *token)
 	if f == nil || c.config.User == "" {
-		return answer, f
+		return answer, c.credential(*token), f
 	}
 	// If access control was turned on after the login, the node has used the client's certificate.
 	isAnonymous := f.kind == ErrPermissionDenied && *token == ""
 	if f.kind != ErrUnauthenticated && !isAnonymous {
-		return nil, f
+		return nil, c.credential(*token), f
 	}
 	if token, f = c.token(ctx, token, r.timeout); f != nil {
-		return nil, f
+		return nil, anonymous, f
 	}
-	return c.invoke(ctx, r, *token)
+	answer, f = c.invoke(ctx, r, *token)
+	return answer, c.credential(*token), f
 }
 
 // token returns the latest token. It logs in if there is none, or if that is the refused one.

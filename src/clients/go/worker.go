@@ -13,6 +13,10 @@ import (
 const (
 	batchCallsMax = 512
 	batchBytesMax = 64<<10 - envelopeBytes
+
+	// The wait for a next write, which acknowledges a large answer without a request of its own.
+	acknowledgeDelay       = 5 * time.Millisecond
+	acknowledgeAttemptsMax = 3
 )
 
 // A worker sends the calls of a lane, one batch at a time. Its attempts do not depend on the contexts of the
@@ -43,6 +47,13 @@ func (w *worker) run() {
 	var calls []*call
 	var next *call
 	for w.ctx.Err() == nil {
+		if next == nil && w.session.hasLargeAnswer {
+			select {
+			case next = <-w.queue:
+			case <-time.After(acknowledgeDelay):
+				w.acknowledge()
+			}
+		}
 		if next == nil {
 			select {
 			case next = <-w.queue:
@@ -57,6 +68,28 @@ func (w *worker) run() {
 		calls, next = w.gather(append(calls[:0], next))
 		w.deliver(calls)
 		clear(calls)
+	}
+}
+
+// acknowledge frees a large stored answer, unless a queued call will do that. It gives up after a few
+// attempts: the answer then ends with its session.
+func (w *worker) acknowledge() {
+	var retry backoff
+	for range acknowledgeAttemptsMax {
+		if !w.session.hasLargeAnswer || len(w.queue) > 0 {
+			return
+		}
+		conn, f := w.clerk.pool.acquire(w.ctx, w.shard.leader.Load())
+		if f == nil {
+			if conn.cluster == w.cluster {
+				f = w.session.keepAlive(w.ctx, conn, w.clerk.config.AttemptTimeout)
+			}
+			w.release(conn, f)
+		}
+		if f == nil || !f.isTransient() {
+			return
+		}
+		retry.wait(w.ctx, f)
 	}
 }
 
@@ -130,6 +163,12 @@ func (w *worker) attempt(b *batch, timeout time.Duration) *failure {
 	} else if f = w.prepare(conn, b, timeout); f == nil {
 		f = w.send(conn, b, timeout)
 	}
+	w.release(conn, f)
+	return f
+}
+
+// release ends an attempt, and updates the session and the leader after a failure.
+func (w *worker) release(conn *connection, f *failure) {
 	w.clerk.pool.release(conn, f)
 	if f != nil && f.endsSession() {
 		w.session.end(w.clerk.config.SessionTTL)
@@ -137,7 +176,6 @@ func (w *worker) attempt(b *batch, timeout time.Duration) *failure {
 		w.shard.leader.Store(f.leader)
 		w.session.isConfirmed = false
 	}
-	return f
 }
 
 func (w *worker) prepare(conn *connection, b *batch, timeout time.Duration) *failure {
@@ -169,6 +207,7 @@ func (w *worker) send(conn *connection, b *batch, timeout time.Duration) *failur
 	}
 	if f == nil {
 		w.session.confirm(sentAt)
+		w.session.hasLargeAnswer = w.access == write && len(answer) > smallAnswerBytesMax
 		if w.access != staleRead {
 			header := answer.Bytes(wire.ShardBatchResponse_Header)
 			w.shard.leader.Store(header.Uint(wire.ResponseHeader_NodeId))

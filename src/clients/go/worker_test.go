@@ -125,7 +125,7 @@ func TestAbandonedWriteIsFenced(t *testing.T) {
 	}
 }
 
-// After `auth enable`, the nodes report a session as expired while its shard still has it.
+// Without orderedEnds, the nodes may report a session as expired while its shard still has it.
 func TestAbandonedWriteIsFencedIfItsSessionEndsEarly(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{SessionTTL: time.Hour})
 	ctx, cancel := context.WithCancel(t.Context())
@@ -148,6 +148,30 @@ func TestSessionOfAnAbandonedWriteIsReplacedAfterItsTimeToLive(t *testing.T) {
 	wantError(t, add(t.Context(), clerk, "a", "old"), ErrOutcomeUnknown)
 	f.locked(func() { clear(f.sessions) })
 	wantError(t, add(t.Context(), clerk, "a", "new"), nil)
+}
+
+func TestOrderedEndNeedsNoWait(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{SessionTTL: time.Hour, User: "app", Password: "secret"})
+	f.inject(loseAnswer, refuse(codes.FailedPrecondition, wire.Reason_SessionExpired))
+	wantError(t, add(t.Context(), clerk, "a", "old"), ErrOutcomeUnknown)
+	f.locked(func() {
+		clear(f.sessions)
+		f.feature, f.password, f.token = orderedEnds, "secret", "token"
+	})
+	wantError(t, add(t.Context(), clerk, "a", "new"), nil)
+}
+
+func TestLargeAnswerIsAcknowledgedAtOnce(t *testing.T) {
+	f, clerk := newFakeWithClerk(t, Config{SessionTTL: time.Hour})
+	wantError(t, add(t.Context(), clerk, "a", "small"), nil)
+	f.inject(func(_ context.Context, execute execution) (wire.Message, error) {
+		const unknownField = 99
+		answer, err := execute()
+		return answer.AddBytes(unknownField, make([]byte, 4<<10)), err
+	})
+	wantError(t, add(t.Context(), clerk, "a", "large"), nil)
+	eventually(t, func() bool { return len(f.received(wire.Session_KeepAlive)) > 0 })
+	want(t, f.received(wire.Session_KeepAlive)[0].Uint(wire.KeepAliveRequest_Acknowledged), 2)
 }
 
 func TestCallerThatLeavesDoesNotChangeItsBatch(t *testing.T) {

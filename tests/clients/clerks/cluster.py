@@ -37,6 +37,14 @@ class Cluster:
         }
         self._credentials: grpc.ChannelCredentials | None = None
 
+    def keep_one_node(self) -> None:
+        """Call it before the start. Each Clerk then has one connection."""
+        for relay in self.relays[1:]:
+            relay.close()
+        del self.nodes[1:], self.relays[1:]
+        set_initial_cluster(self.nodes)
+        self.clerk_settings["CLERK_ENDPOINTS"] = self.relays[0].address
+
     def start(self) -> None:
         scheme = "https" if self._credentials else "http"
         for node, relay in zip(self.nodes, self.relays, strict=True):

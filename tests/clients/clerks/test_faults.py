@@ -1,7 +1,7 @@
 """The Clerks of Rust, Go and Python go through each fault together. It lasts until it has had its effect."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
@@ -14,7 +14,7 @@ from processes import kill_all, start_all, wait_for
 from .checker import OK, UNAUTHENTICATED, UNAVAILABLE, UNKNOWN, Call, violations
 from .cluster import PASSWORD, Cluster
 from .relay import Relay
-from .worker import commands
+from .worker import Worker, commands
 from .workload import EXPIRING, LOG, LONG_TIMEOUT, PAUSE, WRITES, Workload
 
 Clerks = dict[str, list[str]]
@@ -179,6 +179,59 @@ def test_changed_password(cluster: Cluster, clerks: Clerks) -> None:
     check(cluster, load.calls)
     expect(lost, UNKNOWN)
     expect(load.calls, OK, UNKNOWN, UNAUTHENTICATED)
+
+
+@contextmanager
+def idle_workers(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
+    """Each has one session."""
+    workers = Workload(cluster, clerks).workers
+    try:
+        for worker in workers:
+            worker.launch()
+        expect(append_once(workers, LONG_TIMEOUT), OK)
+        yield workers
+    finally:
+        kill_all(workers)
+
+
+def append_once(workers: list[Worker], timeout: int) -> list[Call]:
+    calls = {worker: worker.submit("append", LOG, timeout) for worker in workers}
+    return [worker.finish(call) for worker, call in calls.items()]
+
+
+def abandon_a_write(cluster: Cluster, workers: list[Worker]) -> None:
+    cluster.set_muted(True)
+    expect(append_once(workers, 1), UNKNOWN)
+    cluster.set_muted(False)
+
+
+def test_switched_access_control(cluster: Cluster, clerks: Clerks) -> None:
+    """The shard ends the sessions, so no Clerk waits for their time to live, which exceeds the timeout."""
+    cluster.keep_one_node()
+    cluster.start_secure()
+    with idle_workers(cluster, clerks) as workers:
+        abandon_a_write(cluster, workers)
+        cluster.nodes[0].kvctl("auth", "disable")
+        cluster.nodes[0].kvctl("auth", "enable")
+        expect(append_once(workers, 30), OK)
+
+
+def test_certificate_with_another_login(cluster: Cluster, clerks: Clerks) -> None:
+    """The login is told that the certificate's session has ended, but the shard still has it."""
+    cluster.keep_one_node()
+    cluster.start_secure()
+    kvctl = cluster.nodes[0].kvctl
+    kvctl("user", "add", f"client:{PASSWORD}")
+    kvctl("user", "grant-role", "client", "root")
+    kvctl("auth", "disable")
+    with idle_workers(cluster, clerks) as workers:
+        # The Clerks have no token, and need none until their certificate is refused.
+        kvctl("auth", "enable")
+        expect(append_once(workers, LONG_TIMEOUT), OK)
+        abandon_a_write(cluster, workers)
+        kvctl("user", "delete", "client")
+        expect([worker.call("get", LOG, LONG_TIMEOUT) for worker in workers], OK)
+        expect(append_once(workers, 3), UNAVAILABLE)
 
 
 def test_restore_with_other_shards(cluster: Cluster, clerks: Clerks) -> None:

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from . import _wire as wire
-from ._connection import Connection, Identity
+from ._connection import Connection, Credential, Identity
 from ._errors import NotFinalizedError, UnavailableError
 from ._options import Options, host_and_port
 from ._status import AttemptError
@@ -86,9 +86,16 @@ class Cluster:
             self._discard(connection)
         return None
 
-    async def call(self, connection: Connection, path: str, request: bytes, timeout: float) -> Message:
+    async def call(
+        self,
+        connection: Connection,
+        path: str,
+        request: bytes,
+        timeout: float,
+        used: Credential | None = None,
+    ) -> Message:
         try:
-            response = await connection.call(path, request, timeout)
+            response = await connection.call(path, request, timeout, used)
         except AttemptError as failure:
             if failure.error is UnavailableError and not failure.is_session_expired:
                 self._leave(connection)

@@ -5,6 +5,7 @@ by itself, possibly to another cluster, so a channel that is no longer ready is 
 """
 
 import asyncio
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import grpc
@@ -32,16 +33,29 @@ class Identity(NamedTuple):
     instance: int
 
 
-def open_channel(address: str, tls: Tls | None) -> grpc.aio.Channel:
+@dataclass
+class Credential:
+    """The source from which a node takes the user of a request: the login, a certificate, or none."""
+
+    source: bytes | None = None
+
+    def conflicts_with(self, other: "Credential") -> bool:
+        """Whether they may name two users. A request without one passes only while access control is off."""
+        return bool(self.source and other.source) and self != other
+
+
+def open_channel(address: str, tls: Tls | None) -> tuple[grpc.aio.Channel, bytes | None]:
+    """Also returns the client certificate, whose file may change later."""
     target = f"dns:///{address}"
     if tls is None:
-        return grpc.aio.insecure_channel(target, CHANNEL_OPTIONS)
+        return grpc.aio.insecure_channel(target, CHANNEL_OPTIONS), None
     try:
-        credentials = grpc.ssl_channel_credentials(read_pem(tls.ca), read_pem(tls.key), read_pem(tls.cert))
+        certificate = read_pem(tls.cert)
+        credentials = grpc.ssl_channel_credentials(read_pem(tls.ca), read_pem(tls.key), certificate)
     except OSError as error:
         raise AttemptError(f"cannot read a TLS file: {error}") from None
     name = [("grpc.ssl_target_name_override", tls.server_name)] if tls.server_name else []
-    return grpc.aio.secure_channel(target, credentials, CHANNEL_OPTIONS + name)
+    return grpc.aio.secure_channel(target, credentials, CHANNEL_OPTIONS + name), certificate
 
 
 class Connection:
@@ -50,7 +64,7 @@ class Connection:
         self.identity = Identity(0, 0)
         self.node_id = 0
         self._options = options
-        self._channel = open_channel(address, options.tls)
+        self._channel, self._certificate = open_channel(address, options.tls)
         self._methods: dict[str, Any] = {
             path: self._channel.unary_unary(path, response_deserializer=response.FromString)
             for path, response in wire.RESPONSES.items()
@@ -81,9 +95,14 @@ class Connection:
         self.identity = Identity(response.cluster_id, response.instance)
         self.node_id = response.node_id
 
-    async def call(self, path: str, request: bytes, timeout: float) -> Message:
-        """Makes one attempt. If the node refuses the token, it logs in and repeats the request once."""
-        token = await self._valid_token(timeout)
+    async def call(
+        self, path: str, request: bytes, timeout: float, used: Credential | None = None
+    ) -> Message:
+        """Makes one attempt. If the node refuses the token, it logs in and repeats the request once.
+
+        `used` receives the credential of the last request, also after a failure.
+        """
+        token = await self._valid_token(timeout, used)
         try:
             return await self._send(path, request, timeout, token)
         except AttemptError as failure:
@@ -94,13 +113,15 @@ class Connection:
                 raise
         if self._token == token:
             self._token = None
-        return await self._send(path, request, timeout, await self._valid_token(timeout))
+        return await self._send(path, request, timeout, await self._valid_token(timeout, used))
 
-    async def _valid_token(self, timeout: float) -> str:
+    async def _valid_token(self, timeout: float, used: Credential | None) -> str:
         if self._token is None:
             async with self._login_lock:
                 if self._token is None:
                     self._token = await self._log_in(timeout)
+        if used:
+            used.source = b"login" if self._token else self._certificate
         return self._token
 
     async def _log_in(self, timeout: float) -> str:

@@ -34,6 +34,8 @@ from ._wire import Message, pb
 # The memory of a queued call, in addition to its request.
 CALL_BYTES = 512
 SWEEP_PAUSE = 0.02
+# The wait for a next write, which acknowledges a large answer without a request of its own.
+ACKNOWLEDGE_DELAY = 0.005
 # Large transfers share a link. With more of them at a time, all would time out on a slow one.
 TRANSFERS_MAX = 4
 # For each of these sizes, an attempt gets one more attempt timeout.
@@ -82,6 +84,8 @@ class Lane(ABC):
         self._timeouts = 0
         self._timer: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
+        # The next call completes it.
+        self._arrival: asyncio.Future[None] | None = None
 
     @abstractmethod
     async def _attempt(self) -> None:
@@ -94,6 +98,9 @@ class Lane(ABC):
             self._set_timer(call.deadline)
         if self.task is None:
             self._start()
+        elif self._arrival:
+            self._arrival.set_result(None)
+            self._arrival = None
 
     def _start(self) -> None:
         self.task = self._cluster.spawn(self._run())
@@ -135,6 +142,9 @@ class Lane(ABC):
             self._budget.free_bytes += cost([self._queue.popleft()])
         return bool(self._sent or self._queue)
 
+    def _has_work(self) -> bool:
+        return self._has_calls()
+
     def _attempt_timeout(self) -> float:
         return self._cluster.options.attempt_timeout * (1 << min(self._timeouts, 4))
 
@@ -143,7 +153,7 @@ class Lane(ABC):
             # An eager task factory starts this within `add`, before `task` is set.
             if self.task is None:
                 await asyncio.sleep(0)
-            while self._has_calls():
+            while self._has_work():
                 try:
                     await self._attempt()
                 except AttemptError as failure:
@@ -215,7 +225,16 @@ class ShardLane(Lane):
         # The size of the previous answer predicts that of the next one.
         self._answer_bytes = 0
 
+    def _has_work(self) -> bool:
+        return self._has_calls() or bool(self.session and self.session.acknowledge_attempts)
+
     async def _attempt(self) -> None:
+        if self.session and not (self._sent or self._queue):
+            self._arrival = asyncio.Future()
+            await asyncio.wait([self._arrival], timeout=ACKNOWLEDGE_DELAY)
+            if not self._queue:
+                await self.session.acknowledge(self._attempt_timeout())
+            return
         first = (self._sent or self._queue)[0]
         is_large = len(first.data) > wire.BATCH_BYTES_MAX or self._answer_bytes > TRANSFER_BYTES / 2
         async with self._budget.transfers if is_large else nullcontext():
@@ -269,8 +288,9 @@ class ShardLane(Lane):
         response = await self._cluster.call(connection, wire.SHARD_BATCH, self._request, timeout)
         if not 0 < len(response.outcomes) <= len(self._sent):
             raise AttemptError(f"{connection.address}: the answer belongs to another request", is_lost=True)
+        self._answer_bytes = response.ByteSize()
         if self.session:
-            self.session.confirm(sent_at)
+            self.session.confirm(sent_at, self._answer_bytes)
         if self._mode != STALE_READ:
             self._cluster.set_leader(self._shard, response.header.node_id)
         self._deliver(response)
@@ -283,7 +303,6 @@ class ShardLane(Lane):
                 call.future.set_exception(operation_error(outcome.error))
             else:
                 call.future.set_result(call.decode(outcome, outcome.revision))
-        self._answer_bytes = response.ByteSize()
         self._operations_max = min(2 * self._operations_max, wire.BATCH_OPERATIONS_MAX)
         self._put_back(len(response.outcomes))
 

@@ -20,6 +20,7 @@ pb = SimpleNamespace(
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 IDENTIFY = "/distribkv.v1.Cluster/Identify"
 SHARDS = "/distribkv.v1.Cluster/Shards"
+FEATURES = "/distribkv.v1.Cluster/Features"
 SHARD_BATCH = "/distribkv.v1.KV/ShardBatch"
 SCAN = "/distribkv.v1.KV/Scan"
 OPEN = "/distribkv.v1.Session/Open"
@@ -30,6 +31,7 @@ RESPONSES = {
     AUTHENTICATE: pb.AuthenticateResponse,
     IDENTIFY: pb.IdentifyResponse,
     SHARDS: pb.ShardsResponse,
+    FEATURES: pb.FeaturesResponse,
     SHARD_BATCH: pb.ShardBatchResponse,
     OPEN: pb.OpenSessionResponse,
     KEEP_ALIVE: pb.KeepAliveResponse,

@@ -41,6 +41,7 @@ class Node(grpc.GenericRpcHandler):
         self.node_id = node_id
         self.leader = self
         self.outcomes_max = 512
+        self.features = ["shard-batches"]
         # Each replaces the handling of one ShardBatch.
         self.faults = deque()
         self.paths, self.batches, self.peers, self.timeouts = [], [], [], []
@@ -95,6 +96,8 @@ class Node(grpc.GenericRpcHandler):
                 return {"shards": shards, "nodes": [{"node_id": leader, "address": self.leader.address}]}
             case wire.AUTHENTICATE:
                 return {"token": "token"}
+            case wire.FEATURES:
+                return {"enabled": self.features}
             case wire.OPEN:
                 self.opened += 1
                 self.sessions[self.opened] = {"acknowledged": 0}

@@ -99,7 +99,7 @@ async def test_a_cancelled_write_is_fenced_by_the_next(node, clerk):
 
 
 async def lose_answer_and_session(node, _request):
-    """After `auth enable`, the nodes report a session as expired while its shard still has it."""
+    """Without ordered ends, the nodes may report a session as expired while its shard still has it."""
     node.sessions.clear()
     raise StatusError(StatusCode.UNAVAILABLE, None)
 
@@ -119,6 +119,26 @@ async def test_the_session_of_a_lost_write_is_replaced_after_its_time_to_live(no
     node.faults.append(lose_answer_and_session)
     assert await appends(clerk, "k") == [kv.OutcomeUnknownError]
     assert await appends(clerk, "k") == [1]
+
+
+@scenario(session_ttl=3600)
+async def test_an_ordered_end_needs_no_wait(node, clerk):
+    node.features.append("ordered-session-ends")
+    node.faults.append(lose_answer_and_session)
+    assert await appends(clerk, "k") == [kv.OutcomeUnknownError]
+    assert await appends(clerk, "k") == [1]
+
+
+@scenario(session_ttl=3600)
+async def test_a_large_answer_is_acknowledged_at_once(node, clerk):
+    async def answer_large(_node, _request):
+        return {"outcomes": [{"put": {"previous": {"key": b"k", "value": bytes(4 << 10)}}}]}
+
+    await clerk.append("k", "small")
+    node.faults.append(answer_large)
+    await clerk.put("k", "new", return_previous=True)
+    await until(lambda: node.sessions[1]["acknowledged"] == 2)
+    assert node.paths.count(wire.KEEP_ALIVE) == 1
 
 
 @scenario(attempt_timeout=30)

@@ -20,11 +20,14 @@ use tokio::time::{Instant, Sleep};
 use crate::batch;
 use crate::channels::{Channels, EndpointFault};
 use crate::combiner::{Combiner, Group, Outgoing, QueueId};
+use crate::error::Reason;
 use crate::gate::Scope;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request, Target};
-use crate::operation::{Operation, Payload};
+use crate::operation::{BoxedReply, Operation, Payload};
+use crate::policy::Note;
 use crate::rpc::{self, End, Ended};
+use crate::session_end::{self, Evidence};
 use crate::shard_batch::ShardBatch;
 use crate::shared::Shared;
 use crate::tls_connector::FirstContact;
@@ -33,6 +36,17 @@ use crate::transfer;
 
 /// How often a slow answer locks the tracker. A fast one never does.
 const EXTENSIONS_PER_TIMEOUT: u32 = 8;
+/// A stored answer above this size counts against the memory of its shard, so it is acknowledged at once.
+/// The node's limit is 4 KiB, and includes the numbers of the answer.
+const SMALL_ANSWER_BYTES_MAX: usize = (4 << 10) - 256;
+
+/// The latest session of a shard.
+struct Opened {
+    id: SessionId,
+    /// The number of adoptions before it was opened.
+    adoptions: u64,
+    has_token: bool,
+}
 
 /// The result of the task of a call of gRPC.
 struct Returned {
@@ -52,8 +66,7 @@ pub(super) struct Driver {
     first_contact: FirstContact,
     /// Whether an address has answered its latest ShardBatch.
     proven: BTreeMap<Target, bool>,
-    /// The latest session of each shard, and the number of adoptions before it was opened.
-    sessions: BTreeMap<ShardId, (SessionId, u64)>,
+    sessions: BTreeMap<ShardId, Opened>,
     /// The time of the current round.
     now: Duration,
     random_state: RandomState,
@@ -164,9 +177,7 @@ impl Driver {
         for end in ended.ends {
             match end {
                 End::Event(event) => {
-                    if let Event::Answered { answer: Answer::Opened { session, shard, .. }, .. } = event {
-                        self.sessions.insert(shard, (session, self.channels.adoptions()));
-                    }
+                    self.follow_session(tracker, &event, ended.evidence);
                     let mismatch = self.first_contact.record(&address, &event, ended.is_mismatch);
                     tracker.policy.event(self.now, self.random, event);
                     if let Some(failed) = mismatch {
@@ -184,6 +195,37 @@ impl Driver {
                 }
             }
         }
+    }
+
+    /// Records the meaning of an event for its session, before the policy gets it.
+    fn follow_session(&mut self, tracker: &mut Tracker, event: &Event<BoxedReply>, evidence: Evidence) {
+        match event {
+            Event::Answered { attempt, answer: Answer::Opened { session, shard, .. } }
+                if tracker.policy.awaits(*attempt) =>
+            {
+                let adoptions = self.channels.adoptions();
+                self.sessions
+                    .insert(*shard, Opened { id: *session, adoptions, has_token: evidence.has_token });
+            }
+            Event::Answered { attempt, answer: Answer::Call { answer, .. } }
+                if answer.value_bytes() > SMALL_ANSWER_BYTES_MAX =>
+            {
+                tracker.policy.note(*attempt, Note::LargeAnswer);
+            }
+            Event::Refused { attempt, refusal }
+                if refusal.reason == Reason::SessionExpired && !self.is_end_proven(evidence) =>
+            {
+                tracker.policy.note(*attempt, Note::UnprovenEnd);
+            }
+            _ => {}
+        }
+    }
+
+    fn is_end_proven(&self, evidence: Evidence) -> bool {
+        self.sessions.values().find(|it| Some(it.id) == evidence.session).is_some_and(|opened| {
+            let is_of_other_cluster = opened.adoptions != self.channels.adoptions();
+            is_of_other_cluster || evidence.proves_end(opened.has_token, &self.channels.security)
+        })
     }
 
     /// Passes an attempt to the combiner, or sends it if it cannot be combined.
@@ -240,8 +282,8 @@ impl Driver {
             Request::KeepAlive { session, .. } | Request::Close { session } => *session,
             Request::Call { .. } | Request::Open { .. } | Request::Shards => return Scope::Cluster,
         };
-        let opened = self.sessions.values().find(|(id, _)| *id == session);
-        Scope::Session(opened.map_or(0, |(_, adoptions)| *adoptions))
+        let opened = self.sessions.values().find(|it| it.id == session);
+        Scope::Session(opened.map_or(0, |it| it.adoptions))
     }
 }
 
@@ -299,6 +341,9 @@ impl Call {
             Request::Call { payload, stamp } if matches!(*payload, Operation::Batch(_)) => {
                 Box::pin(ShardBatch { attempt, address, payload, stamp }.send(channel, expires_at, is_proven))
                     .await
+            }
+            request @ (Request::Open { .. } | Request::KeepAlive { .. }) => {
+                Box::pin(session_end::attempt(channel, attempt, request, timeout)).await
             }
             request => rpc::attempt(channel, attempt, request, timeout).await,
         }

@@ -131,6 +131,7 @@ mod preamble;
 mod replay;
 mod rpc;
 mod security;
+mod session_end;
 mod shared;
 mod tls_connector;
 mod unprocessed;

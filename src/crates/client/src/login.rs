@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::sync::Mutex;
@@ -144,6 +145,16 @@ impl UserChannel {
         login: Option<Arc<Login>>,
     ) -> Self {
         Self { transport: Transport(Arc::new(move |request| Box::pin(send(request)))), login }
+    }
+
+    /// The same channel, which records whether its latest request had a token.
+    pub(crate) fn reporting_token(&self, has_token: Arc<AtomicBool>) -> Self {
+        let Transport(inner) = self.transport.clone();
+        let send = move |request: Request<Body>| {
+            has_token.store(request.headers().contains_key("token"), Ordering::Relaxed);
+            inner(request)
+        };
+        Self::over(send, self.login.clone())
     }
 }
 

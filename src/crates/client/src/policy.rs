@@ -36,7 +36,7 @@ use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{IdHasher, NodeId, SessionId, ShardId, Slot};
+use distribkv_base::ids::{IdHasher, NodeId, Sequence, SessionId, ShardId, Slot};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
@@ -189,6 +189,16 @@ struct Attempt {
     purpose: Purpose,
     target: Target,
     sent_at: Duration,
+    note: Option<Note>,
+}
+
+/// A fact about the end of an attempt that its [`Event`] does not carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Note {
+    /// The shard should not store the answer until the next regular request.
+    LargeAnswer,
+    /// The node reports the end of the session, but the shard may still have it.
+    UnprovenEnd,
 }
 
 /// The purpose of an attempt.
@@ -196,7 +206,8 @@ struct Attempt {
 enum Purpose {
     Call(CallId),
     Open(ShardId),
-    KeepAlive(ShardId, SessionId),
+    /// With the acknowledgement that it carries.
+    KeepAlive(ShardId, SessionId, Sequence),
     Close(SessionId),
     Shards,
     /// Checks whether an address answers.
@@ -284,6 +295,18 @@ impl<P: Clone, A> Policy<P, A> {
         self.request_table_if_due();
         self.advance(id);
         id
+    }
+
+    /// Whether an attempt is neither answered nor given up.
+    pub(crate) fn awaits(&self, attempt: AttemptId) -> bool {
+        self.attempts.contains_key(&attempt)
+    }
+
+    /// Adds a fact to the next event of an attempt.
+    pub(crate) fn note(&mut self, attempt: AttemptId, note: Note) {
+        if let Some(attempt) = self.attempts.get_mut(&attempt) {
+            attempt.note = Some(note);
+        }
     }
 
     /// Handles the end of an attempt.
@@ -465,7 +488,7 @@ impl<P: Clone, A> Policy<P, A> {
     fn shard_of_attempt(&self, purpose: Purpose) -> Option<ShardId> {
         match purpose {
             Purpose::Call(id) => self.calls.get(&id).and_then(Call::shard),
-            Purpose::Open(shard) | Purpose::KeepAlive(shard, _) => Some(shard),
+            Purpose::Open(shard) | Purpose::KeepAlive(shard, ..) => Some(shard),
             Purpose::Close(_) | Purpose::Shards | Purpose::Probe => None,
         }
     }
@@ -475,7 +498,9 @@ impl<P: Clone, A> Policy<P, A> {
         match attempt.purpose {
             Purpose::Call(id) => self.on_call_outcome(id, &attempt, outcome),
             Purpose::Open(shard) => self.on_open_outcome(shard, &attempt, outcome),
-            Purpose::KeepAlive(shard, id) => self.on_keep_alive_outcome(shard, id, &attempt, outcome),
+            Purpose::KeepAlive(shard, id, acknowledged) => {
+                self.on_keep_alive_outcome(shard, id, acknowledged, &attempt, outcome)
+            }
             // Best effort: a session that is not closed expires.
             Purpose::Close(_) => {}
             Purpose::Shards => self.on_table_outcome(&attempt, outcome),
@@ -507,7 +532,7 @@ impl<P: Clone, A> Policy<P, A> {
         assert!(!timeout.is_zero(), "{purpose:?} has no time for an answer");
         self.last_attempt += 1;
         let attempt = AttemptId(self.last_attempt);
-        self.attempts.insert(attempt, Attempt { purpose, target, sent_at: self.now });
+        self.attempts.insert(attempt, Attempt { purpose, target, sent_at: self.now, note: None });
         self.actions.push_back(Action::Send { attempt, target, request, timeout });
         attempt
     }

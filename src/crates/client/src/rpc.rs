@@ -19,6 +19,7 @@ use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{BoxedReply, Operation, Payload, Reply, StreamEnd};
 use crate::routing::{ShardPlace, Table};
+use crate::session_end::Evidence;
 use crate::status::{self, Verdict};
 use crate::tls_connector as tls;
 use crate::transfer::idle_timeout;
@@ -44,6 +45,7 @@ pub(super) struct Ended {
     pub(super) served_by: Option<Identity>,
     /// Whether ShardBatch reaches a node through this address, if the call has shown that.
     pub(super) is_proof: Option<bool>,
+    pub(super) evidence: Evidence,
 }
 
 /// The end of an attempt.
@@ -57,7 +59,14 @@ pub(super) enum End {
 
 impl Ended {
     pub(super) fn of(ends: Vec<End>) -> Self {
-        Self { ends, is_mismatch: false, batch: None, served_by: None, is_proof: None }
+        Self {
+            ends,
+            is_mismatch: false,
+            batch: None,
+            served_by: None,
+            is_proof: None,
+            evidence: Evidence::default(),
+        }
     }
 
     /// The same end for each attempt.

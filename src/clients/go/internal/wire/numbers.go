@@ -14,6 +14,7 @@ const (
 	AuthenticateRequest_Password      = 2 // string
 	AuthenticateResponse_Token        = 2 // string
 	CloseSessionRequest_Session       = 1 // uint64
+	Cluster_Features                  = "/distribkv.v1.Cluster/Features"
 	Cluster_Identify                  = "/distribkv.v1.Cluster/Identify"
 	Cluster_Shards                    = "/distribkv.v1.Cluster/Shards"
 	Comparison_Equal                  = 0
@@ -43,6 +44,7 @@ const (
 	ExpiringTxnRequest_OtherwiseTtlMs = 3 // repeated uint64
 	ExpiringTxnRequest_ThenTtlMs      = 2 // repeated uint64
 	ExpiringTxnRequest_Txn            = 1 // TxnRequest
+	FeaturesResponse_Enabled          = 1 // repeated string
 	GetRequest_Consistency            = 2 // Consistency
 	GetRequest_Key                    = 1 // bytes
 	GetResponse_Kv                    = 2 // KeyValue

@@ -15,7 +15,7 @@ use distribkv_base::planted::PlantedBug;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Kind, Refusal, Request, Route, Stamp, Target};
 use crate::policy::state::{Phase, ShardSession};
-use crate::policy::{Attempt, Outcome, Policy, Purpose, RENEWING_ATTEMPTS_MAX, Timer, delay_after};
+use crate::policy::{Attempt, Note, Outcome, Policy, Purpose, RENEWING_ATTEMPTS_MAX, Timer, delay_after};
 
 /// State transitions of calls.
 impl<P: Clone, A> Policy<P, A> {
@@ -159,9 +159,13 @@ impl<P: Clone, A> Policy<P, A> {
             self.set_leader(shard, node);
         }
         if let (Some(shard), Some(stamp)) = (shard, stamp)
-            && let Some(session) = self.sessions.get_mut(&shard)
+            && let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open)
+            && open.id == stamp.session
         {
-            session.renew(stamp.session, attempt.sent_at);
+            open.renew(stamp.acknowledged, attempt.sent_at, self.now);
+            if attempt.note == Some(Note::LargeAnswer) {
+                open.large_answer = open.large_answer.max(Some(stamp.sequence));
+            }
         }
         self.finish(id, Ok(answer));
     }
@@ -187,7 +191,7 @@ impl<P: Clone, A> Policy<P, A> {
             // The node may have a stored answer, and can return it once there is free space.
             Reaction::FreeSpace if lost => self.retry_after_backoff(id, attempt.target, Some(refusal)),
             Reaction::FreeSpace => self.fail(id),
-            Reaction::NewSession => self.call_without_session(id, attempt.target),
+            Reaction::NewSession => self.call_without_session(id, attempt),
             Reaction::OutcomeUnknown => {
                 call.retry.lost += 1;
                 self.fail(id);
@@ -197,20 +201,23 @@ impl<P: Clone, A> Policy<P, A> {
     }
 
     /// The session does not exist on the node. A lost attempt may have been executed before it expired.
-    fn call_without_session(&mut self, id: CallId, asked: Target) {
+    fn call_without_session(&mut self, id: CallId, attempt: &Attempt) {
         let may_be_executed = self.may_be_executed(id);
         let Some(call) = self.calls.get_mut(&id) else { return };
         let (Some(stamp), Some(shard)) = (call.stamp, call.shard) else { return self.fail(id) };
         let first_time = call.retry.rounds == 0;
         call.retry.rounds += 1;
-        if !may_be_executed {
-            call.stamp = None;
+        let unused = if may_be_executed { None } else { call.stamp.take() };
+        if attempt.note == Some(Note::UnprovenEnd) {
+            self.suspend_session(shard, stamp.session);
+            self.sequence_finished(Some(shard), unused);
+        } else {
+            self.session_expired(shard, stamp.session);
         }
-        self.session_expired(shard, stamp.session);
         match (may_be_executed, first_time) {
             (true, _) => self.fail(id),
             (false, true) => self.advance(id),
-            (false, false) => self.retry_after_backoff(id, asked, None),
+            (false, false) => self.retry_after_backoff(id, attempt.target, None),
         }
     }
 

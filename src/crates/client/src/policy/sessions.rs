@@ -16,6 +16,8 @@
 //! - Only an open session assigns sequences, within its window. Writes wait in FIFO order.
 //! - A write waits only while the session is not open, its window is full, it is past its time to live and
 //!   not renewed yet, or a write with an unknown outcome cannot be acknowledged yet.
+//! - An acknowledgement fences a write only within its session. So a session with a write in doubt is
+//!   replaced only after a report of its end that is proven, or that comes after its time to live.
 //!
 //! An idle session is kept open as long as the client exists.
 
@@ -30,11 +32,12 @@ use crate::backoff::RetryState;
 use crate::error::{Cause, FailedAttempt, Reaction};
 use crate::message::{Answer, CallId, Request, Route, Stamp};
 use crate::policy::state::{Call, OpenSession, SessionState, ShardSession};
-use crate::policy::{Attempt, Lifecycle, Outcome, Policy, Purpose, Timer, delay_after};
-use crate::window::Window;
+use crate::policy::{Attempt, Lifecycle, Note, Outcome, Policy, Purpose, Timer, delay_after};
 
 /// The shortest ttl of the protocol. A shorter one from a node is raised to this value.
 const TTL_MIN: Duration = Duration::from_secs(1);
+/// The delay of an early KeepAlive. A write that follows at once makes it unnecessary.
+const EARLY_KEEP_ALIVE_DELAY: Duration = Duration::from_millis(1);
 
 impl<P: Clone, A> Policy<P, A> {
     /// Queues a write for the session of its shard, and opens the session if it is closed.
@@ -47,6 +50,8 @@ impl<P: Clone, A> Policy<P, A> {
                 session.state = SessionState::Opening(None, key);
                 self.send_open(shard);
             }
+            // Its renewals have stopped after a lasting refusal.
+            SessionState::Open(_) if session.wake_at.is_none() => self.send_keep_alive(shard),
             SessionState::Opening(..) | SessionState::Open(_) => {}
         }
     }
@@ -80,7 +85,27 @@ impl<P: Clone, A> Policy<P, A> {
         let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open) else { return };
         if open.id == stamp.session {
             open.window.finish(stamp.sequence);
+            if open.is_suspended && open.is_replaceable(self.now) {
+                return self.session_expired(shard, stamp.session);
+            }
             self.send_waiting(shard);
+            self.schedule_early_keep_alive(shard);
+        }
+    }
+
+    /// Stops the writes of a session after a report of its end that may be early.
+    pub(super) fn suspend_session(&mut self, shard: ShardId, id: SessionId) {
+        if let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open) {
+            open.is_suspended |= open.id == id;
+        }
+    }
+
+    fn schedule_early_keep_alive(&mut self, shard: ShardId) {
+        let Some(session) = self.sessions.get_mut(&shard) else { return };
+        let at = self.now + EARLY_KEEP_ALIVE_DELAY;
+        let is_needed = session.as_open().is_some_and(|it| it.keep_alive.is_none() && it.needs_keep_alive());
+        if is_needed && session.wake_at.is_none_or(|due| due > at) {
+            self.set_session_timer(shard, Some(at));
         }
     }
 
@@ -194,15 +219,7 @@ impl<P: Clone, A> Policy<P, A> {
             matches!(session.state, SessionState::Opening(..)),
             "the session of shard {shard} was opened without a request"
         );
-        let ttl = ttl.max(TTL_MIN);
-        let open = OpenSession {
-            id,
-            ttl,
-            renewed_at: sent_at,
-            window: Window::default(),
-            keep_alive: None,
-            fence: Sequence(0),
-        };
+        let open = OpenSession::new(id, ttl.max(TTL_MIN), sent_at, self.now);
         let keep_alive_at = open.keep_alive_at();
         session.retry = RetryState::default();
         session.state = SessionState::Open(open);
@@ -270,7 +287,7 @@ impl<P: Clone, A> Policy<P, A> {
             SessionState::Opening(None, _) => self.send_open(shard),
             SessionState::Open(open) => match open.keep_alive {
                 Some(attempt) => self.attempt_timed_out(attempt),
-                None if open.keep_alive_at() > self.now => {
+                None if open.keep_alive_at() > self.now && !open.needs_keep_alive() => {
                     let at = open.keep_alive_at();
                     self.set_session_timer(shard, Some(at));
                 }
@@ -288,7 +305,7 @@ impl<P: Clone, A> Policy<P, A> {
         let request = Request::KeepAlive { session: open.id, acknowledged: open.window.acknowledged() };
         let target = self.routing.pick(Some(shard), session.retry.avoid, self.now, random);
         let timeout = self.config.attempt_timeout;
-        let purpose = Purpose::KeepAlive(shard, open.id);
+        let purpose = Purpose::KeepAlive(shard, open.id, open.window.acknowledged());
         let attempt = self.send(purpose, target, request, timeout);
         if let Some(open) = self.sessions.get_mut(&shard).and_then(ShardSession::as_open) {
             open.keep_alive = Some(attempt);
@@ -302,6 +319,7 @@ impl<P: Clone, A> Policy<P, A> {
         &mut self,
         shard: ShardId,
         id: SessionId,
+        acknowledged: Sequence,
         attempt: &Attempt,
         outcome: Outcome<A>,
     ) {
@@ -317,22 +335,37 @@ impl<P: Clone, A> Policy<P, A> {
             Outcome::Answered(answer) => {
                 if let Answer::KeptAlive { ttl } = answer {
                     open.ttl = ttl.max(TTL_MIN);
-                    open.renewed_at = open.renewed_at.max(attempt.sent_at);
+                    open.is_suspended = false;
+                    open.renew(acknowledged, attempt.sent_at, self.now);
                 }
                 session.retry = RetryState::default();
                 let at = open.keep_alive_at().max(self.now + TTL_MIN / 3);
                 self.set_session_timer(shard, Some(at));
-                return self.send_waiting(shard);
+                self.send_waiting(shard);
+                return self.schedule_early_keep_alive(shard);
             }
             Outcome::Refused(refusal, failed) => (Some(refusal), failed),
             Outcome::Lost(failed) => (None, failed),
         };
-        session.retry.last = Some(failed);
+        session.retry.last = Some(failed.clone());
         let reaction = refusal.as_ref().map(|refusal| refusal.reason.reaction());
-        // The next Open reports a lasting refusal to the waiting writes.
+        if reaction == Some(Reaction::NewSession) {
+            if attempt.note != Some(Note::UnprovenEnd) || open.is_replaceable(self.now) {
+                return self.session_expired(shard, id);
+            }
+            open.is_suspended = true;
+        }
         let is_lasting = matches!(reaction, Some(Reaction::ChangeRequest | Reaction::FreeSpace));
-        if reaction == Some(Reaction::NewSession) || (is_stale && is_lasting) {
-            return self.session_expired(shard, id);
+        if is_lasting && (is_stale || open.is_suspended) {
+            if !open.is_in_doubt() {
+                // The next Open reports the refusal to the waiting writes.
+                return self.session_expired(shard, id);
+            }
+            // The shard may still have the session when the user returns.
+            open.is_suspended = true;
+            let waiting = std::mem::take(&mut session.waiting);
+            self.set_session_timer(shard, None);
+            return self.fail_queued(waiting, &failed);
         }
         session.retry.avoid = Some(attempt.target);
         let retry = &mut session.retry;

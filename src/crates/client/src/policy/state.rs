@@ -14,6 +14,9 @@ use crate::message::{AttemptId, CallId, Route, Spec, Stamp};
 use crate::policy::Extent;
 use crate::window::Window;
 
+/// Covers the time that a shard takes to notice an expired session.
+const EXPIRY_DELAY: Duration = Duration::from_secs(1);
+
 /// A call in progress.
 pub(super) struct Call<P> {
     pub(super) spec: Spec<P>,
@@ -99,12 +102,20 @@ pub(super) enum SessionState {
 pub(super) struct OpenSession {
     pub(super) id: SessionId,
     pub(super) ttl: Duration,
+    /// When the latest answered request was sent and answered. The shard counts from a time in between.
     pub(super) renewed_at: Duration,
+    answered_at: Duration,
     pub(super) window: Window,
     pub(super) keep_alive: Option<AttemptId>,
     /// The highest sequence whose outcome is unknown. A later write has to acknowledge it, because the node
     /// then refuses a delayed copy, which could overwrite that write.
     pub(super) fence: Sequence,
+    /// The highest acknowledgement that the shard has answered.
+    confirmed: Sequence,
+    /// The latest sequence with a large answer, until a request acknowledges it.
+    pub(super) large_answer: Option<Sequence>,
+    /// A node has reported its end, but the shard may still have it. Writes wait for a KeepAlive.
+    pub(super) is_suspended: bool,
 }
 
 impl ShardSession {
@@ -115,15 +126,6 @@ impl ShardSession {
             return None;
         }
         open.next_stamp(window_max)
-    }
-
-    /// Records that the session was alive at `sent_at`, because a request sent at that time was answered.
-    pub(super) fn renew(&mut self, session: SessionId, sent_at: Duration) {
-        if let SessionState::Open(open) = &mut self.state
-            && open.id == session
-        {
-            open.renewed_at = open.renewed_at.max(sent_at);
-        }
     }
 
     /// The last failure to open the session.
@@ -148,19 +150,59 @@ impl ShardSession {
 }
 
 impl OpenSession {
+    pub(super) fn new(id: SessionId, ttl: Duration, sent_at: Duration, now: Duration) -> Self {
+        Self {
+            id,
+            ttl,
+            renewed_at: sent_at,
+            answered_at: now,
+            window: Window::default(),
+            keep_alive: None,
+            fence: Sequence(0),
+            confirmed: Sequence(0),
+            large_answer: None,
+            is_suspended: false,
+        }
+    }
+
+    /// Records that the shard has answered a request with this acknowledgement.
+    pub(super) fn renew(&mut self, acknowledged: Sequence, sent_at: Duration, now: Duration) {
+        self.renewed_at = self.renewed_at.max(sent_at);
+        self.answered_at = now;
+        self.confirmed = self.confirmed.max(acknowledged);
+        self.large_answer = self.large_answer.filter(|large| *large > acknowledged);
+    }
+
+    /// Whether one of its writes may still be applied.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.fence > self.confirmed || self.window.given() > self.window.acknowledged()
+    }
+
+    /// Whether it may be replaced after a report of its end that may be early.
+    pub(super) fn is_replaceable(&self, now: Duration) -> bool {
+        !self.is_in_doubt() || now >= self.answered_at + self.ttl + EXPIRY_DELAY
+    }
+
+    /// Whether it needs a KeepAlive before the regular one.
+    pub(super) fn needs_keep_alive(&self) -> bool {
+        self.is_suspended || self.large_answer.is_some_and(|large| large <= self.window.acknowledged())
+    }
+
     /// Whether the session may expire before a request arrives. A lost attempt could not be repeated then.
     pub(super) fn is_stale(&self, now: Duration) -> bool {
         now >= self.renewed_at + (self.ttl - self.ttl / 8)
     }
 
     fn is_usable(&self, now: Duration) -> bool {
-        !self.is_stale(now) && self.window.acknowledged() >= self.fence
+        !self.is_stale(now) && !self.is_suspended && self.window.acknowledged() >= self.fence
     }
 
     /// The stamp of the next request, if the window has room.
     pub(super) fn next_stamp(&mut self, window_max: u64) -> Option<Stamp> {
         let sequence = self.window.give(window_max)?;
-        Some(Stamp { session: self.id, sequence, acknowledged: self.window.acknowledged() })
+        let acknowledged = self.window.acknowledged();
+        self.large_answer = self.large_answer.filter(|large| *large > acknowledged);
+        Some(Stamp { session: self.id, sequence, acknowledged })
     }
 
     /// The time of the next KeepAlive. It leaves time for two more attempts before the session expires.

@@ -1,5 +1,7 @@
 //! Tests of the policy's rules: the requests that it sends after each event, and the results of calls.
 
+mod session_ends;
+
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, Sequence, SessionId, ShardId};

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -38,6 +39,9 @@ const VERDICT_WAIT_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct ClientTls {
     loaded: Arc<Reloadable<Loaded>>,
+    /// The common name of the first certificate, and whether any connection has used another one.
+    first_name: Option<Arc<str>>,
+    was_renamed: Arc<AtomicBool>,
 }
 
 /// The first encrypted data of a client.
@@ -51,6 +55,7 @@ pub(crate) enum Opening {
 struct Loaded {
     config: Arc<ClientConfig>,
     explainer: Arc<Explainer>,
+    common_name: Option<Arc<str>>,
 }
 
 impl fmt::Debug for ClientTls {
@@ -69,7 +74,17 @@ impl ClientTls {
         files.ca = files.ca.or_else(system_cas);
         let for_build = files.clone();
         let build = move |contents: &Contents| build(contents, &for_build);
-        Ok(Self { loaded: Arc::new(Reloadable::load(&files, &NodeFiles::default(), Box::new(build))?) })
+        let loaded = Arc::new(Reloadable::load(&files, &NodeFiles::default(), Box::new(build))?);
+        let first_name = loaded.current().common_name.clone();
+        Ok(Self { loaded, first_name, was_renamed: Arc::default() })
+    }
+
+    pub(crate) fn has_certificate(&self) -> bool {
+        self.loaded.current().explainer.files.cert.is_some()
+    }
+
+    pub(crate) fn was_renamed(&self) -> bool {
+        self.was_renamed.load(Ordering::SeqCst)
     }
 
     /// Performs the handshake on a connection to `address` (`host:port`). The caller limits the time.
@@ -94,6 +109,7 @@ impl ClientTls {
         // While the files are being replaced, the previous ones are used.
         let _ = tokio::task::spawn_blocking(move || loaded.reload()).await;
         let loaded = self.loaded.current();
+        self.was_renamed.fetch_or(loaded.common_name != self.first_name, Ordering::SeqCst);
         let handshake = Handshake::new(&mut io, Workers::Caller, &loaded.explainer, drop);
         let mut config = Arc::clone(&loaded.config);
         if opening == Opening::Preamble {
@@ -127,5 +143,6 @@ fn build(contents: &Contents, files: &Files) -> Result<Loaded, TlsError> {
     Ok(Loaded {
         config: client_config(Verifier::new(trust).into(), own.as_ref(), b"h2", &Protocols::default()),
         explainer: Arc::new(Explainer { own_fault, ..Explainer::new("server", files.clone()) }),
+        common_name: own.and_then(|own| own.common_name).map(Arc::from),
     })
 }

@@ -26,6 +26,7 @@ pub(super) struct KeyPair {
     pub(super) certified: Arc<CertifiedKey>,
     /// The next expiry in the chain.
     pub(super) not_after: u64,
+    pub(super) common_name: Option<String>,
 }
 
 impl KeyPair {
@@ -54,7 +55,11 @@ impl KeyPair {
             let cert = cert.path.display();
             return Err(key.error(format!("the key does not match the first certificate in {cert}")));
         }
-        Ok(Self { certified: Arc::new(CertifiedKey::new(chain, signer)), not_after })
+        Ok(Self {
+            certified: Arc::new(CertifiedKey::new(chain, signer)),
+            not_after,
+            common_name: leaf.common_name,
+        })
     }
 
     /// Why distribKV would refuse this certificate, whatever its CA. Other programs may accept it.

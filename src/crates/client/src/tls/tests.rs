@@ -75,7 +75,7 @@ impl Pki {
             let chain = pem::certificates(issued.cert.as_bytes()).expect("PEM");
             let key = pem::private_key(issued.key.as_bytes()).expect("PEM");
             let certified = CertifiedKey::from_der(chain, key, &provider()).expect("a pair");
-            KeyPair { certified: Arc::new(certified), not_after: 0 }
+            KeyPair { certified: Arc::new(certified), not_after: 0, common_name: None }
         });
         let trust = Trust::of_pem(self.ca.pem().as_bytes()).expect("a CA");
         let config =
