@@ -11,6 +11,7 @@ use super::{FEATURES, REMINDER, assert_level, features, founders, restored};
 use crate::clerk_calls::write_and_read;
 use crate::expiry::upgrade::{assert_expiry_is_refused, assert_expiry_is_served};
 use crate::processes::load::Load;
+use crate::processes::loadgen::AuditedLoad;
 use crate::processes::tools::backup_format;
 use crate::processes::wait::wait_until;
 use crate::processes::{Cluster, Exit, KVSERVER, Process};
@@ -57,6 +58,9 @@ async fn upgrade_under_load(was_finalized: bool) {
     let root = || Some(Credentials::new("root", "secret"));
     let load = Load::with_clerk(cluster.clerk(1, root()), 32);
     load.wait_for_writes(500).await;
+    let ca = cluster.dir().join("ca.crt");
+    let flags = "--workload mixed:50 --keys 8 --rate 200 --user root:secret --cacert".split(' ');
+    let audited = AuditedLoad::start(&cluster.addresses(), flags.chain(ca.to_str())).await;
     let clerk = cluster.clerk(1, root());
     roll(&mut cluster, &[1, 2, 3], current, &load).await;
     // The backup also writes tables, which the earlier version has to read.
@@ -82,6 +86,7 @@ async fn upgrade_under_load(was_finalized: bool) {
     assert_earlier_version_opens_only_backups(&mut cluster).await;
     load.wait_for_writes(500).await;
     load.stop_and_check().await;
+    audited.stop_and_check().await;
 }
 
 /// The cluster is finalized, and its program for later starts is the earlier one.
