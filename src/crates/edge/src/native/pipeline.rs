@@ -52,6 +52,9 @@ use crate::scope::PolicyWait;
 use crate::scope::counters::{Begun, CallCounters, Row};
 use v1::pipeline_response::Outcome;
 
+/// A stream may have a backlog of this length even if the heap is almost full.
+const KEPT_ANSWERS_MIN: usize = 8;
+
 pub(crate) async fn serve<E: Env, S: Store>(
     scope: &Scope<E, S>,
     budget: &Budget,
@@ -170,7 +173,10 @@ impl<O: PipelineOrder> PipelineState<O> {
         loop {
             self.is_full.set(self.out.borrow().len() >= self.bytes_max);
             if self.is_full.get() {
-                return self.backlog.borrow_mut().extend(std::iter::from_fn(|| self.next_answer(context)));
+                while let Some(answer) = self.next_answer(context) {
+                    self.backlog.borrow_mut().push_back(answer);
+                }
+                return;
             }
             let waiting = self.backlog.borrow_mut().pop_front();
             let Some((number, outcome)) = waiting.or_else(|| self.next_answer(context)) else { return };
@@ -190,7 +196,8 @@ impl<O: PipelineOrder> PipelineState<O> {
             Ok(answered) => answer::operation(self.cluster, answered),
             Err(failure) => Err(Status::of_failure(&failure)),
         };
-        let lacks_memory = heap_level::is_full() && (self.is_full.get() || self.budget.is_overdrawn());
+        let lacks_memory = heap_level::is_full()
+            && (self.backlog.borrow().len() >= KEPT_ANSWERS_MIN || self.budget.is_overdrawn());
         if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
             // Not even a read is refused, because later operations may have been applied.
             let text = "the operation was executed, but the node has no memory for more unread answers";
