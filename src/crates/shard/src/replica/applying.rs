@@ -12,10 +12,9 @@ use std::collections::VecDeque;
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_raft::{Entry, Raft};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::kv::Steps;
 
 use crate::service::caller::{CallResult, Context};
-use crate::service::{ApplyStep, Service};
+use crate::service::{ApplyStep, Service, Steps};
 use crate::storage::files::cache::Pinned;
 use crate::storage::shared::BlocksFor;
 use crate::turn::end::RunEnd;

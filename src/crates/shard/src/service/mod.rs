@@ -38,6 +38,9 @@ pub(crate) enum Service {
     Etcd(Box<Etcd>),
 }
 
+/// The progress of an entry that its state does not keep.
+pub(crate) type Steps = kv::Steps;
+
 /// The result of an attempt to apply an entry.
 pub(crate) enum ApplyStep {
     /// The result may be missing if no caller waits for it.
@@ -138,7 +141,7 @@ impl Service {
         entry: &Entry,
         has_caller: bool,
         pinned: &Pinned,
-        steps: &mut kv::Steps,
+        steps: &mut Steps,
         cx: &Context<'_, '_>,
     ) -> Result<ApplyStep, DecodeError> {
         let step = match self {

@@ -22,9 +22,11 @@ use distribkv_base::ids::{Index, Revision};
 
 use super::layers::LayerItem;
 use super::query::ReadOutcomes;
-use super::steps::BLOCK_BYTES_MAX;
 use crate::engine::memtable::EntryView;
 use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
+
+/// A longer block has a large value inline.
+pub(super) const BLOCK_BYTES_MAX: usize = 32 << 10;
 
 /// The table entries that a command or a query needs.
 #[derive(Clone, Debug, Default)]

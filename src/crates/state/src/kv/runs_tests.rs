@@ -397,3 +397,16 @@ fn copies_from_a_frozen_memtable_need_memory_and_changes_in_place_do_not() {
     drop(shard.state.freeze_with(0, Term(1), Bytes::new()));
     assert_eq!(needs(&shard.state), [keys.len(), 1].map(|count| Some(NeedsMemory(count * LARGE_BYTES))));
 }
+
+#[test]
+fn a_resend_loads_no_value() {
+    let (mut shard, keys) = with_large_values(false);
+    shard.apply(&Command::OpenSession { ttl_ms: 0 });
+    let session = session_id(ShardId(7), shard.state.applied());
+    let id = Some(RequestId { session, sequence: Sequence(1), acknowledged: Sequence(0) });
+    let then = keys.iter().map(|key| append_to(key, "a")).collect();
+    let txn = [Write::Txn(Txn { conditions: Vec::new(), then, otherwise: Vec::new() })];
+    let first = shard.write_all(id, &txn);
+    shard.flush();
+    assert_eq!((shard.write_all(id, &txn), shard.value_loads), (first, keys.len()));
+}

@@ -11,16 +11,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::base::{Base, TableEntry};
+use super::base::{BLOCK_BYTES_MAX, Base, TableEntry};
 use super::command::Condition;
 use super::store::Store;
 use super::txn;
 use crate::engine::BlockSource;
 use crate::engine::table::BlockHandle;
 use crate::limits::Limits;
-
-/// A longer block has a large value inline.
-pub(super) const BLOCK_BYTES_MAX: usize = 32 << 10;
 
 /// The progress of one command or query. The driver creates it with `default`.
 #[derive(Default)]
