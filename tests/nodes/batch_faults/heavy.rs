@@ -1,7 +1,7 @@
 //! Short entries that read or copy many large values stay within the memory of every replica, in a cgroup.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use distribkv::client::Clerk;
@@ -35,12 +35,13 @@ const LONG: Duration = Duration::from_secs(120);
 struct Nodes {
     cluster: Cluster,
     cgroup: Cgroup,
+    bytes_max: u64,
 }
 
 impl Nodes {
     fn new(count: u32) -> Option<Self> {
         let cgroup = Cgroup::or_skip(Limit::MemoryBytes, MEMORY_BYTES)?;
-        Some(Self { cluster: Cluster::new(count, &[]), cgroup })
+        Some(Self { cluster: Cluster::new(count, &[]), cgroup, bytes_max: MEMORY_BYTES })
     }
 
     fn use_profile(&mut self, id: u32, settings: &str) {
@@ -74,10 +75,7 @@ impl Nodes {
     /// Stores the large values in the tables of a node.
     async fn fill(&self, id: u32) -> Clerk {
         let clerk = self.clerk(id).await;
-        for keys in all_keys().chunks(4) {
-            let put = |clerk: Clerk, key: String| async move { clerk.put(key, vec![7; VALUE_BYTES]).await };
-            assert_all_ok(&concurrently(keys.iter().map(|key| put(clerk.clone(), key.clone()))).await);
-        }
+        put_large(&clerk, &all_keys()).await;
         let flush = within(LONG, v1::SnapshotRequest::default());
         self.cluster.node(id).maintenance().snapshot(flush).await.expect("the tables are written");
         clerk
@@ -99,7 +97,7 @@ impl Nodes {
         let process = self.cluster.node(1).process().id();
         let peak = status_of(process, "VmHWM:").saturating_sub(status_of(process, "RssFile:")) << 10;
         println!("peak after {what}: {} MiB", peak >> 20);
-        assert!(peak < MEMORY_BYTES, "{what} took {} MiB", peak >> 20);
+        assert!(peak < self.bytes_max, "{what} took {} MiB", peak >> 20);
     }
 }
 
@@ -110,6 +108,22 @@ fn keys(shard: u32) -> impl Iterator<Item = String> {
 
 fn all_keys() -> Vec<String> {
     SHARDS.into_iter().flat_map(keys).collect()
+}
+
+async fn put_large(clerk: &Clerk, keys: &[String]) {
+    for keys in keys.chunks(4) {
+        let put = |clerk: Clerk, key: String| async move { clerk.put(key, vec![7; VALUE_BYTES]).await };
+        assert_all_ok(&concurrently(keys.iter().map(|key| put(clerk.clone(), key.clone()))).await);
+    }
+}
+
+/// Takes all but 16 MiB of a disk without writing them. Returns the file.
+fn fill_disk(disk: &SmallDisk) -> PathBuf {
+    let filler = disk.path().join("allocated");
+    let mut allocate = std::process::Command::new("fallocate");
+    allocate.arg(format!("-l{}", disk.free_bytes() - (16 << 20))).arg(&filler);
+    assert!(allocate.status().expect("fallocate runs").success());
+    filler
 }
 
 fn appends(shard: u32) -> TxnRequest {
@@ -216,10 +230,7 @@ async fn a_replay_waits_for_a_full_disk_while_other_shards_serve() {
     let Some(mut nodes) = Nodes::new(1) else { return };
     nodes.cluster.node_mut(1).data_dir = disk.path().join("node");
     let digests = write_log(&mut nodes, Path::new(KVSERVER), 1).await;
-    let filler = disk.path().join("allocated");
-    let mut allocate = std::process::Command::new("fallocate");
-    allocate.arg(format!("-l{}", disk.free_bytes() - (16 << 20))).arg(&filler);
-    assert!(allocate.status().expect("fallocate runs").success());
+    let filler = fill_disk(&disk);
     nodes.start_small();
     let clerk = nodes.clerk(1).await;
     let has_appends = |replica: &v1::ReplicaStatus| {
@@ -254,4 +265,35 @@ async fn a_small_follower_applies_the_entries_of_a_large_leader() {
         .await;
     nodes.cluster.wait_until_converged().await;
     nodes.assert_within_memory("following");
+}
+
+#[tokio::test]
+async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
+    const PUTS: usize = 400;
+    let Some(disk) = SmallDisk::or_skip(2 << 30) else { return };
+    let Some(mut nodes) = Nodes::new(3) else { return };
+    nodes.cluster.node_mut(1).data_dir = disk.path().join("node");
+    // The manual asks for 4 MiB for each shard beyond `memory_bytes`.
+    nodes.bytes_max += 48 * (4 << 20);
+    nodes.cgroup.set(nodes.bytes_max);
+    for node in &mut nodes.cluster.nodes {
+        node.flags = "--shards 48".into();
+    }
+    nodes.start_small();
+    nodes.start_large(2);
+    nodes.start_large(3);
+    nodes.cluster.wait_until_ready(1).await;
+    let filler = fill_disk(&disk);
+    let clerk = nodes.clerk(2).await;
+    wait_until("node 1 hands over", async || !nodes.cluster.leaders(2).await.contains(&1)).await;
+    put_large(&clerk, &Vec::from_iter((0..PUTS).map(|number| number.to_string()))).await;
+    nodes.assert_within_memory("the puts");
+    fs::remove_file(filler).expect("the file exists");
+    let has_all = async || {
+        let status = nodes.cluster.node(1).cluster().status(v1::StatusRequest {}).await;
+        let replicas = status.expect("the node is alive").into_inner().replicas;
+        replicas.iter().map(|replica| replica.keys).sum::<u64>() == PUTS as u64
+    };
+    WAIT.within(LONG).until("node 1 catches up", has_all).await;
+    nodes.assert_within_memory("catching up");
 }

@@ -13,6 +13,9 @@ use distribkv_env::Env;
 use distribkv_log::{self as log, Lane};
 use distribkv_raft::{self as raft, Message, Raft};
 
+/// A follower never drops a shorter append.
+const LARGE_APPEND_BYTES: usize = 16 << 10;
+
 /// The writes of one replica.
 pub(crate) struct LogWriter<E: Env> {
     shard: ShardId,
@@ -76,6 +79,15 @@ impl<E: Env> LogWriter<E> {
         assert!(self.pending.len() >= queued, "{queued} writes wait for the lane");
         assert_eq!(done.completion.number, number, "shard {}: writes complete in order", self.shard);
         done
+    }
+
+    /// Whether a follower has memory for these entries until they are durable. Each leader has its own
+    /// window, so their sum grows with the groups. Without memory it drops the append, which a heartbeat
+    /// reveals. A replica without pending writes has twice the limit, so that busy ones leave it room.
+    pub(crate) fn has_memory_for(&self, entries: &[raft::Entry], queue_bytes_max: usize) -> bool {
+        let factor = if self.pending.is_empty() { 2 } else { 1 };
+        entries.iter().map(|entry| entry.data.len()).sum::<usize>() < LARGE_APPEND_BYTES
+            || self.lane.status().queued_bytes / factor < queue_bytes_max
     }
 
     /// Whether records wait for room in the lane.

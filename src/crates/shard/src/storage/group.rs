@@ -64,6 +64,8 @@ pub(crate) struct GroupStorage<E: Env> {
     /// The memory of its leases from which a leader proposes no further one.
     pub(crate) lease_bytes_max: usize,
     pub(super) answer_share: Option<AnswerShare>,
+    /// The unwritten bytes of its lane from which a follower drops large appends.
+    pub(crate) log_queue_bytes_max: usize,
     /// The memory that the indexes of small blocks may take.
     pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
@@ -122,6 +124,7 @@ impl<E: Env> GroupStorage<E> {
             writes: Writes::default(),
             lease_bytes_max: usize::MAX,
             answer_share: None,
+            log_queue_bytes_max: usize::MAX,
             small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
 

@@ -39,6 +39,11 @@ const LEASE_SHARE: usize = 2;
 const LEASE_BYTES_MIN: usize = 32 << 10;
 /// The shards divide this fraction of the budget for the large answers that their sessions store.
 const STORED_ANSWER_SHARE: usize = 8;
+/// The cores divide this fraction of the budget for unwritten entries of followers. Each gets two windows.
+const LOG_QUEUE_SHARE: usize = 8;
+const LOG_QUEUE_BYTES_MIN: usize = 16 << 20;
+/// The windows of this many groups need no further limit, which would make leaders send entries twice.
+const FEW_GROUPS: usize = 12;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -195,6 +200,10 @@ impl CoreMemory {
     pub(super) fn charge<E: Env>(&self, groups: &mut [GroupWork<'_, E>], config: &Config) {
         let Some(budget) = &self.budget else { return };
         let of_node = groups.len() * config.cores_with_groups() as usize;
+        let log_queue = budget.bytes / LOG_QUEUE_SHARE / config.cores_with_groups() as usize;
+        let has_many =
+            config.layout.shards as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
+        let log_queue = if has_many { log_queue.max(LOG_QUEUE_BYTES_MIN) } else { usize::MAX };
         // No load may delay the revocation of a permission.
         for group in groups.iter_mut().filter(|it| it.kind != GroupKind::System) {
             let changes = if group.is_damaged() {
@@ -202,6 +211,7 @@ impl CoreMemory {
             } else {
                 group.storage.changes(group.state, &config.snapshots)
             };
+            group.storage.log_queue_bytes_max = log_queue;
             group.storage.charge.join(&budget.unflushed, of_node);
             group.storage.charge.update(changes);
         }

@@ -185,7 +185,12 @@ impl<E: Env> Replica<E> {
     /// Passes a message to Raft.
     pub(crate) fn step(&mut self, mut message: Message) {
         match &mut message.body {
-            raft::Body::Append { entries, .. } => own_entries(entries),
+            raft::Body::Append { entries, .. } => {
+                if !self.log.has_memory_for(entries, self.storage.log_queue_bytes_max) {
+                    return;
+                }
+                own_entries(entries);
+            }
             raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
             raft::Body::TermTold { request: Raft::STAY_REQUEST } => self.balance.stay(message.from),
             _ => self.leaderless.observe(&message, &self.raft),
