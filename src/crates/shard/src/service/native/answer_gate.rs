@@ -88,7 +88,7 @@ impl AnswerGate {
             // This is rare, because writes wait for their lookups before they get here.
             _ => AnswerBound { bytes: most, value_bytes: most },
         };
-        // A client cannot acknowledge the answers after a gap, so they must not block the write that fills it.
+        // A client cannot acknowledge the answers after a gap, so they must not block the missing write.
         let unacknowledged = id.sequence.0.saturating_sub(id.acknowledged.0);
         let stored = state.stored_answers_without(
             id.session,
