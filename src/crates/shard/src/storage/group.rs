@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
@@ -24,7 +25,6 @@ use crate::storage::files::group_files::GroupFiles;
 use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
-use crate::storage::memory::AnswerShare;
 use crate::storage::merges::Merges;
 use crate::storage::shares::{Memtables, Rate};
 use crate::storage::skipped_keys::SkippedKeys;
@@ -79,6 +79,14 @@ pub(crate) struct Load {
     pub(crate) grows: bool,
     /// It renews keys, and so copies their values.
     pub(crate) renews: bool,
+}
+
+/// The memory for the stored answers of one shard.
+pub(crate) struct AnswerShare {
+    pub(crate) bytes: usize,
+    /// The bytes that all shards of the node have above their shares.
+    pub(crate) excess: Arc<AtomicUsize>,
+    pub(crate) excess_max: usize,
 }
 
 /// How much a group writes.

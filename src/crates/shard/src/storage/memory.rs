@@ -23,6 +23,7 @@ use distribkv_state::machine::WINDOW_BYTES_MIN;
 use crate::route::place::{FULL_SHARES, GroupKind};
 use crate::runner_config::Config;
 use crate::share::Share;
+use crate::storage::group::AnswerShare;
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::Shared;
 use crate::storage::shares::{LIGHT_FACTOR, MemtableBudget, Memtables, divide_by_rate};
@@ -139,14 +140,6 @@ impl MemoryBudget {
         let bytes = self.bytes - self.withheld.load(Ordering::Relaxed);
         bytes.saturating_sub(total.saturating_sub(used)).max(bytes / self.used.len())
     }
-}
-
-/// The memory for the stored answers of one shard.
-pub(crate) struct AnswerShare {
-    pub(crate) bytes: usize,
-    /// The bytes that all shards of the node have above their shares.
-    pub(crate) excess: Arc<AtomicUsize>,
-    pub(crate) excess_max: usize,
 }
 
 /// The limits of one core, in bytes.
