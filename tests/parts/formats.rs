@@ -16,6 +16,7 @@
 //! | `commands-expiry`, `table-expiry` | the entries of keys that expire, and the table with their result |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //! | `link-1.14` | a frame with the parcels that only a finalized node sends |
+//! | `link-1.15` | a frame with the hints of a finalization to level 2 |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` are
 //! restored by the tests with processes. `events-1` is read by those of archives.)
@@ -381,4 +382,14 @@ fn the_parcels_of_a_finalized_node_can_be_read_and_written() {
     frame::encode(&mut finalized_parcels().into_iter(), &mut written);
     let mut kept = BytesMut::from(&matching_fixture("link-1.14", &written)[..]);
     assert_eq!(frame::decode(&mut kept), Ok(Some(finalized_parcels())));
+}
+
+#[test]
+fn the_hints_of_a_finalization_can_be_read_and_written() {
+    let hints = [HintKind::Ping(3), HintKind::Pong(3), HintKind::Finalized(Level::ORDERED_SESSION_ENDS)]
+        .map(|kind| Parcel::Hint(Hint { shard: SHARDS[0], from: NodeId(2), kind }));
+    let mut written = Vec::new();
+    frame::encode(&mut hints.clone().into_iter(), &mut written);
+    let mut kept = BytesMut::from(&matching_fixture("link-1.15", &written)[..]);
+    assert_eq!(frame::decode(&mut kept), Ok(Some(hints.into())));
 }
