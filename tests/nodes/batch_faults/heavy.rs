@@ -273,7 +273,7 @@ async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
     let Some(disk) = SmallDisk::or_skip(2 << 30) else { return };
     let Some(mut nodes) = Nodes::new(3) else { return };
     nodes.cluster.node_mut(1).data_dir = disk.path().join("node");
-    // The manual asks for 4 MiB for each shard beyond `memory_bytes`.
+    // The manual asks for 8 MiB for each shard beyond `memory_bytes`. The queued entries get half of that.
     nodes.bytes_max += 48 * (4 << 20);
     nodes.cgroup.set(nodes.bytes_max);
     for node in &mut nodes.cluster.nodes {
@@ -288,6 +288,8 @@ async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
     wait_until("node 1 hands over", async || !nodes.cluster.leaders(2).await.contains(&1)).await;
     put_large(&clerk, &Vec::from_iter((0..PUTS).map(|number| number.to_string()))).await;
     nodes.assert_within_memory("the puts");
+    nodes.bytes_max += 48 * (4 << 20);
+    nodes.cgroup.set(nodes.bytes_max);
     fs::remove_file(filler).expect("the file exists");
     let has_all = async || {
         let status = nodes.cluster.node(1).cluster().status(v1::StatusRequest {}).await;

@@ -403,25 +403,27 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             let passed: Vec<_> = open.extract_if(.., |number| run.index.may_contain(keys[*number])).collect();
             let places = run.index.blocks_for(passed.iter().map(|number| keys[*number]));
             let mut blocks = Vec::with_capacity(passed.len());
+            let mut large = Vec::new();
             for (number, place) in passed.into_iter().zip(places) {
                 let Place::Block(handle) = place else {
                     open.push(number);
                     continue;
                 };
-                if !Steps::outlasts_step(&handle)
-                    && let Some(steps) = &mut self.steps
-                {
-                    match steps.look_up(handle, keys[number], self.source) {
-                        Some(Lookup::Live(entry)) => of_large_blocks.push((number, entry)),
-                        Some(Lookup::Deleted) => {}
-                        Some(Lookup::Absent) => open.push(number),
-                        None => missing_large.push(handle),
-                    }
+                if !Steps::outlasts_step(&handle) && self.steps.is_some() {
+                    large.push((number, handle));
                     continue;
                 }
                 match self.source.block(&handle) {
                     Some(block) => blocks.push((number, block)),
                     None => missing.push(handle),
+                }
+            }
+            for (number, handle) in large {
+                match self.steps.as_mut().and_then(|steps| steps.look_up(handle, keys[number], self.source)) {
+                    Some(Lookup::Live(entry)) => of_large_blocks.push((number, entry)),
+                    Some(Lookup::Deleted) => {}
+                    Some(Lookup::Absent) => open.push(number),
+                    None => missing_large.push(handle),
                 }
             }
             Block::warm(blocks.iter().map(|(number, block)| (block, keys[*number])));
