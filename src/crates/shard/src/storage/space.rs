@@ -272,7 +272,8 @@ impl CheckedSpace {
 
     fn message(self) -> String {
         const CAUSES: &str = "although the file system reports free space; unless space was just freed, \
-                              check quotas, the file size limit, inodes, and the storage below the file system";
+                              check quotas, the file size limit, inodes, and the storage below the file \
+                              system";
         const REFUSING: &str = "refusing writes that grow the data";
         match (self.level, self.free < self.watermark) {
             (Level::Enough, _) => "the disk has room again".into(),
