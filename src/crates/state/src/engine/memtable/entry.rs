@@ -274,12 +274,16 @@ impl Value {
             }
         };
         grown.hasher.put(piece);
-        let mut buffer = std::mem::take(&mut grown.value).try_into_mut().unwrap_or_else(|shared| {
-            let mut copy =
-                BytesMut::with_capacity(shared.len() + piece.len() + shared.len().min(SPARE_BYTES_MAX));
-            copy.extend_from_slice(&shared);
+        let copy = |old: &[u8]| {
+            let mut copy = BytesMut::with_capacity(old.len() + piece.len() + old.len().min(SPARE_BYTES_MAX));
+            copy.extend_from_slice(old);
             copy
-        });
+        };
+        let mut buffer = std::mem::take(&mut grown.value).try_into_mut().unwrap_or_else(|it| copy(&it));
+        // A full buffer would double, and a Txn reserves no memory for that.
+        if buffer.len() > SPARE_BYTES_MAX && buffer.capacity() < buffer.len() + piece.len() {
+            buffer = copy(&buffer);
+        }
         buffer.extend_from_slice(piece);
         grown.capacity = buffer.capacity();
         grown.value = buffer.freeze();
@@ -294,6 +298,14 @@ const _: () = assert!(size_of::<Entry>() == 64);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_append_does_not_double_a_large_buffer() {
+        let mut value = Value::Put(vec![7; 1 << 20].into());
+        value.grow(b"x");
+        assert_eq!(value.bytes().ok().map(|it| (it.len(), it[1 << 20])), Some(((1 << 20) + 1, b'x')));
+        assert!(value.memory_bytes() < 3 << 19, "{}", value.memory_bytes());
+    }
 
     /// A buffer that an answer shares is never overwritten.
     #[test]
