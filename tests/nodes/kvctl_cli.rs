@@ -287,7 +287,7 @@ async fn snapshots_and_backups_are_written() {
     let printed = test.stdout_of(&["backup", &name], 0);
     let written = std::fs::read(&file).expect("the backup exists");
     assert!(
-        printed.starts_with("SHARD  REVISION") && printed.lines().count() == SHARDS as usize + 2,
+        printed.starts_with("SHARD  REVISION") && printed.lines().count() == SHARDS as usize + 4,
         "{printed}"
     );
     assert!(printed.contains(&format!("ok bytes={} hash=", written.len())), "{printed}");
@@ -302,7 +302,7 @@ async fn snapshots_and_backups_are_written() {
     assert!(text(&piped.stderr).contains(&format!("ok bytes={} hash=", piped.stdout.len())));
     let mut reader = distribkv::kv::backup::BackupReader::default();
     reader.feed(&piped.stdout).expect("the output is a backup");
-    assert_eq!(reader.finish().expect("the backup is complete").parts.len(), SHARDS as usize);
+    assert_eq!(reader.finish().expect("the backup is complete").shards().count(), SHARDS as usize);
 }
 
 #[tokio::test]
