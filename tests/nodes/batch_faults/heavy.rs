@@ -225,6 +225,7 @@ async fn a_small_node_replays_a_log_between_versions() {
 }
 
 #[tokio::test]
+#[ignore = "it writes gigabytes; `.ci/long forms` runs it"]
 async fn a_replay_waits_for_a_full_disk_while_other_shards_serve() {
     let Some(disk) = SmallDisk::or_skip(8 << 30) else { return };
     let Some(mut nodes) = Nodes::new(1) else { return };
@@ -268,6 +269,7 @@ async fn a_small_follower_applies_the_entries_of_a_large_leader() {
 }
 
 #[tokio::test]
+#[ignore = "it writes gigabytes; `.ci/long forms` runs it"]
 async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
     const PUTS: usize = 400;
     let Some(disk) = SmallDisk::or_skip(2 << 30) else { return };
