@@ -287,7 +287,7 @@ async fn snapshots_and_backups_are_written() {
     let printed = test.stdout_of(&["backup", &name], 0);
     let written = std::fs::read(&file).expect("the backup exists");
     assert!(
-        printed.starts_with("SHARD  REVISION") && printed.lines().count() == SHARDS as usize + 4,
+        printed.starts_with("SHARD   REVISION") && printed.lines().count() == SHARDS as usize + 4,
         "{printed}"
     );
     assert!(printed.contains(&format!("ok bytes={} hash=", written.len())), "{printed}");
