@@ -49,6 +49,8 @@ async fn a_node_without_a_leader_denies_no_finalization_and_serves_stale_reads()
     let read = shard_batch(None, [v1::shard_operation::Operation::Get(get("key/0"))]);
     assert_eq!(code_of(cluster.node(3), "", SHARD_BATCH, &read).await, Code::Unavailable);
     assert_eq!(code_of(cluster.node(3), "", SHARD_BATCH, &()).await, Code::Unknown);
+    cluster.kvctl_flags = "--timeout 3s".into();
+    cluster.kvctl("cluster finalize").await.observe(3, "").expect("it is not executed");
 
     let clerk = Clerk::connect([cluster.address(3)]).expect("a valid address");
     // The second round has the routing table, and so forms shard batches.

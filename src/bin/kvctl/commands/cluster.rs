@@ -2,8 +2,9 @@
 
 use clap::Subcommand;
 use distribkv_base::level::Level;
+use distribkv_client::wire::v1::ListKeyspacesRequest;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Plain};
-use distribkv_client::{ErrorKind, NodeStatus};
+use distribkv_client::{Error, ErrorKind, NodeStatus};
 use serde_json::json;
 
 use crate::shared::archivers::{name_of, native_point, newest_reports};
@@ -59,9 +60,15 @@ async fn finalize(context: &Context, is_forced: bool) -> Result<(), Failure> {
     let nodes = context.statuses().await?;
     let enabled = check_versions(context, &nodes).await?;
     check_archivers(context, &nodes, enabled, is_forced).await?;
+    // Without a quorum, the command itself would time out with an unknown outcome.
+    let read = ListKeyspacesRequest { linearizable: true, ..Default::default() };
+    context.clerk.keyspaces().list(read).await.map_err(Failure::during("cannot finalize"))?;
     let features = context.clerk.finalize().await.map_err(|error| match error.last() {
         Some(last) if error.is_unknown_call() => earlier_version(&last.address),
         Some(last) if error.kind() == ErrorKind::InvalidRequest => Failure::usage(&last.detail),
+        _ if matches!(error, Error::CheckOutcome { .. }) => {
+            Failure::unknown("no answer in time: the cluster may be finalized; repeat the command")
+        }
         _ => error.into(),
     })?;
     for member in &features.obstacles {
@@ -135,8 +142,8 @@ async fn check_archivers(
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "cannot finalize: {}. Its backups of the native keys could stop. Upgrade the nodes and the \
-         archiver, and allow 40 s for its report; or pass --force",
+        "cannot finalize: {}. Its backups of the native keys could stop. Run the archiver and all nodes \
+         with this version, and allow 40 s for its report; or pass --force",
         obstacles.join(", ")
     )))
 }
