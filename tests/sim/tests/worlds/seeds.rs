@@ -174,7 +174,7 @@ fn runs_with_mirrors_are_correct() {
     let marks = [MirrorPromotedThrice, MirrorReturned, MirrorReloaded, MirrorUnfenced, MirrorForced];
     run_seeds("--mirrors", 0..30, &[&marks[..], &[MirrorSourceRestored, MirrorKeptLostPuts]].concat());
     run_seeds("--mirrors --full-disks", 0..4, &[MirrorPromoted, DiskFull]);
-    run_seeds("--mirrors --members", 0..2, &[MirrorLoaded, JoinerPromoted]);
+    run_seeds("--mirrors --members", 0..3, &[MirrorLoaded, JoinerPromoted]);
 }
 
 #[test]
