@@ -10,7 +10,9 @@ use serde_json::Value;
 use super::wait::{observe, wait_until};
 use super::{Exit, Process};
 
-pub static LOADGEN: LazyLock<PathBuf> = LazyLock::new(build_loadgen);
+/// `.ci/run` sets the variable, because it holds cargo's lock for another build while these tests run.
+pub static LOADGEN: LazyLock<PathBuf> =
+    LazyLock::new(|| std::env::var_os("PREBUILT_LOADGEN").map_or_else(build_loadgen, PathBuf::from));
 
 /// Builds the load generator and returns its path. Cargo sets no `CARGO_BIN_EXE_…` for a binary of another
 /// package, so this runs cargo, which waits if a build is in progress.
