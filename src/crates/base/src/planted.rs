@@ -410,6 +410,8 @@ planted_bugs! {
         CachedValueKeptAfterInstall,
         /// A fetch takes an own value file for the one at the same place in the peer's snapshot.
         FilesOfTwoNodesMixed,
+        /// A head has the mod revision of its row in place of the create revision.
+        WrongHead,
     }
     /// Bugs of the watches.
     WATCH {

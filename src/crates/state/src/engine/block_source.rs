@@ -1,5 +1,6 @@
 //! A state machine reads no files: its driver lends it the cached blocks of its tables.
 
+use super::heads::SharedHeads;
 use super::table::{Block, BlockHandle};
 
 /// A source of cached, verified blocks and values.
@@ -7,6 +8,16 @@ pub trait BlockSource {
     /// Returns a block if it is cached. Blocks that were loaded for an operation must stay cached until it
     /// runs again.
     fn block(&mut self, handle: &BlockHandle) -> Option<Block>;
+
+    /// The heads of the run with this salt, as far as they are in memory.
+    #[doc(hidden)]
+    fn heads(&self, _salt: u64) -> Option<SharedHeads> {
+        None
+    }
+
+    /// Reports a missing block whose heads would have sufficed.
+    #[doc(hidden)]
+    fn head_missed(&mut self) {}
 }
 
 /// An empty source, for a state without a table.

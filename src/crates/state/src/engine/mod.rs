@@ -13,6 +13,7 @@
 //! | `memtable` | the sorted changes since the last flush |
 //! | [`table`], `run`, `counts`, `deadlines`, [`values`] | the format of all files; runs; value files |
 //! | `block_source`, `held`, `cursor` | the cached blocks that a driver provides; reading several runs |
+//! | `heads` | the rows of a run without their values, which spare writes the read of a block |
 //! | `frozen`, `merge`, `run_merge` | the input of a merge, its steps, and its loop |
 //! | `prefetch` | loading memory into the CPU's cache for several keys at a time |
 //! | `sums`, `digest` | the totals of a state, and the hash that replicas compare |
@@ -31,6 +32,7 @@ pub(crate) mod cursor;
 pub(crate) mod deadlines;
 pub(crate) mod digest;
 mod frozen;
+pub(crate) mod heads;
 pub(crate) mod held;
 pub(crate) mod layers;
 pub(crate) mod memtable;
@@ -54,6 +56,7 @@ pub use block_source::{BlockSource, NoBlocks};
 pub use deadlines::NEVER;
 pub(crate) use frozen::FrozenContent;
 pub use frozen::{Frozen, RestoredAt, Retired};
+pub use heads::{RunHeads, SharedHeads};
 pub use merge::{FileChunk, Merge};
 pub use pins::Pin;
 pub use run::{RUNS_MAX, Run};

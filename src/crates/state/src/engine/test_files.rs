@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use distribkv_base::planted::Planted;
 
 use super::table::{Block, BlockHandle, Footer, PAGE_BYTES, Section, TableId, TableIndex};
 use super::values::{Marks, Separation, ValueTable};
-use super::{BlockSource, Frozen, Merge, MergeStep};
+use super::{BlockSource, Frozen, Merge, MergeStep, SharedHeads};
 
 /// The blocks of an operation's last request. Nothing else is cached.
 #[derive(Default)]
@@ -21,11 +22,26 @@ impl BlockSource for Loaded {
     }
 }
 
+/// The same with heads, by salt.
+#[derive(Default)]
+pub(crate) struct WithHeads(pub(crate) Loaded, pub(crate) BTreeMap<u64, SharedHeads>);
+
+impl BlockSource for WithHeads {
+    fn block(&mut self, handle: &BlockHandle) -> Option<Block> {
+        self.0.block(handle)
+    }
+
+    fn heads(&self, salt: u64) -> Option<SharedHeads> {
+        self.1.get(&salt).cloned()
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct TestFiles {
     /// By salt.
     files: BTreeMap<u64, Bytes>,
     blocks: BTreeMap<BlockHandle, Block>,
+    pub(crate) heads: BTreeMap<u64, SharedHeads>,
     /// The value files in use, in order.
     pub(crate) values: Vec<Rc<ValueTable>>,
     /// The length from which full merges and flushes separate values, if they do.
@@ -127,6 +143,9 @@ impl TestFiles {
             let bytes = file.slice(handle.offset as usize..).slice(..handle.length as usize);
             let block = Block::decode(handle, bytes).expect("the table is intact");
             assert!(index.footer().is_packed() || block.rows().all(|row| row.has_its_digest()));
+            if !index.footer().is_packed() {
+                self.heads.entry(salt).or_default().borrow_mut().push(&block, Planted::NONE);
+            }
             self.blocks.insert(handle, block);
         }
         if index.footer().is_packed() {

@@ -18,12 +18,13 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use distribkv_base::ids::{Index, Revision};
+use distribkv_base::ids::Index;
 
 use super::layers::LayerItem;
 use super::query::ReadOutcomes;
+use crate::engine::heads::Head;
 use crate::engine::memtable::EntryView;
-use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex, ValueRef};
+use crate::engine::table::{Block, BlockHandle, Data, Row, TableIndex};
 
 /// A longer block has a large value inline.
 pub(super) const BLOCK_BYTES_MAX: usize = 32 << 10;
@@ -63,21 +64,13 @@ pub(super) struct Span {
     pub(super) tombstones: usize,
 }
 
-/// An entry copied from its block.
+/// An entry copied from its block or from its head.
 #[derive(Clone, Debug)]
 pub(super) struct TableEntry {
     key: Bytes,
-    /// `None` if only the length was needed, or the value is not loaded yet.
+    /// `None` until it is [loaded](Self::load).
     value: Option<Bytes>,
-    reference: Option<ValueRef>,
-    /// The block of a large inline value that is loaded like a separate one.
-    block: Option<Box<BlockHandle>>,
-    value_bytes: usize,
-    create_revision: Revision,
-    mod_revision: Revision,
-    version: u64,
-    digest: u64,
-    pub(super) deadline: u64,
+    pub(super) head: Head,
 }
 
 impl Base {
@@ -109,7 +102,7 @@ impl Base {
     /// Sets the value of a key after an Append. Its present value is the start of the same buffer.
     pub(super) fn set_successor(&mut self, key: &Bytes, successor: &Bytes) {
         if let Some(entry) = self.entry_mut(key) {
-            entry.value = Some(successor.slice(..entry.value_bytes));
+            entry.value = Some(successor.slice(..entry.value_bytes()));
             self.successors.push((key.clone(), successor.clone()));
         }
     }
@@ -209,50 +202,38 @@ impl Span {
 }
 
 /// The needed part of a table entry.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Needed {
     /// The whole entry.
     Whole,
-    /// Everything except the value, which the operation overwrites without reading it. This saves copying it.
-    Length,
+    /// Everything except the value. It can still be loaded, for example if a condition fails.
+    Head,
 }
 
 impl TableEntry {
     /// Copies the needed part of an entry from its block. A separate value has to be [loaded](Self::load).
     pub(super) fn new(key: Bytes, block: &Block, row: &Row<'_>, needed: Needed) -> Self {
-        let value = match needed {
-            Needed::Whole => Some(block.detached(row.value)),
-            Needed::Length => None,
-        };
-        Self {
-            key,
-            value: if let Some(Data::Inline(value)) = value { Some(value) } else { None },
-            reference: row.value.reference(),
-            block: None,
-            value_bytes: row.value.length(),
-            create_revision: row.create_revision,
-            mod_revision: row.mod_revision,
-            version: row.version,
-            digest: row.digest,
-            deadline: row.deadline,
+        let mut entry = Self::of_head(key, Head::of(row, block.handle()));
+        if needed == Needed::Whole
+            && let Data::Inline(value) = block.detached(row.value)
+        {
+            entry.value = Some(value);
         }
+        entry
+    }
+
+    pub(super) fn of_head(key: Bytes, head: Head) -> Self {
+        Self { key, value: None, head }
     }
 
     /// An entry that does not pin its block. A large value has to be [loaded](Self::load).
     pub(super) fn of_large_block(key: Bytes, block: &Block, row: &Row<'_>) -> Self {
-        if row.value.inline().is_some_and(|value| value.len() >= BLOCK_BYTES_MAX / 2) {
-            Self { block: Some(Box::new(block.handle())), ..Self::new(key, block, row, Needed::Length) }
-        } else {
-            Self::new(key, block, row, Needed::Whole)
-        }
-    }
-
-    pub(super) fn mod_revision(&self) -> Revision {
-        self.mod_revision
+        let needed = if row.value.length() >= BLOCK_BYTES_MAX / 2 { Needed::Head } else { Needed::Whole };
+        Self::new(key, block, row, needed)
     }
 
     pub(super) fn value_bytes(&self) -> usize {
-        self.value_bytes
+        self.head.value_bytes
     }
 
     pub(super) fn key(&self) -> &[u8] {
@@ -261,36 +242,31 @@ impl TableEntry {
 
     /// The handle of the value, if it is separate.
     pub(super) fn handle(&self) -> Option<BlockHandle> {
-        self.reference.map(|reference| reference.handle())
+        Some(self.head.handle).filter(|handle| handle.value_id().is_some())
     }
 
     /// The handle that [`Self::load`] needs.
     pub(super) fn missing(&self) -> Option<BlockHandle> {
-        if self.value.is_some() { None } else { self.handle().or(self.block.as_deref().copied()) }
+        self.value.is_none().then_some(self.head.handle)
     }
 
     /// Takes the value from `get`, unless the entry has it. Returns its handle if it is not available.
     pub(super) fn load(&mut self, get: impl FnOnce(BlockHandle) -> Option<Block>) -> Result<(), BlockHandle> {
         let Some(handle) = self.missing() else { return Ok(()) };
         let block = get(handle).ok_or(handle)?;
-        if self.block.is_some() {
-            let row = block.row(block.position(&self.key).expect("the entry is from this block"));
-            *self = Self::new(self.key.clone(), &block, &row, Needed::Whole);
-        } else {
+        if handle.value_id().is_some() {
             self.value = Some(block.value().clone());
+        } else {
+            // Only a lost index yields a block without the key, and the driver checks for that.
+            let row = block.row(block.position(&self.key).ok_or(handle)?);
+            *self = Self::new(self.key.clone(), &block, &row, Needed::Whole);
         }
         Ok(())
     }
 
     pub(super) fn view(&self) -> EntryView<'_> {
-        EntryView {
-            value: self.value.as_ref(),
-            value_bytes: self.value_bytes,
-            create_revision: self.create_revision,
-            mod_revision: self.mod_revision,
-            version: self.version,
-            digest: self.digest,
-            deadline: self.deadline,
-        }
+        let Head { value_bytes, create_revision, mod_revision, version, digest, deadline, .. } = self.head;
+        let value = self.value.as_ref();
+        EntryView { value, value_bytes, create_revision, mod_revision, version, digest, deadline }
     }
 }

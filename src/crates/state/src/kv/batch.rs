@@ -10,6 +10,7 @@
 use bytes::Bytes;
 use distribkv_base::ids::Revision;
 
+use super::base::Needed;
 use super::command::{Change, Condition, Operation, Previous, Target, Write};
 use super::query::{Query, ScanKeys};
 use super::store::Keys;
@@ -30,8 +31,13 @@ pub(super) enum ValueUse {
 }
 
 impl ValueUse {
-    fn when(is_used: bool) -> Self {
+    pub(super) fn when(is_used: bool) -> Self {
         if is_used { Self::Always } else { Self::Never }
+    }
+
+    /// The part of the entry to look up first.
+    pub(super) fn needed(self) -> Needed {
+        if self == Self::Always { Needed::Whole } else { Needed::Head }
     }
 
     pub(super) fn applies_to(self, mod_revision: Revision) -> bool {
@@ -108,7 +114,7 @@ impl Member for Query {
     }
 }
 
-fn visit_conditions<'a>(conditions: &'a [Condition], visit: &mut impl FnMut(&'a Bytes, ValueUse)) {
+pub(super) fn visit_conditions<'a>(conditions: &'a [Condition], visit: &mut impl FnMut(&'a Bytes, ValueUse)) {
     for condition in conditions {
         visit(&condition.key, ValueUse::when(matches!(condition.target, Target::Value(_))));
     }

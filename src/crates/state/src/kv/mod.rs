@@ -21,7 +21,7 @@
 //! | `sessions` | exactly-once retries |
 //! | `answer_bounds` | the size that the answer to a write can have |
 //! | `layers`, `store` | the live keys: the memtables and the runs of the [`engine`](crate::engine) |
-//! | `resolve`, `base` | which entries of the runs an operation needs; the state itself does no IO |
+//! | `resolve`, `search`, `base` | which entries of the runs an operation needs; the state does no IO |
 //! | `steps` | the same for an operation on many large values, a few at a time |
 //! | `merge` | the shard's part in a merge |
 //! | [`redistribution`] | copies keys into another number of shards |
@@ -49,6 +49,7 @@ mod merge;
 mod query;
 pub mod redistribution;
 mod resolve;
+mod search;
 mod sessions;
 mod state;
 mod steps;
@@ -59,6 +60,8 @@ mod write;
 
 #[cfg(test)]
 mod expiry_tests;
+#[cfg(test)]
+mod heads_tests;
 #[cfg(test)]
 mod layers_tests;
 #[cfg(test)]

@@ -10,10 +10,12 @@
 //! the driver gets a list of missing blocks, loads them asynchronously and resolves again from the start.
 //! That is cheap: an operation needs few blocks, and each costs one lookup.
 //!
-//! Blocks come first, then only the separate values that the operation uses: an overwrite or a delete loads
+//! Heads or blocks come first, then only the values that the operation uses: an overwrite or a delete loads
 //! none. With [`Steps`], an operation on many large values holds only a few of them at a time.
 //!
 //! Invariants:
+//! - A condition on a revision is decided from the head. An earlier operation of the same entry can change
+//!   the result only by writing the key, and then the memtable has its value.
 //! - A scan collects at most about one page, and visits at most [`RUN_VISITED_MAX`] entries. A page that ends
 //!   early returns the start of the next one, even if it has no keys itself, so a scan always makes progress.
 //!
@@ -27,14 +29,15 @@ use super::base::{Base, Decision, Needed, Span, TableEntry};
 use super::batch::{self, Member, Meter, ValueUse};
 use super::command::{Change, Command, Condition, Operation, Previous, Write};
 use super::query::{Query, ReadOutcomes, ReadTxn, ScanKeys};
-use super::steps::{Lookup, NeedsMemory, Steps, step_bytes};
+use super::search::{self, Search, none_of};
+use super::steps::{NeedsMemory, Steps, step_bytes};
 use super::store::{Keys, Store};
 use super::txn;
 use crate::engine::BlockSource;
 use crate::engine::cursor::Fetched;
 use crate::engine::cursor::RunCursor;
 use crate::engine::held::Held;
-use crate::engine::table::{Block, BlockHandle, Place, Row, TableIndex};
+use crate::engine::table::{Block, BlockHandle, Row, TableIndex};
 use crate::limits::{ANSWER_ENTRY_OVERHEAD_BYTES, Limits};
 
 /// The most entries of the table that one page of a scan visits, hidden ones included. They take about 1 ms.
@@ -65,16 +68,6 @@ pub struct ScanRun {
     bytes: usize,
     visited: usize,
     held: Held,
-}
-
-/// The block of a live key, and the number of its row.
-type Found = Option<(Block, usize)>;
-
-/// The rows of several keys.
-struct Rows {
-    found: Vec<Found>,
-    /// The live keys of large blocks, by their numbers. They are not in `found`.
-    of_large_blocks: Vec<(usize, TableEntry)>,
 }
 
 /// An operation in the branch of a Txn.
@@ -191,26 +184,26 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     /// Resolves keys, but none of their values.
     pub(super) fn without_values(&mut self, keys: &[Bytes]) -> Resolved {
         self.store.warm(keys.iter().map(|key| &key[..]));
-        self.keys(keys.iter().map(|key| (key, false)).collect())
+        self.keys(keys.iter().map(|key| (key, Needed::Head)).collect())
             .map_or_else(Resolved::Missing, Resolved::Done)
     }
 
     fn change(&mut self, change: &Change) -> Resolved {
         match change {
             Change::Write(write) | Change::Expiring { write, .. } => self.write(write),
-            Change::Increment { key, .. } | Change::SetTtl { key, .. } => self.key(key, |_| true),
+            Change::Increment { key, .. } | Change::SetTtl { key, .. } => self.key(key, ValueUse::Always),
         }
     }
 
     fn write(&mut self, write: &Write) -> Resolved {
         match write {
-            // A failed condition returns the value as well.
-            Write::Put { key, if_mod_revision, return_previous, .. }
-            | Write::Delete { key, if_mod_revision, return_previous } => self.key(key, |row| {
-                *return_previous == Previous::Return
-                    || if_mod_revision.is_some_and(|wanted| wanted != row.mod_revision)
-            }),
-            Write::Append { key, .. } => self.key(key, |_| true),
+            Write::Put { key, if_mod_revision, return_previous: Previous::Omit, .. }
+            | Write::Delete { key, if_mod_revision, return_previous: Previous::Omit } => {
+                self.key(key, if_mod_revision.map_or(ValueUse::Never, ValueUse::Unless))
+            }
+            Write::Put { key, .. } | Write::Delete { key, .. } | Write::Append { key, .. } => {
+                self.key(key, ValueUse::Always)
+            }
             Write::Txn(txn) => self.txn(&txn.conditions, [&txn.then, &txn.otherwise]),
         }
     }
@@ -228,8 +221,8 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 base.set_run(std::mem::take(run).span);
                 Resolved::Done(base)
             }
-            Query::Get { key } => self.key(key, |_| true),
-            Query::Ttl { key, part } => self.key(key, |_| *part == ScanKeys::Whole),
+            Query::Get { key } => self.key(key, ValueUse::Always),
+            Query::Ttl { key, part } => self.key(key, ValueUse::when(*part == ScanKeys::Whole)),
             Query::Txn(ReadTxn { conditions, then, otherwise }) => self.txn(conditions, [then, otherwise]),
             Query::Batch(reads) => self
                 .gets(&reads.0)
@@ -241,18 +234,18 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     fn gets(&mut self, reads: &[Query]) -> Option<Resolved> {
         let (store, mut keys) = (self.store, Vec::with_capacity(reads.len()));
         for read in reads {
-            keys.push(&read.key()?[..]);
+            keys.push((read.key()?, Needed::Whole));
         }
-        store.warm(keys.iter().copied());
-        let records: Vec<_> = keys.iter().map(|key| store.in_memory(key)).collect();
+        store.warm(keys.iter().map(|(key, _)| &key[..]));
+        let records: Vec<_> = keys.iter().map(|(key, _)| store.in_memory(key)).collect();
         let open = (0..keys.len()).filter(|number| records[*number].is_none()).collect();
-        let found = match self.find_all(&keys, open) {
-            Ok(rows) if rows.of_large_blocks.is_empty() => rows.found,
+        let found = match Search::new(&keys, open).run(store, self.steps.as_deref_mut(), self.source) {
+            Ok(search) if search.entries.is_empty() => search.rows,
             Ok(_) => return None,
             Err(missing) => return Some(Resolved::Missing(missing)),
         };
         let (mut meter, mut rows) = (Meter::new(store.limits()), Vec::with_capacity(keys.len()));
-        for ((key, record), found) in keys.iter().zip(records).zip(&found) {
+        for (((key, _), record), found) in keys.iter().zip(records).zip(&found) {
             let row = match record {
                 Some(record) => record.view().map(|_| record.row(key)),
                 None => found.as_ref().map(|(block, at)| block.row(*at)),
@@ -274,19 +267,16 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     }
 
     /// Resolves a single key without allocating a list of keys.
-    fn key(&mut self, key: &Bytes, uses_value: impl FnOnce(&Row<'_>) -> bool) -> Resolved {
+    fn key(&mut self, key: &Bytes, value_use: ValueUse) -> Resolved {
         let mut base = self.base();
         if self.store.runs().is_empty() || self.store.hides(key) {
             return Resolved::Done(base);
         }
-        let found = self.find(key).and_then(|found| {
-            let Some((block, at)) = found else { return Ok(None) };
-            let row = block.row(at);
-            if !uses_value(&row) {
-                return Ok(Some(TableEntry::new(key.clone(), &block, &row, Needed::Length)));
+        let found = search::find(self.store, key, value_use.needed(), self.source).and_then(|mut found| {
+            if let Some(entry) = found.as_mut().filter(|it| value_use.applies_to(it.head.mod_revision)) {
+                entry.load(|handle| self.source.block(&handle))?;
             }
-            let mut entry = TableEntry::new(key.clone(), &block, &row, Needed::Whole);
-            entry.load(|handle| self.source.block(&handle)).map(|()| Some(entry))
+            Ok(found)
         });
         match found {
             Ok(found) => base.push(key.clone(), found),
@@ -300,9 +290,11 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         if self.store.runs().is_empty() {
             return Resolved::Done(self.base());
         }
-        let of_conditions = conditions.iter().map(|condition| (&condition.key, true));
-        let all = of_conditions.chain(branches.into_iter().flatten().map(T::key_use));
-        let resolved = self.keys(all.collect()).and_then(|mut base| {
+        let mut all = Vec::new();
+        batch::visit_conditions(conditions, &mut |key, value_use| all.push((key, value_use.needed())));
+        // The branch that does not run needs no block.
+        all.extend(branches.into_iter().flatten().map(|operation| (operation.key_use().0, Needed::Head)));
+        let resolved = self.keys(all).and_then(|mut base| {
             let all_hold = self.all_hold(&mut base, conditions)?;
             let copied_bytes = self.branch(&mut base, branches[usize::from(!all_hold)])?;
             base.decision = Some(Decision { all_hold, copied_bytes });
@@ -351,12 +343,16 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
     fn batch<M: Member>(&mut self, members: &[M], alone: impl FnOnce(&mut Self, &M) -> Resolved) -> Resolved {
         let uses = uses_of(batch::within_keys(members));
         self.store.warm(uses.iter().map(|(key, _)| &key[..]));
-        let mut base = match self.keys(uses.iter().map(|(key, it)| (*key, *it != ValueUse::Never)).collect())
-        {
+        let mut base = match self.keys(uses.iter().map(|(key, it)| (*key, it.needed())).collect()) {
             Ok(base) => base,
             Err(missing) => return Resolved::Missing(missing),
         };
-        if base.entries().all(|entry| entry.missing().is_none()) {
+        let is_used = |it: ValueUse, entry: &TableEntry| it.applies_to(entry.head.mod_revision);
+        let lacks_value = |&(key, it): &(&Bytes, ValueUse)| {
+            it != ValueUse::Never
+                && base.entry(key).is_some_and(|of| of.missing().is_some() && is_used(it, of))
+        };
+        if !uses.iter().any(lacks_value) {
             return Resolved::Done(base);
         }
         match batch::fitting(members, self.store.reading(&base), self.store.limits()) {
@@ -365,83 +361,32 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
                 missing @ Resolved::Missing(_) => missing,
             },
             fitting => {
-                let is_used = |it: ValueUse, entry: &TableEntry| it.applies_to(entry.mod_revision());
                 let loaded = self.load(&mut base, uses_of(fitting).into_iter(), is_used);
                 loaded.map_or_else(Resolved::Missing, |()| Resolved::Done(base))
             }
         }
     }
 
-    /// Finds the rows of keys. Inline values are copied for the keys whose flag is set.
-    fn keys(&mut self, mut keys: Vec<(&Bytes, bool)>) -> Result<Base, Vec<BlockHandle>> {
+    /// Finds the rows of keys.
+    fn keys(&mut self, mut keys: Vec<(&Bytes, Needed)>) -> Result<Base, Vec<BlockHandle>> {
         keys.retain(|(key, _)| !self.store.runs().is_empty() && !self.store.hides(key));
-        keys.sort_unstable_by_key(|(key, uses_value)| (*key, !uses_value));
+        // `Needed::Whole` comes first, and stays.
+        keys.sort_unstable();
         keys.dedup_by_key(|(key, _)| *key);
-        let slices: Vec<_> = keys.iter().map(|(key, _)| &key[..]).collect();
-        let Rows { found, of_large_blocks } = self.find_all(&slices, (0..keys.len()).collect())?;
-        let entries = keys.into_iter().zip(found).map(|((key, uses_value), found)| {
-            let needed = if uses_value { Needed::Whole } else { Needed::Length };
-            (
-                key.clone(),
-                found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed)),
-            )
-        });
-        let mut entries: Vec<_> = entries.collect();
-        for (number, entry) in of_large_blocks {
+        let search = Search::new(&keys, (0..keys.len()).collect());
+        let search = search.run(self.store, self.steps.as_deref_mut(), self.source)?;
+        let mut entries = Vec::with_capacity(keys.len());
+        for (&(key, needed), found) in keys.iter().zip(search.rows) {
+            let entry = found.map(|(block, at)| TableEntry::new(key.clone(), &block, &block.row(at), needed));
+            entries.push((key.clone(), entry));
+        }
+        for (number, entry) in search.entries {
             entries[number].1 = Some(entry);
         }
         Ok(self.base().with_keys(entries))
     }
 
-    /// Like [`Self::find`], for the keys with the numbers in `open`. Each step runs for all of them, so that
-    /// cache misses overlap.
-    fn find_all(&mut self, keys: &[&[u8]], mut open: Vec<usize>) -> Result<Rows, Vec<BlockHandle>> {
-        let (mut of_large_blocks, mut missing_large) = (Vec::new(), Vec::new());
-        let (mut found, mut missing) = (vec![None; keys.len()], Vec::new());
-        for run in self.store.runs() {
-            run.index.warm(open.iter().map(|number| keys[*number]));
-            let passed: Vec<_> = open.extract_if(.., |number| run.index.may_contain(keys[*number])).collect();
-            let places = run.index.blocks_for(passed.iter().map(|number| keys[*number]));
-            let mut blocks = Vec::with_capacity(passed.len());
-            let mut large = Vec::new();
-            for (number, place) in passed.into_iter().zip(places) {
-                let Place::Block(handle) = place else {
-                    open.push(number);
-                    continue;
-                };
-                if !Steps::outlasts_step(&handle) && self.steps.is_some() {
-                    large.push((number, handle));
-                    continue;
-                }
-                match self.source.block(&handle) {
-                    Some(block) => blocks.push((number, block)),
-                    None => missing.push(handle),
-                }
-            }
-            for (number, handle) in large {
-                match self.steps.as_mut().and_then(|steps| steps.look_up(handle, keys[number], self.source)) {
-                    Some(Lookup::Live(entry)) => of_large_blocks.push((number, entry)),
-                    Some(Lookup::Deleted) => {}
-                    Some(Lookup::Absent) => open.push(number),
-                    None => missing_large.push(handle),
-                }
-            }
-            Block::warm(blocks.iter().map(|(number, block)| (block, keys[*number])));
-            for (number, block) in blocks {
-                match block.position(keys[number]) {
-                    Some(at) => found[number] = (!block.row(at).is_tombstone()).then_some((block, at)),
-                    None => open.push(number),
-                }
-            }
-        }
-        none_of(missing)?;
-        if let Some(steps) = &mut self.steps {
-            steps.request(missing_large, self.store.limits())?;
-        }
-        Ok(Rows { found, of_large_blocks })
-    }
-
-    /// Loads the separate values that are used.
+    /// Loads the values that are used.
     fn load<'k, T>(
         &mut self,
         base: &mut Base,
@@ -452,32 +397,13 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         for (key, purpose) in keys {
             if let Some(entry) = base.entry_mut(key)
                 && is_used(purpose, entry)
-                && !self.store.has_passed(entry.deadline)
+                && !self.store.has_passed(entry.head.deadline)
             {
                 missing.extend(entry.load(|handle| self.source.block(&handle)).err());
             }
         }
         none_of(missing)
     }
-
-    /// Finds a key in the newest run that has it. The error is a block that is not cached.
-    fn find(&mut self, key: &[u8]) -> Result<Found, BlockHandle> {
-        for run in self.store.runs() {
-            let Place::Block(handle) = run.index.locate(key) else { continue };
-            let block = self.source.block(&handle).ok_or(handle)?;
-            if let Some(at) = block.position(key) {
-                return Ok((!block.row(at).is_tombstone()).then_some((block, at)));
-            }
-        }
-        Ok(None)
-    }
-}
-
-/// Fails with the distinct handles, if there are any.
-fn none_of(mut missing: Vec<BlockHandle>) -> Result<(), Vec<BlockHandle>> {
-    missing.sort_unstable();
-    missing.dedup();
-    if missing.is_empty() { Ok(()) } else { Err(missing) }
 }
 
 fn uses_of(members: &[impl Member]) -> Vec<(&Bytes, ValueUse)> {
@@ -576,7 +502,7 @@ impl ScanRun {
             return true;
         }
         let (value_bytes, needed) = match page.keys {
-            ScanKeys::KeysOnly => (0, Needed::Length),
+            ScanKeys::KeysOnly => (0, Needed::Head),
             ScanKeys::Whole => (row.value.length(), Needed::Whole),
         };
         let bytes = self.bytes + ANSWER_ENTRY_OVERHEAD_BYTES + row.key.len() + value_bytes;

@@ -9,14 +9,17 @@ use super::layers_tests::{command, key};
 use super::*;
 use crate::engine::NoBlocks;
 use crate::engine::table::BlockHandle;
-use crate::engine::test_files::{Loaded, TestFiles};
+use crate::engine::test_files::{Loaded, TestFiles, WithHeads};
 
 pub(super) struct Shard {
     config: Config,
     pub(super) state: KvState,
     plain: KvState,
     pub(super) files: TestFiles,
-    value_loads: usize,
+    pub(super) value_loads: usize,
+    pub(super) block_loads: usize,
+    /// Otherwise each entry has the heads of other runs.
+    pub(super) has_all_heads: bool,
     /// The most bytes that an operation has had loaded at once.
     loaded_peak: usize,
 }
@@ -47,6 +50,8 @@ impl Shard {
             plain: KvState::new(config),
             files,
             value_loads: 0,
+            block_loads: 0,
+            has_all_heads: false,
             loaded_peak: 0,
         }
     }
@@ -55,15 +60,19 @@ impl Shard {
     fn resolve(
         &mut self,
         keeps: bool,
-        mut ask: impl FnMut(&KvState, &mut Steps, &mut Loaded) -> Resolved,
+        mut ask: impl FnMut(&KvState, &mut Steps, &mut WithHeads) -> Resolved,
     ) -> Base {
-        let (mut loaded, mut steps) = (Loaded::default(), Steps::default());
+        let mut heads = self.files.heads.clone();
+        heads.retain(|salt, _| self.has_all_heads || (salt + self.state.applied().0).is_multiple_of(2));
+        let (mut source, mut steps) = (WithHeads(Loaded::default(), heads), Steps::default());
         loop {
-            let handles = match ask(&self.state, &mut steps, &mut loaded) {
+            let handles = match ask(&self.state, &mut steps, &mut source) {
                 Resolved::Done(base) => return base,
                 Resolved::Missing(handles) => handles,
             };
             self.value_loads += handles.iter().filter_map(BlockHandle::value_id).count();
+            self.block_loads += handles.iter().filter(|handle| handle.value_id().is_none()).count();
+            let loaded = &mut source.0;
             let has_stepped = steps.take_stepped();
             loaded.0.retain(|block| keeps && (!has_stepped || Steps::outlasts_step(&block.handle())));
             loaded.0.extend(handles.into_iter().map(|handle| self.files.load(handle)));

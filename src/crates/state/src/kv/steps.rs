@@ -16,6 +16,7 @@ use super::command::Condition;
 use super::store::Store;
 use super::txn;
 use crate::engine::BlockSource;
+use crate::engine::heads::Lookup;
 use crate::engine::table::BlockHandle;
 use crate::limits::Limits;
 
@@ -29,19 +30,11 @@ pub struct Steps {
 
 #[derive(Default)]
 struct Results {
-    rows: BTreeMap<(BlockHandle, Bytes), Lookup>,
+    rows: BTreeMap<(BlockHandle, Bytes), Lookup<TableEntry>>,
     /// By the number of the condition.
     compared: BTreeMap<(BlockHandle, usize), bool>,
     /// By key alone, because no other command runs meanwhile.
     successors: BTreeMap<Bytes, Bytes>,
-}
-
-/// What a block has for a key.
-#[derive(Clone)]
-pub(super) enum Lookup {
-    Absent,
-    Deleted,
-    Live(TableEntry),
 }
 
 /// A command would copy this many bytes of stored values into the memtable, which is more than allowed.
@@ -93,7 +86,7 @@ impl Steps {
         handle: BlockHandle,
         key: &[u8],
         source: &mut impl BlockSource,
-    ) -> Option<Lookup> {
+    ) -> Option<Lookup<TableEntry>> {
         let rows = &mut self.results.get_or_insert_default().rows;
         let place = (handle, Bytes::copy_from_slice(key));
         if let Some(known) = rows.get(&place) {
@@ -168,6 +161,6 @@ impl Steps {
 
 /// The entry of a live key whose value is not loaded, and the handle that has the value.
 fn unloaded<'a>(key: &[u8], store: &Store, base: &'a Base) -> Option<(&'a TableEntry, BlockHandle)> {
-    let entry = base.entry(key).filter(|entry| !store.has_passed(entry.deadline))?;
+    let entry = base.entry(key).filter(|entry| !store.has_passed(entry.head.deadline))?;
     Some((entry, entry.missing()?))
 }

@@ -167,7 +167,7 @@ impl TableIndex {
     }
 
     /// Like [`Self::block_for`] for many keys. Their searches advance together, so that cache misses overlap.
-    pub(crate) fn blocks_for<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Place> {
+    pub(crate) fn blocks_for<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Option<usize>> {
         let mut searches: Vec<_> = keys.map(|key| (key, 0)).collect();
         // Each result is among this number of counts of blocks, from that of its search on.
         let mut size = self.blocks() + 1;
@@ -181,9 +181,7 @@ impl TableIndex {
             }
             size -= half;
         }
-        let place =
-            |count: usize| count.checked_sub(1).map_or(Place::Absent, |at| Place::Block(self.handle(at)));
-        searches.into_iter().map(|(_, count)| place(count)).collect()
+        searches.into_iter().map(|(_, count)| count.checked_sub(1)).collect()
     }
 
     /// The lower bound of a block's keys. It is above all keys of the previous block.
