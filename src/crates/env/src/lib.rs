@@ -128,6 +128,11 @@ pub trait Env: Clone + 'static {
         None
     }
 
+    /// The time that this core has run or waited for a CPU, if it is measured.
+    fn awake_time(&self) -> Option<Duration> {
+        self.cpu_time()
+    }
+
     /// A random number; in the simulator, derived from the seed.
     fn random(&self) -> u64;
     /// Waits.

@@ -21,7 +21,7 @@ use glommio::io::DmaBuffer;
 use crate::backend::Backend;
 use crate::executor::spawn;
 pub use crate::file::RingFile;
-use crate::os::disk;
+use crate::os::{cpu, disk};
 pub use crate::pool::blocking;
 use crate::requests::uncancelled;
 use crate::sleeps::{self, Sleeps};
@@ -61,6 +61,10 @@ impl Env for RingEnv {
 
     fn cpu_time(&self) -> Option<Duration> {
         rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().ok()
+    }
+
+    fn awake_time(&self) -> Option<Duration> {
+        cpu::awake_time().or_else(|| self.cpu_time())
     }
 
     /// SplitMix64 over a seed from the kernel: distinct on every core and in every process.

@@ -11,7 +11,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
-use distribkv_env::os::cpu;
 use distribkv_env::{Env, Instant};
 
 /// The etcd calls after which a connection moves. Most clients open their watches before.
@@ -39,7 +38,7 @@ pub(crate) struct Load {
 
 impl Load {
     pub(super) fn is_busy(&self, env: &impl Env) -> bool {
-        self.measure(env.now(), || cpu::awake_time().or_else(|| env.cpu_time()).unwrap_or_default())
+        self.measure(env.now(), || env.awake_time().unwrap_or_default())
     }
 
     fn measure(&self, now: Instant, awake_time: impl FnOnce() -> Duration) -> bool {
