@@ -160,7 +160,7 @@ func (c *cluster) stop() {
 
 func (c *cluster) checkRunning() error {
 	for _, n := range c.nodes {
-		if !n.process.isRunning() {
+		if n.process != nil && !n.process.isRunning() {
 			return n.process.exitError()
 		}
 	}

@@ -15,7 +15,9 @@ import (
 func startDuring(t *trial, r row) (stop func(), err error) {
 	var pids []string
 	for _, n := range t.cluster.nodes {
-		pids = append(pids, fmt.Sprint(n.process.pid()))
+		if n.process != nil {
+			pids = append(pids, fmt.Sprint(n.process.pid()))
+		}
 	}
 	// With the trap, the shell outlives SIGINT and waits until a profiler has written its file.
 	cmd := exec.Command("sh", "-c", "trap exit INT\n"+t.opts.during)

@@ -54,6 +54,16 @@ func run() error {
 	if len(opts.servers) == 0 && len(opts.savedFiles) == 0 {
 		return errors.New("give --kvserver, --etcd or a file with saved results; see --help")
 	}
+	if opts.dataSets == "" && slices.ContainsFunc(scenarios, func(s scenario) bool { return s.data != nil }) {
+		opts.dataSets, err = os.MkdirTemp("", "workloads-")
+		if err != nil {
+			return err
+		}
+		defer os.RemoveAll(opts.dataSets)
+	}
+	if opts.loadOnly {
+		return loadDataSets(ctx, scenarios, opts)
+	}
 	all, err := readResults(opts.savedFiles)
 	if err != nil {
 		return err
@@ -80,7 +90,11 @@ func runPairs(ctx context.Context, scenarios []scenario, opts *options) (done re
 				for _, srv := range servers {
 					t := &trial{opts: opts, server: srv, size: size}
 					if s.keepsServers {
-						done = append(done, runScenario(ctx, s, kept.reuse(s, t))...)
+						t = kept.reuse(s, t)
+						done = append(done, runScenario(ctx, s, t)...)
+						if (opts.pause || s.data != nil) && s.control == "" && len(servers) > 1 {
+							t.suspend()
+						}
 					} else {
 						done = append(done, runScenario(ctx, s, t)...)
 						t.close()

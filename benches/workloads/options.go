@@ -37,6 +37,11 @@ type options struct {
 	soakKillInterval time.Duration
 	soakRate         int
 
+	pause            bool
+	dataSets         string
+	loadOnly         bool
+	overwriteInOrder bool
+
 	archiveDir string
 	weed       string
 
@@ -77,7 +82,8 @@ func parseOptions() (*options, error) {
 		"a row runs for a fixed multiple of this time (default 1s, and 2.5s with --chart)")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
-		"time limit of a row, 15 times it in large, archive, mirror and expiry; loading gets 5 times that")
+		"time limit of a row, 15 times it in large, beyond, archive, mirror, expiry; a load gets 5 times that")
+	o.addDataSetFlags()
 	flag.StringVar(&o.archiveDir, "archive-dir", "", "parent `directory` of archives (default $TMPDIR)")
 	flag.StringVar(&o.weed, "weed", "", "`path` of SeaweedFS, to archive to S3 on loopback instead")
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
@@ -123,6 +129,9 @@ func parseOptions() (*options, error) {
 	if o.soak < 0 || o.soakRate < 1 || o.soakKillInterval < 10*time.Second || o.soak > 0 && *kvserver == "" {
 		return nil, errors.New("--soak needs --kvserver, a positive time and rate, and 10s between kills")
 	}
+	if o.loadOnly && (o.dataSets == "" || *kvserver == "") {
+		return nil, errors.New("--load-only needs --data-sets and --kvserver")
+	}
 	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
 	java := ""
 	if *zooKeeperJars != "" {
@@ -135,6 +144,14 @@ func parseOptions() (*options, error) {
 		{name: valkeyName, path: *valkeyPath},
 		{name: zooKeeperName, path: java, args: []string{"-cp", filepath.Join(*zooKeeperJars, "*")}},
 	})
+}
+
+func (o *options) addDataSetFlags() {
+	flag.BoolVar(&o.pause, "pause", false, "stop the waiting kvservers of a pair; the set beyond always does")
+	flag.StringVar(&o.dataSets, "data-sets", "", "existing `directory` that keeps the data of the set beyond")
+	flag.BoolVar(&o.loadOnly, "load-only", false, "run no rows, but load their missing --data-sets")
+	flag.BoolVar(&o.overwriteInOrder, "overwrite-in-order", false,
+		"before overwritten-*, put each key once in order, which is quicker than random keys")
 }
 
 // addServers adds those that have a path.

@@ -150,6 +150,7 @@ func (t *trial) finishLoad(l load) (sample, error) {
 		loadCalls
 		Rate   float64 `json:"throughput_per_s"`
 		OwnCPU float64 `json:"own_cpu_us_per_op"`
+		Series []struct{ Operations float64 }
 		Phases []struct {
 			Calls   loadCalls
 			Objects int
@@ -179,6 +180,9 @@ func (t *trial) finishLoad(l load) (sample, error) {
 		Note:    fmt.Sprintf("%s, %d failed", costRate.format(report.Rate), report.Errors),
 	}
 	s.ClientCPU = micros(report.OwnCPU)
+	for _, second := range report.Series {
+		s.Series = append(s.Series, second.Operations)
+	}
 	return s, t.checkMemory(s)
 }
 

@@ -154,6 +154,8 @@ func (c cost) format(figure float64) string {
 		return formatNumber(100*figure) + " %"
 	case costRate:
 		return formatCount(int(math.Round(figure))) + "/s"
+	case costReads:
+		return formatNumber(figure)
 	case costLanes:
 		return fmt.Sprint(figure)
 	default:

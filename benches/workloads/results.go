@@ -25,6 +25,8 @@ type sample struct {
 
 	ClientCPU time.Duration `json:"client_cpu_ns,omitempty"` // for one call
 	Restart   time.Duration `json:"restart_ns,omitempty"`
+	Reads     float64       `json:"disk_reads,omitempty"` // of all nodes for one call
+	Series    []float64     `json:"series,omitempty"`     // the calls in each second
 }
 
 // A cost names the figure of a sample that a row compares.
@@ -44,6 +46,7 @@ const (
 	costClient  cost = "client's CPU"
 	costPeak    cost = "peak RSS"
 	costRestart cost = "restart"
+	costReads   cost = "disk reads"
 )
 
 // of returns times in nanoseconds, and sizes in bytes.
@@ -69,6 +72,8 @@ func (c cost) of(s sample) float64 {
 		return float64(s.PeakRSS)
 	case costRestart:
 		return float64(s.Restart)
+	case costReads:
+		return s.Reads
 	default:
 		return float64(s.CPU)
 	}

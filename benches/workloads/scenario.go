@@ -31,7 +31,9 @@ type scenario struct {
 	keepsServers bool
 	// The multiple of --duration to wait after the load. With 0, each row waits until the nodes are idle.
 	pause int
-	rows  []row
+	// The nodes get a clone of this set, and the load starts them. No row waits for idle nodes.
+	data *dataSet
+	rows []row
 }
 
 // A row is one measurement. It must also work if the other rows of its scenario are not selected.
@@ -64,7 +66,7 @@ func (s scenario) sizes(choice string) []int {
 }
 
 func (s scenario) timeout(opts *options) time.Duration {
-	if s.set == "large" || s.set == "archive" || s.set == "mirror" || s.set == "expiry" {
+	if slices.Contains([]string{"large", "beyond", "archive", "mirror", "expiry"}, s.set) {
 		return 15 * opts.timeout
 	}
 	return opts.timeout
@@ -108,6 +110,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("expiry", expiryScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
+	add("beyond", beyondScenarios())
 	add("archive", archiveScenarios)
 	add("mirror", mirrorScenarios)
 	return all

@@ -37,8 +37,10 @@ type trial struct {
 	pool      []*clientv3.Client
 	turn      atomic.Uint64
 
-	isLoaded bool
-	loadErr  error
+	data        *dataSet
+	isSuspended bool
+	isLoaded    bool
+	loadErr     error
 
 	// The load notes these for the rows.
 	revision  int64
@@ -106,6 +108,9 @@ func (t *trial) load(ctx context.Context, s scenario) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*s.timeout(t.opts))
 	defer cancel()
 	t.ctx = ctx
+	if s.data != nil {
+		return t.loadClone(s)
+	}
 	if t.dir, err = os.MkdirTemp("", "workloads-"); err != nil {
 		return err
 	}
@@ -158,15 +163,20 @@ func (t *trial) runRow(ctx context.Context, s scenario, r row) (sample, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout(t.opts))
 	defer cancel()
 	t.ctx = ctx
+	if t.isSuspended {
+		if err := t.resume(); err != nil {
+			return sample{}, fmt.Errorf("after the pause: %w", err)
+		}
+	}
 	if r.prepare != nil {
 		if err := r.prepare(t); err != nil {
 			return sample{}, fmt.Errorf("setup: %w", err)
 		}
 	}
-	if s.pause == 0 {
+	if s.pause == 0 && s.data == nil {
 		t.cluster.settle(ctx)
 	}
-	if s.keepsServers {
+	if s.keepsServers && s.data == nil {
 		// The remaining work of these servers must not slow down the next row or the other side.
 		defer t.cluster.settle(ctx)
 	}
