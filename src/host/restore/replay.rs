@@ -162,7 +162,7 @@ impl<'a, E: Env> Replay<'a, E> {
         let GroupState::Kv(state) = &self.state else { panic!("shard {} is a keyspace", self.shard) };
         let (query, mut pinned) = (kv::Query::Get { key }, Pinned::default());
         let base = loop {
-            let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned: &pinned };
+            let blocks = &mut CachedBlocks::new(self.shard, &self.cache, &pinned);
             match state.resolve_query(&query, &mut kv::ScanRun::default(), blocks) {
                 Resolved::Done(base) => break base,
                 Resolved::Missing(handles) => pinned.add(&read_all(self.env, &self.files, &handles).await?),
@@ -315,7 +315,7 @@ impl<'a, E: Env> Replay<'a, E> {
         pinned: &Pinned,
         steps: &mut kv::Steps,
     ) -> Progress<()> {
-        let blocks = &mut CachedBlocks { shard: self.shard, cache: &self.cache, pinned };
+        let blocks = &mut CachedBlocks::new(self.shard, &self.cache, pinned);
         match (&mut self.state, command) {
             (GroupState::Kv(state), Decoded::Kv(command)) => match state
                 .resolve_in_steps(command, steps, usize::MAX, blocks)

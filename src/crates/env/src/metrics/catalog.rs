@@ -265,13 +265,17 @@ catalog! {
     CacheLimitBytes: Gauge distribkv_block_cache_limit_bytes();
     /// Lookups that found their block in the cache.
     CacheHits: Counter distribkv_block_cache_hits_total();
-    /// Lookups that did not.
+    /// Blocks that were read from the disk for lookups.
     CacheMisses: Counter distribkv_block_cache_misses_total();
+    /// Memory of the heads: the rows of native shards without their values.
+    HeadBytes: Gauge distribkv_heads_size_bytes();
+    /// Blocks whose heads the node has room for, but has not read yet.
+    HeadsPending: Gauge distribkv_heads_pending_blocks();
     /// Memory of the cached values.
     ValueCacheBytes: Gauge distribkv_value_cache_size_bytes();
     /// Lookups that found their value in the cache.
     ValueCacheHits: Counter distribkv_value_cache_hits_total();
-    /// Lookups of values that did not.
+    /// Values that were read from the disk for lookups.
     ValueCacheMisses: Counter distribkv_value_cache_misses_total();
     /// Memory of requests and answers in progress.
     InFlightBytes: Gauge distribkv_grpc_in_flight_bytes();

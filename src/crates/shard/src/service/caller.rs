@@ -89,7 +89,7 @@ impl Context<'_, '_> {
 
     /// The blocks in the cache, and these.
     pub(super) fn blocks<'a>(&'a self, pinned: &'a Pinned) -> CachedBlocks<'a> {
-        CachedBlocks { shard: self.shard, cache: self.storage.cache(), pinned }
+        CachedBlocks::new(self.shard, self.storage.cache(), pinned)
     }
 
     /// Has blocks read from the files of a view, or from the current ones.

@@ -144,12 +144,14 @@ impl Service {
         steps: &mut Steps,
         cx: &Context<'_, '_>,
     ) -> Result<ApplyStep, DecodeError> {
+        let mut blocks = cx.blocks(pinned);
         let step = match self {
-            Self::Native(native) => {
-                native.apply(entry, steps, cx.storage.copy_bytes_max(), &mut cx.blocks(pinned))
-            }
-            Self::Etcd(etcd) => etcd.apply(entry, has_caller, &mut cx.blocks(pinned), cx.turn.now),
+            Self::Native(native) => native.apply(entry, steps, cx.storage.copy_bytes_max(), &mut blocks),
+            Self::Etcd(etcd) => etcd.apply(entry, has_caller, &mut blocks, cx.turn.now),
         };
+        if !matches!(step, Ok(ApplyStep::Missing { needs_earlier: true, .. })) {
+            blocks.count();
+        }
         for replaced in self.state_mut().take_released() {
             cx.storage.cache().borrow_mut().release(cx.shard, &replaced);
         }

@@ -57,6 +57,11 @@ pub(crate) struct GroupStorage<E: Env> {
     /// Whether a fetch may have left part files.
     pub(super) may_have_parts: bool,
     pub(super) is_deleted: bool,
+    /// Whether an entry has had to load a separate value.
+    pub(super) uses_values: bool,
+    /// Whether a task reads its heads, and whether the replay of its log waits for them.
+    pub(super) reads_heads: bool,
+    pub(crate) waits_for_heads: bool,
     pub(crate) flushes: FlushSchedule,
     pub(crate) disk: DiskSpace,
     pub(crate) charge: Charge,
@@ -126,6 +131,9 @@ impl<E: Env> GroupStorage<E> {
             served: Served::default(),
             may_have_parts: true,
             is_deleted: false,
+            uses_values: false,
+            reads_heads: false,
+            waits_for_heads: false,
             flushes,
             disk: DiskSpace::default(),
             charge: Charge::unlimited(),
@@ -291,9 +299,11 @@ impl<E: Env> GroupStorage<E> {
 
     /// Caches loaded blocks, unless no reader uses their run. Values that a scan has loaded only fill free
     /// space.
-    pub(crate) fn cache_blocks(&self, blocks: &[Block], is_scan: bool) {
+    pub(crate) fn cache_blocks(&mut self, blocks: &[Block], is_scan: bool, is_for_entry: bool) {
         let mut cache = self.cache.borrow_mut();
         for block in blocks {
+            cache.count_load(&block.handle());
+            self.uses_values |= is_for_entry && block.handle().value_id().is_some();
             let is_wanted = match block.handle().value_id() {
                 Some(_) => !is_scan || cache.has_room(block),
                 None => {

@@ -10,7 +10,7 @@ use distribkv_base::ids::Index;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
-use distribkv_raft::{Installed, Raft};
+use distribkv_raft::{Installed, Raft, Role};
 use distribkv_state::engine::table::{INDEX_SHARE, TableMeta};
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
@@ -20,7 +20,7 @@ use distribkv_state::machine::{GroupState, Machine};
 use crate::route::parcel::TableAsk;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
-use crate::storage::files::cache_fill::CacheFill;
+use crate::storage::files::cache_fill::{CacheFill, Owner};
 use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::files::write::WriteJob;
@@ -103,7 +103,7 @@ impl<E: Env> GroupWork<'_, E> {
 
     /// Whether the replay of the log is in progress, and needs neither a flush nor a peer's state to
     /// continue.
-    fn is_starting(&self, config: &Config) -> bool {
+    pub(super) fn is_starting(&self, config: &Config) -> bool {
         self.is_replaying
             && !self.is_damaged()
             && !self.storage.is_memory_full(self.state, &config.snapshots)
@@ -173,7 +173,13 @@ impl<E: Env> GroupWork<'_, E> {
     }
 
     /// The merge or collection that is due, beside those that are `running` on the core.
-    pub(crate) fn job_due(&self, config: &Config, running: &[JobKind], now: Instant) -> Option<Due> {
+    pub(crate) fn job_due(
+        &self,
+        config: &Config,
+        running: &[JobKind],
+        is_core_busy: bool,
+        now: Instant,
+    ) -> Option<Due> {
         let wants_full = self.storage.flushes.wants_full_merge(&self.stored());
         let idle = self.storage.flushes.age(now);
         let has_place = &|kind: JobKind| kind.has_place(running, self.storage.disk.is_short());
@@ -185,6 +191,7 @@ impl<E: Env> GroupWork<'_, E> {
             has_place,
             wants_full,
             idle,
+            is_core_busy,
             now,
         };
         self.may_write(config).then(|| self.storage.merges.due(&self.stored(), &conditions))?
@@ -242,8 +249,13 @@ impl<E: Env> GroupWork<'_, E> {
         let stored = Stored { state: self.state, files: &self.storage.files };
         let below =
             stored.tables().filter(|run| due.kind == JobKind::Flush || due.inputs.contains(&run.salt()));
-        let cache_fill =
-            CacheFill::new(Rc::clone(&cache), below.cloned()).with_history(self.kind == GroupKind::Etcd);
+        let owner = match self.kind {
+            GroupKind::System => Owner::System,
+            GroupKind::Etcd => Owner::Keyspace,
+            GroupKind::Hashed if self.raft.role() == Role::Leader => Owner::ShardLeader,
+            GroupKind::Hashed => Owner::ShardFollower { uses_values: self.storage.uses_values },
+        };
+        let cache_fill = CacheFill::new(Rc::clone(&cache), below.cloned(), owner);
         WriteJob {
             shard: self.storage.shard,
             salt: context.salt,

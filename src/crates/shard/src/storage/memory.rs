@@ -55,6 +55,8 @@ const SMALL_INDEX_SHARE: usize = 8;
 const VIEW_BYTES_MIN: usize = 128 << 20;
 /// The cache has at least this size, even if memtables and indexes take the whole budget.
 const CACHE_BYTES_MIN: usize = 8 << 20;
+/// A core keeps heads only if it has this much memory for each key. About a quarter of them fit then.
+const BYTES_FOR_HEAD_MIN: u64 = 10;
 /// At each measurement of the process, the caches regain this fraction of its room.
 const REGROWTH_DIVISOR: usize = 16;
 
@@ -71,6 +73,8 @@ pub struct MemoryBudget {
     /// The part that the caches leave to the rest of the process.
     withheld: Arc<AtomicUsize>,
     unflushed: Arc<Unflushed>,
+    /// See [`Self::fix_head_memory`]. `usize::MAX`: it is not fixed.
+    for_heads: Arc<AtomicUsize>,
 }
 
 impl MemoryBudget {
@@ -87,7 +91,14 @@ impl MemoryBudget {
             unflushed: Arc::new(Unflushed::new(bytes)),
             answer_excess: Arc::default(),
             withheld: Arc::default(),
+            for_heads: Arc::new(usize::MAX.into()),
         }
+    }
+
+    /// Gives the heads of each core their share of this size, whatever that of its cache. For tests.
+    #[doc(hidden)]
+    pub fn fix_head_memory(&self, bytes: usize) {
+        self.for_heads.store(bytes, Ordering::Relaxed);
     }
 
     /// Shrinks the caches by the excess of the process over its limit, or lets them grow back into the room.
@@ -245,7 +256,7 @@ impl CoreMemory {
             share_windows(groups, limits.windows_min, limits.windows_max, now);
         }
         let mut cache = cache.borrow_mut();
-        for group in groups {
+        for group in groups.iter_mut() {
             group.storage.small_index_bytes_max =
                 (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(config.layout.shards);
             group.storage.answer_share.get_or_insert_with(|| budget.answer_share(config.layout.shards));
@@ -258,10 +269,27 @@ impl CoreMemory {
         let left = budget.claim(config.core(), used + cache.bytes()).saturating_sub(used);
         let cores = config.cores_with_groups() as usize;
         let left = budget.unflushed.cache_bytes_max().map_or(left, |bytes| left.min(bytes / cores));
-        cache.resize(self.cache_bytes.unwrap_or(left.max(limits.cache_min)));
+        let bytes_max = self.cache_bytes.unwrap_or(left.max(limits.cache_min));
+        let for_heads = match budget.for_heads.load(Ordering::Relaxed) {
+            usize::MAX if are_heads_useful(groups, self.cache_bytes.unwrap_or(budget.bytes / cores)) => {
+                bytes_max
+            }
+            usize::MAX => 0,
+            fixed => fixed,
+        };
+        cache.resize(bytes_max, for_heads);
+        cache.fits_all =
+            groups.iter().map(|it| it.stored().table_bytes()).sum::<u64>() <= cache.limit() as u64;
         let cached = cache.bytes().saturating_sub(self.cache_bytes.unwrap_or(limits.cache_min));
         budget.unflushed.set_cached(&mut self.cached, cached);
     }
+}
+
+/// Whether a core with this much memory for data can keep the heads of a fair part of its keys. Otherwise
+/// they would spare few reads, and displace the blocks of hot keys.
+fn are_heads_useful<E: Env>(groups: &[GroupWork<'_, E>], bytes: usize) -> bool {
+    let keys: u64 = groups.iter().filter(|it| it.kind == GroupKind::Hashed).map(|it| it.state.keys()).sum();
+    keys <= bytes as u64 / BYTES_FOR_HEAD_MIN
 }
 
 /// Divides the memory for Raft's recent entries, and finds the groups that write little. Returns the memory

@@ -7,6 +7,7 @@
 //! - Each job that may write values has its own range of ids, above those of all earlier jobs.
 //! - Marks and joins cover only ids below those of the jobs in progress, whose files are still to come.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,6 +29,9 @@ use crate::storage::stored::Stored;
 
 /// The pause after a merge or a collection that failed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// A busy core postpones an optional merge for at most this time, and at most this number of flush intervals.
+const POSTPONED_MAX: Duration = Duration::from_secs(3600);
+const POSTPONED_INTERVALS_MAX: u32 = 120;
 /// Above this number, a group joins its value files whatever their size, because each takes a descriptor.
 const VALUE_FILES_MAX: usize = 2048;
 
@@ -75,6 +79,7 @@ pub(crate) struct Conditions<'a> {
     pub(crate) wants_full: bool,
     /// The time since the last flush.
     pub(crate) idle: Duration,
+    pub(crate) is_core_busy: bool,
     pub(crate) now: Instant,
 }
 
@@ -106,6 +111,8 @@ pub(crate) struct Merges {
     /// The marks of the last full merge.
     marks: Option<Rc<Marks>>,
     rests_until: Instant,
+    /// Since when a full merge waits for its busy core.
+    postponed_at: Cell<Option<Instant>>,
 }
 
 impl Merges {
@@ -203,8 +210,17 @@ impl Merges {
         let kept = if is_stack || self.marks.is_none() { 0 } else { stored.state.window_bytes().0 as u64 };
         let sizes = FileSizes { held: sizes.held.saturating_sub(kept), ..sizes };
         (conditions.wants_full && is_stack)
-            || sizes.is_full_merge_due(*idle, &config.snapshots)
+            || sizes.is_full_merge_due(Duration::ZERO, &config.snapshots)
+            || (sizes.is_full_merge_due(*idle, &config.snapshots) && !self.postpones(conditions))
             || disk.frees_enough(sizes.held, sizes.obsolete(), *idle, config.snapshots.every)
+    }
+
+    /// Whether a full merge waits that is due only because the group has not flushed for a while.
+    fn postpones(&self, &Conditions { config, disk, is_core_busy, now, .. }: &Conditions<'_>) -> bool {
+        let since = self.postponed_at.get().unwrap_or(now);
+        self.postponed_at.set(Some(since));
+        let longest = POSTPONED_MAX.min(config.snapshots.every.saturating_mul(POSTPONED_INTERVALS_MAX));
+        is_core_busy && !disk.is_short() && now.since(since) < longest
     }
 
     fn collection_due<E: Env>(&self, stored: &Stored<'_, E>, conditions: &Conditions<'_>) -> Option<Due> {
@@ -292,6 +308,10 @@ impl Merges {
     /// Ends a job whose files are installed.
     pub(crate) fn succeeded(&mut self, salt: u64, marks: Option<Marks>) {
         self.jobs.retain(|job| job.salt != salt);
+        // Only a full run has marks.
+        if marks.is_some() {
+            self.postponed_at.set(None);
+        }
         self.marks = marks.map(Rc::new).or(self.marks.take());
     }
 

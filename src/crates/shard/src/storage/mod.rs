@@ -6,8 +6,8 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `scheduler`, `flush_round` | the choice of the next jobs |
-//! | `jobs`, `fetcher`, `scrub`, `deletion`, `shared` | the tasks |
+//! | `scheduler`, `flush_round`, `core_load` | the choice of the next jobs |
+//! | `jobs`, `fetcher`, `head_reader`, `scrub`, `deletion`, `shared` | the tasks |
 //! | `group`, `group_work`, `stored` | one group: its files, the steps of the tasks, its sizes |
 //! | `flush_schedule`, `merges`, `merge_policy`, `snapshot_requests` | when the jobs of a group are due |
 //! | `memory`, `shares`, `unflushed`, `load_queue`, `space` | the budgets of memory and disk space |
@@ -15,12 +15,14 @@
 
 pub mod files;
 pub mod transfer;
+mod core_load;
 mod deletion;
 mod fetcher;
 mod flush_round;
 pub(crate) mod flush_schedule;
 pub(crate) mod group;
 pub(crate) mod group_work;
+mod head_reader;
 mod jobs;
 mod load_queue;
 pub(crate) mod memory;
@@ -52,9 +54,11 @@ use self::files::{GroupFiles, load};
 use self::space::Level;
 use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
+use crate::storage::core_load::CoreLoad;
 use crate::storage::fetcher::Fetcher;
 use crate::storage::group::Resources;
 use crate::storage::group_work::GroupWork;
+use crate::storage::head_reader::HeadReader;
 use crate::storage::jobs::Job;
 use crate::storage::load_queue::{LARGE_LOAD_BYTES, LoadQueue};
 use crate::storage::memory::{CoreMemory, MemoryBudget};
@@ -93,6 +97,8 @@ pub(crate) struct Storage<E: Env> {
     fetcher: Rc<Fetcher<E>>,
     memory: RefCell<CoreMemory>,
     loads: RefCell<LoadQueue<(BlockLoad, GroupFiles<E>)>>,
+    head_reader: RefCell<HeadReader>,
+    load: RefCell<CoreLoad>,
     gauge: RefCell<Gauge>,
     /// When a lane last began a segment, as of the last turn.
     segment_began: Cell<Option<Instant>>,
@@ -128,6 +134,8 @@ impl<E: Env> Storage<E> {
             shared,
             memory,
             loads: LoadQueue::new().into(),
+            head_reader: RefCell::default(),
+            load: RefCell::default(),
             gauge: Gauge::new().into(),
             segment_began,
             checked_at: Cell::default(),
@@ -269,6 +277,7 @@ impl<E: Env> Storage<E> {
         readings.add_time(Metric::MergeWaitSeconds, &[], waited);
         if !self.shared.replicas.borrow_mut().groups().is_empty() {
             self.shared.cache.borrow().measure(readings);
+            readings.add(Metric::HeadsPending, &[], self.head_reader.borrow().pending_blocks);
         }
     }
 
@@ -300,7 +309,13 @@ impl<E: Env> Storage<E> {
         let has_work = self.memory.borrow().is_short()
             || shared.fetching.get().is_some()
             || groups.iter().any(GroupWork::has_work);
-        let jobs = Scheduler { shared, groups, level, now }.next_jobs(&context);
+        let resumed = self.head_reader.borrow_mut().check(&mut groups, &self.shared, now);
+        let lull_max = shared.config.snapshots.every / 3;
+        let is_busy = self.load.borrow_mut().is_busy(|| shared.env.awake_time(), lull_max, now);
+        let jobs = Scheduler { shared, groups, level, is_busy, now }.next_jobs(&context);
+        for shard in resumed {
+            replicas.files_changed(shard);
+        }
         if has_work || !jobs.is_empty() {
             self.busy_until.set(now + IDLE_CHECK_EVERY);
         }

@@ -34,6 +34,7 @@ pub(super) struct Scheduler<'a, E: Env> {
     /// In the order of their ids.
     pub(super) groups: Vec<GroupWork<'a, E>>,
     pub(super) level: Level,
+    pub(super) is_busy: bool,
     pub(super) now: Instant,
 }
 
@@ -145,7 +146,8 @@ impl<'a, E: Env> Scheduler<'a, E> {
     fn begin_merge(&mut self, context: &JobContext<'_>) -> Option<Job<E>> {
         let running: Vec<JobKind> = self.groups.iter().flat_map(|it| it.storage.merges.kinds()).collect();
         let groups = self.groups.iter_mut().filter(|it| self.shared.fetching.get() != Some(it.storage.shard));
-        let due = groups.filter_map(|it| Some((it.job_due(context.config, &running, self.now)?, it)));
+        let due =
+            groups.filter_map(|it| Some((it.job_due(context.config, &running, self.is_busy, self.now)?, it)));
         let (due, group) = due.max_by_key(|(due, _)| (due.kind, due.urgency))?;
         let kind = due.kind;
         let write = group.begin_job(due, context);

@@ -51,7 +51,7 @@ pub(crate) trait Replicas<E: Env> {
     fn report_memory_short(&mut self);
     fn request_turn(&self);
     fn blocks_read(&mut self, load: BlockLoad, result: Result<Vec<Block>, TableReadError>);
-    /// Reports that a job has replaced files of a group.
+    /// Reports that a job has replaced files of a group, or that their heads are read.
     fn files_changed(&mut self, shard: ShardId);
     /// Replaces the state of a group. Returns the old one, to be freed in steps.
     fn install(&mut self, shard: ShardId, snapshot: FetchedSnapshot<E>) -> Retired;

@@ -497,6 +497,7 @@ impl<E: Env> Replica<E> {
     /// - a fetched table that covers the entry is about to replace the state;
     /// - a table is due, which may only contain locally durable entries, and this entry is not durable yet;
     /// - the memtable is full until the next table is written, or the node has no memory for the entry;
+    /// - the replay of the log is quicker if the heads are read first;
     /// - its answer is large, and those of other groups fill the memory.
     ///
     /// An entry that is applied in part waits only for a spill, because any other table waits for it.
@@ -509,6 +510,7 @@ impl<E: Env> Replica<E> {
         let is_held_back = self.repair.is_state_damaged() || is_covered || waits_for_table;
         self.applying.can_apply(next)
             && !is_held_back
+            && !self.storage.waits_for_heads
             && !self.storage.waits_for_answers(self.service.state())
             && !self.storage.is_bulk_full(self.service.state(), &config.snapshots)
     }
@@ -551,7 +553,7 @@ impl<E: Env> Replica<E> {
             }
         };
         let is_scan = matches!(waiter, BlocksFor::Read(load) if self.service.is_scan(load));
-        self.storage.cache_blocks(&blocks, is_scan);
+        self.storage.cache_blocks(&blocks, is_scan, waiter == BlocksFor::Apply);
         match waiter {
             BlocksFor::Apply => {
                 self.applying.blocks_loaded(&blocks);

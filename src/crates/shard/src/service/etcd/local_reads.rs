@@ -278,7 +278,10 @@ impl LocalReads {
         let is_single = matches!(query, Query::Range { range, .. } if range.keys.end.is_empty());
         let queue = &mut self.queues[queue_of(query)];
         run.take_short_steps(self.are_steps_short && queue_of(query) == SCANS);
-        match state.query(query, run, &mut cx.blocks(pinned)) {
+        let mut blocks = cx.blocks(pinned);
+        let progress = state.query(query, run, &mut blocks);
+        blocks.count();
+        match progress {
             _ if state.is_index_lost() => cx.fail(caller, FailureKind::Damaged),
             Progress::Done(mut result) => {
                 if let Ok((_, mvcc::Answer::Summary { stored_bytes, .. })) = &mut result {

@@ -124,7 +124,9 @@ impl Leading {
 
     /// Takes one step of the search. Returns whether it waits for blocks.
     fn search(&mut self, state: &KvState, cx: &mut Context<'_, '_>) -> bool {
-        let swept = state.sweep(&mut self.sweep, &mut cx.blocks(&self.pinned));
+        let mut blocks = cx.blocks(&self.pinned);
+        let swept = state.sweep(&mut self.sweep, &mut blocks);
+        blocks.count();
         match swept {
             _ if state.is_index_lost() => self.is_searching = false,
             Swept::Missing(handles) => {

@@ -1,7 +1,7 @@
 //! Delays a write until its leader knows the lengths of the values that it can return.
 //!
-//! The leader needs the blocks of the keys, and the entries of its predecessors applied. Applying the write
-//! needs both as well, so the wait only comes earlier.
+//! The leader needs the heads or blocks of the keys, and the entries of its predecessors applied. Applying
+//! the write needs both as well, so the wait only comes earlier.
 //!
 //! Invariant: the calls of a stream keep their order, unless the queue is full. Their stream notices that.
 

@@ -207,7 +207,12 @@ impl Native {
     /// Answers a read, or loads the blocks that it needs.
     fn step(&mut self, mut reading: Reading, cx: &mut Context<'_, '_>) {
         let Reading { read: Read { caller, query }, run, steps, pinned, loaded, .. } = &mut reading;
-        let result = match self.state.resolve_query_in_steps(query, run, steps, &mut cx.blocks(pinned)) {
+        let mut blocks = cx.blocks(pinned);
+        let resolved = self.state.resolve_query_in_steps(query, run, steps, &mut blocks);
+        if matches!(resolved, Resolved::Done(_)) || matches!(query, Query::Scan { .. }) {
+            blocks.count();
+        }
+        let result = match resolved {
             _ if self.state.is_index_lost() => Err(FailureKind::NotProposed),
             Resolved::Done(base) => self.state.query(query, &base).map_err(FailureKind::Refused),
             Resolved::Missing(_)

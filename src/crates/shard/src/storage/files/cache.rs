@@ -1,8 +1,8 @@
 //! The cache of a core: verified blocks of runs, and uncompressed values. A request pins what it needs until
 //! it is served.
 //!
-//! Blocks outrank values, because every write needs the block of its key. Both enter the cache while they are
-//! written, so that it is warm when their files are installed.
+//! [`Heads`] outrank blocks, and blocks outrank values, because each serves more keys for its size. All enter
+//! the cache while they are written, so that it is warm when their files are installed.
 //!
 //! Invariants:
 //! - The content takes at most `bytes_max` bytes.
@@ -19,11 +19,12 @@ use std::rc::Rc;
 use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::metrics::{Metric, Readings};
-use distribkv_state::engine::BlockSource;
 use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::engine::{BlockSource, SharedHeads};
 use distribkv_state::kv::Steps;
 
 use crate::storage::files::clock_map::ClockMap;
+use crate::storage::files::heads::Heads;
 
 /// Values keep this fraction of the cache, even if blocks have to be evicted for it.
 const VALUES_SHARE_MIN: usize = 8;
@@ -31,14 +32,35 @@ const VALUES_SHARE_MIN: usize = 8;
 const HISTORY_SHARE_MAX: usize = 16;
 /// The most bytes by which one call lowers the limit, so that the core is not blocked.
 const SHRINK_BYTES_MAX: usize = 16 << 20;
+/// Further loads that no lookup has followed were in vain, and must not hide later hits.
+const UNUSED_LOADS_MAX: u64 = 16_384;
 
 /// The cache of a core.
 pub struct BlockCache {
     blocks: ClockMap<BlockHandle>,
     /// By group and id.
     values: ClockMap<(ShardId, u64)>,
+    pub(crate) heads: Heads,
     bytes_max: usize,
+    /// Whether it has room for all files of the core.
+    pub(crate) fits_all: bool,
+    /// Those of blocks, and those of values.
+    lookups: [Lookups; 2],
     pub(crate) planted: Planted,
+}
+
+/// A request searches again after each load, so its lookups count only when they are final.
+#[derive(Default)]
+struct Lookups {
+    hits: u64,
+    loads: u64,
+    /// The loads whose lookups are still to be counted. These are no hits.
+    unused: u64,
+}
+
+/// The place of a handle's kind among the [`Lookups`].
+fn kind_of(handle: &BlockHandle) -> usize {
+    handle.value_id().is_some().into()
 }
 
 /// A cache shared by replicas.
@@ -47,7 +69,8 @@ pub type SharedCache = Rc<RefCell<BlockCache>>;
 impl BlockCache {
     pub fn new(bytes_max: usize) -> SharedCache {
         let (blocks, values) = (ClockMap::new(), ClockMap::new());
-        Rc::new(RefCell::new(Self { blocks, values, bytes_max, planted: Planted::NONE }))
+        let (heads, lookups, planted) = Default::default();
+        Rc::new(RefCell::new(Self { blocks, values, heads, bytes_max, fits_all: true, lookups, planted }))
     }
 
     /// Inserts a block or a value of a group, and evicts others if the cache is full.
@@ -59,16 +82,22 @@ impl BlockCache {
         self.evict();
     }
 
-    /// Inserts a block of a run that is not installed yet. It counts as used, so it survives the first pass
-    /// of the clock hand.
+    /// Inserts a block of a run that is not installed yet.
     pub(crate) fn insert_prefetched(&mut self, block: Block) {
         self.blocks.insert(block.handle(), block, true);
         self.evict();
     }
 
+    /// See [`Heads::add`]. Blocks and values make room.
+    pub(crate) fn add_heads(&mut self, salt: u64, number: usize, block: Option<&Block>) -> bool {
+        let has_heads = self.heads.add(salt, number, block, self.planted);
+        self.evict();
+        has_heads
+    }
+
     fn evict(&mut self) {
-        while self.bytes() > self.bytes_max {
-            let takes_value = self.values.bytes() > self.bytes_max / VALUES_SHARE_MIN;
+        while self.blocks.bytes() + self.values.bytes() > self.limit() {
+            let takes_value = self.values.bytes() > self.limit() / VALUES_SHARE_MIN;
             if takes_value || !self.blocks.evict() {
                 self.values.evict();
             }
@@ -76,11 +105,17 @@ impl BlockCache {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.blocks.bytes() + self.values.bytes()
+        self.blocks.bytes() + self.values.bytes() + self.heads.bytes()
     }
 
-    /// Moves the limit towards `bytes_max`.
-    pub(crate) fn resize(&mut self, bytes_max: usize) {
+    /// The bytes that the heads leave to blocks and values.
+    pub(crate) fn limit(&self) -> usize {
+        self.bytes_max.saturating_sub(self.heads.bytes())
+    }
+
+    /// Moves the limit towards `bytes_max`. The heads get their share of `for_heads`.
+    pub(crate) fn resize(&mut self, bytes_max: usize, for_heads: usize) {
+        self.heads.resize(for_heads);
         self.bytes_max = bytes_max.max(self.bytes().saturating_sub(SHRINK_BYTES_MAX));
         self.evict();
     }
@@ -91,9 +126,9 @@ impl BlockCache {
         let values = if is_value {
             self.values.bytes()
         } else {
-            self.values.bytes().min(self.bytes_max / VALUES_SHARE_MIN)
+            self.values.bytes().min(self.limit() / VALUES_SHARE_MIN)
         };
-        self.blocks.bytes() + values + ClockMap::<BlockHandle>::cost(block) <= self.bytes_max
+        self.blocks.bytes() + values + ClockMap::<BlockHandle>::cost(block) <= self.limit()
     }
 
     /// Whether a block that may never be read fits without evicting anything, now or soon.
@@ -107,13 +142,26 @@ impl BlockCache {
         self.blocks.peek(handle).cloned()
     }
 
+    /// Whether a block is cached, and a request has needed it.
+    pub(crate) fn was_read(&self, handle: &BlockHandle) -> bool {
+        self.blocks.was_read(handle)
+    }
+
+    /// Counts a miss: a request had to load this block or value.
+    pub(crate) fn count_load(&mut self, handle: &BlockHandle) {
+        let lookups = &mut self.lookups[kind_of(handle)];
+        lookups.loads += 1;
+        lookups.unused = (lookups.unused + 1).min(UNUSED_LOADS_MAX);
+    }
+
     /// Removes the blocks of a run that was replaced.
     pub fn remove_table(&mut self, salt: u64) {
         self.remove_some(salt, usize::MAX);
     }
 
-    /// Removes up to `count` blocks of a run that was replaced. Returns whether more may remain.
+    /// Removes the heads and up to `count` blocks of a replaced run. Returns whether more may remain.
     pub(crate) fn remove_some(&mut self, salt: u64, count: usize) -> bool {
+        self.heads.remove(salt);
         let [first, last] = [0, u64::MAX].map(|offset| BlockHandle { table: salt, offset, length: 0 });
         self.blocks.sweep(first..=last, count, |_| false).is_some()
     }
@@ -142,13 +190,15 @@ impl BlockCache {
 
     /// Adds the metrics of this cache to a scrape.
     pub(crate) fn measure(&self, readings: &mut Readings) {
-        readings.add(Metric::CacheBytes, &[], self.bytes() as u64);
-        readings.add(Metric::CacheLimitBytes, &[], self.bytes_max as u64);
-        readings.add(Metric::CacheHits, &[], self.blocks.hits);
-        readings.add(Metric::CacheMisses, &[], self.blocks.misses);
+        let [blocks, values] = &self.lookups;
+        readings.add(Metric::HeadBytes, &[], self.heads.bytes() as u64);
+        readings.add(Metric::CacheBytes, &[], (self.blocks.bytes() + self.values.bytes()) as u64);
+        readings.add(Metric::CacheLimitBytes, &[], self.limit() as u64);
+        readings.add(Metric::CacheHits, &[], blocks.hits);
+        readings.add(Metric::CacheMisses, &[], blocks.loads);
         readings.add(Metric::ValueCacheBytes, &[], self.values.bytes() as u64);
-        readings.add(Metric::ValueCacheHits, &[], self.values.hits);
-        readings.add(Metric::ValueCacheMisses, &[], self.values.misses);
+        readings.add(Metric::ValueCacheHits, &[], values.hits);
+        readings.add(Metric::ValueCacheMisses, &[], values.loads);
     }
 
     fn get(&mut self, shard: ShardId, handle: &BlockHandle) -> Option<Block> {
@@ -183,14 +233,42 @@ impl Pinned {
 
 /// The blocks available to the state machine for one request: its pinned blocks, then the cache.
 pub struct CachedBlocks<'a> {
-    pub shard: ShardId,
-    pub cache: &'a SharedCache,
-    pub pinned: &'a Pinned,
+    shard: ShardId,
+    cache: &'a SharedCache,
+    pinned: &'a Pinned,
+    /// The blocks and the values that it has returned.
+    found: [u64; 2],
+}
+
+impl<'a> CachedBlocks<'a> {
+    pub fn new(shard: ShardId, cache: &'a SharedCache, pinned: &'a Pinned) -> Self {
+        Self { shard, cache, pinned, found: [0; 2] }
+    }
+
+    /// Counts its lookups in the metrics. The caller will not repeat them.
+    pub(crate) fn count(self) {
+        for (lookups, found) in self.cache.borrow_mut().lookups.iter_mut().zip(self.found) {
+            let loaded = found.min(lookups.unused);
+            lookups.unused -= loaded;
+            lookups.hits += found - loaded;
+        }
+    }
 }
 
 impl BlockSource for CachedBlocks<'_> {
     fn block(&mut self, handle: &BlockHandle) -> Option<Block> {
-        self.pinned.0.get(handle).cloned().or_else(|| self.cache.borrow_mut().get(self.shard, handle))
+        let pinned = self.pinned.0.get(handle).cloned();
+        let block = pinned.or_else(|| self.cache.borrow_mut().get(self.shard, handle))?;
+        self.found[kind_of(handle)] += 1;
+        Some(block)
+    }
+
+    fn heads(&self, salt: u64) -> Option<SharedHeads> {
+        self.cache.borrow().heads.of_run(salt)
+    }
+
+    fn head_missed(&mut self) {
+        self.cache.borrow_mut().heads.misses += 1;
     }
 }
 
@@ -266,7 +344,7 @@ mod tests {
         let pinned = Pinned::default();
         for block in &blocks {
             cache.borrow_mut().insert(SHARD, block.clone());
-            let mut source = CachedBlocks { shard: SHARD, cache: &cache, pinned: &pinned };
+            let mut source = CachedBlocks::new(SHARD, &cache, &pinned);
             assert!(source.block(&blocks[0].handle()).is_some(), "the first block is used repeatedly");
             assert!(cache.borrow().bytes() <= 4 * bytes + bytes / 2, "{} bytes", cache.borrow().bytes());
         }
@@ -282,8 +360,22 @@ mod tests {
         let cache = BlockCache::new(1);
         let mut pinned = Pinned::default();
         pinned.add(&blocks);
-        let mut source = CachedBlocks { shard: SHARD, cache: &cache, pinned: &pinned };
+        let mut source = CachedBlocks::new(SHARD, &cache, &pinned);
         assert!(blocks.iter().all(|block| source.block(&block.handle()).is_some()));
+    }
+
+    #[test]
+    fn heads_stop_at_their_share_and_give_way_to_a_smaller_cache() {
+        let (blocks, cache) = (blocks(7, 200), BlockCache::new(0));
+        let mut cache = cache.borrow_mut();
+        cache.resize(3000, 3000);
+        assert!(!cache.add_heads(7, 1, Some(&blocks[1])), "they have no gaps");
+        let added = (0..200).filter(|at| cache.add_heads(7, *at, Some(&blocks[*at]))).count();
+        assert!((30..100).contains(&added) && cache.bytes() >= 2000, "{added} blocks");
+        cache.resize(1000, 1000);
+        assert!(cache.bytes() <= 875 && (1..added).contains(&cache.heads.next_block(7)));
+        cache.remove_table(7);
+        assert_eq!(cache.bytes(), 0);
     }
 
     #[test]

@@ -6,15 +6,17 @@
 //!   installed ─► the old table's blocks are evicted, some at a time
 //! ```
 //!
-//! A change to a key reads its block if only the table contains the key: the version continues from there,
-//! and the old bytes and digest are subtracted from the totals. Without any cached block, all changes would
-//! wait for the disk right after the installation, because the memtable that contained the keys has just
-//! been released.
+//! The memtable is released at the installation. Without cached blocks, all reads of its keys would then wait
+//! for the disk. So would all changes without heads, because they continue the old version and totals.
 //!
 //! A new block replaces the cached blocks that contained its keys. If any of them is cached, the new block
 //! is inserted, and evicts others if necessary. All other blocks are inserted only while the cache has free
 //! space. The history of the etcd keyspace is read less often, and is inserted only while blocks take
 //! a small part of the cache.
+//!
+//! The blocks of a native shard also get their heads. A follower then needs a block only for a write that
+//! uses the old value. Unless all data fits, it leaves the cache to the shards that the node leads, and
+//! inserts only the successors of blocks that were read.
 //!
 //! Invariants:
 //! - No request reads blocks of a table that is not installed yet.
@@ -35,29 +37,46 @@ use crate::storage::files::cache::SharedCache;
 /// The most old blocks that are looked up for a new one. A block of a small run may span a whole larger one.
 const REPLACED_BLOCKS_MAX: usize = 64;
 
+/// The replica that writes a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    System,
+    /// Its live keys precede all other entries.
+    Keyspace,
+    ShardLeader,
+    /// `uses_values`: it has had to load a separate value.
+    ShardFollower {
+        uses_values: bool,
+    },
+}
+
 /// Inserts the blocks of a new table into the cache.
 pub(crate) struct CacheFill {
     cache: SharedCache,
     below: Vec<Rc<TableIndex>>,
-    /// The table is of the etcd keyspace, whose live keys precede all other entries.
-    has_history: bool,
+    owner: Owner,
+    /// The number of the next block of a shard.
+    next_block: Cell<usize>,
     is_past_live_keys: Cell<bool>,
 }
 
 impl CacheFill {
     /// Creates the filler for a table. `below` are the tables that have its keys now.
-    pub(crate) fn new(cache: SharedCache, below: impl IntoIterator<Item = Rc<TableIndex>>) -> Self {
-        Self {
-            cache,
-            below: below.into_iter().collect(),
-            has_history: false,
-            is_past_live_keys: Cell::new(false),
-        }
+    pub(crate) fn new(
+        cache: SharedCache,
+        below: impl IntoIterator<Item = Rc<TableIndex>>,
+        owner: Owner,
+    ) -> Self {
+        let (next_block, is_past_live_keys) = Default::default();
+        Self { cache, below: below.into_iter().collect(), owner, next_block, is_past_live_keys }
     }
 
-    /// Sets whether the table is of the etcd keyspace.
-    pub(crate) fn with_history(self, has_history: bool) -> Self {
-        Self { has_history, ..self }
+    /// Whether the separate values of the table are cached.
+    pub(crate) fn takes_values(&self) -> bool {
+        let cache = self.cache.borrow();
+        self.owner != Owner::ShardFollower { uses_values: false }
+            || cache.fits_all
+            || cache.heads.bytes() == 0
     }
 
     /// Caches selected blocks of a chunk.
@@ -66,13 +85,22 @@ impl CacheFill {
             if self.is_past_live_keys.get() && !self.cache.borrow().has_room_for_history(handle) {
                 return;
             }
+            let number = self.next_block.replace(self.next_block.get() + 1);
             let bytes = Bytes::copy_from_slice(chunk.block_bytes(handle));
             // A block that fails verification is skipped. The next read of the file reports the damage.
             let Ok(block) = Block::decode(*handle, bytes) else { continue };
             let last = block.entry(block.len() - 1).key;
-            self.is_past_live_keys.set(self.has_history && mvcc::live_key(last).is_none());
+            self.is_past_live_keys.set(self.owner == Owner::Keyspace && mvcc::live_key(last).is_none());
             let mut cache = self.cache.borrow_mut();
-            if cache.has_room(&block) || self.replaces_cached(&block, |old| cache.peek(old).is_some()) {
+            let is_follower = matches!(self.owner, Owner::ShardFollower { .. });
+            let has_heads = (is_follower || self.owner == Owner::ShardLeader)
+                && cache.add_heads(handle.table, number, Some(&block));
+            let is_wanted = if is_follower && has_heads && !cache.fits_all {
+                self.replaces_cached(&block, |old| cache.was_read(old))
+            } else {
+                cache.has_room(&block) || self.replaces_cached(&block, |old| cache.peek(old).is_some())
+            };
+            if is_wanted {
                 cache.insert_prefetched(block);
             }
         }
@@ -151,20 +179,42 @@ mod tests {
     #[test]
     fn all_blocks_are_cached_while_there_is_room() {
         let cache = BlockCache::new(1 << 30);
-        let (_, blocks) = table(&mut state(), 1, &CacheFill::new(Rc::clone(&cache), None));
+        let (_, blocks) = table(&mut state(), 1, &CacheFill::new(Rc::clone(&cache), None, Owner::System));
         assert_eq!(kept(&cache, &blocks).len() as u64, KEYS);
     }
 
     #[test]
+    fn a_follower_with_heads_caches_only_successors_of_read_blocks_unless_all_data_fits() {
+        let follower = Owner::ShardFollower { uses_values: false };
+        let cached = |owner, fits_all, for_heads| {
+            let cache = BlockCache::new(0);
+            cache.borrow_mut().resize(1 << 30, for_heads);
+            let (below, old) = table(&mut state(), 1, &CacheFill::new(Rc::clone(&cache), None, follower));
+            cache.borrow_mut().insert(ShardId(0), old[5].clone());
+            cache.borrow_mut().fits_all = fits_all;
+            let (_, new) = table(&mut state(), 2, &CacheFill::new(Rc::clone(&cache), Some(below), owner));
+            kept(&cache, &new)
+        };
+        assert_eq!(cached(follower, false, 1 << 30), [5]);
+        for all in [
+            cached(follower, true, 1 << 30),
+            cached(follower, false, 0),
+            cached(Owner::ShardLeader, false, 1 << 30),
+        ] {
+            assert_eq!(all.len() as u64, KEYS);
+        }
+    }
+
+    #[test]
     fn in_a_full_cache_blocks_replace_cached_ones() {
-        let nowhere = CacheFill::new(BlockCache::new(0), None);
+        let nowhere = CacheFill::new(BlockCache::new(0), None, Owner::System);
         let (below, old) = table(&mut state(), 1, &nowhere);
         let bytes = old[0].memory_bytes();
         let cache = BlockCache::new(4 * bytes + bytes / 2);
         for at in [3, 5, 6, 11] {
             cache.borrow_mut().insert(ShardId(0), old[at].clone());
         }
-        let cache_fill = CacheFill::new(Rc::clone(&cache), Some(below));
+        let cache_fill = CacheFill::new(Rc::clone(&cache), Some(below), Owner::System);
         let (_, new) = table(&mut state(), 2, &cache_fill);
         let now = kept(&cache, &new);
         assert!(now.iter().all(|at| [3, 5, 6, 11].contains(at)), "{now:?} are kept");

@@ -19,20 +19,25 @@ const PASSED_MAX: usize = 64;
 
 /// Blocks by key, with their total size.
 pub(super) struct ClockMap<K> {
-    /// Each block, and whether it was used.
-    parts: Vec<HashMap<K, (Block, bool), FixedState>>,
+    parts: Vec<HashMap<K, Cached, FixedState>>,
     keys: BTreeSet<K>,
     /// The last key that the hand has passed.
     hand: Option<K>,
     bytes: usize,
-    pub(super) hits: u64,
-    pub(super) misses: u64,
+}
+
+struct Cached {
+    block: Block,
+    /// Since the hand last passed it.
+    was_used: bool,
+    /// Whether a request has ever needed it.
+    was_read: bool,
 }
 
 impl<K: Ord + Copy + Hash> ClockMap<K> {
     pub(super) fn new() -> Self {
-        let parts = vec![HashMap::default(); PARTS];
-        Self { parts, keys: BTreeSet::new(), hand: None, bytes: 0, hits: 0, misses: 0 }
+        let parts = (0..PARTS).map(|_| HashMap::default()).collect();
+        Self { parts, keys: BTreeSet::new(), hand: None, bytes: 0 }
     }
 
     /// The memory that a block takes in the map.
@@ -44,31 +49,32 @@ impl<K: Ord + Copy + Hash> ClockMap<K> {
         self.bytes
     }
 
-    pub(super) fn insert(&mut self, key: K, block: Block, was_used: bool) {
+    /// A block that `is_prefetched` counts as used, so it survives the first pass of the hand.
+    pub(super) fn insert(&mut self, key: K, block: Block, is_prefetched: bool) {
         self.bytes += Self::cost(&block);
         self.keys.insert(key);
-        self.bytes -=
-            self.parts[part_of(&key)].insert(key, (block, was_used)).map_or(0, |(old, _)| Self::cost(&old));
+        let cached = Cached { block, was_used: is_prefetched, was_read: !is_prefetched };
+        self.bytes -= self.parts[part_of(&key)].insert(key, cached).map_or(0, |old| Self::cost(&old.block));
     }
 
     /// Returns a block that `is_wanted`, and marks it as used.
     pub(super) fn get(&mut self, key: &K, is_wanted: impl FnOnce(&Block) -> bool) -> Option<Block> {
-        let found = self.parts[part_of(key)].get_mut(key);
-        let Some((block, was_used)) = found.filter(|(block, _)| is_wanted(block)) else {
-            self.misses += 1;
-            return None;
-        };
-        (self.hits, *was_used) = (self.hits + 1, true);
-        Some(block.clone())
+        let cached = self.parts[part_of(key)].get_mut(key).filter(|cached| is_wanted(&cached.block))?;
+        (cached.was_used, cached.was_read) = (true, true);
+        Some(cached.block.clone())
     }
 
     /// Returns a block without marking it as used.
     pub(super) fn peek(&self, key: &K) -> Option<&Block> {
-        self.parts[part_of(key)].get(key).map(|(block, _)| block)
+        self.parts[part_of(key)].get(key).map(|cached| &cached.block)
+    }
+
+    pub(super) fn was_read(&self, key: &K) -> bool {
+        self.parts[part_of(key)].get(key).is_some_and(|cached| cached.was_read)
     }
 
     pub(super) fn remove(&mut self, key: &K) {
-        if let Some((block, _)) = self.parts[part_of(key)].remove(key) {
+        if let Some(Cached { block, .. }) = self.parts[part_of(key)].remove(key) {
             self.keys.remove(key);
             self.bytes -= Self::cost(&block);
         }
@@ -95,7 +101,8 @@ impl<K: Ord + Copy + Hash> ClockMap<K> {
         while !self.keys.is_empty() {
             let after = (self.hand.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
             let unused = self.keys.range(after).copied().find(|key| {
-                let (_, was_used) = self.parts[part_of(key)].get_mut(key).expect("each key has a block");
+                let Cached { was_used, .. } =
+                    self.parts[part_of(key)].get_mut(key).expect("each key has a block");
                 passed += 1;
                 !std::mem::take(was_used) || passed > PASSED_MAX
             });

@@ -12,6 +12,7 @@ pub(crate) mod cache_fill;
 mod clock_map;
 pub(crate) mod file;
 pub(crate) mod group_files;
+mod heads;
 pub mod load;
 pub(crate) mod pace;
 pub(crate) mod read_ahead;

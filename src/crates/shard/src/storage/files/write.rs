@@ -142,8 +142,11 @@ async fn write_output<E: Env>(
     merge: &mut Merge,
     sink: &mut FileSink<'_, E>,
 ) -> Result<(), WriteError> {
-    for value in merge.take_separated() {
-        job.cache.borrow_mut().insert(job.shard, value);
+    let values = merge.take_separated();
+    if job.cache_fill.as_ref().is_none_or(CacheFill::takes_values) {
+        for value in values {
+            job.cache.borrow_mut().insert(job.shard, value);
+        }
     }
     while let Some(output) = merge.take_chunk() {
         job.progress.written_bytes.update(|bytes| bytes + output.chunk.bytes.len() as u64);
