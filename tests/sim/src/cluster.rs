@@ -12,6 +12,7 @@
 
 mod earlier_version;
 mod finalizing;
+pub mod heads;
 mod instances;
 mod keyspaces;
 mod links;
@@ -173,6 +174,7 @@ struct Inner {
     /// The bits of the disks whose new directories get the layout of earlier versions.
     earlier_layouts: Cell<u64>,
     finalizing: Cell<Finalizing>,
+    head_room: Cell<heads::HeadRoom>,
     short_slice: Cell<Option<Duration>>,
     nodes: BTreeMap<NodeId, Node>,
     observer: RefCell<Observer>,
@@ -232,6 +234,7 @@ impl Cluster {
                 expects_mistakes: Cell::new(false),
                 earlier_layouts: Cell::new(0),
                 finalizing: Cell::default(),
+                head_room: Cell::default(),
                 short_slice: Cell::default(),
                 nodes,
                 observer,
@@ -652,6 +655,7 @@ impl Cluster {
         config.asks_for_instance = !self.lacks_instance(node);
         config.can_finalize = self.inner.finalizing.get() != Finalizing::Never;
         config.finalizes_new_cluster = self.inner.finalizing.get() == Finalizing::AtFounding;
+        self.limit_heads(&env, &config.budget);
         let config = Arc::new(config);
         self.node(node).config.replace(Some(Arc::clone(&config)));
         let (store, identity) = open_identity(&env, &config).await?;

@@ -29,6 +29,9 @@ pub struct Mode {
     /// Use more shards and little memory, so that they have to flush for each other.
     #[arg(long)]
     many_shards: bool,
+    /// Give each node another room for heads, which changes while it runs.
+    #[arg(long, conflicts_with = "storage")]
+    heads: bool,
     /// Run the clients of the etcd keyspace, with watches and leases.
     #[arg(long)]
     keyspace: bool,
@@ -72,6 +75,7 @@ impl Mode {
             has_batches: self.batches,
             has_expiry: self.expiry,
             has_many_shards: self.many_shards,
+            has_heads: self.heads,
             uses_keyspace: self.keyspace,
             has_tenants: self.tenants,
             has_mirrors: self.mirrors,
@@ -120,6 +124,7 @@ impl fmt::Display for Mode {
         let flags = [
             (self.full_disks, "full-disks"),
             (self.many_shards, "many-shards"),
+            (self.heads, "heads"),
             (self.crowd, "crowd"),
             (self.batches, "batches"),
             (self.expiry, "expiry"),

@@ -13,6 +13,7 @@ use distribkv_base::planted::Planted;
 use distribkv_shard::CoreStatus;
 
 use crate::access::AccessWorkload;
+use crate::cluster::heads::HeadRoom;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::disk::{Crash, DiskConfig};
 use crate::edges::{Edges, Follows};
@@ -50,6 +51,8 @@ pub struct Options {
     pub has_expiry: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
     pub has_many_shards: bool,
+    /// Whether each node has another room for heads. Otherwise none has any.
+    pub has_heads: bool,
     /// Whether most clients use the etcd keyspace, with watches and leases.
     pub uses_keyspace: bool,
     /// Whether operators create, restore and delete keyspaces while clients use them.
@@ -222,6 +225,7 @@ fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster
     let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
     let cluster = Cluster::with_spares(world, draw_cluster(random, options), spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
+    cluster.set_head_room(if options.has_heads { HeadRoom::Varying } else { HeadRoom::Nothing });
     if options.has_expiry {
         cluster.finalize_at_founding();
     } else if options.has_batches || options.changes_policy {
@@ -270,7 +274,7 @@ fn draw_cluster(random: &mut Random, options: &Options) -> ClusterConfig {
         lease_reads: random.index(4) == 0,
         segment_bytes: 128 << 10,
         batch_delay_us: if lossy && !options.is_crowded { 0 } else { 5000 },
-        snapshot_bytes_max: [400, 2000, 1 << 20][random.index(3)],
+        snapshot_bytes_max: [400, 2000, if options.has_heads { 4000 } else { 1 << 20 }][random.index(3)],
         snapshot_keep_entries: [0, 5, 1000][random.index(3)],
         block_cache_bytes: [1, 64 << 10][random.index(2)],
         snapshots_at_once_max: 4,

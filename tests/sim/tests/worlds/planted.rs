@@ -167,6 +167,11 @@ fn a_session_that_is_reported_as_ended_too_early_is_detected() {
 }
 
 #[test]
+fn a_wrong_head_is_detected() {
+    find_all([("WrongHead", 0)].iter(), &Options { has_heads: true, ..Options::default() });
+}
+
+#[test]
 fn deliberate_faults_with_tenants_are_detected() {
     find_all(OF_TENANTS.iter(), &Options { has_tenants: true, ..Options::default() });
 }

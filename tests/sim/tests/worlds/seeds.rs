@@ -122,6 +122,12 @@ fn sessions_end_in_order_across_switches_of_access_control() {
 }
 
 #[test]
+fn runs_with_heads_are_correct() {
+    run_seeds("--heads --batches", 0..20, &[CallsCombined, TableSent]);
+    run_seeds("--heads --expiry", 0..4, &[TtlRenewed, CounterIncremented]);
+}
+
+#[test]
 fn runs_with_many_shards_are_correct() {
     run_seeds("--many-shards", 0..10, &[SharedFlushRound]);
 }
