@@ -40,7 +40,7 @@ use distribkv_shard::admission::{
 };
 use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{Parcel, Report};
-use futures_lite::future::or;
+use futures_lite::future::{or, yield_now};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::host::frame;
@@ -67,6 +67,10 @@ const IDLE_FACTOR: u32 = 10;
 
 /// The capacity of the send buffer that is kept after a large frame.
 const OUT_BYTES_KEPT: usize = 1 << 20;
+
+/// The received bytes after which the runner gets a turn. A fast peer would otherwise fill its inbox with the
+/// windows of all groups.
+const TURN_BYTES_MAX: usize = 2 << 20;
 
 /// Why a link ended.
 #[derive(Debug)]
@@ -467,7 +471,7 @@ async fn receive_parcels<E: Env>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), LinkEnd> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
-    let mut is_idle = false;
+    let (mut is_idle, mut received) = (false, 0);
     let link = links.runner.finalization().add_link(*from);
     loop {
         let limit = links.election * 3 * if is_idle { IDLE_FACTOR } else { 1 };
@@ -480,6 +484,11 @@ async fn receive_parcels<E: Env>(
             return Err(outdated().into());
         }
         is_idle = deliver_frames(links, from.node, &link, &mut buffer).await?;
+        received += read;
+        if received >= TURN_BYTES_MAX {
+            received = 0;
+            yield_now().await;
+        }
         if buffer.capacity() - buffer.len() < 16 << 10 {
             buffer.reserve(64 << 10);
         }

@@ -18,7 +18,7 @@ use crate::service::{ApplyStep, Service, Steps};
 use crate::storage::files::cache::Pinned;
 use crate::storage::shared::BlocksFor;
 use crate::turn::end::RunEnd;
-use crate::turn::{LogRead, ReadPurpose, Turn};
+use crate::turn::{LogRead, ReadPurpose};
 
 /// The most entries after a blocked one whose missing blocks are loaded with it.
 const LOOK_AHEAD_ENTRIES_MAX: u64 = 256;
@@ -140,7 +140,7 @@ impl Applying {
                 return applied;
             }
             let Some(entry) = self.take_entry(next, cx.raft) else {
-                self.fetch(next, cx.raft, cx.turn);
+                self.fetch(next, cx);
                 return None;
             };
             (entry, Pinned::default(), Steps::default())
@@ -193,8 +193,18 @@ impl Applying {
         raft.cached(index).cloned()
     }
 
-    /// Reads entries from the log.
-    fn fetch(&mut self, first: Index, raft: &Raft, turn: &mut Turn<'_>) {
+    /// The size of an entry, or 0 if it is not in memory.
+    pub(crate) fn bytes_of(&self, raft: &Raft, index: Index) -> usize {
+        self.entry_in_memory(raft, index).map_or(0, |entry| entry.data.len())
+    }
+
+    /// Drops the entries that were read from the log.
+    pub(crate) fn drop_fetched(&mut self) {
+        self.fetched.clear();
+    }
+
+    /// Reads entries from the log, within the group's part of the memory.
+    fn fetch(&mut self, first: Index, Context { raft, storage, turn, .. }: &mut Context<'_, '_>) {
         // A quorum may commit an entry before this node has written it. Such an entry is still in Raft's
         // cache, and the log cannot return it.
         let last = self.committed.min(raft.persisted_index());
@@ -206,7 +216,7 @@ impl Applying {
                 purpose: ReadPurpose::Apply,
                 first,
                 last,
-                bytes_max: turn.config.limits.fetch_bytes_max,
+                bytes_max: turn.config.limits.fetch_bytes_max.min(storage.copy_bytes_max()),
             });
         }
     }

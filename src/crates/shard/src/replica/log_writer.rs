@@ -81,19 +81,23 @@ impl<E: Env> LogWriter<E> {
         done
     }
 
-    /// Whether a follower has memory for these entries until they are durable. Each leader has its own
+    /// Whether a follower has memory for a large append until it is durable. Each leader has its own
     /// window, so their sum grows with the groups. Without memory it drops the append, which a heartbeat
     /// reveals. A replica without pending writes has twice the limit, so that busy ones leave it room.
-    pub(crate) fn has_memory_for(&self, entries: &[raft::Entry], queue_bytes_max: usize) -> bool {
+    pub(crate) fn has_memory(&self, queue_bytes_max: usize) -> bool {
         let factor = if self.pending.is_empty() { 2 } else { 1 };
-        entries.iter().map(|entry| entry.data.len()).sum::<usize>() < LARGE_APPEND_BYTES
-            || self.lane.status().queued_bytes / factor < queue_bytes_max
+        self.lane.status().queued_bytes / factor < queue_bytes_max
     }
 
     /// Whether records wait for room in the lane.
     pub(crate) fn has_queued(&self) -> bool {
         !self.queued.is_empty()
     }
+}
+
+/// Whether a follower may drop an append of these entries.
+pub(crate) fn is_large(entries: &[raft::Entry]) -> bool {
+    entries.iter().map(|entry| entry.data.len()).sum::<usize>() >= LARGE_APPEND_BYTES
 }
 
 /// Copies received entries into a buffer of their own. Their data are slices of the chunk that the link

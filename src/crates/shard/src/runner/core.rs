@@ -171,7 +171,7 @@ impl<E: Env> Core<E> {
                 if self.is_entitled
                     && let Some(replica) = self.shards.change(shard)
                 {
-                    replica.step(message);
+                    replica.step(message, turn);
                 }
             }
             Parcel::Call(call) => self.take_call(call, turn),

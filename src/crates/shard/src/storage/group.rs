@@ -157,6 +157,11 @@ impl<E: Env> GroupStorage<E> {
         Stored { state, files: &self.files }
     }
 
+    /// Whether the node has so many groups that it limits the sum of their entries.
+    pub(crate) fn has_many_groups(&self) -> bool {
+        self.log_queue_bytes_max < usize::MAX
+    }
+
     pub(crate) fn merges(&self) -> &Merges {
         &self.merges
     }

@@ -40,11 +40,13 @@ const LEASE_SHARE: usize = 2;
 const LEASE_BYTES_MIN: usize = 32 << 10;
 /// The shards divide this fraction of the budget for the large answers that their sessions store.
 const STORED_ANSWER_SHARE: usize = 8;
-/// The cores divide this fraction of the budget for unwritten entries of followers. Each gets two windows.
+/// The cores divide this fraction of the budget for unwritten entries of followers. Each gets one window.
 const LOG_QUEUE_SHARE: usize = 8;
-const LOG_QUEUE_BYTES_MIN: usize = 16 << 20;
+const LOG_QUEUE_BYTES_MIN: usize = 8 << 20;
 /// The windows of this many groups need no further limit, which would make leaders send entries twice.
 const FEW_GROUPS: usize = 12;
+/// The queue and the read cache of a small node's lane, which many shards fill while they catch up.
+const FULL_LOG_BYTES: usize = 32 << 20;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -208,6 +210,9 @@ impl CoreMemory {
         let has_many =
             config.layout.shards as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
         let log_queue = if has_many { log_queue.max(LOG_QUEUE_BYTES_MIN) } else { usize::MAX };
+        if config.layout.shards as usize > FEW_GROUPS {
+            budget.unflushed.leave_to_logs(FULL_LOG_BYTES * config.cores_with_groups() as usize);
+        }
         // No load may delay the revocation of a permission.
         for group in groups.iter_mut().filter(|it| it.kind != GroupKind::System) {
             let changes = if group.is_damaged() {

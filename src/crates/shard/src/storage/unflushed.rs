@@ -26,7 +26,9 @@ const BUDGET_BYTES_MIN: usize = 96 << 20;
 /// The sums of a node, shared by its cores.
 #[derive(Debug, Default)]
 pub(super) struct Unflushed {
-    bytes_max: usize,
+    budget: usize,
+    /// The part of it that the logs of many shards need.
+    for_logs: AtomicUsize,
     /// Memtables, frozen ones, and reservations.
     bytes: AtomicUsize,
     /// The same without the parts of the groups.
@@ -58,8 +60,17 @@ fn publish(sum: &AtomicUsize, published: &mut usize, new: usize) {
 }
 
 impl Unflushed {
-    pub(super) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max: bytes_max.max(BUDGET_BYTES_MIN), ..Self::default() }
+    pub(super) fn new(budget: usize) -> Self {
+        Self { budget: budget.max(BUDGET_BYTES_MIN), ..Self::default() }
+    }
+
+    /// Leaves up to half of the budget to the queues and caches of the logs.
+    pub(super) fn leave_to_logs(&self, bytes: usize) {
+        self.for_logs.store(bytes.min(self.budget / 2), Relaxed);
+    }
+
+    fn bytes_max(&self) -> usize {
+        self.budget - self.for_logs.load(Relaxed)
     }
 
     fn wanted_bytes(&self) -> usize {
@@ -69,7 +80,7 @@ impl Unflushed {
     /// The most memory of all caches together, if the changes take more than half of the budget.
     pub(super) fn cache_bytes_max(&self) -> Option<usize> {
         let wanted = self.wanted_bytes();
-        (wanted > self.bytes_max / 2).then(|| self.bytes_max.saturating_sub(wanted))
+        (wanted > self.bytes_max() / 2).then(|| self.bytes_max().saturating_sub(wanted))
     }
 
     /// Records by how much the cache of a core can shrink.
@@ -79,10 +90,10 @@ impl Unflushed {
 
     /// Whether a heavy entry may begin, beside the `ahead` bytes of an earlier one that waits.
     fn admits(&self, bytes: usize, ahead: usize) -> bool {
-        let (slack, sum) = (self.bytes_max / SLACK_SHARE, self.bytes.load(Relaxed) + ahead + bytes);
+        let (slack, sum) = (self.bytes_max() / SLACK_SHARE, self.bytes.load(Relaxed) + ahead + bytes);
         // The caches are usually full, and give way to a small growth afterwards.
-        let cached = if bytes > slack && sum > self.bytes_max / 2 { self.cached.load(Relaxed) } else { 0 };
-        sum + cached <= self.bytes_max || (ahead == 0 && self.excess.load(Relaxed) + cached <= slack)
+        let cached = if bytes > slack && sum > self.bytes_max() / 2 { self.cached.load(Relaxed) } else { 0 };
+        sum + cached <= self.bytes_max() || (ahead == 0 && self.excess.load(Relaxed) + cached <= slack)
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Ticket>> {
@@ -144,7 +155,7 @@ impl Charge {
     }
 
     fn set_groups(&mut self, groups: usize) {
-        self.part = (self.node.bytes_max / SLACK_SHARE / groups).max(PART_BYTES_MIN);
+        self.part = (self.node.bytes_max() / SLACK_SHARE / groups).max(PART_BYTES_MIN);
     }
 
     /// The bytes of stored values that the next entry may copy.
@@ -163,12 +174,12 @@ impl Charge {
     pub(super) fn is_nearly_full(&self) -> bool {
         self.changes.can_flush
             && self.changes.memtable_bytes > self.part
-            && self.node.bytes.load(Relaxed) > self.node.bytes_max / 8 * 5
+            && self.node.bytes.load(Relaxed) > self.node.bytes_max() / 8 * 5
     }
 
     /// Whether the node needs the memory of this group's changes.
     pub(super) fn needs_flush(&self) -> bool {
-        self.excess > self.reserved && self.node.wanted_bytes() > self.node.bytes_max
+        self.excess > self.reserved && self.node.wanted_bytes() > self.node.bytes_max()
     }
 
     /// Whether an entry that has left a memtable of this size has to be [counted](Self::applied) at once.
@@ -192,7 +203,7 @@ impl Charge {
         // Groups that refilled their memtables in turns would starve a heavy entry. So they let it pass.
         let gives_way = first != 0 && self.held_for == Some(first) && self.node.stuck.load(Relaxed) == 0;
         let is_held = changes.can_flush
-            && self.node.wanted_bytes() > self.node.bytes_max
+            && self.node.wanted_bytes() > self.node.bytes_max()
             && (changes.memtable_bytes > self.part || gives_way);
         self.held_for = is_held.then_some(first);
     }

@@ -18,6 +18,7 @@
 //!   agree.
 
 mod damage;
+mod entry_memory;
 mod idle;
 
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use super::applying::Applying;
 use super::calls::ReplicaCalls;
 use super::leadership_balance::{self, LeaderConditions, LeadershipBalance, preferred_leader};
 use super::leadership_hold::LeadershipHold;
-use super::log_writer::{LogWriter, own_entries};
+use super::log_writer::{LogWriter, is_large, own_entries};
 use super::replication_timer::ReplicationTimer;
 use super::reporter::Reporter;
 use super::sleep::Sleep;
@@ -183,10 +184,11 @@ impl<E: Env> Replica<E> {
     // ---- Raft and the log ----
 
     /// Passes a message to Raft.
-    pub(crate) fn step(&mut self, mut message: Message) {
+    pub(crate) fn step(&mut self, mut message: Message, turn: &mut Turn<'_>) {
+        let is_large = matches!(&message.body, raft::Body::Append { entries, .. } if is_large(entries));
         match &mut message.body {
             raft::Body::Append { entries, .. } => {
-                if !self.log.has_memory_for(entries, self.storage.log_queue_bytes_max) {
+                if is_large && !self.log.has_memory(self.storage.log_queue_bytes_max) {
                     return;
                 }
                 own_entries(entries);
@@ -200,6 +202,9 @@ impl<E: Env> Replica<E> {
         let sender = message.from;
         self.raft.step(message);
         self.hold.received_from(sender, &mut self.raft);
+        if is_large {
+            self.queue_large_append(turn);
+        }
     }
 
     /// Sets the nodes that the group should have.
@@ -434,12 +439,12 @@ impl<E: Env> Replica<E> {
         let bulk_bytes = self.service.state().bulk_bytes();
         let answer_bytes = self.service.state().answer_bytes();
         // No flush can start within an entry, so waiting there would only prolong a large delete.
-        self.is_paced = self.can_apply(turn.config)
+        self.is_paced = self.admit_entry(turn.config)
             && !self.service.state().is_applying()
             && self.storage.is_paced(self.service.state(), &turn.config.snapshots, turn.now);
 
         let mut left = if self.is_paced { 0 } else { turn.config.limits.apply_entries_max };
-        while left > 0 && self.cost < cost_max && self.can_apply(turn.config) {
+        while left > 0 && self.cost < cost_max && self.admit_entry(turn.config) {
             let Some(operations) = self.apply_next(turn) else { break };
             left = left.saturating_sub(operations);
         }
