@@ -18,6 +18,10 @@ pub trait BlockSource {
     /// Reports a missing block whose heads would have sufficed.
     #[doc(hidden)]
     fn head_missed(&mut self) {}
+
+    /// Reports that the lookups so far will be repeated.
+    #[doc(hidden)]
+    fn search_restarted(&mut self) {}
 }
 
 /// An empty source, for a state without a table.

@@ -224,9 +224,10 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
             Query::Get { key } => self.key(key, ValueUse::Always),
             Query::Ttl { key, part } => self.key(key, ValueUse::when(*part == ScanKeys::Whole)),
             Query::Txn(ReadTxn { conditions, then, otherwise }) => self.txn(conditions, [then, otherwise]),
-            Query::Batch(reads) => self
-                .gets(&reads.0)
-                .unwrap_or_else(|| self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))),
+            Query::Batch(reads) => self.gets(&reads.0).unwrap_or_else(|| {
+                self.source.search_restarted();
+                self.batch(&reads.0, |resolver, only| resolver.query(only, limits, run))
+            }),
         }
     }
 
@@ -292,8 +293,11 @@ impl<'a, S: BlockSource> Resolver<'a, S> {
         }
         let mut all = Vec::new();
         batch::visit_conditions(conditions, &mut |key, value_use| all.push((key, value_use.needed())));
-        // The branch that does not run needs no block.
-        all.extend(branches.into_iter().flatten().map(|operation| (operation.key_use().0, Needed::Head)));
+        // If heads decide the conditions, only one branch needs blocks. Otherwise one load serves all.
+        let reads_values = all.iter().any(|(_, needed)| *needed == Needed::Whole);
+        for (key, uses_value) in branches.into_iter().flatten().map(T::key_use) {
+            all.push((key, ValueUse::when(reads_values && uses_value).needed()));
+        }
         let resolved = self.keys(all).and_then(|mut base| {
             let all_hold = self.all_hold(&mut base, conditions)?;
             let copied_bytes = self.branch(&mut base, branches[usize::from(!all_hold)])?;

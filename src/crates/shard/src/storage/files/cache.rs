@@ -267,6 +267,10 @@ impl BlockSource for CachedBlocks<'_> {
         self.cache.borrow().heads.of_run(salt)
     }
 
+    fn search_restarted(&mut self) {
+        self.found = [0; 2];
+    }
+
     fn head_missed(&mut self) {
         self.cache.borrow_mut().heads.misses += 1;
     }
