@@ -103,7 +103,7 @@ async fn run<E: Env>(shared: Rc<Shared<E>>, shard: ShardId) {
         if pending_blocks(group) > 0 { group.stored().runs().find(lacks_heads) } else { None }
     };
     loop {
-        // The task may begin within the check, and a skipped block waits for no read.
+        // A skipped block waits for no read, and must not keep the core.
         shared.env.poll_io().await;
         if shared.replicas.borrow().has_stopped() {
             return;

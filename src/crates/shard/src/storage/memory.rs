@@ -45,8 +45,8 @@ const LOG_QUEUE_SHARE: usize = 8;
 const LOG_QUEUE_BYTES_MIN: usize = 8 << 20;
 /// The windows of this many groups need no further limit, which would make leaders send entries twice.
 const FEW_GROUPS: usize = 12;
-/// The queue and the read cache of a small node's lane, which many shards fill while they catch up.
-const FULL_LOG_BYTES: usize = 32 << 20;
+/// The queues and read caches of a small node's lanes, which many shards fill while they catch up.
+const FULL_LOG_BYTES: usize = 64 << 20;
 /// The windows of a core take at most this fraction of the budget.
 const WINDOW_SHARE_MAX: usize = 8;
 /// The window on a disk that is short of space, because its events keep their previous values on disk.
@@ -174,6 +174,8 @@ pub(super) struct CoreMemory {
     cache_bytes: Option<usize>,
     /// The bytes by which the cache could shrink at the last check.
     cached: usize,
+    /// The heads that fit would spare few reads, and displace the blocks of hot keys.
+    has_too_many_keys: bool,
 }
 
 impl CoreMemory {
@@ -211,7 +213,7 @@ impl CoreMemory {
             config.layout.shards as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
         let log_queue = if has_many { log_queue.max(LOG_QUEUE_BYTES_MIN) } else { usize::MAX };
         if config.layout.shards as usize > FEW_GROUPS {
-            budget.unflushed.leave_to_logs(FULL_LOG_BYTES * config.cores_with_groups() as usize);
+            budget.unflushed.leave_to_logs(FULL_LOG_BYTES);
         }
         // No load may delay the revocation of a permission.
         for group in groups.iter_mut().filter(|it| it.kind != GroupKind::System) {
@@ -275,11 +277,14 @@ impl CoreMemory {
         let cores = config.cores_with_groups() as usize;
         let left = budget.unflushed.cache_bytes_max().map_or(left, |bytes| left.min(bytes / cores));
         let bytes_max = self.cache_bytes.unwrap_or(left.max(limits.cache_min));
+        let keys: u64 =
+            groups.iter().filter(|it| it.kind == GroupKind::Hashed).map(|it| it.state.keys()).sum();
+        let keys_max = self.cache_bytes.unwrap_or(budget.bytes / cores) as u64 / BYTES_FOR_HEAD_MIN;
+        // A core near the limit must not read its heads again and again.
+        self.has_too_many_keys = keys > if self.has_too_many_keys { keys_max / 5 * 4 } else { keys_max };
         let for_heads = match budget.for_heads.load(Ordering::Relaxed) {
-            usize::MAX if are_heads_useful(groups, self.cache_bytes.unwrap_or(budget.bytes / cores)) => {
-                bytes_max
-            }
-            usize::MAX => 0,
+            usize::MAX if self.has_too_many_keys => 0,
+            usize::MAX => bytes_max,
             fixed => fixed,
         };
         cache.resize(bytes_max, for_heads);
@@ -288,13 +293,6 @@ impl CoreMemory {
         let cached = cache.bytes().saturating_sub(self.cache_bytes.unwrap_or(limits.cache_min));
         budget.unflushed.set_cached(&mut self.cached, cached);
     }
-}
-
-/// Whether a core with this much memory for data can keep the heads of a fair part of its keys. Otherwise
-/// they would spare few reads, and displace the blocks of hot keys.
-fn are_heads_useful<E: Env>(groups: &[GroupWork<'_, E>], bytes: usize) -> bool {
-    let keys: u64 = groups.iter().filter(|it| it.kind == GroupKind::Hashed).map(|it| it.state.keys()).sum();
-    keys <= bytes as u64 / BYTES_FOR_HEAD_MIN
 }
 
 /// Divides the memory for Raft's recent entries, and finds the groups that write little. Returns the memory

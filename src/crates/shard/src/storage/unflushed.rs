@@ -49,6 +49,8 @@ pub(super) struct Unflushed {
 struct Ticket {
     number: u64,
     bytes: usize,
+    /// The entry is only large, and copies nothing. It waits for no flush that cannot run.
+    is_plain: bool,
 }
 
 /// Replaces one summand of a shared sum.
@@ -217,8 +219,17 @@ impl Charge {
 
     /// Reserves the memory of a heavy entry, or queues it.
     pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.enqueue(bytes, false);
+    }
+
+    /// The same for an entry that is itself larger than the group's part.
+    pub(crate) fn reserve_plain(&mut self, bytes: usize) {
+        self.enqueue(bytes, true);
+    }
+
+    fn enqueue(&mut self, bytes: usize, is_plain: bool) {
         self.cancel();
-        let ticket = Ticket { number: self.node.last_number.fetch_add(1, Relaxed) + 1, bytes };
+        let ticket = Ticket { number: self.node.last_number.fetch_add(1, Relaxed) + 1, bytes, is_plain };
         self.node.lock().push_back(ticket);
         self.ticket = Some(ticket);
         self.try_reserve();
@@ -229,7 +240,7 @@ impl Charge {
         let node = Arc::clone(&self.node);
         let mut queue = node.lock();
         let ahead = queue.front().filter(|first| **first != ticket).map_or(0, |first| first.bytes);
-        if node.admits(ticket.bytes, ahead) {
+        if node.admits(ticket.bytes, ahead) || (ticket.is_plain && node.stuck.load(Relaxed) > 0) {
             queue.retain(|other| *other != ticket);
             (self.ticket, self.reserved) = (None, ticket.bytes);
             self.publish();
@@ -324,6 +335,8 @@ mod tests {
         heavy.reserve(100 * MIB);
         assert!(waits(&mut other, changes(5, 0)) && !waits(&mut other, changes(0, 0)));
         assert!(waits(&mut heavy, changes(0, 0)));
+        other.reserve_plain(3 * MIB);
+        assert!(!other.waits());
         stuck.update(changes(10, 0));
         assert!(!waits(&mut heavy, changes(0, 0)));
     }

@@ -25,7 +25,7 @@ impl<E: Env> Replica<E> {
         if self.storage.has_many_groups() && self.service.kind() == GroupKind::Hashed {
             let bytes = self.applying.bytes_of(&self.raft, self.applied().next());
             if bytes > self.storage.charge.copy_bytes_max() && self.can_apply(config) {
-                self.storage.charge.reserve(bytes);
+                self.storage.charge.reserve_plain(bytes);
             }
             if self.storage.is_memory_full(self.service.state(), &config.snapshots) {
                 self.applying.drop_fetched();
