@@ -301,7 +301,7 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         clients: 3 + u32::try_from(random.below(3)).expect("small"),
         streams: 1,
         combining: 0,
-        keys: 2 + u32::try_from(random.below(3)).expect("small"),
+        keys: if options.has_heads { 6 } else { 2 } + u32::try_from(random.below(3)).expect("small"),
         operations: 40 + random.below(60),
         loss: Chance::per_mille(if random.index(2) == 0 { 0 } else { 30 }),
         pause_us_max: random.between(1000, 300_000),

@@ -53,6 +53,8 @@ pub struct WorkloadConfig {
 #[derive(Clone)]
 pub struct Workload {
     state: Rc<RefCell<WorkloadState>>,
+    /// What puts and deletes ask for. Only those that omit the previous value can use a head.
+    previous: kv::Previous,
 }
 
 struct WorkloadState {
@@ -88,7 +90,8 @@ impl Workload {
         let first_combining = config.clients + config.streams;
         let running = first_combining + config.combining;
         let state = WorkloadState { history: History::default(), running };
-        let workload = Self { state: Rc::new(RefCell::new(state)) };
+        let previous = if cluster.varies_heads() { kv::Previous::Omit } else { kv::Previous::Return };
+        let workload = Self { state: Rc::new(RefCell::new(state)), previous };
         for number in 0..config.clients {
             workload.spawn_client(world, cluster, config, number);
         }
@@ -137,7 +140,7 @@ impl Workload {
                     call.clone(),
                     world.time().0,
                 );
-                let result = clerk.call(spec(kind, &key, &call)).await;
+                let result = clerk.call(spec(kind, &key, payload(&key, &call, workload.previous))).await;
                 workload.end(id, &call, result, world.time().0);
                 world.sleep(process, Duration::from_micros(random.below(config.pause_us_max.max(1)))).await;
             }
@@ -161,7 +164,12 @@ impl Workload {
                     let call = self.draw_call((client, step), &key, &mut random);
                     let history = &mut self.state.borrow_mut().history;
                     let id = history.invoke(client, key.as_bytes(), call.clone(), world.time().0);
-                    clerk.start(step, batches::operation(payload(&key, &call)), writes, CALL_TIMEOUT);
+                    clerk.start(
+                        step,
+                        batches::operation(payload(&key, &call, self.previous)),
+                        writes,
+                        CALL_TIMEOUT,
+                    );
                     in_flight.insert(step, (id, call));
                     step += 1;
                 }
@@ -176,7 +184,7 @@ impl Workload {
 
     fn end(&self, id: crate::history::OperationId, call: &Call, result: Result<Answered, Error>, at_us: u64) {
         let outcome = match result {
-            Ok(answered) => Outcome::Answered(to_history_answer(call, answered)),
+            Ok(answered) => Outcome::Answered(to_history_answer(call, answered, self.previous)),
             Err(Error::CheckOutcome { .. }) => Outcome::Unknown,
             Err(_) => Outcome::NotExecuted,
         };
@@ -190,6 +198,7 @@ impl Workload {
         let condition = || Condition::ModRevision(self.last_revision(key));
         match random.below(20) {
             0..7 => Call::Get,
+            7..10 if self.previous == kv::Previous::Omit => Call::Put { value, condition: Condition::Always },
             7..14 => Call::Append { value, condition: Condition::Always },
             14 => Call::Append { value, condition: condition() },
             15 | 16 => Call::Put { value, condition: Condition::Always },
@@ -266,7 +275,7 @@ impl Workload {
                 read_min = if is_read { read_min } else { revision.0 };
             }
             let outcome = match answer {
-                Some(Ok(answered)) => Outcome::Answered(to_history_answer(call, answered)),
+                Some(Ok(answered)) => Outcome::Answered(to_history_answer(call, answered, self.previous)),
                 Some(Err(failure)) if is_never_executed(failure.kind) => Outcome::NotExecuted,
                 Some(Err(_)) | None => Outcome::Unknown,
             };
@@ -310,14 +319,13 @@ fn is_never_executed(kind: FailureKind) -> bool {
 }
 
 fn to_request(key: &str, call: &Call) -> Request {
-    match payload(key, call) {
+    match payload(key, call, kv::Previous::Return) {
         Payload::Write(write) => Request::Command(Command::Write { id: None, write }),
         Payload::Query(query) => Request::Query { query, consistency: Consistency::Linearizable },
     }
 }
 
-fn spec(kind: Kind, key: &str, call: &Call) -> Spec<Payload> {
-    let payload = payload(key, call);
+fn spec(kind: Kind, key: &str, payload: Payload) -> Spec<Payload> {
     let kind = match payload {
         Payload::Write(_) => kind,
         Payload::Query(_) => Kind::Read,
@@ -326,7 +334,7 @@ fn spec(kind: Kind, key: &str, call: &Call) -> Spec<Payload> {
     Spec { kind, route, payload, timeout: CALL_TIMEOUT }
 }
 
-fn payload(key: &str, call: &Call) -> Payload {
+fn payload(key: &str, call: &Call, return_previous: kv::Previous) -> Payload {
     let key = Bytes::copy_from_slice(key.as_bytes());
     let revision = |condition: &Condition| match condition {
         Condition::ModRevision(revision) => Some(Revision(*revision)),
@@ -338,28 +346,28 @@ fn payload(key: &str, call: &Call) -> Payload {
             key,
             value: Bytes::copy_from_slice(value),
             if_mod_revision: revision(condition),
-            return_previous: kv::Previous::Return,
+            return_previous,
         }),
         Call::Append { value, condition } => Payload::Write(Write::Append {
             key,
             value: Bytes::copy_from_slice(value),
             if_mod_revision: revision(condition),
         }),
-        Call::Delete { condition } => Payload::Write(Write::Delete {
-            key,
-            if_mod_revision: revision(condition),
-            return_previous: kv::Previous::Return,
-        }),
+        Call::Delete { condition } => {
+            Payload::Write(Write::Delete { key, if_mod_revision: revision(condition), return_previous })
+        }
     }
 }
 
 /// Converts an answer of the product into one of the history.
-fn to_history_answer(call: &Call, answered: Answered) -> Answer {
+fn to_history_answer(call: &Call, answered: Answered, asked: kv::Previous) -> Answer {
+    let returned =
+        |found| if asked == kv::Previous::Omit { Previous::NotReturned } else { previous_state(found) };
     let revision = answered.revision.0;
     match answered.body {
         Body::Query(kv::QueryAnswer::Get(found)) => Answer::Got(found.map(observed)),
         Body::Command(kv::Answer::Put { succeeded: true, previous, version }) => {
-            Answer::Changed { revision, version, length: None, previous: previous_state(previous) }
+            Answer::Changed { revision, version, length: None, previous: returned(previous) }
         }
         Body::Command(kv::Answer::Put { succeeded: false, previous, .. }) => {
             Answer::Refused { previous: previous_state(previous) }
@@ -371,7 +379,7 @@ fn to_history_answer(call: &Call, answered: Answered) -> Answer {
             Answer::Refused { previous: Previous::NotReturned }
         }
         Body::Command(kv::Answer::Delete { succeeded: true, existed, previous }) => {
-            Answer::Deleted { revision, existed, previous: previous_state(previous) }
+            Answer::Deleted { revision, existed, previous: returned(previous) }
         }
         Body::Command(kv::Answer::Delete { succeeded: false, previous, .. }) => {
             Answer::Refused { previous: previous_state(previous) }

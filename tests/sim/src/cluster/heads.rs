@@ -30,6 +30,10 @@ impl Cluster {
         self.inner.head_room.set(room);
     }
 
+    pub(crate) fn varies_heads(&self) -> bool {
+        matches!(self.inner.head_room.get(), HeadRoom::Varying)
+    }
+
     pub(super) fn limit_heads(&self, env: &SimEnv, budget: &MemoryBudget) {
         match self.inner.head_room.get() {
             HeadRoom::OfCache => {}
