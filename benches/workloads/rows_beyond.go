@@ -87,7 +87,7 @@ func rateRow(name, title string, run func(*trial) (sample, error)) row {
 		after, afterErr := diskReads(t.dir)
 		s.Reads = float64(after-before) / float64(max(1, s.Calls))
 		s.Note += fmt.Sprintf(", %d leader changes, cache %s, heads %s", metric(changes)-changesBefore,
-			formatBytes(metric("distribkv_block_cache_size_bytes")), formatBytes(metric("distribkv_heads_bytes")))
+			formatBytes(metric("distribkv_block_cache_size_bytes")), formatBytes(metric("distribkv_heads_size_bytes")))
 		return s, cmp.Or(err, beforeErr, afterErr)
 	}
 	return r

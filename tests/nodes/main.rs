@@ -37,6 +37,7 @@ mod expiry;
 mod failure_calls;
 mod finalization;
 mod footprint;
+mod heads;
 mod health_tools;
 mod help;
 mod http2;

@@ -10,6 +10,7 @@ use distribkv::wire::v1::{self, Condition, Operation, TxnRequest};
 
 use super::{assert_all_ok, concurrently};
 use crate::footprint::status_of;
+use crate::heads::{fill_memory, store_many_keys};
 use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::small_disk::SmallDisk;
 use crate::processes::wait::{WAIT, wait_until};
@@ -35,13 +36,12 @@ const LONG: Duration = Duration::from_secs(120);
 struct Nodes {
     cluster: Cluster,
     cgroup: Cgroup,
-    bytes_max: u64,
 }
 
 impl Nodes {
     fn new(count: u32) -> Option<Self> {
         let cgroup = Cgroup::or_skip(Limit::MemoryBytes, MEMORY_BYTES)?;
-        Some(Self { cluster: Cluster::new(count, &[]), cgroup, bytes_max: MEMORY_BYTES })
+        Some(Self { cluster: Cluster::new(count, &[]), cgroup })
     }
 
     fn use_profile(&mut self, id: u32, settings: &str) {
@@ -97,7 +97,7 @@ impl Nodes {
         let process = self.cluster.node(1).process().id();
         let peak = status_of(process, "VmHWM:").saturating_sub(status_of(process, "RssFile:")) << 10;
         println!("peak after {what}: {} MiB", peak >> 20);
-        assert!(peak < self.bytes_max, "{what} took {} MiB", peak >> 20);
+        assert!(peak < MEMORY_BYTES, "{what} took {} MiB", peak >> 20);
     }
 }
 
@@ -163,13 +163,15 @@ async fn comparisons_appends_and_renewals_stay_within_the_memory() {
     let Some(mut nodes) = Nodes::new(1) else { return };
     nodes.start_small();
     nodes.fill(1).await.close().await;
+    store_many_keys(&nodes.cluster).await;
     nodes.cluster.kill(1);
     nodes.start_small();
     let clerk = nodes.clerk(1).await;
+    fill_memory(&nodes.cluster).await;
     on_all(&clerk, comparisons).await;
     on_all(&clerk, |shard| comparisons(shard).then([Operation::put(key_of(shard, "tag"), "")])).await;
     nodes.assert_within_memory("the comparisons");
-    // The caches are full now.
+    fill_memory(&nodes.cluster).await;
     on_all(&clerk, appends).await;
     nodes.assert_within_memory("the Appends");
     let renew = |clerk: Clerk, key| async move { clerk.set_ttl(key, Duration::from_secs(3600)).await };
@@ -185,6 +187,7 @@ async fn write_log(nodes: &mut Nodes, kvserver: &Path, txns: usize) -> Vec<u64> 
     nodes.use_profile(1, "log_segments_max = 2\n");
     nodes.cluster.start(1);
     nodes.fill(1).await.close().await;
+    store_many_keys(&nodes.cluster).await;
     nodes.cluster.kill(1);
     nodes.start_large(1);
     nodes.cluster.wait_until_ready(1).await;
@@ -253,6 +256,8 @@ async fn a_small_follower_applies_the_entries_of_a_large_leader() {
     nodes.start_large(2);
     nodes.start_large(3);
     let clerk = nodes.fill(2).await;
+    store_many_keys(&nodes.cluster).await;
+    fill_memory(&nodes.cluster).await;
     for shard in SHARDS {
         let line = format!("transfer {shard} 2");
         wait_until("a large node leads", async || nodes.cluster.kvctl(&line).await.code == Some(0)).await;
@@ -275,9 +280,6 @@ async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
     let Some(disk) = SmallDisk::or_skip(2 << 30) else { return };
     let Some(mut nodes) = Nodes::new(3) else { return };
     nodes.cluster.node_mut(1).data_dir = disk.path().join("node");
-    // The manual asks for 8 MiB for each shard beyond `memory_bytes`. The queued entries get half of that.
-    nodes.bytes_max += 48 * (4 << 20);
-    nodes.cgroup.set(nodes.bytes_max);
     for node in &mut nodes.cluster.nodes {
         node.flags = "--shards 48".into();
     }
@@ -290,8 +292,6 @@ async fn a_follower_of_many_shards_queues_few_entries_for_a_full_disk() {
     wait_until("node 1 hands over", async || !nodes.cluster.leaders(2).await.contains(&1)).await;
     put_large(&clerk, &Vec::from_iter((0..PUTS).map(|number| number.to_string()))).await;
     nodes.assert_within_memory("the puts");
-    nodes.bytes_max += 48 * (4 << 20);
-    nodes.cgroup.set(nodes.bytes_max);
     fs::remove_file(filler).expect("the file exists");
     let has_all = async || {
         let status = nodes.cluster.node(1).cluster().status(v1::StatusRequest {}).await;

@@ -6,6 +6,7 @@ use tonic::Code;
 use v1::shard_operation::Operation;
 
 use crate::footprint::status_of;
+use crate::heads::{fill_memory, store_many_keys};
 use crate::processes::cgroup::{Cgroup, Limit};
 use crate::processes::stored::lane_files;
 use crate::processes::{Cluster, Node, SHARDS, key_of, put, web};
@@ -84,6 +85,8 @@ async fn a_node_holds_the_answers_of_idle_sessions_and_restarts() {
     for key in &keys {
         cluster.node(1).kv().put(put(key, vec![7; MIB])).await.expect("it fits");
     }
+    store_many_keys(&cluster).await;
+    fill_memory(&cluster).await;
     let answered = fill_shares(cluster.node(1), &keys, 40).await;
     assert_eq!(answered.len(), 16);
     // The first start replays the log. The second one opens tables, and has no key in memory.
@@ -92,6 +95,7 @@ async fn a_node_holds_the_answers_of_idle_sessions_and_restarts() {
         cluster.kvctl(command).await.assert_prints(&[]);
         cluster.kill(1);
         start(&mut cluster, &cgroup).await;
+        fill_memory(&cluster).await;
         for request in &answered {
             cluster.node(1).kv().shard_batch(request.clone()).await.expect("a resend passes");
         }
