@@ -10,7 +10,6 @@ use std::rc::Rc;
 use distribkv_base::ids::ShardId;
 use distribkv_env::{Env, Instant};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::kv::Steps;
 
 use crate::route::place::GroupKind;
 use crate::storage::files::SharedTable;
@@ -20,6 +19,8 @@ use crate::storage::shared::Shared;
 /// The most shards of a core that read at once, and the size of a read. Decoding it takes about 0.5 ms.
 const TASKS_MAX: usize = 4;
 const READ_BYTES_MAX: usize = 1 << 20;
+/// A longer block has a single row, which is not worth its read.
+const BLOCK_BYTES_MAX: u32 = 32 << 10;
 /// A miss costs as much as this number of blocks in order.
 const MISS_BLOCKS: u64 = 8;
 /// The first misses predict little, because the keys may be few. They must cost this fraction of the reading.
@@ -123,8 +124,7 @@ async fn read_part<E: Env>(shared: &Shared<E>, shard: ShardId, SharedTable { fil
     let mut handles: Vec<BlockHandle> = Vec::new();
     let mut bytes = 0;
     for handle in (first..index.blocks()).map(|number| index.handle(number)) {
-        // A large block has a single row, which is not worth its read.
-        let is_usable = Steps::outlasts_step(&handle) && !index.is_lost();
+        let is_usable = handle.length <= BLOCK_BYTES_MAX && !index.is_lost();
         if !is_usable || bytes + handle.length as usize > READ_BYTES_MAX {
             break;
         }
