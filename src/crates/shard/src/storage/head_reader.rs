@@ -21,10 +21,10 @@ const TASKS_MAX: usize = 4;
 const READ_BYTES_MAX: usize = 1 << 20;
 /// A longer block has a single row, which is not worth its read.
 const BLOCK_BYTES_MAX: u32 = 32 << 10;
-/// A miss costs as much as this number of blocks in order.
-const MISS_BLOCKS: u64 = 8;
+/// A miss costs at least as much as this number of blocks in order. On a virtual disk, it is about five.
+const MISS_BLOCKS: u64 = 3;
 /// The first misses predict little, because the keys may be few. They must cost this fraction of the reading.
-const SAMPLE_SHARE: u64 = 4;
+const SAMPLE_SHARE: u64 = 12;
 
 #[derive(Default)]
 pub(super) struct HeadReader {
