@@ -96,7 +96,7 @@ async fn puts_read_no_block_after_flushes_or_a_restart_and_each_get_counts_once(
     assert_eq!(metric(&cluster, HITS).await + metric(&cluster, MISSES).await, 3);
 }
 
-/// Node 3 runs `third`.
+/// Node 1 loses its directory once, and node 3 runs `third`.
 async fn kill_under_load(third: &Path) {
     let mut cluster = Cluster::with_small_files(3, SMALL_CACHE, &[]);
     let start = |cluster: &mut Cluster, id| {
@@ -111,7 +111,12 @@ async fn kill_under_load(third: &Path) {
     load(&cluster, KEYS).await;
     let arguments = format!("{KEYS} --workload mixed:30 --timeout 30s");
     let audited = AuditedLoad::start(&cluster.addresses(), arguments.split(' ')).await;
-    for ids in [&[1][..], &[3], &[1, 2, 3]] {
+    cluster.wipe(1);
+    cluster.start_with(1, "--recover");
+    cluster.wait_until_ready(1).await;
+    cluster.wait_until_recovered(1).await;
+    wait_for_heads(&cluster).await;
+    for ids in [&[3][..], &[1, 2, 3]] {
         for &id in ids {
             cluster.kill(id);
         }
@@ -122,7 +127,6 @@ async fn kill_under_load(third: &Path) {
     }
     audited.stop_and_check().await;
     cluster.wait_until_converged().await;
-    wait_for_heads(&cluster).await;
 }
 
 #[tokio::test]
