@@ -37,10 +37,9 @@ type options struct {
 	soakKillInterval time.Duration
 	soakRate         int
 
-	pause            bool
-	dataSets         string
-	loadOnly         bool
-	overwriteInOrder bool
+	pause    bool
+	dataSets string
+	loadOnly bool
 
 	archiveDir string
 	weed       string
@@ -150,8 +149,6 @@ func (o *options) addDataSetFlags() {
 	flag.BoolVar(&o.pause, "pause", false, "stop the waiting kvservers of a pair; the set beyond always does")
 	flag.StringVar(&o.dataSets, "data-sets", "", "existing `directory` that keeps the data of the set beyond")
 	flag.BoolVar(&o.loadOnly, "load-only", false, "run no rows, but load their missing --data-sets")
-	flag.BoolVar(&o.overwriteInOrder, "overwrite-in-order", false,
-		"before overwritten-*, put each key once in order, which is quicker than random keys")
 }
 
 // addServers adds those that have a path.

@@ -189,9 +189,6 @@ func startOverwritten(t *trial) error {
 	if err := startShared(t); err != nil {
 		return err
 	}
-	if t.opts.overwriteInOrder {
-		return preload(deepClerk + " --keys # --seed 2")(t)
-	}
 	return t.overwrite(t.size)
 }
 
