@@ -1,7 +1,7 @@
 //! The cache of a core: verified blocks of runs, and uncompressed values. A request pins what it needs until
 //! it is served.
 //!
-//! [`Heads`] outrank blocks, and blocks outrank values, because each serves more keys for its size. All enter
+//! Heads outrank blocks, and blocks outrank values, because each serves more keys for its size. All enter
 //! the cache while they are written, so that it is warm when their files are installed.
 //!
 //! Invariants:
