@@ -1,6 +1,6 @@
 """Checks the calls of all Clerks on one cluster against their promises.
 
-A key has one kind of write, and each written mark is unique. The history ends with a read of each key.
+A key is a log, a counter or a register. Each mark is unique. The history ends with a read of each key.
 """
 
 import math
@@ -15,6 +15,7 @@ UNAVAILABLE = "unavailable"
 UNAUTHENTICATED = "unauthenticated"
 # That of `put_with_ttl` in the workers.
 TTL_SECONDS = 1
+APPENDS = {"append", "cancelled_append", "txn"}
 
 
 @dataclass
@@ -35,8 +36,9 @@ class Call:
         return self.ended < math.inf
 
     def precedes(self, other: "Call") -> bool:
-        """A write with an unknown outcome precedes nothing, because it may be executed later."""
-        return self.outcome == OK and self.ended < other.started
+        """A write with an unknown outcome precedes only the later writes of its own Clerk."""
+        is_ordered = self.outcome == OK or (self.client == other.client and other.operation != "get")
+        return is_ordered and self.ended < other.started
 
     def may_affect(self, other: "Call") -> bool:
         return self.outcome in (OK, UNKNOWN) and self.started < other.ended
@@ -50,16 +52,18 @@ def violations(history: list[Call]) -> Iterator[str]:
         for call in gets:
             if call.has_ended and call.outcome == UNKNOWN:
                 yield f"a read with an unknown outcome: {call}"
-        match writes[0].operation if writes else "put":
-            case "append":
-                yield from check_log(writes, reads)
-            case "increment":
-                yield from check_counts(writes, reads)
-            case "put":
-                yield from check_counts(writes, [])
-                yield from check_values(writes, reads, math.inf)
-            case _:
-                yield from check_values(writes, reads, TTL_SECONDS)
+        operations = {write.operation for write in writes}
+        if operations & APPENDS:
+            yield from check_log(writes, reads)
+        elif "increment" in operations:
+            yield from check_counts(writes, reads)
+        elif "put_with_ttl" in operations:
+            yield from check_values(writes, reads, TTL_SECONDS)
+        elif "delete" in operations:
+            yield from check_deletes(writes, reads)
+        else:
+            yield from check_counts(writes, [])
+            yield from check_values(writes, reads, math.inf)
 
 
 def marks_of(log: str) -> list[str]:
@@ -98,6 +102,18 @@ def check_counts(writes: list[Call], reads: list[Call]) -> Iterator[str]:
         if call.operation != "get" and copies[call.result] > 1:
             yield f"the answer of another write: {call}"
     yield from check_order(counts)
+    yield from check_late_writes(writes, counts)
+
+
+def check_late_writes(writes: list[Call], counts: list[tuple[Call, int]]) -> Iterator[str]:
+    """The next acknowledged write of a Clerk has counted its unknown ones, or they are never applied."""
+    for unknown in (write for write in writes if write.outcome == UNKNOWN):
+        if later := [write for write in writes if write.outcome == OK and unknown.precedes(write)]:
+            fence = min(later, key=lambda write: write.ended)
+            remaining = [write for write in writes if write is not fence and not write.precedes(fence)]
+            for call, count in counts:
+                if count > int(fence.result) + sum(write.may_affect(call) for write in remaining):
+                    yield f"counts a late write: {call}"
 
 
 def check_order(counts: list[tuple[Call, int]]) -> Iterator[str]:
@@ -110,11 +126,29 @@ def check_order(counts: list[tuple[Call, int]]) -> Iterator[str]:
             yield f"out of order: {call}"
 
 
-def check_values(puts: list[Call], reads: list[Call], ttl: float) -> Iterator[str]:
+def check_deletes(writes: list[Call], reads: list[Call]) -> Iterator[str]:
+    """A delete is also a read, because it returns the previous value."""
+    deletes = [write for write in writes if write.operation == "delete" and write.outcome == OK]
+    for mark, copies in Counter(delete.result for delete in deletes).items():
+        if mark and copies > 1:
+            yield f"deleted more than once: {mark}"
+    yield from check_values(writes, reads + deletes, math.inf)
+
+
+def check_values(writes: list[Call], reads: list[Call], ttl: float) -> Iterator[str]:
+    def applied_by(write: Call) -> float:
+        seen = [read.ended for read in reads if read.result == write.mark]
+        return min([*seen, write.ended if write.outcome == OK else math.inf])
+
+    applied = [(write, applied_by(write)) for write in writes]
+    replaced = [
+        (write, min((at for later, at in applied if write.precedes(later)), default=math.inf))
+        for write in writes
+    ]
     for read in reads:
-        latest = max((put for put in puts if put.precedes(read)), key=lambda put: put.started, default=None)
-        current = [put for put in puts if put.may_affect(read) and not (latest and put.precedes(latest))]
-        if read.result and read.result not in [put.mark for put in current]:
+        current = [it for it, at in replaced if it is not read and it.may_affect(read) and at >= read.started]
+        if read.result and read.result not in [write.mark for write in current]:
             yield f"a stale or unwritten value: {read}"
-        if not read.result and latest and all(read.ended < put.started + ttl for put in current):
+        may_be_gone = any(it.operation == "delete" or read.ended >= it.started + ttl for it in current)
+        if not read.result and not may_be_gone and any(at < read.started for _, at in applied):
             yield f"lost, or expired early: {read}"

@@ -4,7 +4,7 @@ import pytest
 
 from .checker import Call, violations
 
-# A call is OPERATION MARK OUTCOME [RESULT]. One follows the other, 0.4 s later.
+# A call is [CLIENT:]OPERATION MARK OUTCOME [RESULT]. One follows the other, 0.4 s later.
 BROKEN = [
     ("applied more than once", "append a; ok 1, get - ok a;a;"),
     ("applied more than once", "append a; outcome_unknown, get - ok a;a;"),
@@ -23,11 +23,30 @@ BROKEN = [
     ("a stale or unwritten value", "put a unavailable, get - ok a"),
     ("lost, or expired early", "put_with_ttl a ok 1, get - ok a, get - ok"),
     ("a read with an unknown outcome", "get - outcome_unknown"),
+    ("a stale or unwritten value", "put a outcome_unknown, put b ok 1, get - ok a"),
+    ("a stale or unwritten value", "put a outcome_unknown, put b ok 1, B:put c ok 2, B:get - ok a"),
+    ("a stale or unwritten value", "put a outcome_unknown, put b outcome_unknown, get - ok b, get - ok a"),
+    ("out of order", "append a; outcome_unknown, append b; ok 1, get - ok b;a;"),
+    ("out of order", "append a; outcome_unknown, append b; outcome_unknown, get - ok b;a;"),
+    ("out of order", "cancelled_append a; outcome_unknown, txn b; ok 1, get - ok b;a;"),
+    ("counts a late write", "increment - outcome_unknown, increment - ok 1, get - ok 2"),
+    ("counts a late write", "increment - outcome_unknown, increment - ok 1, B:get - ok 1, B:get - ok 2"),
+    ("applied more than once", "txn a; ok 1, get - ok a;a;"),
+    ("a stale or unwritten value", "put a ok 1, delete - ok a, get - ok a"),
+    ("a stale or unwritten value", "put a outcome_unknown, delete - ok, get - ok a"),
+    ("deleted more than once", "put a ok 1, delete - ok a, B:delete - ok a"),
+    ("lost, or expired early", "put a ok 1, delete - ok"),
+    ("lost, or expired early", "put a ok 1, delete - unavailable, get - ok"),
+    ("lost, or expired early", "delete - outcome_unknown, put a ok 1, get - ok"),
 ]
 CORRECT = [
-    "append a; outcome_unknown, append b; outcome_unknown, append c; ok 1, get - ok c;a;",
-    "increment - outcome_unknown, increment - unavailable, increment - ok 1, get - ok 2",
-    "put a outcome_unknown, put b ok 1, get - ok a",
+    "append a; outcome_unknown, append b; outcome_unknown, B:append c; ok 1, get - ok c;a;",
+    "append a; outcome_unknown, append b; outcome_unknown, txn c; ok 2, get - ok a;c;",
+    "increment - outcome_unknown, increment - unavailable, B:increment - ok 1, get - ok 2",
+    "put a outcome_unknown, B:put b ok 1, get - ok a",
+    "put a outcome_unknown, put b unavailable, get - ok, get - ok a",
+    "delete - outcome_unknown, B:put a ok 1, get - ok",
+    "put a ok 1, delete - ok a, delete - ok, put b ok 1, get - ok b",
     "put_with_ttl a ok 1, get - ok a, get - ok a, get - ok",
 ]
 
@@ -35,8 +54,9 @@ CORRECT = [
 def broken_rules(history: str) -> list[str]:
     calls = []
     for index, text in enumerate(history.split(", ")):
-        operation, mark, *outcome = text.split()
-        calls.append(Call("client", operation, "key", mark, 0.4 * index, 0.4 * index + 0.1, *outcome))
+        client, _, call = text.rpartition(":")
+        operation, mark, *outcome = call.split()
+        calls.append(Call(client, operation, "key", mark, 0.4 * index, 0.4 * index + 0.1, *outcome))
     return [violation.partition(":")[0] for violation in violations(calls)]
 
 
