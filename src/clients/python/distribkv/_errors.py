@@ -22,6 +22,8 @@ class ErrorKind(enum.Enum):
     CLOSED = "closed"
     FORKED = "forked"
     PARTIAL = "partial"
+    LOCK_BUSY = "lock_busy"
+    LOCK_LOST = "lock_lost"
 
 
 class Error(Exception):
@@ -106,6 +108,18 @@ class ForkedError(Error):
     """This process was forked after a Clerk had connected."""
 
     kind = ErrorKind.FORKED
+
+
+class LockBusyError(Error):
+    """Another holder has the lock."""
+
+    kind = ErrorKind.LOCK_BUSY
+
+
+class LockLostError(Error):
+    """The lock is no longer held."""
+
+    kind = ErrorKind.LOCK_LOST
 
 
 class PartialError(Error):
