@@ -21,16 +21,19 @@ const TASKS_MAX: usize = 4;
 const READ_BYTES_MAX: usize = 1 << 20;
 /// A longer block has a single row, which is not worth its read.
 const BLOCK_BYTES_MAX: u32 = 32 << 10;
-/// A miss costs at least as much as this number of blocks in order. On a virtual disk, it is about five.
-const MISS_BLOCKS: u64 = 3;
+/// A miss costs at least as much as this number of blocks in order. On a virtual disk, it is two to four.
+const MISS_BLOCKS: u64 = 2;
 /// The first misses predict little, because the keys may be few. They must cost this fraction of the reading.
-const SAMPLE_SHARE: u64 = 12;
+const SAMPLE_SHARE: u64 = 24;
+/// After a replay, the reader rests for this fraction of its time, while other cores finish theirs.
+const REST_SHARE: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct HeadReader {
     /// The blocks that were left to read at the last check.
     pub(super) pending_blocks: u64,
     rests_until: Instant,
+    replay_began: Option<Instant>,
 }
 
 /// The replay of all shards of a core, in entries.
@@ -66,6 +69,11 @@ impl HeadReader {
         {
             replay.applied += group.state.applied().0.saturating_sub(group.stored().table_end().0);
             replay.remaining += group.raft.commit().0.saturating_sub(group.state.applied().0);
+        }
+        if replay.remaining > 0 {
+            self.replay_began.get_or_insert(now);
+        } else if let Some(began) = self.replay_began.take() {
+            self.rests_until = self.rests_until.max(now + now.since(began) / REST_SHARE);
         }
         let may_read = now >= self.rests_until
             && (replay.remaining == 0
@@ -156,6 +164,8 @@ mod tests {
         let waits =
             |applied, remaining, misses| Replay { applied, remaining }.is_quicker_with_heads(misses, 800_000);
         assert!(waits(100, 3000, 30_000));
+        assert!(waits(950, 12_500, 45_000));
+        assert!(!waits(420, 6400, 20_000), "its misses cost less than the heads");
         assert!(!waits(100, 200, 30_000), "it ends soon");
         assert!(!waits(10, 3000, 3000), "the keys may be few");
     }
