@@ -31,9 +31,11 @@ var (
 	mergedData = &dataSet{name: "merged", values: "256", fill: loadAndMerge}
 	mixedData  = &dataSet{name: "mixed", values: "256:9,1024:1", fill: loadAndMerge}
 	tinyData   = &dataSet{name: "tiny", values: "16", fill: loadAndMerge}
-	// Every clone of this set replays the same log.
+	// Every clone of these sets replays the same log.
 	killedData = &dataSet{name: "killed", values: "256", parent: mergedData,
 		fill: func(t *trial) error { return t.overwrite(t.size / 20) }}
+	backlogData = &dataSet{name: "backlog", values: "256", parent: mergedData,
+		fill: func(t *trial) error { return t.overwrite(t.size / 8) }}
 )
 
 func beyondScenarios() []scenario {
@@ -42,6 +44,7 @@ func beyondScenarios() []scenario {
 	increment := rateRow("increment", "increments of hot keys", func(t *trial) (sample, error) {
 		return t.runBeyond("increment", hotKeys, batchSpans)
 	})
+	restart := row{name: "restart", title: "restart after a kill", cost: costRestart, run: restartKilled}
 	return []scenario{
 		beyond("merged", "", scenario{data: mergedData, followers: 2, load: startShared, keepsServers: true},
 			put, get, a, b, rateRow("ycsb-e", "YCSB E", scans), increment,
@@ -55,8 +58,9 @@ func beyondScenarios() []scenario {
 		beyond("100m", " of 16 B, one node of 1 GiB",
 			scenario{data: tinyData, size: 100_000_000, memoryMiB: 1024, load: startShared, keepsServers: true},
 			put, b),
-		beyond("killed", "", scenario{data: killedData, followers: 2},
-			row{name: "restart", title: "restart after a kill", cost: costRestart, run: restartKilled}),
+		beyond("killed", "", scenario{data: killedData, followers: 2}, restart),
+		beyond("backlog", ", profile throughput",
+			scenario{data: backlogData, followers: 2, args: "--profile throughput"}, restart),
 		// Each run needs fresh nodes, whose caches have not served the shards of the last node.
 		beyond("cold", "", scenario{data: mergedData, followers: 2, load: startWarm},
 			rateRow("follower", "puts while a follower restarts", coldFollower),
@@ -66,7 +70,7 @@ func beyondScenarios() []scenario {
 
 func beyond(prefix, condition string, s scenario, rows ...row) scenario {
 	s.size, s.memoryMiB = cmp.Or(s.size, 10_000_000), cmp.Or(s.memoryMiB, beyondMemoryMiB)
-	s.args = "--cores 1 --no-pin"
+	s.args += " --cores 1 --no-pin"
 	for _, r := range rows {
 		r.name, r.title, r.oursOnly = prefix+"-"+r.name, r.title+", # keys"+condition, true
 		s.rows = append(s.rows, r)
