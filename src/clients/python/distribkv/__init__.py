@@ -33,6 +33,7 @@ from ._errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from ._lock import AsyncLock, Lock
 from ._options import Tls
 from ._types import (
     Append,
@@ -55,6 +56,7 @@ __all__ = [
     "Append",
     "AppendResult",
     "AsyncClerk",
+    "AsyncLock",
     "Clerk",
     "ClosedError",
     "Condition",
@@ -68,6 +70,7 @@ __all__ = [
     "InvalidRequestError",
     "KeyValue",
     "LimitExceededError",
+    "Lock",
     "LockBusyError",
     "LockLostError",
     "NoSpaceError",
