@@ -12,7 +12,7 @@ const (
 	firstDelay          = 5 * time.Millisecond
 	delayDoublingsMax   = 7
 	timeoutDoublingsMax = 3
-	retryAfterMax       = 2 * time.Second
+	retryAfterMax       = 10 * time.Second
 )
 
 // A backoff paces the attempts of one request.
@@ -32,7 +32,7 @@ func (b *backoff) delay(f *failure) time.Duration {
 	if f.code == codes.DeadlineExceeded {
 		b.timeouts++
 	}
-	return max(longest/2+rand.N(longest/2), min(f.retryAfter, retryAfterMax))
+	return max(longest/2+rand.N(longest/2), f.retryAfter)
 }
 
 func (b *backoff) wait(ctx context.Context, f *failure) { sleep(ctx, b.delay(f)) }

@@ -18,4 +18,4 @@ go run ./internal/generate --check
 # The versions are those of tests/clients/etcd_go, so this reuses its analysis of gRPC.
 go vet ./...
 # The race detector needs its own build of every package, which is faster without optimization.
-KVSERVER=$kvserver go test -race -gcflags='all=-N -l -dwarf=false' -vet=off -count=1 -timeout=8m .
+KVSERVER=$kvserver go test -race -gcflags='all=-N -l -dwarf=false' -vet=off -count=1 -parallel=8 -timeout=8m .

@@ -16,19 +16,18 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
-	"fmt"
-	"net"
-	"os"
-	"strings"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"distribkv.example/distribkv/internal/wire"
 )
 
 // Config has the settings of a [Clerk]. Only Endpoints is required.
 type Config struct {
 	// Endpoints are the addresses of some nodes or of a proxy, as host:port. They define the cluster.
+	// Each may be a list with commas, and may have http:// or https://. The latter turns on TLS for all.
 	Endpoints []string
 	// TLS encrypts all connections, and may have a client certificate. See [LoadTLS].
 	TLS *tls.Config
@@ -40,38 +39,11 @@ type Config struct {
 	AttemptTimeout time.Duration
 	// SessionTTL is how long a shard keeps an answer for a retry: 1 s to 1 h. The default is 60 s.
 	SessionTTL time.Duration
-}
-
-// LoadTLS reads PEM files. With an empty caFile, it trusts the system's authorities. With an empty certFile
-// and keyFile, the client has no certificate.
-func LoadTLS(caFile, certFile, keyFile string) (*tls.Config, error) {
-	config := &tls.Config{}
-	if caFile != "" {
-		authorities, err := os.ReadFile(caFile)
-		if err != nil {
-			return nil, fmt.Errorf("distribkv: cannot read the CA: %w", err)
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(authorities) {
-			return nil, fmt.Errorf("distribkv: %s contains no certificate in PEM format", caFile)
-		}
-	}
-	if certFile != "" || keyFile != "" {
-		certificate, err := tls.LoadX509KeyPair(certFile, keyFile)
-		if err != nil {
-			return nil, fmt.Errorf("distribkv: cannot load %q with the key %q: %w", certFile, keyFile, err)
-		}
-		config.Certificates = []tls.Certificate{certificate}
-	}
-	return config, nil
+	// Logger gets retries, lost nodes and adopted clusters, but no key, value or secret. The default is none.
+	Logger *slog.Logger
 }
 
 func (c *Config) validate() error {
-	for _, address := range c.Endpoints {
-		if _, port, _ := net.SplitHostPort(address); port == "" || strings.ContainsAny(address, "/, ") {
-			return invalid("the endpoint %q is not host:port", address)
-		}
-	}
 	switch {
 	case len(c.Endpoints) == 0:
 		return invalid("Config.Endpoints is empty")
@@ -103,9 +75,15 @@ func New(config Config) (*Clerk, error) {
 	config.Timeout = cmp.Or(config.Timeout, 10*time.Second)
 	config.AttemptTimeout = cmp.Or(config.AttemptTimeout, 2*time.Second)
 	config.SessionTTL = cmp.Or(config.SessionTTL, time.Minute)
-	config.TLS = config.TLS.Clone()
-	if err := config.validate(); err != nil {
+	config.Logger = cmp.Or(config.Logger, slog.New(slog.DiscardHandler))
+	addresses, isSecure, err := parseEndpoints(config.Endpoints)
+	if err = cmp.Or(err, config.validate()); err != nil {
 		return nil, err
+	}
+	config.Endpoints = addresses
+	config.TLS = config.TLS.Clone()
+	if isSecure && config.TLS == nil {
+		config.TLS = &tls.Config{}
 	}
 	c := &Clerk{config: config}
 	c.pool = newPool(&c.config)
@@ -114,6 +92,14 @@ func New(config Config) (*Clerk, error) {
 	c.table.Store(c.newTable(identity{}, []*shard{{lastSlot: slots - 1}}))
 	c.tasks.Go(c.refreshAddresses)
 	return c, nil
+}
+
+// Ping checks the connection and the login with a request to one node, which it retries like a read. It needs
+// no permission on a key, and does not show that each shard has a leader.
+func (c *Clerk) Ping(ctx context.Context) error {
+	q := query{clerk: c}
+	_, err := q.run(ctx, wire.Cluster_Shards, "", nil)
+	return err
 }
 
 // Close interrupts the calls in progress, and closes the sessions and connections. It waits for at most

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"iter"
 	"math"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -13,7 +12,7 @@ import (
 
 // realClerk returns a Clerk of the shared cluster, and a function that runs an operation which must not fail.
 func realClerk(t *testing.T) (*Clerk, func(Op) Result) {
-	clerk := newClerk(t, Config{}, os.Getenv("ENDPOINT"))
+	clerk := newClerk(t, Config{}, clusterEndpoint(t))
 	return clerk, func(op Op) Result {
 		t.Helper()
 		results, err := clerk.Do(t.Context(), op)

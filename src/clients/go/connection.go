@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/url"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -45,7 +46,7 @@ type connection struct {
 	socket    *socket
 	login     login
 	hasServed atomic.Bool // a shard has answered on it
-	// certificate has the credential of requests without a token, if the connection has a client certificate.
+	// certificate has the credential of requests without a token, if the server has asked for one.
 	certificate atomic.Value
 }
 
@@ -56,9 +57,9 @@ type request struct {
 }
 
 // connect returns a connection whose server has reported its identity. It sends no password and no key.
-func connect(ctx context.Context, address string, config *Config) (*connection, *failure) {
+func connect(ctx context.Context, address, ip string, config *Config) (*connection, *failure) {
 	timeout := max(config.AttemptTimeout, connectTimeoutMin)
-	tcp, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", address)
+	tcp, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", ip)
 	if err != nil {
 		return nil, unavailable("%v", err)
 	}
@@ -69,45 +70,31 @@ func connect(ctx context.Context, address string, config *Config) (*connection, 
 		return nil, unavailable("%s: %v", address, err)
 	}
 	answer, f := c.invoke(ctx, request{wire.Cluster_Identify, nil, timeout}, "")
-	c.nodeID = answer.Uint(wire.IdentifyResponse_NodeId)
-	c.cluster = identity{
-		clusterID:  answer.Uint(wire.IdentifyResponse_ClusterId),
-		instance:   answer.Uint(wire.IdentifyResponse_Instance),
-		keyspaceID: answer.Uint(wire.IdentifyResponse_KeyspaceId),
-	}
+	c.nodeID, c.cluster = answer.Uint(wire.IdentifyResponse_NodeId), decodeIdentity(answer)
 	if c.cluster.instance != 0 {
 		return c, nil
 	}
 	c.close()
 	switch {
 	case f == nil:
-		return nil, unavailable("%s: the node has not joined its cluster yet", address)
+		f = unavailable("%s: the node has not joined its cluster yet", address)
 	case f.kind == ErrNotFinalized:
-		return nil, f
+	case f.code == codes.Unavailable && c.certificate.Load() == anonymous:
+		// In TLS 1.3 the refusal follows the handshake, so it may appear as a broken pipe.
+		f = unavailable("%s; the server asked for a client certificate, and Config.TLS has no match", f.text)
+	default:
+		f = unavailable("%s", f.text)
 	}
-	return nil, unavailable("%s", f.text)
+	f.method = wire.Cluster_Identify
+	return nil, f
 }
 
-// tlsConfig returns the configuration for this connection, which records its client certificate.
-func (c *connection) tlsConfig() *tls.Config {
-	config := c.config.TLS.Clone()
-	if config == nil {
-		return nil
+func decodeIdentity(answer wire.Message) identity {
+	return identity{
+		clusterID:  answer.Uint(wire.IdentifyResponse_ClusterId),
+		instance:   answer.Uint(wire.IdentifyResponse_Instance),
+		keyspaceID: answer.Uint(wire.IdentifyResponse_KeyspaceId),
 	}
-	if get := config.GetClientCertificate; get != nil {
-		config.GetClientCertificate = func(info *tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			chosen, err := get(info)
-			if chosen != nil && len(chosen.Certificate) > 0 {
-				c.certificate.Store(credential(chosen.Certificate[0]))
-			}
-			return chosen, err
-		}
-	} else if len(config.Certificates) == 1 {
-		c.certificate.Store(credential("the only certificate"))
-	} else if len(config.Certificates) > 1 {
-		c.certificate.Store(credential("the certificate for " + c.address))
-	}
-	return config
 }
 
 func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.ClientConn, error) {
@@ -116,7 +103,7 @@ func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.Clie
 		security = credentials.NewTLS(config)
 	}
 	var isUsed atomic.Bool
-	return grpc.NewClient("passthrough:///"+address,
+	return grpc.NewClient("passthrough:///"+url.PathEscape(address),
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 			if isUsed.Swap(true) {
 				return nil, errors.New("the connection has ended")
@@ -162,6 +149,12 @@ func (c *connection) invoke(ctx context.Context, r request, token string) (wire.
 	if watch.Err() != nil && ctx.Err() == nil && f.kind == ErrUnavailable {
 		f.code, f.text = codes.DeadlineExceeded, fmt.Sprintf("no answer within %v", r.timeout)
 	}
+	if f.isUnrouted {
+		f.text = fmt.Sprintf("a proxy or another server has no route for %s: %s", r.method, f.text)
+	} else if f.kind == ErrNotFinalized {
+		f.text = fmt.Sprintf("the node does not serve %s: %s", r.method, f.text)
+	}
+	f.address, f.method = c.address, r.method
 	f.text = c.address + ": " + f.text
 	f.isCanceled = ctx.Err() != nil
 	return nil, f

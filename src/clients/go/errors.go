@@ -35,6 +35,7 @@ var (
 	// ErrInvalidRequest means that the call or the Config is invalid in another way.
 	ErrInvalidRequest = errors.New("distribkv: invalid request")
 	// ErrNotFinalized means that the cluster runs an older version, or that its upgrade is not finalized.
+	// It is also the kind if a proxy has no route for a method.
 	ErrNotFinalized = errors.New("distribkv: upgrade the cluster, and run `kvctl cluster finalize`")
 	// ErrClosed means that the Clerk was closed.
 	ErrClosed = errors.New("distribkv: the Clerk is closed")
@@ -50,8 +51,11 @@ func invalid(format string, values ...any) error {
 type failure struct {
 	kind       error
 	text       string
+	address    string
+	method     string
 	isLost     bool // the attempt may have been executed, or may be executed later
 	isCanceled bool // the Clerk no longer needed the answer
+	isUnrouted bool // a proxy does not know the method
 	code       codes.Code
 	reason     uint64
 	leader     uint64
@@ -70,10 +74,14 @@ func lost(code codes.Code, text string) *failure {
 
 // failureOfStatus applies the rules at the top of kv.proto. Only a node sends the trailer.
 func failureOfStatus(err error, trailer metadata.MD) *failure {
+	code, text := status.Code(err), status.Convert(err).Message()
 	if values := trailer.Get(errorTrailer); len(values) == 1 && wire.Message(values[0]).IsValid() {
-		return decodeFailure(wire.Message(values[0]))
+		return decodeFailure(code, wire.Message(values[0]))
 	}
-	return lost(status.Code(err), status.Convert(err).Message())
+	if code == codes.Unimplemented {
+		return &failure{kind: ErrNotFinalized, code: code, text: text, isUnrouted: true}
+	}
+	return lost(code, text)
 }
 
 // refusalKinds has the codes with which a node guarantees that it did not execute an attempt.
@@ -87,19 +95,20 @@ var refusalKinds = map[codes.Code]error{
 	codes.Unimplemented:      ErrNotFinalized,
 }
 
-func decodeFailure(m wire.Message) *failure {
+func decodeFailure(code codes.Code, m wire.Message) *failure {
+	retryAfterMs := min(m.Uint(wire.Error_RetryAfterMs), milliseconds(retryAfterMax))
 	f := &failure{
 		text:       string(m.Bytes(wire.Error_Message)),
-		code:       codes.Code(m.Uint(wire.Error_Code)),
+		code:       code,
 		reason:     m.Uint(wire.Error_Reason),
 		leader:     m.Uint(wire.Error_Leader),
-		retryAfter: time.Duration(m.Uint(wire.Error_RetryAfterMs)) * time.Millisecond,
+		retryAfter: time.Duration(retryAfterMs) * time.Millisecond,
 	}
 	f.kind = refusalKinds[f.code]
 	switch {
 	case f.kind == nil, f.reason == wire.Reason_OutcomeUnknown:
 		f.kind, f.isLost = ErrUnavailable, true
-	case f.reason == wire.Reason_SequenceForgotten, f.reason == wire.Reason_SequenceReused:
+	case f.reason == wire.Reason_SequenceForgotten:
 		f.isLost = true
 	case f.reason == wire.Reason_SessionExpired:
 		f.kind = ErrUnavailable
@@ -122,15 +131,27 @@ func (f *failure) endsSession() bool {
 
 // blamesNode reports whether another node, or another connection through a proxy, may do better.
 func (f *failure) blamesNode() bool {
+	if f.isUnrouted {
+		return true
+	}
 	if f.reason == wire.Reason_OutcomeUnknown {
 		return f.code == codes.DeadlineExceeded
 	}
 	return f.kind == ErrUnavailable && f.reason != wire.Reason_NotLeader && !f.endsSession() && !f.isCanceled
 }
 
+// unroutedError matches ErrNotFinalized, but omits its advice.
+type unroutedError string
+
+func (e unroutedError) Error() string { return "distribkv: " + string(e) }
+func (e unroutedError) Unwrap() error { return ErrNotFinalized }
+
 func (f *failure) toError(mayBeExecuted bool) error {
 	if mayBeExecuted {
 		return fmt.Errorf("%w: %s", ErrOutcomeUnknown, f.text)
+	}
+	if f.isUnrouted {
+		return unroutedError(f.text)
 	}
 	return fmt.Errorf("%w: %s", f.kind, f.text)
 }

@@ -37,7 +37,7 @@ type fake struct {
 	sessions    map[uint64]*fakeSession
 	opened      uint64
 	requests    map[string][]wire.Message // by method
-	faults      []fault                   // one for each of the next batches
+	faults      []fault                   // one for each of the next batches and scans
 }
 
 type fakeSession struct {
@@ -67,15 +67,23 @@ func loseAnswer(_ context.Context, execute execution) (wire.Message, error) {
 	return nil, status.Errorf(codes.Unavailable, "a proxy lost the answer, with the error %v", err)
 }
 
-func listen(t *testing.T) net.Listener {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+func staySilent(ctx context.Context, _ execution) (wire.Message, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func listen(t *testing.T) net.Listener { return listenAt(t, "127.0.0.1:0") }
+
+func listenAt(t *testing.T, address string) net.Listener {
+	listener, err := net.Listen("tcp", address)
 	wantError(t, err, nil)
 	t.Cleanup(func() { listener.Close() })
 	return listener
 }
 
-func newFake(t *testing.T) *fake {
-	listener := listen(t)
+func newFake(t *testing.T) *fake { return newFakeOn(t, listen(t)) }
+
+func newFakeOn(t *testing.T, listener net.Listener) *fake {
 	f := &fake{address: listener.Addr().String(), outcomesMax: batchCallsMax}
 	f.wipe(1)
 	server := grpc.NewServer(grpc.ForceServerCodecV2(wire.Codec{}), grpc.UnknownServiceHandler(f.serve))
@@ -121,7 +129,7 @@ func (f *fake) serve(_ any, stream grpc.ServerStream) error {
 	handle := func(_ context.Context, execute execution) (wire.Message, error) { return execute() }
 	f.locked(func() {
 		f.requests[method] = append(f.requests[method], body)
-		if method == wire.KV_ShardBatch && len(f.faults) > 0 {
+		if (method == wire.KV_ShardBatch || method == wire.KV_Scan) && len(f.faults) > 0 {
 			handle, f.faults = f.faults[0], f.faults[1:]
 		}
 	})

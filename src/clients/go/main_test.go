@@ -9,17 +9,20 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 	"time"
 )
 
 const clusterLifeMax = 10 * time.Minute
 
-// TestMain starts the cluster of the examples and of the tests named TestCluster.
+// TestMain starts the cluster of the examples and of the tests that call clusterEndpoint.
 func TestMain(m *testing.M) {
 	if os.Getenv("KVSERVER") == "" {
 		fmt.Println("skipping the examples and the cluster tests: set KVSERVER to the path of kvserver")
-		flag.Set("test.skip", "^Example|^TestCluster")
+		// An example cannot skip itself.
+		flag.Parse()
+		flag.Set("test.skip", strings.TrimSuffix("^Example|"+flag.Lookup("test.skip").Value.String(), "|"))
 		m.Run()
 		return
 	}
@@ -32,6 +35,14 @@ func TestMain(m *testing.M) {
 	defer stop()
 	os.Setenv("ENDPOINT", endpoint)
 	m.Run()
+}
+
+// clusterEndpoint returns an address of the shared cluster, or skips the test.
+func clusterEndpoint(t *testing.T) string {
+	if os.Getenv("KVSERVER") == "" {
+		t.Skip("set KVSERVER to the path of kvserver")
+	}
+	return os.Getenv("ENDPOINT")
 }
 
 // startCluster runs `kvserver local` in a directory, and returns when all its nodes listen.

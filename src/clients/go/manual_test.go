@@ -11,6 +11,7 @@ import (
 
 // TestClusterManual runs the programs and commands of proto/go.md outside the checkout, in their order.
 func TestClusterManual(t *testing.T) {
+	plain := clusterEndpoint(t)
 	checkout, err := filepath.Abs("../../..")
 	wantError(t, err, nil)
 	page, err := os.ReadFile(filepath.Join(checkout, "proto/go.md"))
@@ -21,8 +22,7 @@ func TestClusterManual(t *testing.T) {
 	defer stop()
 	plainPart, securePart, _ := strings.Cut(string(page), "## TLS and a login")
 	addresses := regexp.MustCompile(`localhost:1000\d`)
-	text := addresses.ReplaceAllString(plainPart, os.Getenv("ENDPOINT")) +
-		addresses.ReplaceAllString(securePart, secure)
+	text := addresses.ReplaceAllString(plainPart, plain) + addresses.ReplaceAllString(securePart, secure)
 	t.Setenv("KVCTL_ENDPOINTS", secure)
 	t.Setenv("CHECKOUT", checkout)
 
@@ -37,6 +37,15 @@ func TestClusterManual(t *testing.T) {
 		}
 	}
 	want(t, programs, 2)
+
+	// The page has turned on access control.
+	files := filepath.Join(directory, "data/tls")
+	config, err := LoadTLS(files+"/ca.crt", files+"/client.crt", files+"/client.key")
+	wantError(t, err, nil)
+	clerk := newClerk(t, Config{TLS: config, User: "app", Password: "wrong"}, secure)
+	wantError(t, clerk.Ping(t.Context()), ErrUnauthenticated)
+	config.Certificates = nil
+	awaitText(t, newClerk(t, Config{TLS: config}, secure), "client certificate")
 }
 
 // runConsole runs the commands of a block, and compares their output with its other lines.

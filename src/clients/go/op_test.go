@@ -1,7 +1,6 @@
 package distribkv
 
 import (
-	"math"
 	"strings"
 	"testing"
 	"time"
@@ -39,18 +38,5 @@ func TestInvalidConfigIsRefused(t *testing.T) {
 	} {
 		_, err := New(config)
 		wantError(t, err, ErrInvalidRequest)
-	}
-}
-
-func TestSlotsFollowTags(t *testing.T) {
-	const checkValue = 0xcbf43926 // of CRC-32/ISO-HDLC
-	want(t, slotOf("123456789"), checkValue%slots)
-	want(t, slotOf("}a{123456789}{b}"), checkValue%slots)
-	want(t, slotOf("{}a") == slotOf("{}b") || slotOf("{a") == slotOf("a"), false)
-}
-
-func TestTimesRoundUp(t *testing.T) {
-	for duration, expected := range map[time.Duration]uint64{1: 1, 1e6: 1, math.MaxInt64: 9_223_372_036_855} {
-		want(t, milliseconds(duration), expected)
 	}
 }

@@ -1,11 +1,16 @@
 package distribkv
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"distribkv.example/distribkv/internal/wire"
+	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -25,33 +30,45 @@ const (
 // Invariants:
 //   - A connection is used only after it has reported the identity of the home cluster.
 //   - Only an endpoint defines the home cluster, and only while no node of the previous one is connected.
+//     A connection counts until its probe has failed.
 type pool struct {
 	config       *Config
 	ctx          context.Context
 	cancel       context.CancelFunc
-	dials        sync.WaitGroup
-	leaderMissed chan struct{} // signals that a call lacked the table, or a connection to its leader
+	dials        sync.WaitGroup // and probes
+	leaderMissed chan struct{}  // signals that a call lacked the table, or a connection to its leader
 
 	mu          sync.Mutex
 	targets     map[string]*target
 	ready       []*connection       // the oldest first, so a node that has just failed is the last choice
 	users       map[*connection]int // the attempts in progress
+	probes      int                 // in progress; their connections are not in ready
+	warnings    []warning           // logged at unlock
 	admitted    chan struct{}       // closed and replaced when ready grows
 	dialFailure *failure            // the latest one of an endpoint
 	home        identity
 	hasServed   bool      // until then, home may be a node that is left from a lost cluster
 	doubtedAt   time.Time // since when only another cluster answers
+	wasSilent   bool      // an attempt has timed out since ready last grew
+}
+
+type warning struct {
+	event      string
+	attributes []any
 }
 
 // A target is an address that is configured, advertised, or both.
 type target struct {
-	isEndpoint bool
-	nodeID     uint64 // as advertised
-	isDialing  bool
-	isForeign  bool      // its latest dial found another cluster
-	missedAt   time.Time // when a dial last ended without the home cluster
-	dialAfter  time.Time
-	retry      backoff
+	isEndpoint  bool
+	nodeID      uint64 // as advertised
+	isDialing   bool
+	isResolving atomic.Bool
+	isUnserved  bool // its latest dial found a server without Identify
+	isForeign   bool // its latest dial found another cluster
+	dialedAt    time.Time
+	missedAt    time.Time // when a dial last ended without the home cluster
+	dialAfter   time.Time
+	retry       backoff
 }
 
 func newPool(config *Config) *pool {
@@ -69,15 +86,34 @@ func newPool(config *Config) *pool {
 	return p
 }
 
+// unlock logs without the lock, so that a slow handler does not stop all other calls.
+func (p *pool) unlock() {
+	warnings := p.warnings
+	p.warnings = nil
+	p.mu.Unlock()
+	for _, w := range warnings {
+		p.config.Logger.Warn(w.event, w.attributes...)
+	}
+}
+
+func (p *pool) warn(event string, attributes ...any) {
+	p.warnings = append(p.warnings, warning{event, attributes})
+}
+
+func (p *pool) warnLost(conn *connection, f failure) {
+	f.address = conn.address
+	p.warn("node lost", f.attributes()...)
+}
+
 // acquire returns a connection, to the leader if there is one. The caller must release it.
 func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failure) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
+	defer p.unlock()
 	p.retireBroken()
 	if len(p.ready) == 0 {
 		p.dialAll(func(*target) bool { return true })
 		admitted := p.admitted
-		p.mu.Unlock()
+		p.unlock()
 		select {
 		case <-admitted:
 		case <-ctx.Done():
@@ -86,10 +122,7 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 		p.mu.Lock()
 	}
 	if len(p.ready) == 0 {
-		if p.dialFailure != nil {
-			return nil, p.dialFailure
-		}
-		return nil, unavailable("no endpoint has answered yet")
+		return nil, p.explain()
 	}
 	index := slices.IndexFunc(p.ready, func(conn *connection) bool { return conn.nodeID == leader })
 	if index < 0 && leader != 0 {
@@ -99,6 +132,20 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 	conn := p.ready[max(index, 0)]
 	p.users[conn]++
 	return conn, nil
+}
+
+// explain returns why no connection is ready. The failure is final only if no other address may work.
+func (p *pool) explain() *failure {
+	f := *cmp.Or(p.dialFailure, unavailable("no endpoint has answered yet"))
+	for address, t := range p.targets {
+		if !t.isUnserved {
+			f.kind, f.isUnrouted = ErrUnavailable, false
+		}
+		if t.isResolving.Load() {
+			f.text += "; " + address + ": the lookup of the name has not ended"
+		}
+	}
+	return &f
 }
 
 func (p *pool) requestTable() {
@@ -111,16 +158,66 @@ func (p *pool) requestTable() {
 // release ends an attempt, with its failure or nil.
 func (p *pool) release(conn *connection, f *failure) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
+	defer p.unlock()
 	if p.users[conn]--; p.users[conn] == 0 {
 		delete(p.users, conn)
 	}
 	if conn.cluster == p.home && conn.hasServed.Load() {
 		p.hasServed = true
 	}
-	if (f != nil && f.blamesNode()) || !slices.Contains(p.ready, conn) {
+	if !slices.Contains(p.ready, conn) {
 		p.retire(conn)
+	} else if f != nil && f.blamesNode() {
+		p.warnLost(conn, *f)
+		p.retire(conn)
+		if f.code == codes.DeadlineExceeded {
+			p.wasSilent = true
+			p.probeIdle()
+		}
 	}
+}
+
+// probeIdle suspends the idle connections after a silent attempt, because a NAT may have dropped them all.
+// The next attempt dials their addresses, and gets the old or the new connection, whichever answers first.
+func (p *pool) probeIdle() {
+	for index, conn := range slices.Backward(p.ready) {
+		if conn.socket.silence() >= p.config.AttemptTimeout/2 && p.ctx.Err() == nil {
+			p.ready = slices.Delete(p.ready, index, index+1)
+			p.users[conn]++
+			p.probes++
+			p.dials.Go(func() { p.probe(conn) })
+		}
+	}
+}
+
+func (p *pool) probe(conn *connection) {
+	defer p.release(conn, nil)
+	timeout := max(p.config.AttemptTimeout, adoptionGrace)
+	answer, f := conn.invoke(p.ctx, request{wire.Cluster_Identify, nil, timeout}, "")
+	p.mu.Lock()
+	defer p.unlock()
+	p.probes--
+	if decodeIdentity(answer) == p.home {
+		p.admit(conn)
+	} else if f != nil && !f.isCanceled && !p.isReady(conn.address) {
+		p.warnLost(conn, *f)
+	}
+}
+
+func (p *pool) isReady(address string) bool {
+	return slices.ContainsFunc(p.ready, func(conn *connection) bool { return conn.address == address })
+}
+
+// admit takes a connection that has just identified the home cluster, unless its address has one.
+func (p *pool) admit(conn *connection) {
+	if p.isReady(conn.address) {
+		p.retire(conn)
+		return
+	}
+	p.dialFailure, p.doubtedAt, p.wasSilent = nil, time.Time{}, false
+	p.ready = append(p.ready, conn)
+	close(p.admitted)
+	p.admitted = make(chan struct{})
 }
 
 // retire gives a connection no more attempts, and closes it after those in progress.
@@ -138,7 +235,10 @@ func (p *pool) retire(conn *connection) {
 
 func (p *pool) retireBroken() {
 	for _, conn := range slices.Backward(p.ready) {
-		if conn.isBroken() || p.targets[conn.address] == nil {
+		if conn.isBroken() {
+			p.warnLost(conn, failure{code: codes.Unavailable})
+			p.retire(conn)
+		} else if p.targets[conn.address] == nil {
 			p.retire(conn)
 		}
 	}
@@ -146,36 +246,42 @@ func (p *pool) retireBroken() {
 
 func (p *pool) dialAll(isWanted func(*target) bool) {
 	for address, t := range p.targets {
-		isReady := slices.ContainsFunc(p.ready, func(c *connection) bool { return c.address == address })
-		if isWanted(t) && !isReady && !t.isDialing && time.Now().After(t.dialAfter) && p.ctx.Err() == nil {
-			t.isDialing = true
-			p.dials.Go(func() { p.dial(address, t) })
+		isDue := !t.isDialing && time.Now().After(t.dialAfter)
+		if isWanted(t) && isDue && !p.isReady(address) && p.ctx.Err() == nil {
+			t.isDialing, t.dialedAt = true, time.Now()
+			d := dialer{p.config, address, p.home}
+			p.dials.Go(func() { p.dial(d, t) })
 		}
 	}
 }
 
-func (p *pool) dial(address string, t *target) {
-	conn, f := connect(p.ctx, address, p.config)
+func (p *pool) dial(d dialer, t *target) {
+	t.isResolving.Store(true)
+	ips, f := resolve(p.ctx, d.address, p.config)
+	t.isResolving.Store(false)
+	var conn *connection
+	if f == nil {
+		conn, f = d.race(p.ctx, ips)
+	}
 	p.mu.Lock()
-	defer p.mu.Unlock()
+	defer p.unlock()
 	t.isDialing = false
+	t.isUnserved = f != nil && !f.isTransient()
 	t.isForeign = f == nil && conn.cluster != p.home
 	if f != nil || t.isForeign {
 		t.missedAt = time.Now()
 	}
-	if t.isForeign && !(t.isEndpoint && p.adopt(conn.cluster)) {
+	if t.isForeign && !(t.isEndpoint && p.adopt(conn)) {
 		conn.close()
-		f = unavailable("%s: a node of another cluster has this address", address)
+		f = unavailable("%s: a node of another cluster has this address", d.address)
 	}
 	switch {
 	case f == nil:
 		t.retry, t.missedAt = backoff{}, time.Time{}
-		p.dialFailure, p.doubtedAt = nil, time.Time{}
-		p.ready = append(p.ready, conn)
-		close(p.admitted)
-		p.admitted = make(chan struct{})
+		p.admit(conn)
 	case t.isEndpoint:
 		t.dialAfter = time.Now().Add(t.retry.delay(f))
+		f.address = d.address
 		p.dialFailure = f
 	default:
 		t.dialAfter = time.Now().Add(t.retry.delay(f) + advertisedPause)
@@ -183,22 +289,30 @@ func (p *pool) dial(address string, t *target) {
 }
 
 // adopt makes the cluster of an endpoint the home, unless the current home may still exist.
-func (p *pool) adopt(cluster identity) bool {
+func (p *pool) adopt(conn *connection) bool {
 	if len(p.ready) > 0 {
 		return false
 	}
 	if p.doubtedAt.IsZero() {
 		p.doubtedAt = time.Now()
 	}
+	if p.probes > 0 {
+		return false
+	}
 	for _, t := range p.targets {
+		isStuck := t.isDialing && time.Since(t.dialedAt) >= adoptionGrace
 		// An idle Clerk does not dial, so the home cluster may have returned since an old dial.
-		isUnknown := time.Since(t.missedAt) >= adoptionGrace
+		isUnknown := time.Since(t.missedAt) >= adoptionGrace && !isStuck
 		mayReturn := !t.isForeign && time.Since(p.doubtedAt) < adoptionGrace
-		if t.isEndpoint && p.hasServed && (isUnknown || mayReturn) {
+		// A silent connection does not show that its node is gone, so advertised addresses then count too.
+		if (t.isEndpoint || p.wasSilent) && p.hasServed && (isUnknown || mayReturn) {
 			return false
 		}
 	}
-	p.home, p.hasServed = cluster, false
+	if p.home != (identity{}) {
+		p.warn("adopted a new cluster", "endpoint", conn.address, "instance", conn.cluster.instance)
+	}
+	p.home, p.hasServed = conn.cluster, false
 	for _, t := range p.targets {
 		t.isForeign = false
 	}
@@ -208,7 +322,7 @@ func (p *pool) adopt(cluster identity) bool {
 // advertise replaces the advertised addresses. It returns false if they are not those of the home cluster.
 func (p *pool) advertise(cluster identity, nodeIDs map[string]uint64) bool {
 	p.mu.Lock()
-	defer p.mu.Unlock()
+	defer p.unlock()
 	if cluster != p.home {
 		return false
 	}
@@ -228,10 +342,10 @@ func (p *pool) close() {
 	// With the lock, no dial starts after this.
 	p.mu.Lock()
 	p.cancel()
-	p.mu.Unlock()
+	p.unlock()
 	p.dials.Wait()
 	p.mu.Lock()
-	defer p.mu.Unlock()
+	defer p.unlock()
 	for _, conn := range slices.Backward(p.ready) {
 		p.retire(conn)
 	}

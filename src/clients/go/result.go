@@ -70,7 +70,8 @@ func decodeOutcome(kind wire.Field, outcome wire.Message) Result {
 	if response := outcome.Bytes(kind); response != nil {
 		return decodeResponse(kind, response, outcome.Uint(wire.ShardOutcome_Revision))
 	}
-	f := decodeFailure(outcome.Bytes(wire.ShardOutcome_Error))
+	refused := outcome.Bytes(wire.ShardOutcome_Error)
+	f := decodeFailure(codes.Code(refused.Uint(wire.Error_Code)), refused)
 	isAboutValue := f.code == codes.FailedPrecondition && f.reason == wire.Reason_Unspecified
 	if kind == wire.ShardOutcome_Increment && isAboutValue {
 		f.kind = ErrNotAnInteger

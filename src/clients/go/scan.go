@@ -3,7 +3,6 @@ package distribkv
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"iter"
 	"math"
 
@@ -23,7 +22,7 @@ const (
 func (c *Clerk) Scan(ctx context.Context, start, end string, options ...Option) iter.Seq2[KeyValue, error] {
 	merged := merge(options)
 	return func(yield func(KeyValue, error) bool) {
-		s := scanner{clerk: c, settings: merged, start: start, end: end}
+		s := scanner{merged, query{clerk: c}, start, end}
 		for page, err := range s.pages(ctx) {
 			if err != nil {
 				yield(KeyValue{}, err)
@@ -49,7 +48,7 @@ func (c *Clerk) DeletePrefix(ctx context.Context, prefix string) (int, error) {
 		return 0, invalid("an empty prefix would delete all keys")
 	}
 	deleted := 0
-	s := scanner{clerk: c, settings: settings{flags: keysOnly}, start: prefix, end: prefixEnd(prefix)}
+	s := scanner{settings{flags: keysOnly}, query{clerk: c}, prefix, prefixEnd(prefix)}
 	for page, err := range s.pages(ctx) {
 		if err != nil {
 			return deleted, err
@@ -89,9 +88,8 @@ func successor(key string) string {
 
 type scanner struct {
 	settings
-	clerk      *Clerk
+	query
 	start, end string
-	cluster    identity // of the previous page
 }
 
 func (s *scanner) pages(ctx context.Context) iter.Seq2[[]wire.Message, error] {
@@ -120,65 +118,11 @@ func (s *scanner) pages(ctx context.Context) iter.Seq2[[]wire.Message, error] {
 }
 
 func (s *scanner) fetch(ctx context.Context, keys int) (wire.Message, error) {
-	if deadline := s.clerk.deadline(ctx); !deadline.IsZero() {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, deadline)
-		defer cancel()
-	}
 	body := wire.Message{}.
 		AddText(wire.ScanRequest_Start, s.start).
 		AddText(wire.ScanRequest_End, s.end).
 		AddUint(wire.ScanRequest_Limit, uint64(keys)).
 		AddBool(wire.ScanRequest_KeysOnly, s.has(keysOnly)).
 		AddUintIf(s.has(stale), wire.ScanRequest_Consistency, wire.Consistency_Stale)
-	var retry backoff
-	var last *failure
-	for s.clerk.ctx.Err() == nil {
-		if ctx.Err() != nil {
-			return nil, interrupted(ctx.Err(), last, false)
-		}
-		conn, f := s.clerk.pool.acquire(ctx, s.clerk.table.Load().shardOf(s.start).leader.Load())
-		if f != nil {
-			last = f
-			retry.wait(ctx, f)
-			continue
-		}
-		if s.cluster != (identity{}) && s.cluster != conn.cluster {
-			s.clerk.pool.release(conn, nil)
-			return nil, fmt.Errorf("%w: the cluster was replaced during the scan", ErrUnavailable)
-		}
-		if conn.cluster != s.clerk.table.Load().cluster {
-			s.clerk.pool.requestTable()
-		}
-		answer, f := s.attempt(ctx, conn, request{wire.KV_Scan, body, retry.timeout(&s.clerk.config)})
-		switch {
-		case f == nil:
-			s.cluster = conn.cluster
-			return answer, nil
-		case !f.isTransient():
-			return nil, f.toError(false)
-		case ctx.Err() == nil:
-			last = f
-			retry.wait(ctx, f)
-		}
-	}
-	return nil, ErrClosed
-}
-
-// attempt releases conn. The request outlasts ctx, so that callers with short deadlines leave a silent node.
-func (s *scanner) attempt(ctx context.Context, conn *connection, r request) (wire.Message, *failure) {
-	var answer wire.Message
-	done := make(chan *failure, 1)
-	go func() {
-		var f *failure
-		answer, f = conn.call(s.clerk.ctx, r)
-		s.clerk.pool.release(conn, f)
-		done <- f
-	}()
-	select {
-	case f := <-done:
-		return answer, f
-	case <-ctx.Done():
-		return nil, unavailable("no answer yet")
-	}
+	return s.run(ctx, wire.KV_Scan, s.start, body)
 }

@@ -24,6 +24,7 @@ type table struct {
 }
 
 type shard struct {
+	id       uint64
 	lastSlot uint32
 	leader   atomic.Uint64 // a node id; 0: unknown
 	lanes    [len(workersOf)]lane
@@ -77,7 +78,7 @@ func (c *Clerk) loadTable(ctx context.Context, conn *connection, timeout time.Du
 		if info.Uint(wire.ShardInfo_FirstSlot) != nextSlot || last < nextSlot || last >= slots {
 			break
 		}
-		s := &shard{lastSlot: uint32(last)}
+		s := &shard{id: info.Uint(wire.ShardInfo_Shard), lastSlot: uint32(last)}
 		s.leader.Store(info.Uint(wire.ShardInfo_Leader))
 		shards = append(shards, s)
 		nextSlot = last + 1

@@ -26,6 +26,8 @@ type socket struct {
 
 func (s *socket) now() time.Duration { return time.Since(s.openedAt) }
 
+func (s *socket) silence() time.Duration { return s.now() - time.Duration(s.readAt.Load()) }
+
 func (s *socket) Read(buffer []byte) (int, error) {
 	count, err := s.Conn.Read(buffer)
 	s.readAt.Store(int64(s.now()))
@@ -62,7 +64,7 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 func (w *watchdog) expire() {
 	defer w.cancel()
 	for w.Err() == nil {
-		silence := w.socket.now() - time.Duration(w.socket.readAt.Load())
+		silence := w.socket.silence()
 		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
 		// The answer to an attempt that began after the last sent part shows that the link is not the cause.
 		isOvertaken := time.Duration(w.socket.answeredStart.Load()-w.sentAt.Load()) > w.timeout/2

@@ -1,7 +1,6 @@
 package distribkv
 
 import (
-	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -47,11 +46,8 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 
 func TestUploadReportsProgressBeforeItsAnswer(t *testing.T) {
 	f := newFake(t)
-	f.inject(func(ctx context.Context, _ execution) (wire.Message, error) {
-		<-ctx.Done()
-		return nil, ctx.Err()
-	})
-	conn, failed := connect(t.Context(), f.address, &Config{AttemptTimeout: patience})
+	f.inject(staySilent)
+	conn, failed := connect(t.Context(), f.address, f.address, &Config{AttemptTimeout: patience})
 	want(t, failed, nil)
 	defer conn.close()
 	body := wire.Message{}.AddBytes(wire.ShardBatchRequest_Operations, make([]byte, uploadBytes))

@@ -117,6 +117,7 @@ func (w *worker) deliver(calls []*call) {
 		f := w.attempt(&b, retry.timeout(&w.clerk.config))
 		if f != nil && b.mayRetry(f) {
 			w.lastFailure.Store(f)
+			w.logRetry(f)
 			retry.wait(w.ctx, f)
 			continue
 		}
@@ -125,6 +126,17 @@ func (w *worker) deliver(calls []*call) {
 			w.refuse(&b, f)
 			return
 		}
+	}
+}
+
+func (w *worker) logRetry(f *failure) {
+	switch {
+	case w.ctx.Err() != nil:
+	case w.cluster == identity{}:
+		// The shards are not known yet.
+		w.clerk.logRetry(f)
+	default:
+		w.clerk.logRetry(f, "shard", w.shard.id)
 	}
 }
 

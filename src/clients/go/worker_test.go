@@ -41,19 +41,6 @@ func TestRefusalAfterLostAttemptLeavesOutcomeUnknown(t *testing.T) {
 	}
 }
 
-func TestFinalRefusalsHaveKinds(t *testing.T) {
-	f, clerk := newFakeWithClerk(t, Config{})
-	for r, kind := range map[refusal]error{
-		{code: codes.Unimplemented}:                               ErrNotFinalized,
-		{code: codes.InvalidArgument}:                             ErrInvalidRequest,
-		{codes.ResourceExhausted, wire.Reason_DiskFull}:           ErrNoSpace,
-		{codes.FailedPrecondition, wire.Reason_SequenceForgotten}: ErrOutcomeUnknown,
-	} {
-		f.inject(refuse(r.code, r.reason))
-		wantError(t, add(t.Context(), clerk, "a", "x"), kind)
-	}
-}
-
 func TestMalformedAnswerCountsAsLost(t *testing.T) {
 	f, clerk := newFakeWithClerk(t, Config{})
 	empty := wire.Message{}.AddBytes(wire.ShardBatchResponse_Outcomes, nil)

@@ -84,6 +84,7 @@ const (
 	PutResponse_Succeeded             = 2 // bool
 	PutResponse_Version               = 4 // uint64
 	Reason_CrossShard                 = 11
+	Reason_Damaged                    = 9
 	Reason_DiskFull                   = 8
 	Reason_Limit                      = 10
 	Reason_NoLeader                   = 2
@@ -91,8 +92,8 @@ const (
 	Reason_OutcomeUnknown             = 6
 	Reason_Overloaded                 = 7
 	Reason_SequenceForgotten          = 4
-	Reason_SequenceReused             = 5
 	Reason_SessionExpired             = 3
+	Reason_ShuttingDown               = 12
 	Reason_Unspecified                = 0
 	RequestId_Acknowledged            = 3 // uint64
 	RequestId_Sequence                = 2 // uint64
@@ -118,6 +119,7 @@ const (
 	ShardInfo_FirstSlot               = 2  // uint32
 	ShardInfo_LastSlot                = 3  // uint32
 	ShardInfo_Leader                  = 4  // uint32
+	ShardInfo_Shard                   = 1  // uint32
 	ShardOperation_Append             = 3  // AppendRequest
 	ShardOperation_Delete             = 4  // DeleteRequest
 	ShardOperation_ExpiringPut        = 8  // ExpiringPutRequest
