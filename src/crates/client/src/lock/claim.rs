@@ -1,0 +1,191 @@
+//! The calls of the protocol in `proto/lock.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use distribkv_base::slot::tag_of;
+
+use super::lease::Stopwatch;
+use super::{LockError, PAUSE_MAX, is_transient, random};
+use crate::wire::ttl_ms;
+use crate::wire::v1::{self, Condition, Operation, TxnRequest};
+use crate::{Clerk, Error, Writes};
+
+const FREE_ATTEMPTS_MAX: u32 = 3;
+const TOKEN_DIGITS_MAX: usize = 18;
+
+/// One attempt to write the lock's key. Competing claims can share a token, but not a value.
+pub(super) struct Claim {
+    clerk: Clerk,
+    key: Vec<u8>,
+    value: String,
+    token: u64,
+    ttl: Duration,
+    /// Whether the value may be stored, now or later.
+    needs_freeing: AtomicBool,
+    process: u32,
+}
+
+impl Claim {
+    /// Returns a claim with the next token and the request for [`Claim::store`], if the lock is free.
+    pub(super) async fn prepare(
+        clerk: &Clerk,
+        key: &[u8],
+        ttl: Duration,
+    ) -> Result<(Self, v1::ExpiringTxnRequest), LockError> {
+        if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&ttl) {
+            return Err(LockError::Invalid("its time to live must be 1 s to 24 h"));
+        }
+        let counter = &counter_of(key)?[..];
+        let read = TxnRequest::when([Condition::absent(key)]).then([Operation::get(counter)]);
+        let read = clerk.txn(read).await?;
+        if !read.succeeded {
+            return Err(LockError::Busy);
+        }
+        let last = found(&read);
+        let token = next_token(last, read.header.unwrap_or_default().revision)?;
+        let value = format!("{token}:{:016x}", random());
+        let is_unchanged = match last {
+            Some(last) => Condition::value_is(counter, last.value.clone()),
+            None => Condition::absent(counter),
+        };
+        let request = TxnRequest::when([Condition::absent(key), is_unchanged])
+            .then_put_with_ttl(key, value.as_str(), ttl)
+            .then([Operation::put(counter, token.to_string())]);
+        let claim = Self {
+            // Only a session orders a later write after one with an unknown outcome.
+            clerk: clerk.with_writes(Writes::ExactlyOnce),
+            key: key.to_vec(),
+            value,
+            token,
+            ttl,
+            needs_freeing: AtomicBool::new(true),
+            process: std::process::id(),
+        };
+        Ok((claim, request))
+    }
+
+    pub(super) async fn store(&self, request: v1::ExpiringTxnRequest) -> Result<(), LockError> {
+        let refusal = match self.clerk.expiring_txn(request).await {
+            Ok(response) if response.succeeded => return Ok(()),
+            Ok(_) => LockError::Busy,
+            Err(error) if error.is_not_executed() => error.into(),
+            Err(unknown) => return Err(unknown.into()),
+        };
+        self.needs_freeing.store(false, Ordering::Relaxed);
+        Err(refusal)
+    }
+
+    pub(super) fn token(&self) -> u64 {
+        self.token
+    }
+
+    pub(super) fn guard(&self) -> Condition {
+        Condition::value_is(self.key.clone(), self.value.clone())
+    }
+
+    /// Returns when the renewal was sent, or `None` if the key no longer has this claim.
+    pub(super) async fn renew(&self) -> Result<Option<Stopwatch>, Error> {
+        // A wiped cluster repeats revisions, so the value has to show whose revision this is.
+        let read = self.clerk.get(self.key.clone()).await?;
+        let Some(stored) = read.kv.filter(|kv| kv.value == self.value) else { return Ok(None) };
+        let request = v1::SetTtlRequest {
+            key: stored.key,
+            ttl_ms: Some(ttl_ms(self.ttl)),
+            if_mod_revision: Some(stored.mod_revision),
+        };
+        let sent = Stopwatch::start();
+        Ok(self.clerk.set_ttl_with(request).await?.succeeded.then_some(sent))
+    }
+
+    /// Returns `None` if the key no longer has this claim.
+    pub(super) async fn txn(&self, mut request: TxnRequest) -> Result<Option<v1::TxnResponse>, Error> {
+        request.conditions.push(self.guard());
+        let mut response = self.clerk.txn(request.otherwise([Operation::get(self.key.clone())])).await?;
+        if !response.succeeded {
+            if found(&response).is_none_or(|kv| kv.value != self.value) {
+                return Ok(None);
+            }
+            response.results.clear();
+        }
+        Ok(Some(response))
+    }
+
+    fn needs_freeing(&self) -> bool {
+        self.needs_freeing.load(Ordering::Relaxed) && self.process == std::process::id()
+    }
+
+    /// Returns whether the key had this claim. The Clerk applies no earlier write after this one.
+    pub(super) async fn free(&self) -> Result<bool, Error> {
+        if !self.needs_freeing() {
+            return Ok(false);
+        }
+        let request = TxnRequest::when([self.guard()]).then([Operation::delete(self.key.clone())]);
+        let response = self.clerk.txn(request).await?;
+        self.needs_freeing.store(false, Ordering::Relaxed);
+        Ok(response.succeeded)
+    }
+
+    /// If this fails, the key expires.
+    pub(super) async fn free_with_retries(self: Arc<Self>) {
+        for _ in 0..FREE_ATTEMPTS_MAX {
+            if !self.free().await.is_err_and(|error| is_transient(&error)) {
+                return;
+            }
+            tokio::time::sleep(PAUSE_MAX).await;
+        }
+    }
+}
+
+/// Frees its claim in the background when it is dropped, on any thread.
+pub(super) struct OwnedClaim {
+    claim: Arc<Claim>,
+    runtime: tokio::runtime::Handle,
+}
+
+impl OwnedClaim {
+    pub(super) fn new(claim: Claim) -> Self {
+        Self { claim: Arc::new(claim), runtime: tokio::runtime::Handle::current() }
+    }
+}
+
+impl std::ops::Deref for OwnedClaim {
+    type Target = Arc<Claim>;
+
+    fn deref(&self) -> &Arc<Claim> {
+        &self.claim
+    }
+}
+
+impl Drop for OwnedClaim {
+    fn drop(&mut self) {
+        if self.claim.needs_freeing() {
+            self.runtime.spawn(Arc::clone(&self.claim).free_with_retries());
+        }
+    }
+}
+
+fn found(response: &v1::TxnResponse) -> Option<&v1::KeyValue> {
+    response.results.first()?.found()
+}
+
+/// The key of the last token. It has the shard of the lock, and begins with the lock's key.
+fn counter_of(key: &[u8]) -> Result<Vec<u8>, LockError> {
+    if tag_of(key) != key {
+        return Ok([key, b"/token"].concat());
+    }
+    if key.is_empty() || key.contains(&b'{') || key.contains(&b'}') {
+        return Err(LockError::Invalid("its key must not be empty, and may have braces only with a tag"));
+    }
+    Ok([key, b"/token{", key, b"}"].concat())
+}
+
+fn next_token(last: Option<&v1::KeyValue>, revision: u64) -> Result<u64, LockError> {
+    let Some(last) = last else { return Ok(revision + 1) };
+    let is_plain = last.value.len() <= TOKEN_DIGITS_MAX && last.value.iter().all(u8::is_ascii_digit);
+    match String::from_utf8_lossy(&last.value).parse::<u64>() {
+        Ok(token) if is_plain => Ok(token.saturating_sub(last.mod_revision) + revision + 1),
+        _ => Err(LockError::Invalid("the key of its token contains another value")),
+    }
+}

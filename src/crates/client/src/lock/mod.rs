@@ -1,0 +1,213 @@
+//! A lock with a fencing token. `proto/lock.md` has the protocol, which all Clerks share.
+//!
+//! Invariants:
+//! - The holder's lease ends before the lock's key can expire.
+//! - A claim that may be stored has an `OwnedClaim`. So any future may be dropped at any point.
+
+mod claim;
+mod lease;
+
+use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::task::JoinHandle;
+
+use self::claim::{Claim, OwnedClaim};
+use self::lease::{Lease, Stopwatch};
+use crate::backoff::Backoff;
+use crate::wire::v1::{Condition, Operation, TxnRequest, TxnResponse};
+use crate::{Clerk, Error, ErrorKind};
+
+/// Also the longest wait between two clock checks: timers stop while the host is suspended.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSES: Backoff = Backoff { first: Duration::from_millis(10), most: PAUSE_MAX };
+
+/// Why an operation of a [`Lock`] failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockError {
+    /// Another holder has the lock.
+    #[error("another holder has the lock")]
+    Busy,
+    /// The lock is no longer held. A write with this error was not executed.
+    #[error("the lock was lost")]
+    Lost,
+    /// An argument or the stored token is invalid.
+    #[error("cannot use the lock: {0}")]
+    Invalid(&'static str),
+    /// A call of the Clerk has failed.
+    #[error(transparent)]
+    Call(#[from] Error),
+}
+
+/// Locks. They need a finalized cluster.
+impl Clerk {
+    /// Waits for a lock, also during an outage. `ttl` is how long it outlives its holder: 1 s to 24 h.
+    /// To limit the wait, drop the future, as [`tokio::time::timeout`] does.
+    ///
+    /// # Errors
+    /// [`LockError::Invalid`], or an error that retries do not remove, such as a missing permission.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
+        let key = key.into();
+        let mut unsettled = None;
+        let mut round = 0;
+        loop {
+            match attempt(self, &key, ttl, &mut unsettled).await {
+                Err(LockError::Busy) => {}
+                Err(LockError::Call(error)) if is_transient(&error) => {}
+                result => return result,
+            }
+            tokio::time::sleep(PAUSES.delay(round, random())).await;
+            round = round.saturating_add(1);
+        }
+    }
+
+    /// Like [`Clerk::lock`], but makes only one attempt.
+    ///
+    /// # Errors
+    /// See [`LockError`].
+    ///
+    /// # Panics
+    /// As [`Clerk::lock`].
+    pub async fn try_lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock, LockError> {
+        attempt(self, &key.into(), ttl, &mut None).await
+    }
+}
+
+/// `unsettled` passes the claim of a failed attempt to the next one.
+async fn attempt(
+    clerk: &Clerk,
+    key: &[u8],
+    ttl: Duration,
+    unsettled: &mut Option<OwnedClaim>,
+) -> Result<Lock, LockError> {
+    if let Some(earlier) = unsettled {
+        earlier.free().await?;
+    }
+    let (claim, request) = Claim::prepare(clerk, key, ttl).await?;
+    let claim = OwnedClaim::new(claim);
+    let lease = Arc::new(Lease::new(ttl, Stopwatch::start()));
+    let stored = claim.store(request).await;
+    if stored.is_err() || lease.remaining().is_none() {
+        *unsettled = Some(claim);
+        return stored.and(Err(Error::TryAgain { last: None }.into()));
+    }
+    let keeper = tokio::spawn(keep(Arc::clone(&claim), Arc::clone(&lease)));
+    Ok(Lock { claim, lease, keeper })
+}
+
+/// An acquired lock. A task renews it until it is lost or released. It is not reentrant.
+///
+/// Dropping it releases it in the background. A forked child neither renews nor releases it.
+#[must_use = "a dropped lock is released"]
+pub struct Lock {
+    claim: OwnedClaim,
+    lease: Arc<Lease>,
+    keeper: JoinHandle<()>,
+}
+
+impl Lock {
+    /// The fencing token, which is higher for each new holder.
+    #[must_use]
+    pub fn token(&self) -> u64 {
+        self.claim.token()
+    }
+
+    /// A condition that holds until the lock's key expires or is released.
+    #[must_use]
+    pub fn guard(&self) -> Condition {
+        self.claim.guard()
+    }
+
+    /// False once the lock is lost. It makes no call, and is also correct directly after a pause.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.lease.remaining().is_some()
+    }
+
+    /// Waits until the lock is lost.
+    pub async fn lost(&self) {
+        self.lease.ended().await;
+    }
+
+    /// Like [`Clerk::txn`] on keys with the lock's tag, but only while the lock is held.
+    ///
+    /// # Errors
+    /// See [`LockError`]. `otherwise` must be empty, because the lock could not guard it.
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, LockError> {
+        if !request.otherwise.is_empty() {
+            return Err(LockError::Invalid("its transactions cannot have `otherwise`"));
+        }
+        if self.is_held()
+            && let Some(response) = self.claim.txn(request).await?
+        {
+            return Ok(response);
+        }
+        self.lease.end();
+        Err(LockError::Lost)
+    }
+
+    /// A [`Lock::txn`] with one put.
+    ///
+    /// # Errors
+    /// See [`LockError`].
+    pub async fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Result<(), LockError> {
+        self.txn(TxnRequest::when([]).then([Operation::put(key, value)])).await.map(drop)
+    }
+
+    /// Ends the renewals, and frees the lock. After a failure, that continues in the background.
+    ///
+    /// # Errors
+    /// [`LockError::Lost`] if the lock was lost before, or the error of the call.
+    pub async fn release(self) -> Result<(), LockError> {
+        if !self.is_held() {
+            return Err(LockError::Lost);
+        }
+        self.keeper.abort();
+        if self.claim.free().await? { Ok(()) } else { Err(LockError::Lost) }
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Otherwise the task ends by itself, or belongs to the parent process.
+        if self.is_held() {
+            self.keeper.abort();
+        }
+    }
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Lock").field("token", &self.token()).finish_non_exhaustive()
+    }
+}
+
+/// Renews a lock until it is lost. A late renewal may have prolonged its key, so it then frees that.
+async fn keep(claim: Arc<Claim>, lease: Arc<Lease>) {
+    let renewals = async {
+        while lease.next_renewal().await {
+            match claim.renew().await {
+                Ok(Some(sent)) => lease.confirm(sent),
+                Ok(None) | Err(Error::Reconnect) => lease.end(),
+                Err(_) => tokio::time::sleep(PAUSE_MAX).await,
+            }
+        }
+    };
+    futures_lite::future::or(lease.ended(), renewals).await;
+    claim.free_with_retries().await;
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::OutcomeUnknown)
+}
+
+/// Forked children inherit the seed of `RandomState`, so this also hashes the process and the time.
+fn random() -> u64 {
+    RandomState::new().hash_one((std::process::id(), SystemTime::now()))
+}
