@@ -20,6 +20,9 @@ type options struct {
 	python     string
 	savedFiles []string
 
+	otherCheckout string
+	otherLoadgen  string
+
 	rows      string
 	size      string
 	scale     float64
@@ -83,6 +86,7 @@ func parseOptions() (*options, error) {
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
 		"time limit of a row, 15 times it in large, beyond, archive, mirror, expiry; a load gets 5 times that")
 	o.addDataSetFlags()
+	o.addCheckoutFlags()
 	flag.StringVar(&o.archiveDir, "archive-dir", "", "parent `directory` of archives (default $TMPDIR)")
 	flag.StringVar(&o.weed, "weed", "", "`path` of SeaweedFS, to archive to S3 on loopback instead")
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
@@ -149,6 +153,11 @@ func (o *options) addDataSetFlags() {
 	flag.BoolVar(&o.pause, "pause", false, "stop the waiting kvservers of a pair; the set beyond always does")
 	flag.StringVar(&o.dataSets, "data-sets", "", "existing `directory` that keeps the data of the set beyond")
 	flag.BoolVar(&o.loadOnly, "load-only", false, "run no rows, but load their missing --data-sets")
+}
+
+func (o *options) addCheckoutFlags() {
+	flag.StringVar(&o.otherCheckout, "other-checkout", "", "`directory` of the old Clerks in checkout-*")
+	flag.StringVar(&o.otherLoadgen, "other-loadgen", "", "`path` of its loadgen (default in target/release)")
 }
 
 // addServers adds those that have a path.

@@ -35,6 +35,9 @@ func (t *trial) tool(name string, urls []string, flags string) *exec.Cmd {
 		dir = filepath.Dir(t.server.path)
 	}
 	path, _ := filepath.Abs(filepath.Join(dir, name)) // Without it, the start fails.
+	if t.server.name == checkoutName && name == "loadgen" {
+		path, _ = filepath.Abs(cmp.Or(t.opts.otherLoadgen, t.checkout("target/release/loadgen")))
+	}
 	args := []string{"--endpoints", strings.Join(urls, ","), "--output", "json"}
 	if name == "kvctl" && t.user != "" {
 		args = append(args, "--cacert", t.cluster.caFile, "--user", "root:root", "--timeout", "2m")

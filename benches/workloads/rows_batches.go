@@ -7,8 +7,6 @@ import (
 	"cmp"
 	"fmt"
 	"os/exec"
-	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 
@@ -116,9 +114,8 @@ func runPython(t *trial, verb string) (sample, error) {
 	return t.runPythonAs("--batch-size 100 --in-flight 8", verb)
 }
 
-// runPythonAs takes the script from the source tree, where it finds kv.proto and the Clerk.
+// runPythonAs takes the script from the source tree, where it finds kv.proto.
 func (t *trial) runPythonAs(shape, verb string) (sample, error) {
-	_, source, _, _ := runtime.Caller(0)
 	if t.server.name == unaryName {
 		shape = "--in-flight 256"
 	}
@@ -127,12 +124,21 @@ func (t *trial) runPythonAs(shape, verb string) (sample, error) {
 		if err != nil {
 			return sample{}, err
 		}
-		shape += fmt.Sprintf(" --cacert %s --user %s --token=%s", t.cluster.caFile, t.user, login.Token)
+		shape += " --token=" + login.Token
+	}
+	cmd := exec.Command(t.opts.python, sourcePath("benches/workloads/grpcio_load.py"))
+	cmd.Args = append(cmd.Args, "--package", t.checkout("src/clients/python"))
+	return t.runClient(cmd, shape, verb)
+}
+
+// runClient runs grpcio_load.py or clerk_load.
+func (t *trial) runClient(cmd *exec.Cmd, shape, verb string) (sample, error) {
+	if t.user != "" {
+		shape += fmt.Sprintf(" --cacert %s --user %s", t.cluster.caFile, t.user)
 	}
 	endpoints := strings.Join(t.cluster.addresses(), ",")
 	flags := fmt.Sprintf("%s --endpoints %s --workload %s --keys %d --seconds %f",
 		shape, endpoints, verb, t.size, t.span(batchSpans).Seconds())
-	cmd := exec.Command(t.opts.python, filepath.Join(filepath.Dir(source), "grpcio_load.py"))
 	cmd.Args = append(cmd.Args, strings.Fields(flags)...)
 	l, err := t.startClient(cmd, connectedLine)
 	if err != nil {

@@ -1,10 +1,13 @@
-// The Clerks of Go and Python against unary calls, and increments against compare-and-swap.
+// The Clerks against unary calls and against another checkout, and increments against compare-and-swap.
 
 package main
 
 import (
 	"cmp"
 	"fmt"
+	"os/exec"
+	"path/filepath"
+	"runtime"
 	"strconv"
 
 	"distribkv.example/distribkv"
@@ -15,9 +18,11 @@ import (
 )
 
 const (
-	swapName   = "compare-and-swap"
-	callers    = 1024
-	counterKey = "/counter"
+	swapName     = "compare-and-swap"
+	stubName     = "stub"
+	checkoutName = "other checkout"
+	callers      = 1024
+	counterKey   = "/counter"
 
 	// The numbers of the fields in the native messages.
 	getKeyField   = 1
@@ -36,6 +41,66 @@ var clerkScenarios = []scenario{
 		{name: "increment", title: "increments of one key by 64 goroutines", cost: costRate,
 			moreCosts: []cost{costCPU, costClient}, run: runIncrements},
 	}),
+	batchScenario(scenario{control: stubName, load: loadNative}, loneGet("blocking-lone", "")),
+	batchScenario(scenario{control: stubName, load: loadNative, isSecure: true},
+		loneGet("blocking-lone-secure", ", TLS and a login")),
+}
+
+func loneGet(name, remark string) []row {
+	run := func(t *trial) (sample, error) {
+		if t.server.name == stubName {
+			return t.runPythonAs("--blocking --in-flight 1", "get")
+		}
+		return t.runPythonAs("--blocking --in-flight 1 --clerk", "get")
+	}
+	title := "a lone get of Python's Clerk" + remark
+	return []row{{name: name, title: title, cost: costClient, moreCosts: []cost{costMedian}, run: run}}
+}
+
+// checkoutScenarios has a scenario for each Clerk, so that the two runs of a pair are close in time.
+func checkoutScenarios(security string, isSecure bool) []scenario {
+	s := scenario{control: checkoutName, load: loadNative, isSecure: isSecure}
+	rows := func(name, title string, run func(*trial, string) (sample, error)) []row {
+		return putsAndGets("checkout-"+security+"-"+name, title, run)
+	}
+	blocking := func(shape string) func(*trial, string) (sample, error) {
+		return func(t *trial, verb string) (sample, error) {
+			return t.runPythonAs("--blocking --clerk "+shape, verb)
+		}
+	}
+	return []scenario{
+		batchScenario(s,
+			rows("threads-%s", "%ss of Python's Clerk, 64 threads", blocking("--in-flight 64")),
+			rows("%s-many", "its %s_many of 1,000", blocking("--in-flight 1 --batch-size 1000"))),
+		batchScenario(s, rows("asyncio-%s", "%ss of Python's AsyncClerk, 1,024 tasks", runAsyncio)),
+		batchScenario(s, rows("go-%s", "%ss of Go's Clerk, 1,024 goroutines", runGoProgram)),
+		batchScenario(s, rows("rust-%s", "%ss of Rust's Clerk, 1,024 in flight", againstPipeline("clerk"))),
+	}
+}
+
+// sourcePath returns a path in the checkout from which this program was built.
+func sourcePath(path string) string {
+	_, file, _, _ := runtime.Caller(0)
+	return filepath.Join(file, "../../..", path)
+}
+
+// checkout returns a path in the checkout of the trial's side.
+func (t *trial) checkout(path string) string {
+	if t.server.name == checkoutName {
+		return filepath.Join(t.opts.otherCheckout, path)
+	}
+	return sourcePath(path)
+}
+
+// runGoProgram builds clerk_load in the module of the side's Clerk.
+func runGoProgram(t *trial, verb string) (sample, error) {
+	program, _ := filepath.Abs(filepath.Join(t.dir, t.server.name+".bin")) // Without it, the start fails.
+	build := exec.Command("go", "-C", t.checkout("src/clients/go"), "build", "-o", program,
+		sourcePath("benches/workloads/clerk_load/main.go"))
+	if _, err := t.run(build); err != nil {
+		return sample{}, err
+	}
+	return t.runClient(exec.Command(program), fmt.Sprint("--in-flight ", callers), verb)
 }
 
 // newClerk returns a Clerk that the caller closes.

@@ -3,8 +3,10 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"math"
+	"os"
 	"path"
 	"slices"
 	"strings"
@@ -107,6 +109,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("keyspaces", keyspaceScenarios)
 	add("batches", batchScenarios)
 	add("clerks", clerkScenarios)
+	add("checkouts", checkoutScenarios("plain", false), checkoutScenarios("secure", true))
 	add("expiry", expiryScenarios)
 	add("groups", groupScenarios)
 	add("large", largeScenarios)
@@ -142,6 +145,14 @@ func selectScenarios(opts *options) ([]scenario, error) {
 		s.rows = slices.DeleteFunc(slices.Clone(s.rows), func(r row) bool { return !wanted[r.name] })
 		if len(s.rows) > 0 {
 			selected = append(selected, s)
+		}
+	}
+	needsCheckout := func(s scenario) bool { return s.control == checkoutName && len(opts.servers) > 0 }
+	if slices.ContainsFunc(selected, needsCheckout) {
+		// Python would otherwise fall back to an installed Clerk.
+		_, err := os.Stat(path.Join(opts.otherCheckout, "src/clients"))
+		if opts.otherCheckout == "" || err != nil {
+			return nil, errors.New("the rows checkout-* need an --other-checkout that has src/clients")
 		}
 	}
 	return selected, nil
