@@ -2,6 +2,7 @@
 
 import shutil
 import sysconfig
+import textwrap
 import venv
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from pages import CHECKS, ROOT, LocalCluster, Reader, blocks, commands
 from processes import run
 
 GO_PAGE, PYTHON_PAGE, RECIPES = "proto/go.md", "proto/python.md", "proto/recipes.md"
+LOCK_PAGE = "proto/lock.md"
 PREFIXES = ["feeds/", "jobs/", "rates/", "requests/", "sessions/"]
 PYTHON_SOURCE = "src/clients/python"
 PIP = 'pip() { python -m pip --disable-pip-version-check "$@"; }'
@@ -32,7 +34,7 @@ PYTHON_USER = """import sys, distribkv, recipes
 with distribkv.Clerk("localhost:10001", timeout=60) as clerk:
     print(recipes.once(clerk, "pay", 3600, sys.argv[1].encode).decode())
     for _ in range(5):
-        lock = recipes.Lock(clerk, "{7}/lock", 3600)
+        lock = distribkv.Lock.acquire(clerk, "{7}/lock", ttl=3600, wait=0)
         print(lock.token)
         lock.release()
 """
@@ -44,9 +46,25 @@ func main() {
     c := must(distribkv.New(distribkv.Config{Endpoints: []string{"localhost:10001"}, Timeout: time.Minute}))
     fmt.Println(string(must(Once(ctx, c, "pay", time.Hour, func() []byte { return []byte(os.Args[1]) }))))
     for range 5 {
-        lock := must(Acquire(ctx, c, "{7}/lock", time.Hour))
-        fmt.Println(must(lock.Token, lock.Release(ctx)))
+        lock := must(c.TryLock(ctx, "{7}/lock", time.Hour))
+        fmt.Println(must(lock.Token(), lock.Release(ctx)))
     }
+}
+"""
+PYTHON_JOB = """
+import asyncio
+async def main():
+    async with AsyncClerk("localhost:10001", timeout=60) as clerk:
+        await run_job(clerk)
+asyncio.run(main())
+"""
+GO_JOB = """package main
+import ("context"; "fmt"; "time"; "distribkv.example/distribkv")
+func main() {
+    c, _ := distribkv.New(distribkv.Config{Endpoints: []string{"localhost:10001"}, Timeout: time.Minute})
+    err := runJob(context.Background(), c)
+    state, _ := c.Get(context.Background(), "jobs/{7}/state")
+    fmt.Println(err, string(state.Value), state.Version)
 }
 """
 
@@ -118,14 +136,14 @@ def test_recipes_in_python(request, installation):
     reader = request.getfixturevalue(installation)
     reader.save("recipes.py", "".join(blocks(RECIPES, "python")))
     reader.save("check.py", (CHECKS / "check_recipes.py").read_text())
-    assert "7 passed" in reader.run("python -m pytest -q --tb=short check.py")
+    assert "8 passed" in reader.run("python -m pytest -q --tb=short check.py")
 
 
 def test_recipes_in_go(go):
     go.save("recipes/recipes.go", "\n".join(blocks(RECIPES, "go")))
     go.save("recipes/recipes_test.go", (CHECKS / "recipes_test.go").read_text())
     assert go.run("gofmt -d recipes") == ""
-    assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 7
+    assert go.run("go test -v -count=1 -vet=off ./recipes").count("--- PASS") == 6
 
 
 def test_answers_and_tokens_survive_imports_and_restores(
@@ -184,6 +202,15 @@ def test_programs_in_go(go, plain):
     ]:
         go.save("main.go", source, None if "data/tls" in source else plain)
         assert go.run("go run .") == output
+
+
+def test_programs_of_the_lock(wheel: Reader, go: Reader, plain: list[str]) -> None:
+    wheel.save("job.py", "".join(blocks(LOCK_PAGE, "python")) + PYTHON_JOB, plain)
+    wheel.run("python job.py")
+    go.save("job/main.go", GO_JOB + "".join(blocks(LOCK_PAGE, "go")), plain)
+    assert go.run("go run ./job") == "<nil> done 3\n"
+    [rust] = blocks(LOCK_PAGE, "rust")
+    assert textwrap.indent(rust, "    ") in (ROOT / "tests/nodes/lock.rs").read_text()
 
 
 def test_program_in_rust_is_part_of_a_doctest():

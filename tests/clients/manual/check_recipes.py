@@ -109,25 +109,19 @@ def test_rate_limiter(clerk, name):
     eventually(lambda: not list(clerk.scan(f"rates/{name}2")))
 
 
-def test_lock(clerk, name):
-    key, state = f"jobs/{name}/lock", f"jobs/{name}/state"
-    clerk.put(state, "")
-    paused = recipes.Lock(clerk, key, SHORT)
-    tokens = [paused.token]
-
-    def hold(_):
-        lock = eventually(lambda: recipes.Lock(clerk, key, LONG))
-        tokens.append(lock.token)
-        assert not paused.renew(LONG) and not paused.put(state, "stale")
-        paused.release()
-        assert lock.renew(2 * LONG) and clerk.get_ttl(key).ttl > LONG
-        assert lock.put(state, clerk.get(state).value + b"x")
-        lock.release()
-        assert not lock.put(state, "released")
-
-    concurrently(hold)
-    assert clerk.get(state).value == b"x" * THREADS
-    assert tokens == sorted(set(tokens))
+@pytest.mark.parametrize("braces", ["{}", ""])
+def test_the_lock_needs_only_its_prefix_and_excludes_a_plain_put(clerk, name, braces):
+    key = f"jobs/{name.strip(braces)}/lock"
+    with distribkv.Lock.acquire(clerk, key, ttl=LONG, wait=0):
+        assert not clerk.put(key, b"", ttl=LONG, if_mod_revision=0)
+    plain = clerk.put(key, b"", ttl=LONG, if_mod_revision=0)
+    with pytest.raises(distribkv.LockBusyError):
+        distribkv.Lock.acquire(clerk, key, wait=0)
+    clerk.set_ttl(key, SHORT)
+    with distribkv.Lock.acquire(clerk, key, ttl=LONG, wait=120) as lock:
+        assert lock.token > plain.revision
+    with pytest.raises(distribkv.PermissionDeniedError):
+        distribkv.Lock.acquire(clerk, "invoices/lock")
 
 
 def test_newest(clerk, name):

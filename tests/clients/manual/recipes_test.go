@@ -142,26 +142,6 @@ func TestRateLimiter(t *testing.T) {
 	}
 }
 
-func TestLock(t *testing.T) {
-	const key, state = "jobs/{7}/lock", "jobs/{7}/state"
-	paused := must(Acquire(ctx, clerk, key, short))
-	var token atomic.Uint64
-	token.Store(paused.Token)
-	concurrently(func(int) {
-		lock := whenFree(func() (*Lock, error) { return Acquire(ctx, clerk, key, long) })
-		equal(t, token.Swap(lock.Token) < lock.Token, true)
-		equal(t, must(paused.Renew(ctx, long)), false)
-		equal(t, must(paused.Put(ctx, state, nil)), false)
-		equal(t, paused.Release(ctx), nil)
-		equal(t, must(lock.Renew(ctx, 2*long)), true)
-		equal(t, hoursLeft(key), 2)
-		equal(t, must(lock.Put(ctx, state, append(must(clerk.Get(ctx, state)).Value, 'x'))), true)
-		equal(t, lock.Release(ctx), nil)
-		equal(t, must(lock.Put(ctx, state, nil)), false)
-	})
-	equal(t, len(must(clerk.Get(ctx, state)).Value), goroutines)
-}
-
 func TestNewest(t *testing.T) {
 	const feed = "feeds/{alice}"
 	newest := func(n int) []byte { return bytes.Join(must(Newest(ctx, clerk, feed, n)), nil) }
