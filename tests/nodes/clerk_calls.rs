@@ -97,6 +97,8 @@ async fn an_error_has_its_kind_and_fails_no_other_key() {
         let native = [kind(clerk.get("k").await), kind(clerk.put("k", "v").await)];
         let etcd = [kind(clerk.keyspace().get("k").await), kind(clerk.keyspace().put("k", "v").await)];
         assert_eq!([native, etcd], [[Some(expected); 2]; 2], "{password:?}");
+        let of_login = Some(expected).filter(|it| *it == ErrorKind::Unauthenticated);
+        assert_eq!(kind(clerk.ping().await), of_login, "{password:?}");
     }
     let clerk = connect(&cluster, Some(Credentials::new("app", "app-secret")));
     assert_fails_alone(&clerk, "secret/{t}", ErrorKind::PermissionDenied).await;

@@ -84,6 +84,29 @@ async fn an_unresponsive_node_is_reported_beside_the_responsive_ones() {
 }
 
 #[tokio::test]
+async fn a_name_may_have_a_frozen_address_or_a_slow_lookup() {
+    let cluster = Cluster::quick(1).await;
+    let (_, port) = cluster.address(1).rsplit_once(':').expect("it has a port");
+    let _frozen = std::net::TcpListener::bind(format!("127.0.0.2:{port}")).expect("the port is free");
+    let library = cluster.dir().join("resolver.so");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nodes/resolver.c");
+    let built = cluster.tool("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status();
+    assert!(built.expect("the build needs cc as well").success());
+    let mut running = Vec::new();
+    for name in ["all.test", "slow.test"] {
+        for line in ["put k v", "--keyspace etcd put k v", "status", "health", "user list"] {
+            let mut command = cluster.kvctl_command_at(&format!("{name}:{port}"), line);
+            command.env("LD_PRELOAD", &library);
+            running.push((name, line, Process::start(command)));
+        }
+    }
+    for (name, line, mut process) in running {
+        let exit = process.wait_for_exit().await;
+        assert_eq!(exit.code, Some(0), "{line} at {name}: {}", exit.output);
+    }
+}
+
+#[tokio::test]
 async fn a_longer_timeout_waits_for_a_slow_node() {
     let cluster = Cluster::quick(1).await;
     let node = cluster.node(1);

@@ -156,6 +156,7 @@ async fn the_ca_and_all_certificates_are_replaced_under_load() {
     cluster.kill(3);
     pki.start(&mut cluster, 3, &[FOR_CLIENTS, FOR_PEERS].concat());
     cluster.wait_until_ready(3).await;
+    clerk.status_at(cluster.address(3)).await.expect("the old Clerk connects with the new files");
     pki.issue(&pki.ca, CLIENT);
     let old = pki.run(KVCTL, &format!("--endpoints {} {AS_CLIENT} get count", cluster.node(1).address)).await;
     assert_exit(&old, 3, "it does not trust its CA");
@@ -215,7 +216,8 @@ async fn refused_clients_and_the_log_name_the_cause() {
     let expired =
         pki.run(KVCTL, &format!("{kvctl} --cacert ca.crt --cert old.crt --key old.key get a")).await;
     assert_exit(&expired, 2, "old.crt: the certificate expired on");
-    for endpoint in [node.address.clone(), format!("https://{}", node.address)] {
+    let named = node.address.replace("127.0.0.1", "localhost");
+    for endpoint in [&node.address, &named].into_iter().flat_map(|it| [it.clone(), format!("https://{it}")]) {
         let clerk = Clerk::connect([endpoint]).expect("an endpoint").with_writes(Writes::Unstamped);
         let error = clerk.put("a", "b").await.expect_err("no certificate");
         assert!(error.is_not_executed() && error.to_string().contains("TLS"), "{error}");

@@ -2,6 +2,7 @@
 
 mod archivers;
 mod silence;
+mod single_calls;
 mod versions;
 
 use distribkv::wire::v1;

@@ -16,7 +16,7 @@ const NODES_MAX: usize = 16;
 /// A test whose name starts with one of these words runs beside no other cluster.
 const EXCLUSIVE: [&str; 4] = [
     // They load the CPUs or the disk, or measure a node's use of them.
-    "heads:: \
+    "heads:: finalization::single \
      access::leases audit:: chaos:: client_memory:: cluster:: etcd_calls:: etcd_large:: etcd_long_reads:: \
      etcd_watches:: footprint:: keyspace_storage:: kvctl_limits:: long_calls:: mass_close:: \
      members::journey mishaps:: open_files:: tenants::backups tenants::upgrade tls::bursts two_runs:: \

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, SessionId, ShardId, Term};
-use distribkv_client::combiner::Outgoing;
 use distribkv_client::status::{self, Verdict};
-use distribkv_client::tracker::{Operation, Reply};
+use distribkv_client::tracker::{Operation, Outgoing, Reply};
 use distribkv_client::wire::v1;
 use distribkv_client::{Answer, AttemptId, Event, Request};
 use distribkv_shard::route::call::{Answered, Body};
@@ -39,7 +38,7 @@ pub fn operation(payload: Payload) -> Operation {
 }
 
 /// The Batch for a group of attempts.
-pub fn request(members: &[Outgoing<Arc<Operation>>]) -> edges::Request {
+pub fn request(members: &[Outgoing]) -> edges::Request {
     let operations = members.iter().map(|member| stamped(&member.request)).collect();
     edges::Request::new("clerk", BATCH, &v1::BatchRequest { operations, unordered: true })
 }

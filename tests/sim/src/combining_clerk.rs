@@ -1,18 +1,20 @@
-//! A client with concurrent calls: the product's tracker and combiner, whose messages go to the product's
-//! edge.
+//! A client with concurrent calls: the product's tracker, whose messages go to the product's edge.
+//!
+//! Unlike the product's driver, it sends the single calls of one round in `KV.Batch`, so that the faults also
+//! reach that method of the server.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{Sequence, SessionId};
+use distribkv_base::ids::{Sequence, SessionId, ShardId};
 use distribkv_base::planted::Planted;
-use distribkv_client::combiner::{BatchReport, Combiner, Group, Outgoing, QueueId};
+use distribkv_client::error::NOT_FINALIZED;
 use distribkv_client::shard_batch::{self, ShardBatch};
-use distribkv_client::tracker::{Intake, Operation, Pending, Reply, Tracker};
-use distribkv_client::{AttemptId, Config, Error, Event, Request, Stamp, Target, Writes};
+use distribkv_client::tracker::{Intake, Operation, Outgoing, Pending, Reply, Tracker};
+use distribkv_client::{AttemptId, Config, Error, Event, Kind, Request, Stamp, Target, Writes};
 use distribkv_state::auth::ROOT;
 use futures_lite::future::{or, poll_once};
 
@@ -23,8 +25,6 @@ use crate::edges::{self, Edges, Outcome};
 use crate::marks::Mark;
 use crate::random::Chance;
 
-/// The size that the combiner assumes for a payload. It is large, so that some groups fill.
-const PAYLOAD_BYTES: usize = 15_000;
 const PERMISSION_DENIED: i32 = 7;
 const UNIMPLEMENTED: i32 = 12;
 
@@ -33,17 +33,13 @@ pub(crate) struct CombiningClerk {
     edges: Rc<Edges>,
     intake: Arc<Intake>,
     tracker: Tracker,
-    combiner: Combiner<Arc<Operation>>,
+    /// The single calls of this round.
+    singles: BTreeMap<(Target, ShardId, Kind), Vec<Outgoing>>,
     /// The calls in progress, by their numbers.
     pending: Vec<(u64, Pending)>,
-    reports: Rc<RefCell<Vec<Report>>>,
+    /// The attempts whose node has lacked ShardBatch.
+    unsupported: Rc<RefCell<Vec<AttemptId>>>,
     sent_stamps: BTreeSet<(SessionId, Sequence)>,
-}
-
-/// The end of a call, as far as it is no event of the policy.
-enum Report {
-    GroupEnded { queue: QueueId, is_answered: bool },
-    Unsupported(AttemptId),
 }
 
 impl CombiningClerk {
@@ -53,10 +49,10 @@ impl CombiningClerk {
         config: Config,
         planted: Planted,
     ) -> Self {
-        let (intake, combiner, pending, reports, sent_stamps) = Default::default();
+        let (intake, singles, pending, unsupported, sent_stamps) = Default::default();
         let mut tracker = Tracker::new(config, &transport.endpoints(), Arc::clone(&intake));
         tracker.planted = planted;
-        Self { transport, edges, intake, tracker, combiner, pending, reports, sent_stamps }
+        Self { transport, edges, intake, tracker, singles, pending, unsupported, sent_stamps }
     }
 
     /// Starts a call. [`Self::next_finished`] sends it.
@@ -75,8 +71,8 @@ impl CombiningClerk {
             while let Some((target, outgoing)) = self.tracker.next_send() {
                 self.submit(target, outgoing);
             }
-            for Group { queue, members, timeout } in self.combiner.take_ready(self.transport.now()) {
-                self.send_group(queue.target, Some(queue), &members, timeout);
+            for ((target, ..), members) in std::mem::take(&mut self.singles) {
+                self.send_group(target, &members);
             }
             if let Some(finished) = self.take_finished().await {
                 return finished;
@@ -95,26 +91,17 @@ impl CombiningClerk {
     }
 
     async fn wait(&mut self) {
-        let due = self.tracker.wake_at().into_iter().chain(self.combiner.wake_at()).min();
-        let events = self.transport.wait(due).await;
+        let events = self.transport.wait(self.tracker.wake_at()).await;
         let (now, random) = (self.transport.now(), self.transport.random.draw());
-        for report in self.reports.take() {
-            match report {
-                Report::GroupEnded { queue, is_answered } => {
-                    if is_answered {
-                        self.combiner.report(now, queue.target, BatchReport::Answered);
-                    }
-                    self.combiner.ended(queue, 0);
-                }
-                Report::Unsupported(attempt) => self.tracker.unsupported(now, random, attempt),
-            }
+        for attempt in self.unsupported.take() {
+            self.tracker.unsupported(now, random, attempt, NOT_FINALIZED);
         }
         for event in events {
             self.tracker.policy.event(now, random, event);
         }
     }
 
-    fn submit(&mut self, target: Target, outgoing: Outgoing<Arc<Operation>>) {
+    fn submit(&mut self, target: Target, outgoing: Outgoing) {
         let (attempt, address) = (outgoing.attempt, self.tracker.policy.address(target));
         let timeout = outgoing.expires_at.saturating_sub(self.transport.now());
         if !self.transport.cluster.is_up(node_of(&address)) {
@@ -128,9 +115,11 @@ impl CombiningClerk {
                 return self.send_batch(target, ShardBatch { attempt, address, payload, stamp }, timeout);
             }
             Request::Call { .. } => {
-                return match self.tracker.policy.queue_of(attempt) {
-                    Some(queue) => self.combiner.push(self.transport.now(), queue, outgoing, PAYLOAD_BYTES),
-                    None => self.send_group(target, None, &[outgoing], timeout),
+                return match self.tracker.policy.shard_of(attempt).zip(self.tracker.policy.kind_of(attempt)) {
+                    Some((shard, kind)) => {
+                        self.singles.entry((target, shard, kind)).or_default().push(outgoing)
+                    }
+                    None => self.send_group(target, &[outgoing]),
                 };
             }
             Request::Open { key, ttl } => Request::Open { key, ttl },
@@ -152,7 +141,7 @@ impl CombiningClerk {
 
     fn send_batch(&mut self, target: Target, batch: ShardBatch, timeout: Duration) {
         let is_resent = self.is_resent(batch.stamp);
-        let (events, reports) = (Rc::clone(&self.transport.events), Rc::clone(&self.reports));
+        let (events, unsupported) = (Rc::clone(&self.transport.events), Rc::clone(&self.unsupported));
         let cluster = self.transport.cluster.clone();
         // A permission may be revoked at any time, also between two attempts.
         if self.transport.random.happens(Chance::per_mille(if is_resent { 150 } else { 30 })) {
@@ -169,19 +158,13 @@ impl CombiningClerk {
                 cluster.marks().set_if(Mark::ShardBatchResent, is_resent);
                 events.push(batch.event(answer));
             }
-            Err(UNIMPLEMENTED) => reports.borrow_mut().push(Report::Unsupported(batch.attempt)),
+            Err(UNIMPLEMENTED) => unsupported.borrow_mut().push(batch.attempt),
             Err(code) => events.push(batches::failure(batch.attempt, code, error.take().as_deref())),
         });
     }
 
     /// Sends attempts as a Batch, even if there is only one.
-    fn send_group(
-        &mut self,
-        target: Target,
-        queue: Option<QueueId>,
-        members: &[Outgoing<Arc<Operation>>],
-        timeout: Duration,
-    ) {
+    fn send_group(&mut self, target: Target, members: &[Outgoing]) {
         let mut has_resent = false;
         for member in members {
             if let Request::Call { stamp, .. } = member.request {
@@ -191,11 +174,10 @@ impl CombiningClerk {
         let mark = if has_resent { Mark::CombinedWriteResent } else { Mark::CallsCombined };
         self.transport.cluster.marks().set_if(mark, members.len() > 1);
         let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
-        let (events, reports) = (Rc::clone(&self.transport.events), Rc::clone(&self.reports));
+        let expires_at = members.iter().map(|member| member.expires_at).max().unwrap_or_default();
+        let timeout = expires_at.saturating_sub(self.transport.now());
+        let events = Rc::clone(&self.transport.events);
         self.call(target, batches::request(members), timeout, move |outcome| {
-            reports
-                .borrow_mut()
-                .extend(queue.map(|queue| Report::GroupEnded { queue, is_answered: outcome.is_ok() }));
             for event in batches::events(&attempts, outcome.ok()) {
                 events.push(event);
             }

@@ -54,7 +54,7 @@ pub enum Mark {
     BatchDelayed,
 
     // --batches
-    /// A Clerk sends several calls in one Batch.
+    /// Several single calls of a Clerk travel in one Batch.
     CallsCombined,
     /// Such a Batch has a write that was sent before.
     CombinedWriteResent,

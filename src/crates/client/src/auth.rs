@@ -7,8 +7,9 @@ use tonic::{Response, Status};
 
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error};
+use crate::gate::Scope;
 use crate::login::UserChannel;
-use crate::nodes::{in_time, invalid_endpoint};
+use crate::nodes::{error_of_status, in_time, invalid_endpoint};
 use crate::wire::etcdserverpb::AuthStatusRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;
 
@@ -66,8 +67,14 @@ impl Clerk {
         }
         let mut failure = Error::TryAgain { last: None };
         for address in self.endpoints.iter().cycle().take_while(|_| Instant::now() < deadline) {
-            let channel = self.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
-            match attempt(address, &mut AuthClient::new(channel), deadline - Instant::now()).await {
+            let found = self.channels.with_link(address, Scope::Cluster, None);
+            let (channel, link) = found.map_err(|fault| invalid_endpoint(address, &fault))?;
+            let left = || deadline - Instant::now();
+            let outcome = match link.wait_for_dial(left().min(self.options.policy.attempt_timeout)).await {
+                Ok(()) => attempt(address, &mut AuthClient::new(channel), left()).await,
+                Err(status) => Err(error_of_status(address, &status)),
+            };
+            match outcome {
                 Err(error @ Error::TryAgain { .. }) => failure = error,
                 outcome => return outcome.map(Response::into_inner),
             }

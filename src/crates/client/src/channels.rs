@@ -14,9 +14,11 @@ use tonic::body::Body;
 use tonic::codegen::http::Request;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::dial::Dialer;
+use crate::events::Reachability;
 use crate::gate::{Gate, Scope};
-use crate::identity::{Identity, Origin};
-use crate::link::Link;
+use crate::identity::{Home, Origin};
+use crate::link::{Link, SilentAt};
 use crate::login::{Login, UserChannel};
 use crate::routing::TARGETS_MAX;
 use crate::security::Security;
@@ -24,6 +26,9 @@ use crate::tls_connector::Connector;
 
 /// The idle time after which a connection sends a keepalive ping, and the time limit for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// The time that a server has to report its identity, in addition to the time for connecting.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The most connections for shards to one address. Further shards share them.
 const SHARD_LINKS_MAX: usize = 32;
@@ -50,10 +55,18 @@ pub enum EndpointFault {
 
 /// The channels of a client.
 pub(super) struct Channels {
-    connect_timeout: Duration,
+    common: Common,
     pub(super) security: Security,
     gate: Arc<Gate>,
     by_address: Mutex<BTreeMap<String, Entry>>,
+}
+
+/// What all links of a client share.
+struct Common {
+    connect_timeout: Duration,
+    identify_timeout: Duration,
+    home: Arc<Mutex<Home>>,
+    silent_at: SilentAt,
 }
 
 struct Entry {
@@ -71,7 +84,7 @@ impl Entry {
             return &self.shard_links[shard.0 as usize % SHARD_LINKS_MAX].1;
         }
         if at == self.shard_links.len() {
-            self.shard_links.push((shard, Arc::new(self.link.sibling())));
+            self.shard_links.push((shard, self.link.sibling()));
         }
         &self.shard_links[at].1
     }
@@ -80,11 +93,16 @@ impl Entry {
         address: &str,
         origin: Origin,
         security: &Security,
-        timeout: Duration,
+        common: &Common,
     ) -> Result<Self, EndpointFault> {
-        let link = Link::new(origin, security.endpoint(address)?, Connector::new(security, address, timeout));
+        let dialer = Arc::new(Dialer {
+            endpoint: security.endpoint(address)?,
+            connector: Connector::new(security, address, common.connect_timeout),
+            home: Arc::clone(&common.home),
+            round_time: common.identify_timeout,
+        });
         Ok(Self {
-            link: Arc::new(link),
+            link: Link::new(origin, Reachability::new(address), dialer, Arc::clone(&common.silent_at)),
             shard_links: Vec::new(),
             login: security.credentials.clone().map(Login::new),
             is_advertised: false,
@@ -99,65 +117,59 @@ impl Channels {
         connect_timeout: Duration,
         security: Security,
     ) -> Result<Self, EndpointFault> {
+        let identify_timeout = connect_timeout.saturating_add(ANSWER_TIME_MAX);
+        let common =
+            Common { connect_timeout, identify_timeout, home: Arc::default(), silent_at: Arc::default() };
         let mut entries = BTreeMap::new();
         for address in endpoints {
-            entries.insert(
-                address.clone(),
-                Entry::new(address, Origin::Configured, &security, connect_timeout)?,
-            );
+            entries.insert(address.clone(), Entry::new(address, Origin::Configured, &security, &common)?);
         }
         let links = entries.values().map(|entry| Arc::clone(&entry.link)).collect();
-        let gate = Arc::new(Gate::new(links, connect_timeout));
-        Ok(Self { connect_timeout, security, gate, by_address: Mutex::new(entries) })
+        let gate = Arc::new(Gate::new(links, Arc::clone(&common.home), identify_timeout));
+        Ok(Self { common, security, gate, by_address: Mutex::new(entries) })
     }
 
     /// The channel to a member of the client's cluster. This does not connect.
     pub(super) fn to(&self, address: &str) -> Result<UserChannel, EndpointFault> {
-        self.for_shard(address, Scope::Cluster, None)
+        Ok(self.with_link(address, Scope::Cluster, None)?.0)
     }
 
     /// The channel to a node that the caller has named. Its cluster matters only at an advertised address.
     pub(super) fn to_named(&self, address: &str) -> Result<UserChannel, EndpointFault> {
-        self.for_shard(address, Scope::Any, None)
+        Ok(self.with_link(address, Scope::Any, None)?.0)
     }
 
-    /// With a shard, the channel uses a connection for that shard as soon as that is open.
-    pub(super) fn for_shard(
+    /// A channel and its link. With a shard, that is the link for this shard if its connection is open.
+    pub(super) fn with_link(
         &self,
         address: &str,
         scope: Scope,
         shard: Option<ShardId>,
-    ) -> Result<UserChannel, EndpointFault> {
+    ) -> Result<(UserChannel, Arc<Link>), EndpointFault> {
         let mut entries = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         if !entries.contains_key(address) {
             if entries.len() >= 3 * TARGETS_MAX {
                 entries.retain(|_, entry| entry.link.origin == Origin::Configured);
             }
-            let entry = Entry::new(address, Origin::Discovered, &self.security, self.connect_timeout)?;
+            let entry = Entry::new(address, Origin::Discovered, &self.security, &self.common)?;
             entries.insert(address.to_owned(), entry);
         }
         let entry = entries.get_mut(address).expect("inserted above");
         entry.is_advertised |= scope != Scope::Any && entry.link.origin == Origin::Discovered;
         let scope = if scope == Scope::Any && entry.is_advertised { Scope::Cluster } else { scope };
-        let link = Arc::clone(if let Some(shard) = shard { entry.link_of(shard) } else { &entry.link });
-        let (gate, common) = (Arc::clone(&self.gate), Arc::clone(&entry.link));
-        let send = move |mut request: Request<Body>| {
-            let link = if let Some(shard) = shard
-                && gate.is_ready(&link)
-            {
-                request.headers_mut().insert("distribkv-shard", shard.0.into());
-                &link
-            } else {
-                &common
-            };
-            Arc::clone(&gate).send(Arc::clone(link), scope, request)
+        let shard = match shard {
+            Some(shard) if entry.link_of(shard).is_ready() => Some(shard),
+            _ => None,
         };
-        Ok(UserChannel::over(send, entry.login.clone()))
-    }
-
-    /// Records that a server has executed an operation of a Batch.
-    pub(super) fn served(&self, server: Identity) {
-        self.gate.home().served(server);
+        let link = Arc::clone(if let Some(shard) = shard { entry.link_of(shard) } else { &entry.link });
+        let (gate, used) = (Arc::clone(&self.gate), Arc::clone(&link));
+        let send = move |mut request: Request<Body>| {
+            if let Some(shard) = shard {
+                request.headers_mut().insert("distribkv-shard", shard.0.into());
+            }
+            Arc::clone(&gate).send(Arc::clone(&used), scope, request)
+        };
+        Ok((UserChannel::over(send, entry.login.clone()), link))
     }
 
     /// How often the client has moved to another cluster.

@@ -355,6 +355,15 @@ impl Clerk {
 
 /// Calls on the cluster.
 impl Clerk {
+    /// Checks the connection and the login by a round trip to one node, with the retries of a read. It needs
+    /// no permission on a key, and does not show that each shard has a leader.
+    ///
+    /// # Errors
+    /// No node answered, or the credentials are wrong or missing.
+    pub async fn ping(&self) -> Result<(), Error> {
+        self.shards().await.map(drop)
+    }
+
     /// Reads the routing table from any node.
     ///
     /// # Errors

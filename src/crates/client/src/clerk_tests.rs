@@ -1,5 +1,8 @@
 //! The Clerk over real connections, against a fake node: an h2 server with a map.
 
+pub(crate) mod connections;
+mod contract;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -27,6 +30,10 @@ enum Twist {
     Refuse(i32, v1::Reason),
     /// Answers with a status without the trailer, like a proxy.
     Proxy(i32),
+    /// Answers with a status whose trailer has these bytes.
+    Trailer(i32, Vec<u8>),
+    /// Never answers.
+    Ignore,
 }
 
 /// A fake node: one shard, a map of values, and the answers stored for sessions.
@@ -36,6 +43,10 @@ struct Node {
     /// The address in the routing table, if it is not `address`.
     advertised: Option<String>,
     is_finalized: bool,
+    /// Nodes with another number belong to another cluster.
+    cluster: u64,
+    /// The other members in the routing table.
+    peers: Vec<String>,
     values: BTreeMap<Bytes, Vec<u8>>,
     answers: BTreeMap<(u64, u64), u64>,
     batch_answers: BTreeMap<(u64, u64), v1::ShardBatchResponse>,
@@ -81,7 +92,9 @@ fn method_of(request: &http::Request<h2::RecvStream>) -> String {
 async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, node: Shared) {
     let method = method_of(&request);
     let timed = request.headers().contains_key("grpc-timeout");
-    assert_eq!(timed, method != "Watch" && method != "Identify", "the deadline of {method}");
+    let is_etcd = request.uri().path().starts_with("/etcd");
+    assert_eq!(timed, !is_etcd && method != "Watch" && method != "Identify", "the deadline of {method}");
+    let method = if is_etcd { "etcd".to_owned() } else { method };
     let mut body = request.into_body();
     let mut message = BytesMut::new();
     while let Some(Ok(chunk)) = body.data().await {
@@ -116,11 +129,17 @@ async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendRespons
         }
         Some(Twist::Refuse(code, reason)) => {
             let error = v1::Error { code, reason: reason.into(), message: "no".into(), ..Default::default() };
-            let value = tonic::metadata::BinaryMetadataValue::from_bytes(&error.encode_to_vec());
-            let head = head.header("grpc-status", code).header(TRAILER, value.as_encoded_bytes());
-            respond.send_response(head.body(()).expect("it is complete"), true).expect("the client waits");
+            refuse(respond, head, code, &error.encode_to_vec());
         }
+        Some(Twist::Trailer(code, trailer)) => refuse(respond, head, code, &trailer),
+        Some(Twist::Ignore) => std::future::pending().await,
     }
+}
+
+fn refuse(mut respond: SendResponse<Bytes>, head: http::response::Builder, code: i32, trailer: &[u8]) {
+    let value = tonic::metadata::BinaryMetadataValue::from_bytes(trailer);
+    let head = head.header("grpc-status", code).header(TRAILER, value.as_encoded_bytes());
+    respond.send_response(head.body(()).expect("it is complete"), true).expect("the client waits");
 }
 
 /// A gRPC frame: flag, length and message.
@@ -141,7 +160,7 @@ impl Node {
         let header = Some(v1::ResponseHeader { node_id: 1, ..Default::default() });
         vec![match method {
             "Shards" => frame(&self.shards()),
-            "Identify" => frame(&v1::IdentifyResponse { instance: 1, ..Default::default() }),
+            "Identify" => frame(&v1::IdentifyResponse { instance: 1 + self.cluster, ..Default::default() }),
             "Open" => frame(&v1::OpenSessionResponse { session: 77, ttl_ms: 60_000, shard: 0 }),
             "Close" => frame(&v1::CloseSessionResponse {}),
             "Status" => frame(&v1::StatusResponse { node_id: 1, version: "9".into(), ..Default::default() }),
@@ -182,33 +201,11 @@ impl Node {
                 let results = vec![v1::OperationResult::default(); request.then.len()];
                 frame(&v1::TxnResponse { header, succeeded: true, results })
             }
-            "Batch" => frame(&self.batch(decode(bytes))),
+            "etcd" => frame(&()),
             "ShardBatch" => frame(&self.shard_batch(decode(bytes))),
             "Scan" => return self.scan(&decode(bytes)),
             other => panic!("the fake node has no method {other}"),
         }]
-    }
-
-    /// Serves appends. A Get has a result that does not fit, and a Put one of the wrong type.
-    fn batch(&mut self, request: v1::BatchRequest) -> v1::BatchResponse {
-        use v1::batch_outcome::Outcome;
-        let mut outcomes = Vec::new();
-        for operation in request.operations.into_iter().filter_map(|it| it.operation) {
-            let length = match operation {
-                v1::operation::Operation::Append(request) => self.append(request),
-                v1::operation::Operation::Get(_) => {
-                    let error =
-                        v1::Error { code: 8, reason: v1::Reason::Overloaded.into(), ..Default::default() };
-                    outcomes.push(v1::BatchOutcome { outcome: Some(Outcome::Error(error)), too_long: true });
-                    continue;
-                }
-                _ => 0,
-            };
-            let appended = v1::AppendResponse { length, ..Default::default() };
-            let result = v1::OperationResult { result: Some(v1::operation_result::Result::Append(appended)) };
-            outcomes.push(v1::BatchOutcome { outcome: Some(Outcome::Result(result)), too_long: false });
-        }
-        v1::BatchResponse { outcomes }
     }
 
     /// Serves gets, puts and appends.
@@ -267,7 +264,8 @@ impl Node {
         let info = v1::ShardInfo { last_slot: 16383, leader: 1, voters: vec![1], ..Default::default() };
         let address = self.advertised.clone().unwrap_or_else(|| self.address.clone());
         let node = v1::NodeInfo { node_id: 1, address };
-        v1::ShardsResponse { shards: vec![info], nodes: vec![node] }
+        let peers = (2..).zip(self.peers.clone()).map(|(node_id, address)| v1::NodeInfo { node_id, address });
+        v1::ShardsResponse { shards: vec![info], nodes: peers.chain([node]).collect() }
     }
 }
 
@@ -342,77 +340,15 @@ async fn append_twenty(clerk: &Clerk) -> Vec<u64> {
 }
 
 #[test]
-fn concurrent_appends_share_a_batch_and_are_executed_once_if_it_is_lost() {
+fn an_unfinalized_node_gets_single_calls_and_executes_each_once() {
     block_on(async {
         let node = start_node().await;
         let clerk = connect(&[&address(&node)]);
         assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
-        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 20), "the first Batch is empty");
+        twist(&node, "Append", Twist::ServeAndReset);
         assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
-        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (2, 20));
-        twist(&node, "Batch", Twist::ServeAndReset);
-        assert!(append_twenty(&clerk).await.into_iter().eq(41..=60));
-        let batches = seen(&node, "Batch");
-        assert_eq!(clerk.append("k", "x").await.map(|response| response.length), Ok(61));
-        assert_eq!(seen(&node, "Batch"), batches, "a lone call is no Batch");
-
-        twist(&node, "Batch", Twist::ServeAndReset);
-        let unstamped = clerk.with_writes(Writes::Unstamped);
-        let results = twenty(&unstamped, async |clerk| clerk.append("k", "x").await).await;
-        assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
-        assert_eq!(with(&node, |node| node.values[&b"k"[..]].len()), 81);
-    });
-}
-
-#[test]
-fn a_node_or_a_proxy_without_batch_gets_single_calls() {
-    let cases = [
-        (Twist::Refuse(12, v1::Reason::Unspecified), Writes::Unstamped),
-        (Twist::Proxy(12), Writes::Unstamped),
-        (Twist::Proxy(7), Writes::Unstamped),
-        (Twist::Refuse(12, v1::Reason::Unspecified), Writes::ExactlyOnce),
-        (Twist::Proxy(7), Writes::ExactlyOnce),
-        (Twist::Proxy(14), Writes::ExactlyOnce),
-    ];
-    for (refusal, writes) in cases {
-        block_on(async {
-            let node = start_node().await;
-            let clerk = connect(&[&address(&node)]);
-            assert!(clerk.put("session", "").await.is_ok());
-            let clerk = clerk.with_writes(writes);
-            twist(&node, "Batch", refusal);
-            assert!(append_twenty(&clerk).await.into_iter().eq(1..=20));
-            assert!(append_twenty(&clerk).await.into_iter().eq(21..=40));
-            assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (1, 40));
-        });
-    }
-}
-
-#[test]
-fn a_result_that_does_not_fit_in_a_batch_changes_no_outcome() {
-    block_on(async {
-        let node = start_node().await;
-        let clerk = connect(&[&address(&node)]);
-        assert!(clerk.put("k", "v").await.is_ok());
-        let results = twenty(&clerk, async |clerk| clerk.get("k").await).await;
-        assert!(results.into_iter().all(|it| it.is_ok_and(|response| response.kv.is_some())));
-        assert_eq!((seen(&node, "Batch"), seen(&node, "Get")), (1, 20));
-        let unstamped = clerk.with_writes(Writes::Unstamped);
-        let results = twenty(&unstamped, async |clerk| clerk.compare_and_swap("k", 1, "w").await).await;
-        assert!(results.iter().all(Result::is_ok), "{results:?}");
-        assert_eq!(seen(&node, "Batch"), 1, "a failed comparison returns a value, and cannot be repeated");
-    });
-}
-
-#[test]
-fn a_result_of_the_wrong_type_leaves_the_outcome_unknown() {
-    block_on(async {
-        let node = start_node().await;
-        let clerk = connect(&[&address(&node)]);
-        append_twenty(&clerk).await;
-        let results =
-            twenty(&clerk.with_writes(Writes::Unstamped), async |clerk| clerk.put("k", "w").await).await;
-        assert!(results.iter().all(|it| matches!(it, Err(Error::CheckOutcome { .. }))), "{results:?}");
+        assert!(append_twenty(&clerk.with_writes(Writes::Unstamped)).await.into_iter().eq(41..=60));
+        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (0, 61));
     });
 }
 
@@ -615,7 +551,7 @@ fn a_shard_batch_whose_answer_is_lost_is_executed_once() {
             twist(&node, "ShardBatch", fault);
         }
         assert!(append_twenty(&clerk).await.into_iter().eq(61..=80));
-        assert_eq!((seen(&node, "Batch"), seen(&node, "Append")), (0, 0));
+        assert_eq!(seen(&node, "Append"), 0);
     });
 }
 

@@ -16,23 +16,25 @@ use distribkv_base::ids::{SessionId, ShardId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
+use tonic::Status;
 
-use crate::batch;
 use crate::channels::{Channels, EndpointFault};
-use crate::combiner::{Combiner, Group, Outgoing, QueueId};
 use crate::error::Reason;
+use crate::events::Retry;
 use crate::gate::Scope;
+use crate::link::Link;
 use crate::login::UserChannel;
-use crate::message::{Answer, AttemptId, Event, Request, Target};
+use crate::message::{Answer, AttemptId, Event, Kind, Refusal, Request, Target};
 use crate::operation::{BoxedReply, Operation, Payload};
-use crate::policy::Note;
+use crate::policy::{Note, Purpose};
 use crate::rpc::{self, End, Ended};
 use crate::session_end::{self, Evidence};
 use crate::shard_batch::ShardBatch;
 use crate::shared::Shared;
 use crate::tls_connector::FirstContact;
-use crate::tracker::{Tracker, lock};
+use crate::tracker::{Outgoing, Tracker, lock};
 use crate::transfer;
+use crate::unprocessed::unreached;
 
 /// How often a slow answer locks the tracker. A fast one never does.
 const EXTENSIONS_PER_TIMEOUT: u32 = 8;
@@ -52,8 +54,9 @@ struct Opened {
 struct Returned {
     target: Target,
     address: Arc<str>,
-    /// `None`: the call has bypassed the combiner.
-    queue: Option<QueueId>,
+    method: &'static str,
+    shard: Option<ShardId>,
+    purpose: Purpose,
     ended: Ended,
 }
 
@@ -61,7 +64,6 @@ struct Returned {
 pub(super) struct Driver {
     shared: Arc<Shared>,
     channels: Arc<Channels>,
-    combiner: Combiner<Payload>,
     calls: JoinSet<Returned>,
     first_contact: FirstContact,
     /// Whether an address has answered its latest ShardBatch.
@@ -93,7 +95,6 @@ impl Driver {
         Self {
             shared,
             channels,
-            combiner: Combiner::default(),
             calls: JoinSet::new(),
             first_contact: FirstContact::new(endpoints),
             proven: BTreeMap::new(),
@@ -117,7 +118,7 @@ impl Driver {
             if tracker.policy.is_closed() {
                 return;
             }
-            due = tracker.wake_at().into_iter().chain(self.combiner.wake_at()).min();
+            due = tracker.wake_at();
         }
     }
 
@@ -153,47 +154,35 @@ impl Driver {
             tracker.advance(self.now, self.random);
         }
         while let Some((target, outgoing)) = tracker.next_send() {
-            self.submit(tracker, target, outgoing);
-        }
-        for Group { queue, members, timeout } in self.combiner.take_ready(self.now) {
-            self.send(tracker, queue.target, Some(queue), members, self.now + timeout);
+            self.send(tracker, target, outgoing);
         }
     }
 
-    /// Reports the end of each attempt of a call to the policy.
-    fn call_ended(&mut self, tracker: &mut Tracker, Returned { target, address, queue, ended }: Returned) {
-        if let Some(queue) = queue {
-            self.combiner.ended(queue, ended.answer_bytes());
-            if let Some(report) = ended.batch {
-                self.combiner.report(self.now, target, report);
-            }
-        }
-        if let Some(server) = ended.served_by {
-            self.channels.served(server);
-        }
+    /// Reports the end of an attempt to the policy.
+    fn call_ended(&mut self, tracker: &mut Tracker, returned: Returned) {
+        let Returned { target, address, method, shard, purpose, ended } = returned;
         if let Some(is_proof) = ended.is_proof {
             self.proven.insert(target, is_proof);
         }
-        for end in ended.ends {
-            match end {
-                End::Event(event) => {
-                    self.follow_session(tracker, &event, ended.evidence);
-                    let mismatch = self.first_contact.record(&address, &event, ended.is_mismatch);
-                    tracker.policy.event(self.now, self.random, event);
-                    if let Some(failed) = mismatch {
-                        tracker.policy.fail_waiting(&failed);
-                    }
-                }
-                End::Repeat(attempt) => {
-                    if let Some((target, outgoing)) = tracker.policy.repeat(attempt) {
-                        self.send_alone(tracker, target, outgoing);
-                    }
-                }
-                End::Unsupported(attempt) => {
-                    self.proven.remove(&target);
-                    tracker.unsupported(self.now, self.random, attempt);
+        let cause = ended.cause();
+        match ended.end {
+            End::Event(event) => {
+                self.follow_session(tracker, &event, ended.evidence);
+                let mismatch = self.first_contact.record(&address, &event, ended.is_mismatch);
+                tracker.policy.event(self.now, self.random, event);
+                if let Some(failed) = mismatch {
+                    tracker.policy.fail_waiting(&failed);
                 }
             }
+            End::Unsupported { attempt, detail } => {
+                self.proven.remove(&target);
+                tracker.unsupported(self.now, self.random, attempt, &detail);
+            }
+        }
+        if let Some(cause) = cause
+            && tracker.policy.retries(purpose)
+        {
+            Retry { endpoint: &address, method, shard, code: ended.code, cause }.log();
         }
     }
 
@@ -228,52 +217,30 @@ impl Driver {
         })
     }
 
-    /// Passes an attempt to the combiner, or sends it if it cannot be combined.
-    fn submit(&mut self, tracker: &Tracker, target: Target, outgoing: Outgoing<Payload>) {
-        if let Request::Call { payload, .. } = &outgoing.request
-            && let Some(queue) = tracker.policy.queue_of(outgoing.attempt)
-            && let Some(bytes) = payload.combinable_bytes(queue.kind)
-        {
-            return self.combiner.push(self.now, queue, outgoing, bytes);
-        }
-        self.send_alone(tracker, target, outgoing);
-    }
-
-    fn send_alone(&mut self, tracker: &Tracker, target: Target, outgoing: Outgoing<Payload>) {
-        let expires_at = outgoing.expires_at;
-        self.send(tracker, target, None, vec![outgoing], expires_at);
-    }
-
     /// Starts the task of a call of gRPC.
-    fn send(
-        &mut self,
-        tracker: &Tracker,
-        target: Target,
-        queue: Option<QueueId>,
-        mut members: Vec<Outgoing<Payload>>,
-        expires_at: Duration,
-    ) {
-        // The policy may have revoked a stamp while its attempt waited.
-        members.retain(|it| {
-            !matches!(it.request, Request::Call { stamp: Some(_), .. })
-                || tracker.policy.queue_of(it.attempt).is_some()
-        });
-        let address = tracker.policy.address(target);
-        let scope = members.first().map_or(Scope::Cluster, |first| self.scope_of(&first.request));
-        let queue_of_first = members.first().and_then(|first| tracker.policy.queue_of(first.attempt));
+    fn send(&mut self, tracker: &Tracker, target: Target, outgoing: Outgoing) {
+        let Outgoing { attempt, request, expires_at } = outgoing;
+        // The policy may have given it up in this round, and revoked its stamp.
+        let Some(purpose) = tracker.policy.purpose_of(attempt) else { return };
+        let (address, method) = (tracker.policy.address(target), rpc::method_of(&request));
+        let (shard, kind) = (tracker.policy.shard_of(attempt), tracker.policy.kind_of(attempt));
         // Batches become thousands of single calls, and nginx opens a connection for each. On one connection,
         // its limit of streams paces them.
-        let is_divided = members.len() == 1 && queue.is_some() && tracker.is_paused(self.now);
-        let busy = queue_of_first.filter(|it| !is_divided && tracker.is_busy(it.shard, it.kind));
+        let is_divided = tracker.is_paused(self.now) && method != rpc::SHARD_BATCH;
+        let busy = shard.filter(|it| !is_divided && kind.is_some_and(|kind| tracker.is_busy(*it, kind)));
         let call = Call {
-            channel: self.channels.for_shard(&address, scope, busy.map(|it| it.shard)),
+            channel: self.channels.with_link(&address, self.scope_of(&request), busy),
             address: Arc::clone(&address),
-            members,
+            attempt,
+            request,
             expires_at: self.shared.started_at + expires_at,
             is_proven: self.proven.get(&target) == Some(&true),
+            is_repeatable: kind != Some(Kind::WriteOnce),
         };
         let shared = Arc::clone(&self.shared);
-        self.calls.spawn(async move { Returned { target, address, queue, ended: call.run(&shared).await } });
+        self.calls.spawn(async move {
+            Returned { target, address, method, shard, purpose, ended: call.run(&shared).await }
+        });
     }
 
     fn scope_of(&self, request: &Request<Payload>) -> Scope {
@@ -289,63 +256,67 @@ impl Driver {
 
 /// One call of gRPC.
 struct Call {
-    channel: Result<UserChannel, EndpointFault>,
+    channel: Result<(UserChannel, Arc<Link>), EndpointFault>,
     address: Arc<str>,
-    members: Vec<Outgoing<Payload>>,
+    attempt: AttemptId,
+    request: Request<Payload>,
     expires_at: Instant,
     is_proven: bool,
+    is_repeatable: bool,
 }
 
 impl Call {
     /// Sends it, and moves the policy's timers while its answer arrives.
     async fn run(self, shared: &Shared) -> Ended {
-        let attempts: Vec<AttemptId> = self.members.iter().map(|member| member.attempt).collect();
+        let attempt = self.attempt;
         let mut extended_at = Instant::now();
         let timeout = self.expires_at.saturating_duration_since(extended_at);
-        let mut sending = pin!(self.send(&attempts, timeout));
+        let mut sending = pin!(self.send());
         loop {
             if let Some(ended) = transfer::step(sending.as_mut()).await {
-                return ended;
+                return ended.unwrap_or_else(|unsent| Ended::failed(attempt, &unsent));
             }
             if extended_at.elapsed() < timeout / EXTENSIONS_PER_TIMEOUT {
                 continue;
             }
             extended_at = Instant::now();
-            let is_scan = |payload: &Payload| matches!(**payload, Operation::ScanPart { .. });
-            let policy = &mut lock(&shared.tracker).policy;
-            let mut is_awaited = false;
-            for attempt in &attempts {
-                is_awaited |= policy.extend(shared.now(), *attempt, timeout, is_scan);
-            }
-            if !is_awaited {
-                return Ended::lost(&attempts, "no answer in time");
+            if !lock(&shared.tracker).policy.extend(shared.now(), attempt, timeout) {
+                return Ended::timed_out(attempt);
             }
         }
     }
 
-    async fn send(self, attempts: &[AttemptId], timeout: Duration) -> Ended {
-        let Self { channel, address, members, expires_at, is_proven } = self;
-        let channel = match channel {
-            Ok(channel) if !timeout.is_zero() => channel,
-            unsent => {
-                let detail =
-                    unsent.err().map_or_else(|| "no time was left".into(), |fault| fault.to_string());
-                return Ended::each(attempts, |attempt| Event::Unreached { attempt, detail: detail.clone() });
-            }
-        };
-        let Outgoing { attempt, request, .. } = match <[_; 1]>::try_from(members) {
-            Ok([only]) => only,
-            Err(members) => return Box::pin(batch::attempt(channel, members, timeout)).await,
-        };
-        match request {
+    /// After an error, nothing was sent.
+    async fn send(self) -> Result<Ended, Status> {
+        let Self { channel, address, attempt, request, expires_at, is_proven, is_repeatable } = self;
+        let (channel, link) = channel.map_err(unreached)?;
+        if !is_repeatable {
+            link.check_if_idle();
+        }
+        link.wait_for_dial(expires_at - Instant::now()).await?;
+        let timeout = expires_at - Instant::now();
+        if timeout.is_zero() {
+            return Err(unreached("no time was left"));
+        }
+        let mut ended = match request {
             Request::Call { payload, stamp } if matches!(*payload, Operation::Batch(_)) => {
-                Box::pin(ShardBatch { attempt, address, payload, stamp }.send(channel, expires_at, is_proven))
-                    .await
+                let batch = ShardBatch { attempt, address, payload, stamp };
+                return Ok(Box::pin(batch.send(channel, expires_at, is_proven)).await);
             }
             request @ (Request::Open { .. } | Request::KeepAlive { .. }) => {
                 Box::pin(session_end::attempt(channel, attempt, request, timeout)).await
             }
             request => rpc::attempt(channel, attempt, request, timeout).await,
+        };
+        // Only ShardBatch has a fallback. If another program has this address, the next one may work.
+        if let End::Unsupported { detail, .. } = ended.end {
+            ended.end = End::Event(match link.is_to_node().await {
+                true => {
+                    Event::Refused { attempt, refusal: Refusal { detail, ..Refusal::of(Reason::Invalid) } }
+                }
+                false => Event::Unreached { attempt, detail },
+            });
         }
+        Ok(ended)
     }
 }

@@ -70,17 +70,22 @@ pub enum ErrorKind {
     Closed,
     /// The value of an incremented key is not a 64-bit integer in decimal.
     NotAnInteger,
-    /// Expiry and increments need a cluster whose upgrade is finalized.
+    /// Expiry and increments need a cluster whose upgrade is finalized. A proxy that lacks the route of a
+    /// method causes this error too.
     NotFinalized,
 }
 
 /// The detail of a call that needs ShardBatch, if its node lacks that.
-pub(crate) const NOT_FINALIZED: &str =
+#[doc(hidden)]
+pub const NOT_FINALIZED: &str =
     "the cluster is not finalized (see `kvctl cluster finalize`), or a proxy does not pass ShardBatch";
+
+/// The start of the detail for any other method that an address does not serve.
+pub(crate) const NOT_SERVED: &str = "a method is not served";
 
 /// How the details of refusals begin. No released type has a field for their kind. The first two texts are
 /// added to a detail of their kind that begins otherwise.
-const KIND_TEXTS: [(&str, ErrorKind); 13] = [
+const KIND_TEXTS: [(&str, ErrorKind); 14] = [
     ("permission denied", ErrorKind::PermissionDenied),
     ("not authenticated", ErrorKind::Unauthenticated),
     ("this call concerns the whole cluster", ErrorKind::PermissionDenied),
@@ -93,6 +98,7 @@ const KIND_TEXTS: [(&str, ErrorKind); 13] = [
     ("request is too large", ErrorKind::LimitExceeded),
     ("too many operations", ErrorKind::LimitExceeded),
     ("the value is not an integer", ErrorKind::NotAnInteger),
+    (NOT_SERVED, ErrorKind::NotFinalized),
     (NOT_FINALIZED, ErrorKind::NotFinalized),
 ];
 
@@ -227,7 +233,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.kind() == ErrorKind::NotFinalized {
+        if self.kind() == ErrorKind::NotFinalized && self.has_detail(NOT_FINALIZED) {
             return f.write_str(
                 "not executed: times to live and increments need a finalized cluster. Upgrade all nodes, and \
                  run `kvctl cluster finalize`. A proxy must pass KV.ShardBatch",
@@ -239,6 +245,7 @@ impl fmt::Display for Error {
             Self::FreeSpace { .. } => {
                 "not executed, the disk is full or the quota is reached; make room and try again"
             }
+            Self::ChangeRequest { .. } if self.kind() == ErrorKind::NotFinalized => "not executed",
             Self::ChangeRequest { .. } => "not executed, the request was refused; change it",
             Self::CheckOutcome { .. } => "the outcome is not known; read the key to find out",
             Self::Reconnect => "not executed, the client was closed; connect a new one",

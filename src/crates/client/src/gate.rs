@@ -16,21 +16,18 @@ use tonic::codegen::{Service as _, StdError};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, ConnectError, Status};
 
+use crate::connection::Connection;
 use crate::error::Reason;
+use crate::events;
 use crate::identity::{Home, Identity, Instance, Origin, Rejection};
-use crate::link::{Connection, Link};
+use crate::link::Link;
 use crate::replay::Recorder;
 use crate::rpc::verdict_of;
 use crate::status::{TRAILER, Verdict};
 use crate::tls_connector::{is_spent, is_tls_required};
 use crate::transfer::Counted;
-use crate::unprocessed::{is_refused, is_unreached, mark, mark_if_lost};
+use crate::unprocessed::{is_refused, is_unreached, mark, mark_if_lost, unreached};
 use crate::wire::v1;
-
-/// The time that a server has to report its identity, in addition to the time for connecting.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
-/// The pause after a failure to open an additional connection.
-const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 
 /// Parts of the paths that a node answers even if its cluster is lost.
 const LOCAL_METHODS: [&str; 4] = [".Cluster/", "/grpc.", "/Authenticate", "/Status"];
@@ -52,7 +49,7 @@ pub(crate) enum Scope {
 pub(crate) struct Probe;
 
 pub(crate) struct Gate {
-    home: Mutex<Home>,
+    home: Arc<Mutex<Home>>,
     endpoints: Vec<Arc<Link>>,
     identify_timeout: Duration,
     started_at: Instant,
@@ -61,39 +58,12 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    pub(crate) fn new(endpoints: Vec<Arc<Link>>, connect_timeout: Duration) -> Self {
-        Self {
-            home: Mutex::default(),
-            endpoints,
-            identify_timeout: connect_timeout.saturating_add(ANSWER_TIME_MAX),
-            started_at: Instant::now(),
-            surveyed_at: Arc::default(),
-        }
+    pub(crate) fn new(endpoints: Vec<Arc<Link>>, home: Arc<Mutex<Home>>, identify_timeout: Duration) -> Self {
+        Self { home, endpoints, identify_timeout, started_at: Instant::now(), surveyed_at: Arc::default() }
     }
 
     pub(crate) fn home(&self) -> MutexGuard<'_, Home> {
         self.home.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether an additional link has an open connection. Otherwise a task opens it, so that no call waits
-    /// for a handshake, or fails at a limit on connections.
-    pub(crate) fn is_ready(&self, link: &Arc<Link>) -> bool {
-        let connection = link.connection();
-        if connection.has_responded() {
-            return true;
-        }
-        if connection.begin_opening() {
-            let (link, limit) = (Arc::clone(link), self.identify_timeout);
-            tokio::spawn(async move {
-                if let Ok(Ok(_)) = timeout(limit, connection.identity()).await {
-                    link.begin_wait(&connection).answered();
-                } else {
-                    tokio::time::sleep(REOPEN_PAUSE).await;
-                    link.discard(&connection);
-                }
-            });
-        }
-        false
     }
 
     /// Sends a request. The extensions of the response have the [`Identity`] of its server, if it is known.
@@ -106,7 +76,7 @@ impl Gate {
         let (head, mut body) = request.into_parts();
         let mut is_resent = false;
         loop {
-            let (recorder, connection) = (Recorder::new(body), link.connection());
+            let (recorder, connection) = (Recorder::new(body), self.connection_of(&link, scope).await?);
             let request = Request::from_parts(head.clone(), Body::new(recorder.clone()));
             let error = match self.send_on(&link, &connection, scope, request).await {
                 Ok(response) => {
@@ -120,6 +90,9 @@ impl Gate {
             let is_unwritten =
                 error.is::<tonic::transport::Error>() && !is_unreached(&*error) && recorder.is_unread();
             if !is_unwritten && !is_spent(&*error) && !is_refused(&*error) {
+                if is_unreached(&*error) {
+                    link.reachability.lost("no connection");
+                }
                 return Err(error);
             }
             link.discard(&connection);
@@ -129,6 +102,14 @@ impl Gate {
             }
             is_resent = true;
         }
+    }
+
+    async fn connection_of(&self, link: &Link, scope: Scope) -> Result<Arc<Connection>, Status> {
+        if link.origin == Origin::Configured || scope == Scope::Any {
+            return link.connection().await;
+        }
+        let connection = timeout(self.identify_timeout, link.connection()).await;
+        connection.unwrap_or_else(|_| Err(unreached("no answer in time")))
     }
 
     async fn send_on(
@@ -144,7 +125,6 @@ impl Gate {
             return Err(session_expired().into());
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
-        let is_batch = request.uri().path().ends_with("/Batch");
         let is_probe = request.extensions().get::<Probe>().is_some();
         let is_of_session =
             matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
@@ -164,8 +144,8 @@ impl Gate {
         }
         if let Some(identity) = identity {
             response.extensions_mut().insert(identity);
-            // Only a failure has its status in the headers. Those of a Batch are in its outcomes.
-            if !is_local && !is_batch && !is_probe && !response.headers().contains_key("grpc-status") {
+            // Only a failure has its status in the headers.
+            if !is_local && !is_probe && !response.headers().contains_key("grpc-status") {
                 self.home().served(identity);
             }
         }
@@ -230,7 +210,11 @@ impl Gate {
             }
             others.push(identity);
         }
+        let before = self.home().adoptions();
         self.home().conclude(&others, self.started_at.elapsed());
+        if self.home().adoptions() > before {
+            events::adopted();
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use crate::status::TRAILER;
 use crate::tls::REQUIRED_HEADER;
 use crate::wire::{etcdserverpb as pb, v1};
 
-const IDENTIFY: &str = "/distribkv.v1.Cluster/Identify";
+pub(crate) const IDENTIFY: &str = "/distribkv.v1.Cluster/Identify";
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const AUTH_STATUS: &str = "/etcdserverpb.Auth/AuthStatus";
 const TXN: &str = "/etcdserverpb.KV/Txn";

@@ -13,7 +13,7 @@ use distribkv_base::planted::{Planted, PlantedBug};
 use crate::wire::v1;
 
 /// How long an adoption waits for endpoints that may still have the old cluster, such as a restarting one.
-const GRACE_TIME: Duration = Duration::from_secs(5);
+pub(crate) const GRACE_TIME: Duration = Duration::from_secs(5);
 
 /// What a server reports about the data behind a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,6 +145,11 @@ impl Home {
             Some(false) => Err(Rejection::Stranger),
             None => Err(Rejection::Unconfirmed),
         }
+    }
+
+    /// Whether a cluster has served the client, and this server may belong to another one.
+    pub(crate) fn doubts(&self, server: Identity) -> bool {
+        self.is_settled && self.identity.is_some_and(|mut own| !own.merge(server))
     }
 
     /// Learns from an endpoint, and returns whether it has the client's cluster. That ends a survey.

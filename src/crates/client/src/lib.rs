@@ -92,8 +92,6 @@
 
 pub mod backoff;
 pub mod clerk;
-#[doc(hidden)]
-pub mod combiner;
 pub mod error;
 #[doc(hidden)]
 pub mod identify;
@@ -116,13 +114,16 @@ pub mod window;
 pub mod wire;
 
 mod auth;
-mod batch;
 mod channels;
+mod connection;
+mod dial;
 mod driver;
 mod encoded;
+mod events;
 mod expiry;
 mod gate;
 mod link;
+mod lock;
 mod login;
 mod maintenance;
 mod nodes;
@@ -139,6 +140,7 @@ mod unprocessed;
 pub use auth::AuthService;
 pub use clerk::{Clerk, EndpointFault, Options, Scan, Writes, range_of_prefix};
 pub use error::{Cause, Error, ErrorKind, FailedAttempt, Reason, Setback};
+pub use lock::{Lock, LockError};
 pub use login::{Credentials, UserChannel};
 pub use maintenance::{BackupStream, NodeSnapshot};
 pub use message::{

@@ -8,7 +8,8 @@ use distribkv_base::ids::ShardId;
 
 use crate::clerk::Clerk;
 use crate::error::Error;
-use crate::nodes::{in_order, in_time, invalid_endpoint};
+use crate::gate::Scope;
+use crate::nodes::{in_order, in_time};
 use crate::rpc;
 use crate::wire::v1;
 use crate::wire::v1::maintenance_client::MaintenanceClient;
@@ -42,17 +43,17 @@ impl Clerk {
         let timeout = self.options.timeout;
         let request = v1::SnapshotRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let asked = self.endpoints.iter().map(|address| {
-            let channel = self.channels.to_named(address);
+            let channel = self.direct_channel(address, Scope::Any);
             let request = request.clone();
             let address = address.clone();
             async move {
-                let outcome = match channel {
+                let outcome = match channel.await {
                     Ok(channel) => {
                         let mut maintenance = MaintenanceClient::new(channel);
                         let asked = maintenance.snapshot(rpc::with_deadline(request, timeout));
                         in_time(&address, timeout, asked).await.map(|_| ())
                     }
-                    Err(fault) => Err(invalid_endpoint(&address, &fault)),
+                    Err(error) => Err(error),
                 };
                 NodeSnapshot { address, outcome }
             }
@@ -67,8 +68,8 @@ impl Clerk {
     /// The node could not be reached, or refused. Another node may succeed.
     pub async fn backup(&self, address: &str) -> Result<BackupStream, Error> {
         let is_endpoint = self.endpoints.iter().any(|endpoint| endpoint == address);
-        let channel = if is_endpoint { self.channels.to(address) } else { self.channels.to_named(address) };
-        let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel =
+            self.direct_channel(address, if is_endpoint { Scope::Cluster } else { Scope::Any }).await?;
         let idle_timeout = self.options.timeout;
         let mut maintenance = MaintenanceClient::new(channel);
         let asked = maintenance.backup(v1::BackupRequest {});

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::channels::EndpointFault;
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reason};
+use crate::gate::Scope;
 use crate::identity::Rejection;
 use crate::login::UserChannel;
 use crate::message::Refusal;
@@ -100,7 +101,7 @@ impl Clerk {
     /// # Errors
     /// The node could not be reached, or refused.
     pub async fn status_at(&self, address: &str) -> Result<v1::StatusResponse, Error> {
-        ask_status(address, self.channels.to_named(address), self.direct_timeout()).await
+        ask_status(address, self.direct_channel(address, Scope::Any).await, self.direct_timeout()).await
     }
 
     /// Reads a node's replicas of the etcd keyspace and of the system group, without retries. A node of a
@@ -145,10 +146,10 @@ impl Clerk {
     pub async fn health(&self, service: &str) -> Vec<NodeHealth> {
         let timeout = self.direct_timeout();
         let asked = self.endpoints.iter().map(|address| {
-            let (channel, service) = (self.channels.to_named(address), service.to_owned());
+            let (channel, service) = (self.direct_channel(address, Scope::Any), service.to_owned());
             let address = address.clone();
             async move {
-                let health = check_health(&address, channel, service, timeout).await;
+                let health = check_health(&address, channel.await, service, timeout).await;
                 NodeHealth { address, health }
             }
         });
@@ -178,10 +179,26 @@ impl Clerk {
         message: M,
         send: impl FnOnce(UserChannel, Request<M>) -> F,
     ) -> Result<Option<T>, Error> {
-        let channel = self.channels.to_named(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel = self.direct_channel(address, Scope::Any).await?;
         let timeout = self.direct_timeout();
         let asked = async move { rpc::if_known(send(channel, rpc::with_deadline(message, timeout)).await) };
         in_time(address, timeout, asked).await.map(Response::into_inner)
+    }
+
+    /// The channel for a request that is sent only once. The lookup of its name may take the whole timeout.
+    pub(super) fn direct_channel(
+        &self,
+        address: &str,
+        scope: Scope,
+    ) -> impl Future<Output = Result<UserChannel, Error>> + use<> {
+        let (address, limit) = (address.to_owned(), self.options.timeout);
+        let found = self.channels.with_link(&address, scope, None);
+        async move {
+            let (channel, link) = found.map_err(|fault| invalid_endpoint(&address, &fault))?;
+            link.check_if_idle();
+            link.wait_for_lookup(limit).await.map_err(|status| error_of_status(&address, &status))?;
+            Ok(channel)
+        }
     }
 
     /// The time limit for one request to one node.
@@ -194,9 +211,9 @@ impl Clerk {
         let timeout = self.direct_timeout();
         let asked = asked.into_iter().map(|(address, node)| {
             let channel =
-                if node.is_some() { self.channels.to(&address) } else { self.channels.to_named(&address) };
+                self.direct_channel(&address, if node.is_some() { Scope::Cluster } else { Scope::Any });
             async move {
-                let status = ask_status(&address, channel, timeout).await;
+                let status = ask_status(&address, channel.await, timeout).await;
                 let node = status.as_ref().map_or(node, |status| Some(NodeId(status.node_id)));
                 NodeStatus { address, node, status }
             }
@@ -300,11 +317,10 @@ pub(super) async fn in_order<T: Send + 'static>(
 /// Reads the status of one node.
 async fn ask_status(
     address: &str,
-    channel: Result<UserChannel, EndpointFault>,
+    channel: Result<UserChannel, Error>,
     timeout: Duration,
 ) -> Result<v1::StatusResponse, Error> {
-    let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
-    let mut cluster = ClusterClient::new(channel);
+    let mut cluster = ClusterClient::new(channel?);
     let until = Instant::now() + INSTANCE_WAIT_MAX.min(timeout / 2);
     let asked = async {
         loop {
@@ -327,13 +343,12 @@ fn is_unconfirmed(status: &Status) -> bool {
 /// Reads the health of a service on one node.
 async fn check_health(
     address: &str,
-    channel: Result<UserChannel, EndpointFault>,
+    channel: Result<UserChannel, Error>,
     service: String,
     timeout: Duration,
 ) -> Result<ServingStatus, Error> {
-    let channel = channel.map_err(|fault| invalid_endpoint(address, &fault))?;
     let request = rpc::with_deadline(HealthCheckRequest { service }, timeout);
-    let mut health = HealthClient::new(channel);
+    let mut health = HealthClient::new(channel?);
     let answer = async {
         match health.check(request).await {
             Ok(response) => Ok(response.get_ref().status()),

@@ -197,19 +197,6 @@ impl Operation {
         }
     }
 
-    /// The size of the request, if it may go into a Batch. An unstamped write with a long result may not: it
-    /// could not be repeated if that result does not fit in the answer.
-    pub(super) fn combinable_bytes(&self, kind: Kind) -> Option<usize> {
-        let may_return_values = match self {
-            Self::Get(_) | Self::Txn(_) => true,
-            Self::Put(it) => it.return_previous || it.if_mod_revision.is_some(),
-            Self::Append(_) => false,
-            Self::Delete(it) => it.return_previous || it.if_mod_revision.is_some(),
-            _ => return None,
-        };
-        (kind != Kind::WriteOnce || !may_return_values).then(|| self.bytes())
-    }
-
     /// Sets the id of the request.
     pub(super) fn stamped(mut self, stamp: Option<Stamp>) -> Self {
         let id = stamp.map(request_id);
@@ -227,7 +214,7 @@ impl Operation {
 }
 
 impl Reply {
-    /// The bytes of the keys and values in the result of a combinable operation.
+    /// The bytes of the keys and values in it, unless it is a part of a scan.
     pub(super) fn value_bytes(&self) -> usize {
         let kv = match self {
             Self::Get(response) => &response.kv,

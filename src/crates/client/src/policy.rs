@@ -40,7 +40,6 @@ use distribkv_base::ids::{IdHasher, NodeId, Sequence, SessionId, ShardId, Slot};
 use distribkv_base::planted::{self, Planted};
 
 use crate::backoff::{Backoff, RetryState, Rng};
-use crate::combiner::{Outgoing, QueueId};
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
 use crate::message::{Action, Answer, AttemptId, CallId, Event, Kind, Refusal, Request, Route, Spec, Target};
 use crate::routing::Routing;
@@ -173,6 +172,8 @@ pub(crate) struct Extent {
     pub(crate) slots: Option<(Slot, Slot)>,
     /// The bytes of the request and of the expected answer.
     pub(crate) bytes: usize,
+    /// Whether a healthy node may need longer than a short deadline.
+    pub(crate) is_scan: bool,
 }
 
 /// Whether new calls are accepted.
@@ -203,7 +204,7 @@ pub(crate) enum Note {
 
 /// The purpose of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
+pub(crate) enum Purpose {
     Call(CallId),
     Open(ShardId),
     /// With the acknowledgement that it carries.
@@ -358,38 +359,48 @@ impl<P: Clone, A> Policy<P, A> {
         self.routing.address(target)
     }
 
-    /// The queue in which the attempt of a call may join others. `None`: its shard is unknown, or it belongs
-    /// to no call.
+    /// The shard of an attempt that is still awaited, if it is known.
     #[doc(hidden)]
     #[must_use]
-    pub fn queue_of(&self, attempt: AttemptId) -> Option<QueueId> {
-        let (target, call) = self.call_of(attempt)?;
-        let session = call.stamp.map(|stamp| stamp.session);
-        Some(QueueId { target, shard: call.shard?, kind: call.spec.kind, session })
+    pub fn shard_of(&self, attempt: AttemptId) -> Option<ShardId> {
+        self.shard_of_attempt(self.attempts.get(&attempt)?.purpose)
     }
 
-    /// The attempt of a call once more, with its stamp and the rest of its timeout. It must not have been
-    /// executed. `None`: it was given up.
-    pub(crate) fn repeat(&self, attempt: AttemptId) -> Option<(Target, Outgoing<P>)> {
-        let (target, call) = self.call_of(attempt)?;
-        let request = Request::Call { payload: call.spec.payload.clone(), stamp: call.stamp };
-        Some((target, Outgoing { attempt, request, expires_at: call.wake_at? }))
+    /// The kind of the call that an attempt belongs to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn kind_of(&self, attempt: AttemptId) -> Option<Kind> {
+        Some(self.call_of(attempt)?.spec.kind)
+    }
+
+    pub(crate) fn purpose_of(&self, attempt: AttemptId) -> Option<Purpose> {
+        Some(self.attempts.get(&attempt)?.purpose)
+    }
+
+    /// Whether another attempt follows one whose failure it has handled.
+    pub(crate) fn retries(&self, purpose: Purpose) -> bool {
+        match purpose {
+            Purpose::Call(id) => self.calls.contains_key(&id),
+            Purpose::Open(shard) | Purpose::KeepAlive(shard, ..) => {
+                self.sessions.get(&shard).is_some_and(|session| session.wake_at.is_some())
+            }
+            Purpose::Shards => self.refresh.wake_at.is_some() && !self.calls.is_empty(),
+            Purpose::Close(_) | Purpose::Probe => false,
+        }
     }
 
     /// Whether the call of an attempt may have been executed by an earlier one.
     pub(crate) fn follows_lost_attempt(&self, attempt: AttemptId) -> bool {
-        self.call_of(attempt).is_some_and(|(_, call)| call.stamp.is_some() && call.retry.lost > 0)
+        self.call_of(attempt).is_some_and(|call| call.stamp.is_some() && call.retry.lost > 0)
     }
 
     pub(crate) fn routing(&self) -> &Routing {
         &self.routing
     }
 
-    fn call_of(&self, attempt: AttemptId) -> Option<(Target, &Call<P>)> {
-        let Attempt { purpose: Purpose::Call(id), target, .. } = self.attempts.get(&attempt)? else {
-            return None;
-        };
-        Some((*target, self.calls.get(id)?))
+    fn call_of(&self, attempt: AttemptId) -> Option<&Call<P>> {
+        let Purpose::Call(id) = self.purpose_of(attempt)? else { return None };
+        self.calls.get(&id)
     }
 
     /// The number of calls that have not finished.
@@ -461,10 +472,22 @@ impl<P: Clone, A> Policy<P, A> {
                 Outcome::Lost(failed_attempt(&self.routing, Cause::Unanswered, detail))
             }
             Report::Lost(detail) => {
-                self.address_failed(attempt);
+                if self.is_short_scan(attempt) {
+                    self.probe_in_use(attempt.target);
+                } else {
+                    self.address_failed(attempt);
+                }
                 Outcome::Lost(failed_attempt(&self.routing, Cause::Unanswered, detail))
             }
         }
+    }
+
+    /// Whether it belongs to a scan whose deadline has left it less than the regular time.
+    fn is_short_scan(&self, attempt: &Attempt) -> bool {
+        let Purpose::Call(id) = attempt.purpose else { return false };
+        self.calls.get(&id).is_some_and(|call| {
+            call.extent.is_scan && call.deadline.saturating_sub(attempt.sent_at) < self.config.attempt_timeout
+        })
     }
 
     /// The node of the attempt does not lead its shard. It may have named the leader.
@@ -540,7 +563,24 @@ impl<P: Clone, A> Policy<P, A> {
     /// Probes an unused address if one is due. There is at most one probe for each address, so a driver that
     /// never reports the end of a probe leaves only one entry behind.
     fn probe(&mut self, shard: Option<ShardId>) {
-        let Some(target) = self.routing.probe(shard, self.now) else { return };
+        if let Some(target) = self.routing.probe(shard, self.now) {
+            self.send_probe(target);
+        }
+    }
+
+    /// Lets a probe decide whether an address stays in use, unless one is still awaited.
+    fn probe_in_use(&mut self, target: Target) {
+        let is_recent = |it: &Attempt| (self.now - it.sent_at) / 2 < self.config.attempt_timeout;
+        if !self
+            .attempts
+            .values()
+            .any(|it| it.purpose == Purpose::Probe && it.target == target && is_recent(it))
+        {
+            self.send_probe(target);
+        }
+    }
+
+    fn send_probe(&mut self, target: Target) {
         self.attempts.retain(|_, attempt| attempt.purpose != Purpose::Probe || attempt.target != target);
         self.send(Purpose::Probe, target, Request::Shards, self.config.attempt_timeout);
     }

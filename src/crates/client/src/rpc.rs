@@ -1,8 +1,8 @@
 //! One attempt over tonic: sends the request and returns the result as an event of the policy.
 //!
 //! Invariants:
-//! - [`status::judge`] alone interprets a status. The one exception is an error of the connector, which means
-//!   that the request was not sent.
+//! - [`status::judge`] alone interprets a status. The exceptions are an error of the connector and
+//!   UNIMPLEMENTED, which mean that the request was not executed.
 //! - An attempt times out only while no part of its answer arrives.
 //! - A scan keeps the keys that it has received, also if its stream fails or falls silent.
 
@@ -13,8 +13,7 @@ use std::time::Duration;
 use distribkv_base::ids::{NodeId, SessionId, ShardId};
 use tonic::{Code, Response, Status};
 
-use crate::combiner::BatchReport;
-use crate::identity::Identity;
+use crate::error::{Cause, NOT_SERVED, Reason};
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Request};
 use crate::operation::{BoxedReply, Operation, Payload, Reply, StreamEnd};
@@ -33,69 +32,70 @@ use crate::wire::v1::session_client::SessionClient;
 /// The largest message that is accepted: the protocol's 4 MiB, and room for its frame.
 pub(super) const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 
-/// The end of a call of gRPC.
+pub(super) const SHARD_BATCH: &str = "KV.ShardBatch";
+
+/// The end of an attempt, with all that it has shown.
 pub(super) struct Ended {
-    /// One for each of its attempts.
-    pub(super) ends: Vec<End>,
+    pub(super) end: End,
+    /// That of its status, if it has failed with one.
+    pub(super) code: Option<Code>,
     /// See [`tls::is_mismatch`].
     pub(super) is_mismatch: bool,
-    /// What the call has shown about the node's support of Batch.
-    pub(super) batch: Option<BatchReport>,
-    /// The server that has executed an operation of a Batch.
-    pub(super) served_by: Option<Identity>,
     /// Whether ShardBatch reaches a node through this address, if the call has shown that.
     pub(super) is_proof: Option<bool>,
     pub(super) evidence: Evidence,
 }
 
-/// The end of an attempt.
 pub(super) enum End {
     Event(Event<BoxedReply>),
-    /// It was not executed in a Batch, and needs a call of its own.
-    Repeat(AttemptId),
-    /// It was not executed, because the address does not serve ShardBatch.
-    Unsupported(AttemptId),
+    /// It was not executed, because the address does not serve its method.
+    Unsupported {
+        attempt: AttemptId,
+        detail: String,
+    },
 }
 
 impl Ended {
-    pub(super) fn of(ends: Vec<End>) -> Self {
+    pub(super) fn of(end: End) -> Self {
+        Self { end, code: None, is_mismatch: false, is_proof: None, evidence: Evidence::default() }
+    }
+
+    pub(super) fn timed_out(attempt: AttemptId) -> Self {
+        Self::of(End::Event(Event::Lost { attempt, detail: "no answer in time".to_owned() }))
+    }
+
+    pub(super) fn failed(attempt: AttemptId, status: &Status) -> Self {
+        let event = match verdict_of(status) {
+            _ if is_connect_error(status) => Event::Unreached { attempt, detail: detail_of(status) },
+            Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
+            Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
+            Verdict::Lost { detail } => Event::Lost { attempt, detail },
+        };
         Self {
-            ends,
-            is_mismatch: false,
-            batch: None,
-            served_by: None,
-            is_proof: None,
-            evidence: Evidence::default(),
+            code: Some(status.code()),
+            is_mismatch: tls::is_mismatch(status),
+            ..Self::of(End::Event(event))
         }
     }
 
-    /// The same end for each attempt.
-    pub(super) fn each(attempts: &[AttemptId], event: impl Fn(AttemptId) -> Event<BoxedReply>) -> Self {
-        Self::of(attempts.iter().map(|attempt| End::Event(event(*attempt))).collect())
-    }
-
-    pub(super) fn lost(attempts: &[AttemptId], detail: &str) -> Self {
-        Self::each(attempts, |attempt| Event::Lost { attempt, detail: detail.to_owned() })
-    }
-
-    pub(super) fn failed(attempts: &[AttemptId], status: &Status) -> Self {
-        let ended = if is_connect_error(status) {
-            Self::each(attempts, |attempt| Event::Unreached { attempt, detail: detail_of(status) })
-        } else {
-            let verdict = verdict_of(status);
-            Self::each(attempts, |attempt| event_of(attempt, verdict.clone()))
+    pub(super) fn unsupported(attempt: AttemptId, method: &str, status: &Status) -> Self {
+        let advice = match status.metadata().contains_key(status::TRAILER) {
+            true => "upgrade all nodes, and run `kvctl cluster finalize`",
+            false => "a proxy must pass it to a node",
         };
-        Self { is_mismatch: tls::is_mismatch(status), ..ended }
+        let detail = format!("{NOT_SERVED}: {method}; {advice}: {}", status::detail_of(status.message()));
+        Self { code: Some(status.code()), ..Self::of(End::Unsupported { attempt, detail }) }
     }
 
-    /// The mean size of the results. That of a repeated attempt was probably too long.
-    pub(super) fn answer_bytes(&self) -> usize {
-        let bytes = |end: &End| match end {
-            End::Event(Event::Answered { answer: Answer::Call { answer, .. }, .. }) => answer.value_bytes(),
-            End::Event(_) | End::Unsupported(_) => 0,
-            End::Repeat(_) => MESSAGE_BYTES_MAX,
-        };
-        self.ends.iter().map(bytes).sum::<usize>() / self.ends.len().max(1)
+    /// How it has failed.
+    pub(super) fn cause(&self) -> Option<Cause> {
+        match &self.end {
+            End::Event(Event::Answered { .. }) => None,
+            End::Event(Event::Refused { refusal, .. }) => Some(Cause::Refused(refusal.reason)),
+            End::Event(Event::Unreached { .. }) => Some(Cause::Unreached),
+            End::Event(Event::Unknown { .. } | Event::Lost { .. }) => Some(Cause::Unanswered),
+            End::Unsupported { .. } => Some(Cause::Refused(Reason::Unavailable)),
+        }
     }
 }
 
@@ -106,18 +106,35 @@ pub(super) async fn attempt(
     request: Request<Payload>,
     timeout: Duration,
 ) -> Ended {
+    let method = method_of(&request);
     match idle_timeout(timeout, pin!(send(channel, request, timeout))).await {
-        Some(Ok(answer)) => Ended::of(vec![End::Event(Event::Answered { attempt, answer })]),
-        Some(Err(status)) => Ended::failed(&[attempt], &status),
-        None => Ended::lost(&[attempt], "no answer in time"),
+        Some(Ok(answer)) => Ended::of(End::Event(Event::Answered { attempt, answer })),
+        Some(Err(status)) if status.code() == Code::Unimplemented => {
+            Ended::unsupported(attempt, method, &status)
+        }
+        Some(Err(status)) => Ended::failed(attempt, &status),
+        None => Ended::timed_out(attempt),
     }
 }
 
-pub(super) fn event_of(attempt: AttemptId, verdict: Verdict) -> Event<BoxedReply> {
-    match verdict {
-        Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
-        Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
-        Verdict::Lost { detail } => Event::Lost { attempt, detail },
+/// The name of a request's method, for errors and the log.
+pub(super) fn method_of(request: &Request<Payload>) -> &'static str {
+    match request {
+        Request::Open { .. } => "Session.Open",
+        Request::KeepAlive { .. } => "Session.KeepAlive",
+        Request::Close { .. } => "Session.Close",
+        Request::Shards => "Cluster.Shards",
+        Request::Call { payload, .. } => match **payload {
+            Operation::Get(_) => "KV.Get",
+            Operation::Put(_) => "KV.Put",
+            Operation::Append(_) => "KV.Append",
+            Operation::Delete(_) => "KV.Delete",
+            Operation::Txn(_) => "KV.Txn",
+            Operation::ScanPart { .. } => "KV.Scan",
+            Operation::Shards => "Cluster.Shards",
+            Operation::Transfer(_) => "Maintenance.TransferLeadership",
+            _ => SHARD_BATCH,
+        },
     }
 }
 

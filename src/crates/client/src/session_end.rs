@@ -54,7 +54,7 @@ pub(crate) async fn attempt(
     let (began, has_token) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     let ended = rpc::attempt(channel.reporting_token(Arc::clone(&has_token)), attempt, request, limit).await;
     let mut has_feature = false;
-    if let [End::Event(Event::Refused { refusal, .. })] = &ended.ends[..]
+    if let End::Event(Event::Refused { refusal, .. }) = &ended.end
         && refusal.reason == Reason::SessionExpired
     {
         // The refusal has to reach the policy in time, even without this answer.

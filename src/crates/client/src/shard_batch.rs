@@ -16,12 +16,13 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status};
 
 use crate::encoded::{Operations, Outcomes};
+use crate::error::NOT_FINALIZED;
 use crate::gate::Probe;
 use crate::login::UserChannel;
 use crate::message::{Answer, AttemptId, Event, Stamp};
 use crate::operation::{BoxedReply, Operation, Payload, Reply, request_id};
 use crate::rpc::{self, End, Ended, MESSAGE_BYTES_MAX};
-use crate::status::Verdict;
+use crate::status::{TRAILER, Verdict};
 use crate::transfer::idle_timeout;
 
 pub const PATH: &str = "/distribkv.v1.KV/ShardBatch";
@@ -73,27 +74,34 @@ impl ShardBatch {
 
     /// Sends it. `is_proven`: the address has answered a ShardBatch before.
     pub(crate) async fn send(self, channel: UserChannel, expires_at: Instant, is_proven: bool) -> Ended {
-        let attempts = [self.attempt];
-        let unsupported = || Ended::of(vec![End::Unsupported(self.attempt)]);
+        let attempt = self.attempt;
         if !is_proven && self.operations().len() > 1 {
             // A proxy may swallow the call, and the operations then need the rest of the time.
             let due = expires_at - expires_at.saturating_duration_since(Instant::now()) / 2;
             match call(channel.clone(), None, due).await {
                 Some(Ok(_)) => {}
-                Some(Err(status)) if is_refusal(&status) => return Ended::failed(&attempts, &status),
-                _ => return unsupported(),
+                Some(Err(status)) if is_refusal(&status) => return Ended::failed(attempt, &status),
+                Some(Err(status)) => return unsupported(attempt, &status),
+                None => return unsupported(attempt, &Status::deadline_exceeded("no answer in time")),
             }
         }
         match call(channel, Some(self.clone()), expires_at).await {
             Some(Ok(response)) => {
-                Ended { is_proof: Some(true), ..Ended::of(vec![End::Event(self.event(response))]) }
+                Ended { is_proof: Some(true), ..Ended::of(End::Event(self.event(response))) }
             }
-            Some(Err(status)) if status.code() == Code::Unimplemented => unsupported(),
-            Some(Err(status)) if is_refusal(&status) => Ended::failed(&attempts, &status),
-            Some(Err(status)) => Ended { is_proof: Some(false), ..Ended::failed(&attempts, &status) },
-            None => Ended::lost(&attempts, "no answer in time"),
+            Some(Err(status)) if status.code() == Code::Unimplemented => unsupported(attempt, &status),
+            Some(Err(status)) if is_refusal(&status) => Ended::failed(attempt, &status),
+            Some(Err(status)) => Ended { is_proof: Some(false), ..Ended::failed(attempt, &status) },
+            None => Ended::timed_out(attempt),
         }
     }
+}
+
+fn unsupported(attempt: AttemptId, status: &Status) -> Ended {
+    if status.metadata().contains_key(TRAILER) {
+        return Ended::of(End::Unsupported { attempt, detail: NOT_FINALIZED.to_owned() });
+    }
+    Ended::unsupported(attempt, rpc::SHARD_BATCH, status)
 }
 
 /// Whether a status shows that nothing was executed, but not whether the method exists.

@@ -101,7 +101,7 @@ fn reason_of(code: i32, reason: v1::Reason) -> Option<Reason> {
 }
 
 /// Truncates a message and puts it on one line.
-fn detail_of(text: &str) -> String {
+pub(crate) fn detail_of(text: &str) -> String {
     text.chars().take(DETAIL_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -29,6 +30,8 @@ const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 pub(super) struct Connector {
     security: Security,
     address: String,
+    /// The result of a lookup. `None`: it tries the IP addresses of a name in turn.
+    socket: Option<SocketAddr>,
     timeout: Duration,
     /// Whether it has made its only connection. `None`: it makes any number.
     is_spent: Option<Arc<AtomicBool>>,
@@ -45,7 +48,24 @@ pub(super) fn is_spent(error: &(dyn Error + 'static)) -> bool {
 
 impl Connector {
     pub(super) fn new(security: &Security, address: &str, timeout: Duration) -> Self {
-        Self { security: security.clone(), address: address.to_owned(), timeout, is_spent: None }
+        Self {
+            security: security.clone(),
+            address: address.to_owned(),
+            socket: None,
+            timeout,
+            is_spent: None,
+        }
+    }
+
+    /// The `host:port` that it connects to, unless the host is an IP address.
+    pub(super) fn name(&self) -> Option<&str> {
+        let target = self.security.target_of(&self.address).unwrap_or(&self.address);
+        target.parse::<SocketAddr>().is_err().then_some(target)
+    }
+
+    /// A connector to one IP address of its name.
+    pub(super) fn at(&self, socket: SocketAddr) -> Self {
+        Self { socket: Some(socket), ..self.clone() }
     }
 
     /// A connector that succeeds at most once.
@@ -60,7 +80,9 @@ impl Connector {
         }
         let tls = self.security.tls.clone().transpose().map_err(io::Error::from)?;
         let target = self.security.target_of(&self.address);
-        if let Some(target) = target {
+        if let Some(socket) = self.socket {
+            uri = format!("http://{socket}").parse()?;
+        } else if let Some(target) = target {
             uri = format!("http://{target}").parse()?;
         }
         let mut tcp = HttpConnector::new();

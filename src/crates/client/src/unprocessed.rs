@@ -15,6 +15,11 @@ pub(crate) fn mark(status: Status) -> StdError {
     ConnectError(Unprocessed(status).into()).into()
 }
 
+/// A failure to connect, with this text.
+pub(crate) fn unreached(text: impl Into<StdError>) -> Status {
+    Status::from_error(ConnectError(text.into()).into())
+}
+
 /// Marks the failure of a preceding call if the transport has caused it. A node's status stays as it is.
 pub(crate) fn mark_if_lost(status: Status) -> StdError {
     if status.source().is_some() && !is_unreached(&status) { mark(status) } else { status.into() }

@@ -66,7 +66,7 @@ const OF_ACCESS: [(&str, u64); 3] =
     [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 10)];
 
 /// The faults that Clerks with combined calls detect.
-const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 20)];
+const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 22)];
 
 /// The faults that clients with expiring keys detect.
 const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed", 1)];

@@ -13,14 +13,16 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::clerk::Clerk;
 use crate::error::{Cause, Error, FailedAttempt, Reaction, Reason};
+use crate::events::Retry;
+use crate::gate::Scope;
 use crate::identity::Identity;
 use crate::keyspace_nodes::KeyspaceNodes;
 use crate::login::{NOT_FOR_LEARNER, UserChannel, is_outdated};
-use crate::nodes::invalid_endpoint;
 use crate::policy::RENEWING_ATTEMPTS_MAX;
 use crate::preamble::SelectionError;
 use crate::status::Verdict;
 use crate::transfer::{self, idle_timeout};
+use crate::unprocessed::unreached;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::health::HealthCheckRequest;
 use crate::wire::health::health_client::HealthClient;
@@ -181,7 +183,7 @@ impl Caller {
         address: &str,
         send: impl FnOnce(UserChannel) -> F,
     ) -> Result<T, Error> {
-        let channel = self.clerk.channels.to(address).map_err(|fault| invalid_endpoint(address, &fault))?;
+        let channel = self.clerk.direct_channel(address, Scope::Cluster).await?;
         Ok(self.wait_for(address, send(channel)).await?.into_inner())
     }
 
@@ -217,24 +219,21 @@ impl Caller {
         let (mut has_reached, mut may_be_executed) = (false, false);
         while !self.clerk.is_closed() {
             let address = Arc::clone(&self.nodes().addresses[0]);
-            let attempt =
-                self.clerk.channels.to(&address).map(|to| send(to, request_of(message.clone(), access)));
+            let channel = self.channel_to(&address, access, limits.remaining()).await;
+            let attempt = channel.map(|to| send(to, request_of(message.clone(), access)));
             let (mut is_mismatch, mut selection) = (false, None);
-            let (cause, detail) = match attempt {
-                Err(fault) => (Cause::Unreached, fault.to_string()),
-                Ok(attempt) => match limits.run(pin!(attempt)).await {
-                    Some(Ok(response)) => {
-                        self.follow_members(&address);
-                        let identity = response.extensions().get().copied();
-                        return Ok(Answered { address, identity, response: response.into_inner() });
-                    }
-                    Some(Err(status)) => {
-                        is_mismatch = tls::is_mismatch(&status);
-                        selection = SelectionError::of_status(&status).cloned();
-                        (cause_of(&status), status.message().to_owned())
-                    }
-                    None => (Cause::Unanswered, "no answer in time".to_owned()),
-                },
+            let (cause, code, detail) = match limits.run(pin!(async { attempt?.await })).await {
+                Some(Ok(response)) => {
+                    self.follow_members(&address);
+                    let identity = response.extensions().get().copied();
+                    return Ok(Answered { address, identity, response: response.into_inner() });
+                }
+                Some(Err(status)) => {
+                    is_mismatch = tls::is_mismatch(&status);
+                    selection = SelectionError::of_status(&status).cloned();
+                    (cause_of(&status), Some(status.code()), status.message().to_owned())
+                }
+                None => (Cause::Unanswered, None, "no answer in time".to_owned()),
             };
             let error = error_of(FailedAttempt { address: Arc::clone(&address), cause, detail }, access);
             if matches!(error, Error::TryAgain { .. } | Error::CheckOutcome { .. }) {
@@ -260,10 +259,28 @@ impl Caller {
                 return Err(if may_be_executed { Error::CheckOutcome { last } } else { error });
             }
             failures += 1;
+            Retry { endpoint: &address, method: method_of::<M>(), shard: None, code, cause }.log();
             sleep(delay).await;
         }
         Err(Error::Reconnect)
     }
+
+    /// The channel for one attempt. After an error, nothing was sent.
+    async fn channel_to(&self, address: &str, access: Access, left: Duration) -> Result<UserChannel, Status> {
+        let (channel, link) =
+            self.clerk.channels.with_link(address, Scope::Cluster, None).map_err(unreached)?;
+        if matches!(access, Access::Write | Access::Idempotent) {
+            link.check_if_idle();
+        }
+        let attempt_time = self.clerk.options.policy.attempt_timeout.min(self.timeout() / 3);
+        link.wait_for_dial(attempt_time.min(left)).await?;
+        Ok(channel)
+    }
+}
+
+/// The name of a call in the log, such as `Range` for a `RangeRequest`.
+fn method_of<M>() -> &'static str {
+    std::any::type_name::<M>().rsplit("::").next().unwrap_or_default().trim_end_matches("Request")
 }
 
 /// The time limits of a call.

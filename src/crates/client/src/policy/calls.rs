@@ -107,22 +107,16 @@ impl<P: Clone, A> Policy<P, A> {
         self.probe(shard);
     }
 
-    /// Restarts the timeout of an attempt whose answer is arriving, and for a bulk read also that of its
+    /// Restarts the timeout of an attempt whose answer is arriving, and for a scan also that of its
     /// call. Returns whether the attempt is still awaited.
-    pub(crate) fn extend(
-        &mut self,
-        now: Duration,
-        attempt: AttemptId,
-        timeout: Duration,
-        is_bulk: impl Fn(&P) -> bool,
-    ) -> bool {
+    pub(crate) fn extend(&mut self, now: Duration, attempt: AttemptId, timeout: Duration) -> bool {
         let Some(attempt) = self.attempts.get(&attempt) else { return false };
         let now = now.max(self.now);
         if let Purpose::Call(id) = attempt.purpose
             && let Some(call) = self.calls.get_mut(&id)
             && call.deadline > now
         {
-            if is_bulk(&call.spec.payload) && call.retry.lost < RENEWING_ATTEMPTS_MAX {
+            if call.extent.is_scan && call.retry.lost < RENEWING_ATTEMPTS_MAX {
                 call.deadline = now + call.spec.timeout;
             }
             let at = call.wake_at.max(Some(now + timeout));

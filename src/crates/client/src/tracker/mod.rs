@@ -29,9 +29,8 @@ use std::time::Duration;
 use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
-use crate::combiner::Outgoing;
-use crate::error::{Cause, Error, ErrorKind, NOT_FINALIZED, Reason};
-use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Spec, Target};
+use crate::error::{Cause, Error, ErrorKind, Reason};
+use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Request, Spec, Target};
 use crate::operation::{BoxedReply, Payload};
 use crate::policy::{Config, Extent, Policy};
 use batch::{Batch, LaneId};
@@ -63,7 +62,7 @@ pub struct Tracker {
     calls: BTreeMap<CallId, Call>,
     /// Those of `calls`.
     operations: usize,
-    sends: VecDeque<(Target, Outgoing<Payload>)>,
+    sends: VecDeque<(Target, Outgoing)>,
     /// The drops that the last round has seen, and how many of those calls were unfinished.
     drops_seen: u64,
     dropped: usize,
@@ -72,6 +71,14 @@ pub struct Tracker {
     /// When the intake needs the next round.
     intake_due: Option<Duration>,
     paused_until: Duration,
+}
+
+/// An attempt to send.
+pub struct Outgoing {
+    pub attempt: AttemptId,
+    pub request: Request<Payload>,
+    /// The end of its timeout.
+    pub expires_at: Duration,
 }
 
 /// A batch in the policy.
@@ -118,7 +125,7 @@ impl Tracker {
     }
 
     /// The next attempt for the driver to send.
-    pub fn next_send(&mut self) -> Option<(Target, Outgoing<Payload>)> {
+    pub fn next_send(&mut self) -> Option<(Target, Outgoing)> {
         self.sends.pop_front()
     }
 
@@ -131,12 +138,12 @@ impl Tracker {
     }
 
     /// Ends the attempt of a batch that was not executed, because the node or a proxy lacks ShardBatch.
-    pub fn unsupported(&mut self, now: Duration, random: u64, attempt: AttemptId) {
+    pub fn unsupported(&mut self, now: Duration, random: u64, attempt: AttemptId, detail: &str) {
         self.paused_until = now + PAUSE;
         // Only another node can return the stored answer.
         let (reason, detail) = match self.policy.follows_lost_attempt(attempt) {
             true => (Reason::Unavailable, "it does not answer ShardBatch"),
-            false => (Reason::Invalid, NOT_FINALIZED),
+            false => (Reason::Invalid, detail),
         };
         let refusal = Refusal { detail: detail.to_owned(), ..Refusal::of(reason) };
         self.policy.event(now, random, Event::Refused { attempt, refusal });
@@ -275,7 +282,8 @@ impl Tracker {
         let timeout = batch.deadline.saturating_sub(now);
         let spec =
             Spec { kind: batch.lane.kind, route: payload.route(), payload: Arc::clone(&payload), timeout };
-        let id = self.policy.start_with(now, random, spec, Extent { slots: batch.slots(), bytes });
+        let is_scan = matches!(*payload, Operation::ScanPart { .. });
+        let id = self.policy.start_with(now, random, spec, Extent { slots: batch.slots(), bytes, is_scan });
         self.operations += batch.len();
         self.calls.insert(id, Call { batch, payload, bytes, began: now });
     }

@@ -264,7 +264,7 @@ fn a_batch_never_changes_after_a_lost_attempt() {
         let [first] = rig.sends(["ab"]);
         rig.lose(&first);
         let [second] = rig.sends(["ab"]);
-        rig.tracker.unsupported(rig.now, 1, second.attempt);
+        rig.tracker.unsupported(rig.now, 1, second.attempt, "");
         rig.now += SECOND;
         let [third] = rig.sends(["ab"]);
         assert_eq!((second.encode(), third.encode()), (first.encode(), first.encode()));
@@ -279,7 +279,7 @@ fn calls_are_single_for_a_while_after_a_node_has_lacked_the_method() {
     let mut rig = Rig::new();
     let mut calls = rig.puts("ab");
     let [batch] = rig.sends(["ab"]);
-    rig.tracker.unsupported(rig.now, 1, batch.attempt);
+    rig.tracker.unsupported(rig.now, 1, batch.attempt, "");
     calls.extend(rig.puts("cd"));
     for single in rig.sends(["a", "b", "c", "d"]) {
         rig.answer(&single, 1);
