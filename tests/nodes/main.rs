@@ -54,6 +54,7 @@ mod kvctl_limits;
 mod kvctl_usage;
 mod layouts;
 mod local;
+mod lock;
 mod long_calls;
 mod mapped_tables;
 mod mass_close;

@@ -14,7 +14,7 @@ import (
 
 const (
 	lockFirstPause = 10 * time.Millisecond
-	// lockPauseMax is also the longest wait between two clock checks: timers stop while the host is suspended.
+	// lockPauseMax is also the longest wait between two clock checks: timers stop on a suspended host.
 	lockPauseMax        = 250 * time.Millisecond
 	lockFreeAttemptsMax = 3
 	lockTokenDigitsMax  = 18
