@@ -6,7 +6,10 @@
 
 `AsyncClerk` has the same methods for asyncio. A call passes through these modules:
 
-    _blocking -> _asyncio -> _operations -> _router -> _lanes -> _cluster -> _connection
+    _blocking -> _blocking_driver -> the rules -> _blocking_channel
+    _asyncio  -> _asyncio_driver  -> the rules -> grpc.aio
+
+The rules are `_router -> _lanes -> _cluster -> _connection`. They do their I/O only through `_network`.
 """
 
 import pkgutil

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Iterable
 from typing import TYPE_CHECKING
 
 from . import _operations as ops
+from ._asyncio_driver import AsyncDriver
 from ._options import Options, Password, Tls, parse_endpoints
-from ._router import Router
 from ._scan import Scan, key_range
 from ._types import (
     AppendResult,
@@ -53,9 +53,9 @@ class AsyncClerk:
         session_ttl: float = 60.0,
         queue_bytes_max: int = 256 << 20,
     ) -> None:
-        nodes = parse_endpoints(endpoints, tls)
+        nodes, tls = parse_endpoints(endpoints, tls)
         options = Options(nodes, tls, user, password, timeout, attempt_timeout, session_ttl, queue_bytes_max)
-        self._router = Router(options)
+        self._driver = AsyncDriver(options)
 
     async def __aenter__(self) -> Self:
         return self
@@ -65,11 +65,15 @@ class AsyncClerk:
 
     async def close(self) -> None:
         """Gives running calls one attempt timeout to end, and closes the sessions and the connections."""
-        await self._router.close()
+        await self._driver.close()
+
+    async def ping(self, *, timeout: float | None = None) -> None:
+        """Checks the connection and the login with one round trip. It needs no permission on a key."""
+        await self._driver.router().ping(timeout)
 
     async def get(self, key: Data, *, stale: bool = False, timeout: float | None = None) -> KeyValue | None:
         """Returns the key, or None. With `stale`, any node answers from its own state, without a quorum."""
-        return await self._router.submit(ops.get(key, stale), timeout)
+        return await self._driver.call(ops.get(key, stale), timeout)
 
     async def put(
         self,
@@ -82,13 +86,13 @@ class AsyncClerk:
         timeout: float | None = None,
     ) -> PutResult:
         """Stores the value, and replaces or removes the time to live. `if_mod_revision=0` only creates."""
-        return await self._router.submit(ops.put(key, value, ttl, if_mod_revision, return_previous), timeout)
+        return await self._driver.call(ops.put(key, value, ttl, if_mod_revision, return_previous), timeout)
 
     async def append(
         self, key: Data, value: Data, *, if_mod_revision: int | None = None, timeout: float | None = None
     ) -> AppendResult:
         """Appends to the value. A missing key counts as empty."""
-        return await self._router.submit(ops.append(key, value, if_mod_revision), timeout)
+        return await self._driver.call(ops.append(key, value, if_mod_revision), timeout)
 
     async def delete(
         self,
@@ -99,19 +103,19 @@ class AsyncClerk:
         timeout: float | None = None,
     ) -> DeleteResult:
         """Deletes the key. A missing key is no error."""
-        return await self._router.submit(ops.delete(key, if_mod_revision, return_previous), timeout)
+        return await self._driver.call(ops.delete(key, if_mod_revision, return_previous), timeout)
 
     async def increment(
         self, key: Data, amount: int = 1, *, ttl: Duration | None = None, timeout: float | None = None
     ) -> int:
         """Adds to a decimal value, and returns the sum. A missing key counts as 0, and gets `ttl`."""
-        return await self._router.submit(ops.increment(key, amount, ttl), timeout)
+        return await self._driver.call(ops.increment(key, amount, ttl), timeout)
 
     async def get_ttl(
         self, key: Data, *, with_value: bool = False, stale: bool = False, timeout: float | None = None
     ) -> TtlResult | None:
         """Returns the remaining time, or None for a missing key. The value is empty without `with_value`."""
-        return await self._router.submit(ops.get_ttl(key, with_value, stale), timeout)
+        return await self._driver.call(ops.get_ttl(key, with_value, stale), timeout)
 
     async def set_ttl(
         self, key: Data, ttl: Duration, *, if_mod_revision: int | None = None, timeout: float | None = None
@@ -119,13 +123,13 @@ class AsyncClerk:
         """Sets or renews the time to live. Returns false if the key is missing or the comparison fails."""
         if ttl is None:
             raise TypeError("a time to live must not be None: remove_ttl makes a key permanent")
-        return await self._router.submit(ops.set_ttl(key, ttl, if_mod_revision), timeout)
+        return await self._driver.call(ops.set_ttl(key, ttl, if_mod_revision), timeout)
 
     async def remove_ttl(
         self, key: Data, *, if_mod_revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Makes the key permanent. Returns false if it is missing or the comparison fails."""
-        return await self._router.submit(ops.set_ttl(key, None, if_mod_revision), timeout)
+        return await self._driver.call(ops.set_ttl(key, None, if_mod_revision), timeout)
 
     async def txn(
         self,
@@ -136,25 +140,25 @@ class AsyncClerk:
         timeout: float | None = None,
     ) -> TxnResult:
         """Atomically applies `then` if all conditions hold, or else `otherwise`, within one shard."""
-        return await self._router.submit(ops.txn(list(when), list(then), list(otherwise)), timeout)
+        return await self._driver.call(ops.txn(list(when), list(then), list(otherwise)), timeout)
 
     async def get_many(
         self, keys: Iterable[Data], *, stale: bool = False, timeout: float | None = None
     ) -> list[KeyValue | None]:
         """Gets keys of any shards, in order. It is no snapshot. Raises `PartialError` if any get fails."""
-        return await self._router.run_many([ops.get(key, stale) for key in ops.keys_of(keys)], timeout)
+        return await self._driver.call_many([ops.get(key, stale) for key in ops.keys_of(keys)], timeout)
 
     async def put_many(
         self, items: ops.Items, *, ttl: Duration | None = None, timeout: float | None = None
     ) -> list[PutResult]:
         """Puts a mapping or pairs. It is not atomic. Raises `PartialError` if any put fails."""
         puts = [ops.put(key, value, ttl, None, False) for key, value in ops.pairs_of(items)]
-        return await self._router.run_many(puts, timeout)
+        return await self._driver.call_many(puts, timeout)
 
     async def delete_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> list[DeleteResult]:
         """Deletes keys of any shards. It is not atomic. Raises `PartialError` if any delete fails."""
         deletes = [ops.delete(key, None, False) for key in ops.keys_of(keys)]
-        return await self._router.run_many(deletes, timeout)
+        return await self._driver.call_many(deletes, timeout)
 
     async def delete_prefix(self, prefix: Data, *, timeout: float | None = None) -> int:
         """Deletes the keys with a prefix, and returns their number. `timeout` applies to each page.
@@ -163,9 +167,9 @@ class AsyncClerk:
         """
         if not prefix:
             raise ValueError("an empty prefix would delete all keys")
-        scan = Scan(self._router, key_range(prefix, b"", b""), keys_only=True, timeout=timeout)
+        scan = Scan(key_range(prefix, b"", b""), keys_only=True, timeout=timeout)
         deleted = 0
-        while page := await scan.next_page():
+        while page := await scan.next_page(self._driver.router()):
             results = await self.delete_many([kv.key for kv in page], timeout=timeout)
             deleted += sum(result.existed for result in results)
         return deleted
@@ -186,7 +190,7 @@ class AsyncClerk:
         It is no snapshot. `timeout` applies to each page.
         """
         bounds = key_range(prefix, start, end)
-        scan = Scan(self._router, bounds, limit=limit, keys_only=keys_only, stale=stale, timeout=timeout)
-        while page := await scan.next_page():
+        scan = Scan(bounds, limit=limit, keys_only=keys_only, stale=stale, timeout=timeout)
+        while page := await scan.next_page(self._driver.router()):
             for kv in page:
                 yield kv

@@ -4,34 +4,53 @@ Invariants:
 - Only the endpoints define the cluster. An advertised address never does.
 - No attempt waits for a connection while another one is ready, because every node forwards to the leader.
 - A node that fails an attempt loses its connections. A TCP proxy can then choose another node.
+- An attempt that a caller's deadline has cut short blames no node. A probe decides.
+- After a silent attempt, a NAT may have dropped all quiet connections. These suspects get no calls while they
+  are probed and dialed again, but they still prevent the adoption of another cluster.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
+from grpc import StatusCode
+
+from . import _log
 from . import _wire as wire
 from ._connection import Connection, Credential, Identity
+from ._dial import Dialer
 from ._errors import NotFinalizedError, UnavailableError
+from ._network import Network
 from ._options import Options, host_and_port
-from ._status import AttemptError
-from ._wire import Message
+from ._status import AttemptError, ended
+from ._wire import Method, pb
+
+R = TypeVar("R")
 
 # How long silent endpoints get to return, before the Clerk moves to the cluster of another endpoint.
 GRACE_TIME = 5.0
 REFRESH_PAUSE = 1.0
-CONNECT_TIMEOUT_MIN = 1.0
 DIAL_PAUSE_MIN = 0.05
 ENDPOINT_PAUSE_MAX = 0.5
 ADVERTISED_PAUSE_MAX = 5.0
+# How grpcio, a proxy and a node report that the time of an attempt is over.
+TIMEOUT_CODES = (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.UNKNOWN)
 
 
 class Cluster:
-    def __init__(self, options: Options, on_replaced: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        options: Options,
+        network: Network,
+        on_changed: Callable[[], None],
+        on_replaced: Callable[[], None],
+    ) -> None:
         self.options = options
         # Empty until `connect` has succeeded. It changes only with the identity.
         self.shard_of_slot: list[int] = []
+        self._dialer = Dialer(options, network, self.spawn)
+        self._on_changed = on_changed
         self._on_replaced = on_replaced
         self._identity: Identity | None = None
         self._has_served = False
@@ -44,6 +63,10 @@ class Cluster:
         # The oldest comes first, so a node that has failed is the last choice.
         self._connections: dict[str, Connection] = {}
         self._dials: dict[str, asyncio.Task[None]] = {}
+        self._probes: dict[Connection, asyncio.Task[None]] = {}
+        # One task for each suspect.
+        self._suspects: set[asyncio.Task[None]] = set()
+        self._failed_ips: dict[str, str] = {}
         self._pauses: dict[str, float] = {}
         self._endpoint_failures: dict[str, AttemptError] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -56,12 +79,18 @@ class Cluster:
         return task
 
     async def close(self) -> None:
-        for dial in self._dials.values():
-            dial.cancel()
+        for task in (*self._dials.values(), *self._probes.values(), *self._suspects):
+            task.cancel()
         for connection in list(self._connections.values()):
-            self._discard(connection)
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=self.options.attempt_timeout)
+            self._remove(connection)
+            connection.retire()
+        deadline = monotonic() + self.options.attempt_timeout
+        while self._tasks and monotonic() < deadline:
+            await asyncio.wait(self._tasks, timeout=deadline - monotonic())
+
+    def explain(self, failure: AttemptError) -> str:
+        """The message for a call whose time is over."""
+        return "; ".join([failure.message, *([] if self._connections else self._dialer.pending_lookups())])
 
     async def connect(self, shard: int | None, timeout: float) -> Connection:
         """Returns a connection, to the shard's leader if possible, and keeps the routing table current."""
@@ -83,32 +112,54 @@ class Cluster:
             connection = self._connections.get(leader) or next(iter(self._connections.values()))
             if connection.is_ready():
                 return connection
-            self._discard(connection)
+            _log.node_lost(connection.address, ended(connection.address))
+            self._remove(connection)
+            connection.retire()
         return None
+
+    def is_best(self, connection: Connection, shard: int) -> bool:
+        """Whether the shard's next attempt would use this connection, provided that it is ready."""
+        leader = self._connections.get(self._addresses.get(self._leaders.get(shard, 0), ""))
+        return connection is (leader or self._connections.get(connection.address))
 
     async def call(
         self,
         connection: Connection,
-        path: str,
+        method: Method[R],
         request: bytes,
         timeout: float,
         used: Credential | None = None,
-    ) -> Message:
+    ) -> R:
         try:
-            response = await connection.call(path, request, timeout, used)
+            response = await connection.call(method, request, timeout, used)
         except AttemptError as failure:
-            if failure.error is UnavailableError and not failure.is_session_expired:
-                self._leave(connection)
+            self.on_failure(connection, failure, timeout)
             raise
         # A node reports its table even if its cluster is lost.
-        self._has_served |= path != wire.SHARDS
+        self._has_served |= method != wire.SHARDS
         return response
+
+    def on_failure(self, connection: Connection, failure: AttemptError, timeout: float) -> None:
+        if failure.error is not UnavailableError or failure.is_session_expired:
+            return
+        base = self.options.attempt_timeout
+        if timeout >= base or failure.code not in TIMEOUT_CODES:
+            self._leave(connection, failure, timeout)
+        elif connection not in self._probes:
+            self._probes[connection] = self.spawn(self._probe(connection, max(base - timeout, base / 4)))
+            self._probes[connection].add_done_callback(lambda _: self._probes.pop(connection))
+
+    async def _probe(self, connection: Connection, timeout: float) -> None:
+        try:
+            await connection.probe(timeout)
+        except AttemptError as failure:
+            self._leave(connection, failure, timeout)
 
     def set_leader(self, shard: int, node_id: int) -> None:
         self._leaders[shard] = node_id
         self._is_table_stale |= node_id not in self._addresses
 
-    def _install(self, table: Message) -> None:
+    def _install(self, table: pb.ShardsResponse) -> None:
         if not self.shard_of_slot:
             shards = sorted(table.shards, key=lambda info: info.first_slot)
             ranges = [
@@ -122,35 +173,76 @@ class Cluster:
         self._is_table_stale = False
         known = self._known_addresses()
         self._pauses = {address: pause for address, pause in self._pauses.items() if address in known}
+        self._failed_ips = {address: ip for address, ip in self._failed_ips.items() if address in known}
 
     def _known_addresses(self) -> list[str]:
         return [*self.options.endpoints, *filter(None, self._addresses.values())]
 
-    def _leave(self, failed: Connection) -> None:
+    def _leave(self, failed: Connection, failure: AttemptError, timeout: float) -> None:
         if self._connections.get(failed.address) is not failed:
             return
+        _log.node_lost(failed.address, failure)
         self._leaders = {shard: node for shard, node in self._leaders.items() if node != failed.node_id}
+        is_silent = failure.code == StatusCode.DEADLINE_EXCEEDED
         for connection in list(self._connections.values()):
-            if connection.node_id == failed.node_id:
+            has_failed = connection.node_id == failed.node_id
+            if has_failed:
                 self._pauses[connection.address] = DIAL_PAUSE_MIN
-                self._discard(connection)
+                self._failed_ips[connection.address] = connection.ip
+            if is_silent and (has_failed or connection.answered_at < monotonic() - timeout / 2):
+                self._suspect(connection, has_failed)
+            elif has_failed:
+                self._remove(connection)
+                connection.retire()
 
-    def _discard(self, connection: Connection) -> None:
+    def _suspect(self, connection: Connection, has_failed: bool) -> None:
+        async def clear() -> None:
+            try:
+                await connection.probe(self.options.attempt_timeout)
+            except AttemptError:
+                return
+            # A new connection may reach a better node.
+            if has_failed and (dial := self._dials.get(connection.address)):
+                await asyncio.wait([dial], timeout=self.options.attempt_timeout)
+            connection.is_suspect = not self._add(connection)
+
+        def release(task: asyncio.Task[None]) -> None:
+            self._suspects.remove(task)
+            if connection.is_suspect:
+                connection.retire()
+
+        connection.is_suspect = True
+        self._remove(connection)
+        self._start_dial(connection.address)
+        task = self.spawn(clear())
+        self._suspects.add(task)
+        task.add_done_callback(release)
+
+    def _add(self, connection: Connection) -> bool:
+        """Returns false if the address already has a connection."""
+        self._doubted_at = None
+        self._strangers.clear()
+        self._endpoint_failures.pop(connection.address, None)
+        self._on_changed()
+        return self._connections.setdefault(connection.address, connection) is connection
+
+    def _remove(self, connection: Connection) -> None:
         del self._connections[connection.address]
         self._is_table_stale = True
-        self.spawn(connection.retire())
+        self._on_changed()
 
     async def _dial_all(self) -> Connection:
         for address in self._known_addresses():
             self._start_dial(address)
-        await asyncio.wait(self._dials.values(), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([*self._dials.values(), *self._suspects], return_when=asyncio.FIRST_COMPLETED)
         if connection := self.ready_connection(None):
             return connection
         failures = self._endpoint_failures
         message = "; ".join(failure.message for failure in failures.values()) or "no endpoint has answered"
         too_old = {address for address, failure in failures.items() if failure.error is NotFinalizedError}
         is_final = too_old.issuperset(self.options.endpoints)
-        raise AttemptError(message, NotFinalizedError if is_final else UnavailableError)
+        error = NotFinalizedError if is_final else UnavailableError
+        raise AttemptError(message, error, address=",".join(failures), method=wire.IDENTIFY)
 
     def _start_dial(self, address: str) -> None:
         if address not in self._connections and (address not in self._dials or self._dials[address].done()):
@@ -162,16 +254,15 @@ class Cluster:
         connection = None
         try:
             await asyncio.sleep(pause)
-            connection = Connection(address, self.options)
-            await connection.identify(max(self.options.attempt_timeout, CONNECT_TIMEOUT_MIN))
+            failed_ip = self._failed_ips.pop(address, None)
+            connection = await self._dialer.dial(
+                address, failed_ip, lambda its: self._identity in (None, its)
+            )
             if is_endpoint:
                 self._learn_identity(address, connection.identity)
             if connection.identity != self._identity:
                 raise AttemptError(f"{address}: a node of another cluster has this address")
-            self._doubted_at = None
-            self._strangers.clear()
-            self._endpoint_failures.pop(address, None)
-            self._connections[address] = connection
+            self._add(connection)
         except AttemptError as failure:
             pause_max = ENDPOINT_PAUSE_MAX if is_endpoint else ADVERTISED_PAUSE_MAX
             self._pauses[address] = min(max(2 * pause, DIAL_PAUSE_MIN), pause_max)
@@ -180,13 +271,13 @@ class Cluster:
                 self._endpoint_failures[address] = failure
         finally:
             del self._dials[address]
-            if connection and address not in self._connections:
-                await connection.retire()
+            if connection and self._connections.get(address) is not connection:
+                connection.retire()
 
     def _learn_identity(self, endpoint: str, identity: Identity) -> None:
         """Moves to the endpoint's cluster if the Clerk's own is gone, as after a wipe or a restore."""
         self._identity = self._identity or identity
-        if identity == self._identity or self.ready_connection(None):
+        if identity == self._identity or self._suspects or self.ready_connection(None):
             return
         self._strangers.add(endpoint)
         self._doubted_at = self._doubted_at or monotonic()
@@ -196,3 +287,4 @@ class Cluster:
             self.shard_of_slot = []
             self._addresses = {}
             self._on_replaced()
+            _log.adopted(endpoint, identity.instance)

@@ -5,27 +5,26 @@ by itself, possibly to another cluster, so a channel that is no longer ready is 
 """
 
 import asyncio
+import re
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from time import monotonic
+from typing import Any, NamedTuple, TypeVar
 
-import grpc
-from google.protobuf.message import DecodeError
 from grpc import StatusCode
 
 from . import _wire as wire
 from ._errors import OverloadedError, UnauthenticatedError
-from ._options import Options, Tls, read_pem
-from ._status import AttemptError, judge
-from ._wire import Message, pb
+from ._network import Channel, Metadata, Target
+from ._options import Options
+from ._status import AttemptError, ended
+from ._wire import Method, pb
 
-CHANNEL_OPTIONS: list[tuple[str, Any]] = [
-    # A shared subchannel would pass its frozen connection and its backoff on to each new channel.
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_retries", 0),
-    # With the variable http_proxy, keys and passwords would go to that host, even those for localhost.
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.max_receive_message_length", 16 << 20),
-]
+R = TypeVar("R")
+Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+# In TLS 1.3, a node refuses a certificate after the client's handshake. grpcio hides the alert behind these.
+CLOSED_BY_NODE = re.compile("TSI_DATA_CORRUPTED|ALERT|Socket closed|Broken pipe|reset by peer|nwrap failed")
 
 
 class Identity(NamedTuple):
@@ -44,95 +43,103 @@ class Credential:
         return bool(self.source and other.source) and self != other
 
 
-def open_channel(address: str, tls: Tls | None) -> tuple[grpc.aio.Channel, bytes | None]:
-    """Also returns the client certificate, whose file may change later."""
-    target = f"dns:///{address}"
-    if tls is None:
-        return grpc.aio.insecure_channel(target, CHANNEL_OPTIONS), None
-    try:
-        certificate = read_pem(tls.cert)
-        credentials = grpc.ssl_channel_credentials(read_pem(tls.ca), read_pem(tls.key), certificate)
-    except OSError as error:
-        raise AttemptError(f"cannot read a TLS file: {error}") from None
-    name = [("grpc.ssl_target_name_override", tls.server_name)] if tls.server_name else []
-    return grpc.aio.secure_channel(target, credentials, CHANNEL_OPTIONS + name), certificate
-
-
 class Connection:
-    def __init__(self, address: str, options: Options) -> None:
-        self.address = address
+    def __init__(self, target: Target, channel: Channel, options: Options, spawn: Spawn) -> None:
+        self.address = target.address
+        self.ip = target.ip
+        self.channel = channel
         self.identity = Identity(0, 0)
         self.node_id = 0
+        self.answered_at = 0.0
+        # While this is set, it sends only probes.
+        self.is_suspect = False
+        # That of the next request, or None if a login is needed.
+        self.metadata: Metadata | None = None
         self._options = options
-        self._channel, self._certificate = open_channel(address, options.tls)
-        self._methods: dict[str, Any] = {
-            path: self._channel.unary_unary(path, response_deserializer=response.FromString)
-            for path, response in wire.RESPONSES.items()
-        }
-        self._methods[wire.SCAN] = self._first_page
-        # None: a login is needed. Empty: there is no user, or access control was off at the login.
-        self._token = "" if options.user is None else None
+        self._spawn = spawn
+        self._anonymous: Metadata = ()
         self._login_lock = asyncio.Lock()
         self._wrong_password: str | None = None
         self._calls = 0
         self._is_retired = False
 
     def is_ready(self) -> bool:
-        return not self._is_retired and self._channel.get_state() == grpc.ChannelConnectivity.READY
+        return not self._is_retired and self.channel.is_ready()
 
-    async def retire(self) -> None:
+    def retire(self) -> None:
         """Refuses new calls. The last running call closes the channel."""
         self._is_retired = True
         if self._calls == 0:
-            await self._channel.close()
+            self._spawn(self.channel.close())
 
     async def identify(self, timeout: float) -> None:
-        response = await self._send(wire.IDENTIFY, b"", timeout)
+        try:
+            response = await self.channel.send(wire.IDENTIFY, b"", timeout, ())
+        except AttemptError as failure:
+            if self._options.tls and CLOSED_BY_NODE.search(failure.message):
+                if self.channel.certificate:
+                    failure.message += " (the node may refuse the client certificate: check its CA and dates)"
+                else:
+                    failure.message += " (the node may require a client certificate: give Tls a cert and key)"
+            raise
         if not response.instance:
             raise AttemptError(f"{self.address}: the node has not joined its cluster yet")
         if response.keyspace_id:
             raise AttemptError(f"{self.address}: this address serves an etcd keyspace, not the native API")
         self.identity = Identity(response.cluster_id, response.instance)
         self.node_id = response.node_id
+        self.answered_at = monotonic()
+        # An HTTP/2 proxy keeps the connection while the cluster behind it is replaced.
+        self._anonymous = (("distribkv-instance", str(response.instance)),)
+        if self._options.user is None:
+            self.metadata = self._anonymous
+
+    async def probe(self, timeout: float) -> None:
+        """Raises `AttemptError` unless the same cluster still answers."""
+        response = await self._send(wire.IDENTIFY, b"", timeout, ())
+        if Identity(response.cluster_id, response.instance) != self.identity:
+            raise ended(self.address)
 
     async def call(
-        self, path: str, request: bytes, timeout: float, used: Credential | None = None
-    ) -> Message:
+        self, method: Method[R], request: bytes, timeout: float, used: Credential | None = None
+    ) -> R:
         """Makes one attempt. If the node refuses the token, it logs in and repeats the request once.
 
         `used` receives the credential of the last request, also after a failure.
         """
-        token = await self._valid_token(timeout, used)
+        metadata = await self._valid_metadata(timeout, used)
         try:
-            return await self._send(path, request, timeout, token)
+            return await self._send(method, request, timeout, metadata)
         except AttemptError as failure:
             # If access control was turned on after the login, the node has used the certificate's user.
-            lacks_token = failure.code == StatusCode.PERMISSION_DENIED and not token
+            lacks_token = failure.code == StatusCode.PERMISSION_DENIED and metadata == self._anonymous
             needs_login = lacks_token or failure.code == StatusCode.UNAUTHENTICATED
             if self._options.user is None or failure.is_lost or not needs_login:
                 raise
-        if self._token == token:
-            self._token = None
-        return await self._send(path, request, timeout, await self._valid_token(timeout, used))
+        if self.metadata == metadata:
+            self.metadata = None
+        return await self._send(method, request, timeout, await self._valid_metadata(timeout, used))
 
-    async def _valid_token(self, timeout: float, used: Credential | None) -> str:
-        if self._token is None:
+    async def _valid_metadata(self, timeout: float, used: Credential | None) -> Metadata:
+        if self.metadata is None:
             async with self._login_lock:
-                if self._token is None:
-                    self._token = await self._log_in(timeout)
+                if self.metadata is None:
+                    token = await self._log_in(timeout)
+                    self.metadata = (*self._anonymous, ("token", token)) if token else self._anonymous
         if used:
-            used.source = b"login" if self._token else self._certificate
-        return self._token
+            used.source = self.channel.certificate if self.metadata == self._anonymous else b"login"
+        return self.metadata
 
     async def _log_in(self, timeout: float) -> str:
-        source = self._options.password
+        """Returns an empty token if access control is off."""
+        user, source = self._options.user or "", self._options.password or ""
         try:
             password = source() if callable(source) else source
-            request = pb.AuthenticateRequest(name=self._options.user, password=password).SerializeToString()
+            request = pb.AuthenticateRequest(name=user, password=password).SerializeToString()
         except Exception as error:
             raise AttemptError(f"cannot get the password: {error!r}", UnauthenticatedError) from error
         try:
-            return str((await self._send(wire.AUTHENTICATE, request, timeout)).token)
+            return (await self._send(wire.AUTHENTICATE, request, timeout, self._anonymous)).token
         except AttemptError as failure:
             # The errors of this etcd method have no trailer. The caller's own request was not sent.
             failure.is_lost = False
@@ -146,41 +153,15 @@ class Connection:
                     failure.error = UnauthenticatedError
             raise
 
-    async def _send(self, path: str, request: bytes, timeout: float, token: str = "") -> Message:
-        metadata = [("token", token)] if token else []
-        if path != wire.IDENTIFY:
-            if not self.is_ready():
-                raise AttemptError(f"{self.address}: the connection has ended")
-            # An HTTP/2 proxy keeps the connection while the cluster behind it is replaced.
-            metadata.append(("distribkv-instance", str(self.identity.instance)))
+    async def _send(self, method: Method[R], request: bytes, timeout: float, metadata: Metadata) -> R:
+        if self._is_retired or (self.is_suspect and method != wire.IDENTIFY):
+            raise ended(self.address)
         self._calls += 1
         try:
-            response = await self._methods[path](request, timeout=timeout, metadata=tuple(metadata))
-        except grpc.aio.AioRpcError as status:
-            raise judge(self.address, status) from None
+            response = await self.channel.send(method, request, timeout, metadata)
         finally:
             self._calls -= 1
             if self._is_retired:
-                await self.retire()
-        if response is None:
-            raise AttemptError(f"{self.address}: the answer is malformed", is_lost=True)
+                self.retire()
+        self.answered_at = monotonic()
         return response
-
-    async def _first_page(self, request: bytes, **options: Any) -> tuple[list[Message], bool] | None:
-        """Reads about 1 MiB of a Scan. Returns the keys, and whether the stream has ended."""
-        scan: Any = self._channel.unary_stream(wire.SCAN)
-        stream = scan(request, **options)
-        kvs: list[Message] = []
-        size = 0
-        try:
-            while size < 1 << 20 or not kvs:
-                page = await stream.read()
-                if not isinstance(page, bytes):
-                    return kvs, True
-                kvs.extend(pb.ScanResponse.FromString(page).kvs)
-                size += len(page)
-        except DecodeError:
-            return None
-        finally:
-            stream.cancel()
-        return kvs, False

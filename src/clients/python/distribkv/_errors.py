@@ -87,7 +87,7 @@ class InvalidRequestError(Error):
 
 
 class NotFinalizedError(Error):
-    """The cluster is older than 0.5.0, or its upgrade is not finalized."""
+    """The cluster is older than 0.5.0, its upgrade is not finalized, or a proxy lacks a route."""
 
     kind = ErrorKind.NOT_FINALIZED
 
@@ -105,7 +105,7 @@ class ClosedError(Error):
 
 
 class ForkedError(Error):
-    """This process was forked after a Clerk had connected."""
+    """This process was forked after a Clerk had connected, and grpcio cannot work in it."""
 
     kind = ErrorKind.FORKED
 

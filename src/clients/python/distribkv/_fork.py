@@ -1,22 +1,142 @@
-"""Detects a fork. The threads of grpcio's asyncio layer do not survive one, so calls would hang."""
+"""Keeps all threads out of grpcio during a fork, and decides whether the child can use it.
+
+A fork amid a call of grpcio hangs the parent or the child. The child never uses or closes what it inherits.
+"""
+
+from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from time import monotonic
+from typing import Protocol
 
+from . import _grpcio
 from ._errors import ForkedError
+from ._native import Local, sleep, thread_id
 
-_owner: int | None = None
+# A fork cancels the attempts that have not ended after this time. Their lanes repeat them.
+CANCEL_DELAY = 0.5
+DRAIN_TIME_MAX = 10.0
+POLL_PAUSE = 0.001
+REMEDY = 'make the first call after the fork, or use multiprocessing.get_context("spawn")'
+
+# One element for each fork in progress.
+_forks: list[None] = []
+_thread = Local()
 
 
-def is_forked() -> bool:
-    return _owner not in (None, os.getpid())
+class Channel(Protocol):
+    def try_close(self) -> bool: ...
+
+    def forget_calls(self) -> None: ...
 
 
-def claim_grpc() -> None:
-    """Records that this process uses gRPC, unless its parent already did."""
-    global _owner
-    if is_forked():
-        raise ForkedError(
-            "this process was forked after a Clerk had connected, and gRPC does not survive that: make the "
-            'first call after the fork, or use multiprocessing.get_context("spawn")'
-        )
-    _owner = os.getpid()
+class Process:
+    def __init__(self, parent: Process | None) -> None:
+        self.pid = os.getpid()
+        self.channels: set[Channel] = set()
+        # The threads within grpcio, and the calls in flight. Each is removed with one atomic `pop`.
+        self.users: dict[object, Channel | None] = {}
+        self._children: dict[int, Process] = {}
+        self._inherits_grpc: bool = parent is not None and parent._uses_grpc
+        self._obstacle: str | None = parent._obstacle_of_child() if parent else None
+        self._uses_grpc: bool = self._inherits_grpc
+        self._uses_asyncio = False
+        self._is_drained = False
+
+    def child(self) -> Process:
+        return self._children.setdefault(os.getpid(), Process(self))
+
+    def _obstacle_of_child(self) -> str | None:
+        if self._obstacle or not self._uses_grpc:
+            return self._obstacle
+        if self._uses_asyncio:
+            return f"after an AsyncClerk had connected, and grpcio does not survive that: {REMEDY}"
+        if not _grpcio.can_fork():
+            return (
+                "after a Clerk had connected, and grpcio's support for that is off: start the program with "
+                f"GRPC_ENABLE_FORK_SUPPORT=1, {REMEDY}"
+            )
+        if self.users and not (_forks and self._is_drained):
+            return f"during a call of a Clerk, and grpcio does not survive that: {REMEDY}"
+        return None
+
+    def claim_blocking(self) -> None:
+        if self._obstacle:
+            raise ForkedError(f"this process was forked {self._obstacle}")
+        self._uses_grpc = True
+
+    def claim_asyncio(self) -> None:
+        if self._inherits_grpc:
+            raise ForkedError(
+                f"this process was forked after a Clerk had connected, so no AsyncClerk works: {REMEDY}"
+            )
+        self._uses_grpc = self._uses_asyncio = True
+
+    def try_enter(self, user: object, channel: Channel | None) -> bool:
+        """Adds to `users`, unless a fork is in progress."""
+        self.users[user] = channel
+        if _forks:
+            del self.users[user]
+            return False
+        return True
+
+    def drain(self) -> None:
+        self._is_drained = False
+        start = monotonic()
+        while users := self.users.copy():
+            waited = monotonic() - start
+            # A signal handler may fork during a call of its thread.
+            if waited > DRAIN_TIME_MAX or users.keys() == {thread_id()}:
+                return
+            for channel in users.values():
+                if channel and waited > CANCEL_DELAY:
+                    channel.try_close()
+            sleep(POLL_PAUSE)
+        for channel in self.channels.copy():
+            channel.forget_calls()
+        self._is_drained = True
+
+
+_current = Process(None)
+
+
+def current() -> Process:
+    """Also detects a fork from C, which runs no hooks."""
+    global _current
+    process = _current
+    if process.pid != os.getpid():
+        process = _current = process.child()
+    return process
+
+
+def is_forking_thread() -> bool:
+    return bool(_forks) and getattr(_thread, "is_forking", False)
+
+
+@contextmanager
+def postponed() -> Iterator[None]:
+    """For a call from a signal handler or another hook of the forking thread, which would wait for itself."""
+    try:
+        _thread.is_forking = False
+        _forks.pop()
+        yield
+    finally:
+        _thread.is_forking = True
+        _forks.append(None)
+        current().drain()
+
+
+if hasattr(os, "register_at_fork"):
+    # The hooks that change `_forks` run no bytecode, so no KeyboardInterrupt can skip them.
+    os.register_at_fork(before=lambda: current().drain(), after_in_child=current)
+    os.register_at_fork(
+        before=partial(_forks.append, None), after_in_parent=_forks.pop, after_in_child=_forks.clear
+    )
+    os.register_at_fork(
+        before=partial(setattr, _thread, "is_forking", True),
+        after_in_parent=partial(setattr, _thread, "is_forking", False),
+        after_in_child=partial(setattr, _thread, "is_forking", False),
+    )

@@ -8,6 +8,7 @@ Invariants:
   with its answer or with `OutcomeUnknownError`.
 - Any other failed batch returns to the front of the queue. A refused one is halved until its cause is alone.
 - Nothing is awaited between taking calls and marking them as sent, so a call that has ended is not sent.
+- A lane with an offer has no calls and no task. It withdraws the offer before it does anything else.
 """
 
 import asyncio
@@ -23,13 +24,15 @@ from typing import Any
 from grpc import StatusCode
 
 from . import _errors as errors
+from . import _log
 from . import _wire as wire
-from ._cluster import Cluster
+from ._cluster import REFRESH_PAUSE, Cluster
 from ._connection import Connection
-from ._operations import STALE_READ, WRITE, Call
-from ._session import Session
+from ._offer import Offer, Report, Turn
+from ._operations import STALE_READ, WRITE, Call, Mode
+from ._session import SMALL_ANSWER_BYTES_MAX, Session
 from ._status import AttemptError, operation_error
-from ._wire import Message, pb
+from ._wire import pb
 
 # The memory of a queued call, in addition to its request.
 CALL_BYTES = 512
@@ -40,6 +43,9 @@ ACKNOWLEDGE_DELAY = 0.005
 TRANSFERS_MAX = 4
 # For each of these sizes, an attempt gets one more attempt timeout.
 TRANSFER_BYTES = 512 << 10
+LARGE_ANSWER_BYTES = TRANSFER_BYTES // 2
+# How long after the timeout of its attempt a lane still waits for the report of a caller.
+REPORT_DELAY = 0.25
 # The refusals that one operation can cause for its whole batch.
 OPERATION_ERRORS = (
     errors.PermissionDeniedError,
@@ -48,6 +54,7 @@ OPERATION_ERRORS = (
     errors.InvalidRequestError,
     errors.NoSpaceError,
 )
+ACCESS_ERRORS = (errors.UnauthenticatedError, errors.PermissionDeniedError)
 NO_ANSWER = AttemptError("no node has answered in time")
 
 
@@ -57,6 +64,20 @@ class Budget:
 
     free_bytes: int
     transfers: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(TRANSFERS_MAX))
+
+
+@dataclass
+class Adopted:
+    """The attempt of a caller, after its lane has withdrawn the offer."""
+
+    call: Call[Any]
+    connection: Connection
+    report: asyncio.Future[Report]
+
+
+def abandoned() -> AttemptError:
+    """The report for a caller that no longer waits for its attempt. It has no address, and blames no node."""
+    return AttemptError("the sender of the batch was interrupted", code=StatusCode.CANCELLED, is_lost=True)
 
 
 def cost(calls: Iterable[Call[Any]]) -> int:
@@ -72,8 +93,9 @@ def fail(calls: Iterable[Call[Any]], error: type[errors.Error], message: str) ->
 class Lane(ABC):
     """Repeats `_attempt` while it has calls, and ends each call by its deadline."""
 
-    def __init__(self, cluster: Cluster, budget: Budget) -> None:
+    def __init__(self, cluster: Cluster, budget: Budget, shard: int | None) -> None:
         self.task: asyncio.Task[None] | None = None
+        self._logged_shard = shard
         self._cluster = cluster
         self._budget = budget
         self._queue: deque[Call[Any]] = deque()
@@ -91,7 +113,15 @@ class Lane(ABC):
     async def _attempt(self) -> None:
         """An `AttemptError` that is not transient ends all calls of the lane."""
 
+    def withdraw_offer(self) -> None:
+        """Only a `ShardLane` makes offers."""
+
+    def _make_offer(self) -> None:
+        """Runs when the lane becomes idle after a successful attempt."""
+
     def add(self, call: Call[Any]) -> None:
+        if self.task is None:
+            self.withdraw_offer()
         self._queue.append(call)
         self._budget.free_bytes -= len(call.data) + CALL_BYTES
         if call.deadline < self._sweep_at:
@@ -115,6 +145,7 @@ class Lane(ABC):
 
     def stop(self, cause: str) -> list[Call[Any]]:
         """Ends the lane for good. Returns the calls that have no effect so far, in order."""
+        self.withdraw_offer()
         if self.task:
             self.task.cancel()
         self._set_timer(math.inf)
@@ -163,6 +194,8 @@ class Lane(ABC):
                     self._failures = self._timeouts = 0
                     # The callers that have just got their results can join the next batch.
                     await asyncio.sleep(0)
+            if not self._failures:
+                self._make_offer()
         finally:
             self._failures = self._timeouts = 0
             self.task = None
@@ -178,6 +211,8 @@ class Lane(ABC):
         if failure.reason == pb.REASON_NO_LEADER:
             # The next attempt would outlast these calls, and leave their outcome unknown.
             self._expire(monotonic() + delay + self._cluster.options.attempt_timeout / 4)
+        if self._has_work():
+            _log.retrying(failure, self._logged_shard)
         await asyncio.sleep(delay)
 
     def _set_timer(self, at: float) -> None:
@@ -195,16 +230,17 @@ class Lane(ABC):
     def _expire(self, now: float) -> None:
         self._fail_writes([call for call in self._sent if call.deadline <= now], self._failure.message)
         late = [call for call in (*self._sent, *self._queue) if call.deadline <= now]
-        fail(late, self._failure.error, self._failure.message)
-        self._budget.free_bytes += cost(call for call in self._queue if call.future.done())
-        self._queue = deque(call for call in self._queue if not call.future.done())
+        fail(late, self._failure.error, self._cluster.explain(self._failure))
+        waiting = deque(call for call in self._queue if not call.future.done())
+        self._budget.free_bytes += cost(self._queue) - cost(waiting)
+        self._queue = waiting
 
 
 class TableLane(Lane):
     """The calls that wait for the routing table."""
 
     def __init__(self, cluster: Cluster, budget: Budget, route: Callable[[list[Call[Any]]], None]) -> None:
-        super().__init__(cluster, budget)
+        super().__init__(cluster, budget, None)
         self._route = route
 
     async def _attempt(self) -> None:
@@ -215,8 +251,9 @@ class TableLane(Lane):
 class ShardLane(Lane):
     """The calls of one shard and one mode."""
 
-    def __init__(self, cluster: Cluster, budget: Budget, shard: int, mode: int) -> None:
-        super().__init__(cluster, budget)
+    def __init__(self, cluster: Cluster, budget: Budget, shard: int, mode: Mode, makes_offers: bool) -> None:
+        super().__init__(cluster, budget, shard)
+        self.offer: Offer | None = None
         self.session = Session(cluster, shard) if mode == WRITE else None
         self._shard = shard
         self._mode = mode
@@ -224,19 +261,90 @@ class ShardLane(Lane):
         self._operations_max = wire.BATCH_OPERATIONS_MAX
         # The size of the previous answer predicts that of the next one.
         self._answer_bytes = 0
+        self._makes_offers = makes_offers
+        # The connection and the executing node of the latest batch, if that was one answered call.
+        self._served_by: tuple[Connection, int] | None = None
+        self._adopted: Adopted | None = None
 
     def _has_work(self) -> bool:
-        return self._has_calls() or bool(self.session and self.session.acknowledge_attempts)
+        return bool(
+            self._adopted or self._has_calls() or (self.session and self.session.acknowledge_attempts)
+        )
+
+    def _make_offer(self) -> None:
+        if not self._makes_offers or not self._served_by or self._answer_bytes > LARGE_ANSWER_BYTES:
+            return
+        (connection, node_id), session = self._served_by, self.session
+        if not self._cluster.is_best(connection, self._shard) or (session and session.id is None):
+            return
+        self.offer = Offer(
+            connection=connection,
+            turn=Turn(*session.progress()) if session else Turn(0, 0.0, 0.0),
+            session=session.id if session else None,
+            idle_time_max=self._cluster.options.session_ttl / 2 if session else math.inf,
+            # Only the lane's own attempts dial the leader.
+            expires_at=math.inf if connection.node_id == node_id else monotonic() + REFRESH_PAUSE,
+            node_id=node_id,
+            answer_bytes_max=SMALL_ANSWER_BYTES_MAX if session else LARGE_ANSWER_BYTES,
+            report=self._on_report,
+        )
+
+    def withdraw_offer(self) -> None:
+        offer, self.offer = self.offer, None
+        if offer is None:
+            return
+        turn, call = offer.withdraw()
+        if self.session:
+            self.session.resume(turn.sequence, turn.used_at, turn.answered_at)
+        if call:
+            self._sent = [call]
+            self._request = call.data + (self.session.next_stamp() if self.session else b"")
+            self._adopted = Adopted(call, offer.connection, asyncio.Future())
+            if call.deadline < self._sweep_at:
+                self._set_timer(call.deadline)
+            self._start()
+
+    def _on_report(self, call: Call[Any], report: Report) -> None:
+        self.withdraw_offer()
+        if self._adopted and self._adopted.call is call and not self._adopted.report.done():
+            self._adopted.report.set_result(report)
+
+    async def _await_report(self, adopted: Adopted) -> None:
+        call = adopted.call
+        # A signal handler may suspend the caller for any time.
+        delay = call.sent_at + call.attempt_timeout + REPORT_DELAY - monotonic()
+        timer = asyncio.get_running_loop().call_later(delay, self._on_report, call, abandoned())
+        try:
+            report = await adopted.report
+        finally:
+            timer.cancel()
+            self._adopted = self._served_by = None
+        if isinstance(report, pb.ShardBatchResponse):
+            self._on_answer(adopted.connection, report, call.sent_at)
+        elif report is None or (self._cluster.options.user is not None and report.error in ACCESS_ERRORS):
+            # The lane's own attempt logs in if necessary.
+            self._put_back()
+        else:
+            if report.address:
+                self._cluster.on_failure(adopted.connection, report, call.attempt_timeout)
+            raise report
 
     async def _attempt(self) -> None:
+        if self._adopted:
+            try:
+                await self._await_report(self._adopted)
+            except AttemptError as failure:
+                self._on_batch_failure(failure)
+            return
         if self.session and not (self._sent or self._queue):
             self._arrival = asyncio.Future()
             await asyncio.wait([self._arrival], timeout=ACKNOWLEDGE_DELAY)
             if not self._queue:
                 await self.session.acknowledge(self._attempt_timeout())
             return
+        self._served_by = None
         first = (self._sent or self._queue)[0]
-        is_large = len(first.data) > wire.BATCH_BYTES_MAX or self._answer_bytes > TRANSFER_BYTES / 2
+        is_large = len(first.data) > wire.BATCH_BYTES_MAX or self._answer_bytes > LARGE_ANSWER_BYTES
         async with self._budget.transfers if is_large else nullcontext():
             connection = await self._cluster.connect(self._shard, self._attempt_timeout())
             if not self._sent:
@@ -282,10 +390,13 @@ class ShardLane(Lane):
         base = self._cluster.options.attempt_timeout
         transfer = base * (len(self._request) + self._answer_bytes) / TRANSFER_BYTES
         # A node without a leader refuses shortly before the timeout, so that should not exceed the deadline.
-        # A very short timeout, however, would make a healthy node look silent.
+        # A very short timeout, however, would leave more outcomes unknown.
         remaining = max(call.deadline for call in self._sent) - sent_at
         timeout = min(self._attempt_timeout() + transfer, max(remaining, base / 4))
         response = await self._cluster.call(connection, wire.SHARD_BATCH, self._request, timeout)
+        self._on_answer(connection, response, sent_at)
+
+    def _on_answer(self, connection: Connection, response: pb.ShardBatchResponse, sent_at: float) -> None:
         if not 0 < len(response.outcomes) <= len(self._sent):
             raise AttemptError(f"{connection.address}: the answer belongs to another request", is_lost=True)
         self._answer_bytes = response.ByteSize()
@@ -293,9 +404,12 @@ class ShardLane(Lane):
             self.session.confirm(sent_at, self._answer_bytes)
         if self._mode != STALE_READ:
             self._cluster.set_leader(self._shard, response.header.node_id)
+        # After a larger batch, the next callers should gather again.
+        if len(self._sent) == 1:
+            self._served_by = connection, response.header.node_id
         self._deliver(response)
 
-    def _deliver(self, response: Message) -> None:
+    def _deliver(self, response: pb.ShardBatchResponse) -> None:
         for call, outcome in zip(self._sent, response.outcomes, strict=False):
             if call.future.done():
                 continue
@@ -315,6 +429,8 @@ class ShardLane(Lane):
         elif failure.code == StatusCode.DEADLINE_EXCEEDED:
             # The answer may be too large for a slow link.
             self._operations_max = 1
+        elif failure.is_lost:
+            failure.error = errors.UnavailableError
         if self.session and self.session.is_in_doubt:
             if failure.error is errors.NoSpaceError:
                 # The shard returns a stored answer once it has space again.

@@ -1,11 +1,10 @@
 """Encodes operations, and decodes their outcomes."""
 
-import asyncio
-import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
+from enum import IntEnum
 from operator import index
-from typing import Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from ._types import (
     Append,
@@ -23,29 +22,61 @@ from ._types import (
     TxnOperation,
     TxnResult,
 )
-from ._wire import Message, pb
+from ._wire import pb
 
 T = TypeVar("T")
-Items = Mapping[str, Data] | Mapping[bytes, Data] | Mapping[Data, Data] | Iterable[tuple[Data, Data]]
+T_contra = TypeVar("T_contra", contravariant=True)
+Outcome = pb.ShardOutcome | pb.OperationResult
+Items = (
+    Mapping[str, Data]
+    | Mapping[bytes, Data]
+    | Mapping[str | bytes, Data]
+    | Mapping[Data, Data]
+    | Iterable[tuple[Data, Data]]
+)
 
-# The operations of a batch have one mode.
-READ, STALE_READ, WRITE = range(3)
-
-TTL_MAX = 100 * 365 * 86_400
+TTL_MAX = 36_525 * 86_400
 COMPARISONS = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 # Plain gets and puts below this size are encoded without protobuf, whose objects would cost half of the call.
 SHORT_BYTES = 2048
 VARINTS = [bytes([n] if n < 128 else [n & 127 | 128, n >> 7]) for n in range(SHORT_BYTES + 16)]
 
 
+class Mode(IntEnum):
+    """The operations of a batch have one mode."""
+
+    READ = 0
+    STALE_READ = 1
+    WRITE = 2
+
+
+# Globals are faster than the attributes of an enum.
+READ, STALE_READ, WRITE = Mode
+
+
+class Future(Protocol[T_contra]):
+    """Receives the result of a call. A blocking caller may cancel it between two checks of `done`."""
+
+    def done(self) -> bool: ...
+
+    def set_result(self, result: T_contra, /) -> None: ...
+
+    def set_exception(self, error: BaseException, /) -> None: ...
+
+
 class Call(Generic[T]):
     """`data` is a ShardBatchRequest with one operation. A batch is the concatenation of such messages."""
 
-    __slots__ = ("data", "deadline", "decode", "future", "key", "mode")
-    future: asyncio.Future[T]
+    __slots__ = ("attempt_timeout", "data", "deadline", "decode", "future", "key", "mode", "sent_at")
+    future: Future[T]
     deadline: float
+    # Only for the attempt that a caller makes itself.
+    sent_at: float
+    attempt_timeout: float
 
-    def __init__(self, key: bytes, mode: int, data: bytes, decode: Callable[[Message, int], T]) -> None:
+    def __init__(
+        self, key: bytes, mode: Mode, data: bytes, decode: Callable[[pb.ShardOutcome, int], T]
+    ) -> None:
         self.key = key
         self.mode = mode
         self.data = data
@@ -57,20 +88,26 @@ def to_bytes(data: object) -> bytes:
         return data.encode()
     if isinstance(data, bytes):
         return data
-    raise TypeError(f"a key or a value must be str or bytes, not {type(data).__name__}")
+    if isinstance(data, bytearray | memoryview):
+        return bytes(data)
+    raise TypeError(
+        f"a key or a value must be str, bytes, bytearray or memoryview, not {type(data).__name__}"
+    )
 
 
-def keys_of(keys: Iterable[Data]) -> list[Data]:
-    if isinstance(keys, str | bytes):
+def keys_of(keys: Iterable[Data]) -> Iterable[Data]:
+    if isinstance(keys, Data):
         raise TypeError("expected a list of keys, not one key")
-    return list(keys)
+    return keys
 
 
-def pairs_of(items: Items) -> list[tuple[Data, Data]]:
-    pairs: list[tuple[Data, Data]] = list(items.items() if isinstance(items, Mapping) else items)
-    if str in map(type, pairs):
-        raise TypeError("expected a mapping or a list of pairs, not strings")
-    return pairs
+def pairs_of(items: Items) -> Iterator[tuple[Data, Data]]:
+    """It is lazy, because a generator may reuse one buffer for all values."""
+    pairs: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
+    for pair in pairs:
+        if isinstance(pair, str):
+            raise TypeError("expected a mapping or a list of pairs, not strings")
+        yield pair
 
 
 def milliseconds(ttl: Duration | None) -> int | None:
@@ -79,12 +116,15 @@ def milliseconds(ttl: Duration | None) -> int | None:
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not 0 < seconds <= TTL_MAX:
         raise ValueError(f"a time to live must be above 0 and at most 100 years, not {ttl}")
-    return math.ceil(seconds * 1000)
+    # The float 2.007 is slightly above 2,007 ms.
+    microseconds = max(round(seconds * 1_000_000), 1)
+    return (microseconds + 999) // 1000
 
 
 def encode(**operation: object) -> bytes:
-    data: bytes = pb.ShardBatchRequest(operations=[operation]).SerializeToString()
-    return data
+    # protobuf takes a dict for a message, which saves a copy.
+    operations: list[Any] = [operation]
+    return pb.ShardBatchRequest(operations=operations).SerializeToString()
 
 
 def encode_short(tag: bytes, request: bytes) -> bytes:
@@ -186,40 +226,40 @@ def operation_fields(operation: TxnOperation) -> dict[str, object]:
     raise TypeError(f"a transaction takes Get, Put, Append and Delete, not {type(operation).__name__}")
 
 
-def key_value(kv: Message) -> KeyValue:
+def key_value(kv: pb.KeyValue) -> KeyValue:
     return KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
 
 
-def get_result(outcome: Message, _revision: int) -> KeyValue | None:
+def get_result(outcome: Outcome, _revision: int) -> KeyValue | None:
     found = key_value(outcome.get.kv)
     return found if found.key else None
 
 
-def put_result(outcome: Message, revision: int) -> PutResult:
+def put_result(outcome: Outcome, revision: int) -> PutResult:
     response = outcome.put
     previous = key_value(response.previous) if response.HasField("previous") else None
     return PutResult(response.succeeded, revision, response.version, previous)
 
 
-def append_result(outcome: Message, revision: int) -> AppendResult:
+def append_result(outcome: Outcome, revision: int) -> AppendResult:
     response = outcome.append
     return AppendResult(response.succeeded, revision, response.version, response.length)
 
 
-def delete_result(outcome: Message, revision: int) -> DeleteResult:
+def delete_result(outcome: Outcome, revision: int) -> DeleteResult:
     response = outcome.delete
     previous = key_value(response.previous) if response.HasField("previous") else None
     return DeleteResult(response.succeeded, revision, response.existed, previous)
 
 
-def ttl_result(outcome: Message, _revision: int) -> TtlResult | None:
+def ttl_result(outcome: pb.ShardOutcome, _revision: int) -> TtlResult | None:
     response = outcome.get_ttl
     if not response.HasField("kv"):
         return None
     return TtlResult(response.ttl_ms / 1000 if response.HasField("ttl_ms") else None, key_value(response.kv))
 
 
-DECODERS: dict[str, Callable[[Message, int], KeyValue | PutResult | AppendResult | DeleteResult | None]] = {
+DECODERS: dict[str, Callable[[Outcome, int], KeyValue | PutResult | AppendResult | DeleteResult | None]] = {
     "get": get_result,
     "put": put_result,
     "append": append_result,
@@ -227,6 +267,6 @@ DECODERS: dict[str, Callable[[Message, int], KeyValue | PutResult | AppendResult
 }
 
 
-def txn_result(outcome: Message, revision: int) -> TxnResult:
+def txn_result(outcome: pb.ShardOutcome, revision: int) -> TxnResult:
     results = [DECODERS[result.WhichOneof("result")](result, revision) for result in outcome.txn.results]
     return TxnResult(outcome.txn.succeeded, revision, results)

@@ -1,5 +1,6 @@
 """The settings of a Clerk, and their validation."""
 
+import ipaddress
 import os
 import re
 from collections.abc import Callable, Iterable
@@ -10,6 +11,7 @@ Pem = str | os.PathLike[str] | bytes
 Password = str | Callable[[], str]
 
 TIMEOUT_MAX = 86_400
+ADDRESS = re.compile(r"(?:https?://)?(?P<address>(?P<host>[^/]+):0*(?P<port>[0-9]{1,5}))/?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,9 @@ class Options:
         checked_timeout(self.timeout)
         checked_timeout(self.attempt_timeout)
 
+    def timeout_of(self, timeout: float | None) -> float:
+        return self.timeout if timeout is None else checked_timeout(timeout)
+
 
 def checked_timeout(seconds: float) -> float:
     if not 0 < seconds <= TIMEOUT_MAX:
@@ -69,20 +74,42 @@ def checked_timeout(seconds: float) -> float:
     return seconds
 
 
-def host_and_port(address: str) -> str | None:
-    match = re.fullmatch(r"(?:https?://)?((?:[\w.-]+|\[[\w:.%]+\]):\d{1,5})/?", address.strip())
-    return match[1] if match else None
+def is_ip(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
-def parse_endpoints(endpoints: str | Iterable[str], tls: Tls | None) -> list[str]:
+def host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+def host_and_port(text: str) -> str | None:
+    match = ADDRESS.fullmatch(text.strip())
+    if not match or not 0 < int(match["port"]) < 1 << 16:
+        return None
+    address, host = match["address"], match["host"]
+    if re.fullmatch(r"[\w.-]+|\[[\w:.%-]+\]", host):
+        return address
+    # An IPv6 address needs no brackets if the port cannot be a part of it.
+    return f"[{host}]{address.removeprefix(host)}" if is_ip(host) and not is_ip(address) else None
+
+
+def parse_endpoints(endpoints: str | Iterable[str], tls: Tls | None) -> tuple[list[str], Tls | None]:
+    """Also returns the settings of TLS, which one `https://` turns on."""
     addresses = []
-    for endpoint in endpoints.split(",") if isinstance(endpoints, str) else endpoints:
-        address = host_and_port(endpoint)
-        if address is None:
-            raise ValueError(f"an endpoint must be host:port, not {endpoint!r}")
-        if "https://" in endpoint and tls is None:
-            raise ValueError(f"{endpoint} needs TLS: pass tls=distribkv.Tls(...)")
-        addresses.append(address)
+    for text in [endpoints] if isinstance(endpoints, str) else endpoints:
+        for endpoint in text.rstrip(", \t\r\n").split(","):
+            address = host_and_port(endpoint)
+            if address is None:
+                raise ValueError(
+                    f"an endpoint must be host:port, with a port of 1 to 65535, not {endpoint!r}"
+                )
+            if "https://" in endpoint.lower() and tls is None:
+                tls = Tls()
+            addresses.append(address)
     if not addresses:
         raise ValueError("a Clerk needs at least one endpoint")
-    return addresses
+    return addresses, tls

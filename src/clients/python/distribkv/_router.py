@@ -1,95 +1,95 @@
 """Admits the calls of a Clerk, and gives each to the lane of its shard."""
 
 import asyncio
-from collections import deque
+from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any, TypeVar
-from zlib import crc32
+
+from grpc import StatusCode
 
 from . import _errors as errors
-from . import _fork
+from . import _log
 from ._cluster import Cluster
-from ._lanes import CALL_BYTES, Budget, ShardLane, TableLane, fail
-from ._operations import READ, STALE_READ, WRITE, Call
-from ._options import Options, checked_timeout
+from ._connection import Connection
+from ._lanes import NO_ANSWER, Budget, ShardLane, TableLane, fail
+from ._many import MANY_BYTES_MAX, Many
+from ._network import Network
+from ._offer import Offer
+from ._operations import Call, Future, Mode
+from ._options import Options
 from ._session import Session
-from ._wire import KEY_BYTES_MAX, OPERATION_BYTES_MAX, SLOTS
+from ._status import AttemptError
+from ._wire import BATCH_BYTES_MAX, KEY_BYTES_MAX, OPERATION_BYTES_MAX, SHARDS, slot_of
 
 T = TypeVar("T")
 
 CLOSED = "the Clerk was closed"
-# A call with many keys queues this much at a time, so that other calls wait only for a few batches.
-MANY_BYTES_MAX = 4 << 20
-OPEN_BRACE = ord("{")
-
-
-def tag_of(key: bytes) -> bytes:
-    tag, brace, _ = key.partition(b"{")[2].partition(b"}")
-    return tag if tag and brace else key
 
 
 class Router:
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, network: Network, *, makes_offers: bool) -> None:
         self.options = options
-        self.cluster = Cluster(options, self._on_cluster_replaced)
-        self.loop: asyncio.AbstractEventLoop | None = None
+        self.cluster = Cluster(options, network, self._withdraw_offers, self._on_cluster_replaced)
         self.is_closed = False
         self._budget = Budget(options.queue_bytes_max)
         self._table_lane = TableLane(self.cluster, self._budget, self._on_table)
         # By shard and mode. Empty while the table is missing.
         self._lanes: dict[int, list[ShardLane]] = {}
+        self._lanes_of_slot: list[list[ShardLane]] = []
+        self._makes_offers = makes_offers
         self._closing: asyncio.Task[None] | None = None
 
-    def bind_loop(self) -> None:
-        _fork.claim_grpc()
-        loop = asyncio.get_running_loop()
-        self.loop = self.loop or loop
-        if self.loop is not loop:
-            raise RuntimeError(
-                "an AsyncClerk belongs to the event loop of its first call: create another one"
-            )
+    def offer_for(self, call: Call[Any]) -> Offer | None:
+        """The only method that any thread may call."""
+        lanes = self._lanes_of_slot
+        if lanes and 0 < len(call.key) <= KEY_BYTES_MAX and len(call.data) <= BATCH_BYTES_MAX:
+            return lanes[slot_of(call.key)][call.mode].offer
+        return None
 
-    def timeout(self, timeout: float | None) -> float:
-        return self.options.timeout if timeout is None else checked_timeout(timeout)
+    async def ping(self, timeout: float | None) -> None:
+        await self.read(lambda connection, time: self.cluster.call(connection, SHARDS, b"", time), timeout)
 
-    def submit(self, call: Call[T], timeout: float | None) -> asyncio.Future[T]:
-        self._admit(call, monotonic() + self.timeout(timeout))
-        return call.future
+    async def read(self, send: Callable[[Connection, float], Awaitable[T]], timeout: float | None) -> T:
+        """Retries a read that has no lane. `send` gets a connection to any node, and a timeout."""
+        deadline = monotonic() + self.options.timeout_of(timeout)
+        attempt_timeout = self.options.attempt_timeout
 
-    async def run_many(self, calls: list[Call[T]], timeout: float | None) -> list[T]:
+        def time_left() -> float:
+            # The attempt ends before the deadline, so that the Clerk notices a silent node.
+            return min(attempt_timeout, 0.9 * (deadline - monotonic()))
+
+        async def attempt() -> T:
+            if self.is_closed:
+                raise errors.ClosedError(CLOSED)
+            return await send(await self.cluster.connect(None, time_left()), time_left())
+
+        last = NO_ANSWER
+        failures = 0
+        while (remaining := deadline - monotonic()) > 0:
+            try:
+                return await asyncio.wait_for(attempt(), remaining)
+            except asyncio.TimeoutError:
+                break
+            except AttemptError as failure:
+                last = failure
+            if not last.is_transient:
+                break
+            if last.code == StatusCode.DEADLINE_EXCEEDED:
+                attempt_timeout *= 2
+            _log.retrying(last, None)
+            await asyncio.sleep(min(last.backoff(failures), deadline - monotonic()))
+            failures += 1
+        raise last.error(self.cluster.explain(last))
+
+    def admit_many(self, calls: list[Call[T]], deadline: float, future: Future[list[T]]) -> None:
         if self.is_closed:
-            raise errors.ClosedError(CLOSED)
-        deadline = monotonic() + self.timeout(timeout)
-        room = min(MANY_BYTES_MAX, self.options.queue_bytes_max // 2)
-        waiting = deque(calls)
-        running: deque[Call[T]] = deque()
-        results: list[Any] = []
-        try:
-            while waiting or running:
-                while waiting and (room > 0 or not running):
-                    call = waiting.popleft()
-                    self._admit(call, deadline)
-                    running.append(call)
-                    room -= len(call.data) + CALL_BYTES
-                call = running.popleft()
-                room += len(call.data) + CALL_BYTES
-                try:
-                    results.append(await call.future)
-                except errors.Error as error:
-                    results.append(error)
-        finally:
-            for call in running:
-                call.future.cancel()
-        if failed := [result for result in results if isinstance(result, errors.Error)]:
-            message = f"{len(failed)} of {len(calls)} keys have failed; the first: {failed[0]}"
-            raise errors.PartialError(message, results) from failed[0]
-        return results
+            future.set_exception(errors.ClosedError(CLOSED))
+            return
+        for call in calls:
+            call.deadline = deadline
+        Many(calls, future, self.admit, min(MANY_BYTES_MAX, self.options.queue_bytes_max // 2)).advance()
 
-    def _admit(self, call: Call[Any], deadline: float) -> None:
-        call.future = asyncio.Future()
-        call.deadline = deadline
-        if call.future.get_loop() is not self.loop or _fork.is_forked():
-            self.bind_loop()
+    def admit(self, call: Call[Any]) -> None:
         if self.is_closed:
             fail([call], errors.ClosedError, CLOSED)
         elif not 0 < len(call.key) <= KEY_BYTES_MAX:
@@ -102,23 +102,23 @@ class Router:
             fail(
                 [call], errors.OverloadedError, "the unsent calls of this Clerk have reached queue_bytes_max"
             )
-        else:
-            self._route(call)
-
-    def _route(self, call: Call[Any]) -> None:
-        if self._lanes:
-            tag = tag_of(call.key) if OPEN_BRACE in call.key else call.key
-            self._lanes[self.cluster.shard_of_slot[crc32(tag) % SLOTS]][call.mode].add(call)
+        elif self._lanes:
+            self._lanes_of_slot[slot_of(call.key)][call.mode].add(call)
         else:
             self._table_lane.add(call)
 
     def _on_table(self, calls: list[Call[Any]]) -> None:
         self._lanes = {
-            shard: [ShardLane(self.cluster, self._budget, shard, mode) for mode in (READ, STALE_READ, WRITE)]
+            shard: [ShardLane(self.cluster, self._budget, shard, mode, self._makes_offers) for mode in Mode]
             for shard in set(self.cluster.shard_of_slot)
         }
+        self._lanes_of_slot = [self._lanes[shard] for shard in self.cluster.shard_of_slot]
         for call in calls:
-            self._route(call)
+            self._lanes_of_slot[slot_of(call.key)][call.mode].add(call)
+
+    def _withdraw_offers(self) -> None:
+        for lane in self._all_lanes():
+            lane.withdraw_offer()
 
     def _on_cluster_replaced(self) -> None:
         """Drops the sessions, whose ids the new cluster gives to other clients, and reroutes all calls."""
@@ -127,8 +127,9 @@ class Router:
             session.forget()
         self._table_lane = TableLane(self.cluster, self._budget, self._on_table)
         self._lanes = {}
+        self._lanes_of_slot = []
         for call in calls:
-            self._route(call)
+            self._table_lane.add(call)
 
     def _all_lanes(self) -> list[TableLane | ShardLane]:
         return [self._table_lane, *(lane for lanes in self._lanes.values() for lane in lanes)]
@@ -141,14 +142,11 @@ class Router:
 
     async def close(self) -> None:
         self.is_closed = True
-        # After a fork, the sessions are the parent's.
-        if self.loop is None or self.loop.is_closed() or _fork.is_forked():
-            return
-        self.bind_loop()
         self._closing = self._closing or asyncio.create_task(self._close())
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
+        self._withdraw_offers()
         deadline = monotonic() + self.options.attempt_timeout
         while (tasks := [lane.task for lane in self._all_lanes() if lane.task]) and monotonic() < deadline:
             await asyncio.wait(tasks, timeout=deadline - monotonic())

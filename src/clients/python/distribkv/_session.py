@@ -23,6 +23,12 @@ SMALL_ANSWER_BYTES_MAX = (4 << 10) - 256
 ACKNOWLEDGE_ATTEMPTS_MAX = 3
 
 
+def stamp(session: int, sequence: int) -> bytes:
+    """Returns a ShardBatchRequest with only the request id."""
+    request_id = pb.RequestId(session=session, sequence=sequence, acknowledged=sequence - 1)
+    return pb.ShardBatchRequest(id=request_id).SerializeToString()
+
+
 class Session:
     def __init__(self, cluster: Cluster, shard: int) -> None:
         # Whether a batch with a lost attempt is neither answered nor fenced.
@@ -34,33 +40,32 @@ class Session:
         self._owner = Credential()
         self._cluster = cluster
         self._shard = shard
-        self._id: int | None = None
+        self.id: int | None = None
         self._sequence = 0
 
     async def prepare(self, connection: Connection, key: bytes, timeout: float) -> None:
         """Opens or renews the session, so that half of its time to live remains for retries."""
         now = monotonic()
         ttl = self._cluster.options.session_ttl
-        if self._id is not None and (self.is_in_doubt or now > self._used_at + ttl / 2):
+        if self.id is not None and (self.is_in_doubt or now > self._used_at + ttl / 2):
             await self._keep_alive(connection, timeout)
-        if self._id is None:
+        if self.id is None:
             request = pb.OpenSessionRequest(key=key, ttl_ms=round(ttl * 1000)).SerializeToString()
-            self._id = (
-                await self._cluster.call(connection, wire.OPEN, request, timeout, self._owner)
-            ).session
+            self.id = (await self._cluster.call(connection, wire.OPEN, request, timeout, self._owner)).session
             self.confirm(now)
 
     async def acknowledge(self, timeout: float) -> None:
         """Makes one attempt to free a large stored answer."""
         self.acknowledge_attempts -= 1
         connection = await self._cluster.connect(self._shard, timeout)
-        if self._id is not None:
+        if self.id is not None:
             await self._keep_alive(connection, timeout)
 
     async def _keep_alive(self, connection: Connection, timeout: float) -> None:
         """Acknowledges all batches. It returns only if the session is renewed, or may be replaced."""
+        assert self.id is not None
         sent_at, used = monotonic(), Credential()
-        request = pb.KeepAliveRequest(session=self._id, acknowledged=self._sequence).SerializeToString()
+        request = pb.KeepAliveRequest(session=self.id, acknowledged=self._sequence).SerializeToString()
         try:
             await self._cluster.call(connection, wire.KEEP_ALIVE, request, timeout, used)
             self.confirm(sent_at)
@@ -71,15 +76,20 @@ class Session:
                         features = await connection.call(wire.FEATURES, b"", timeout)
                         self.is_in_doubt = ORDERED_ENDS not in features.enabled
                 self.end()
-            if self._id is not None:
+            if self.id is not None:
                 raise
 
     def next_stamp(self) -> bytes:
-        """Returns a ShardBatchRequest with only the next request id."""
+        assert self.id is not None
         self._sequence += 1
-        request_id = {"session": self._id, "sequence": self._sequence, "acknowledged": self._sequence - 1}
-        stamp: bytes = pb.ShardBatchRequest(id=request_id).SerializeToString()
-        return stamp
+        return stamp(self.id, self._sequence)
+
+    def progress(self) -> tuple[int, float, float]:
+        return self._sequence, self._used_at, self._answered_at
+
+    def resume(self, sequence: int, used_at: float, answered_at: float) -> None:
+        """Continues after the batches that callers have sent themselves."""
+        self._sequence, self._used_at, self._answered_at = sequence, used_at, answered_at
 
     def confirm(self, sent_at: float, answer_bytes: int = 0) -> None:
         """Records that the shard has answered the latest request."""
@@ -99,12 +109,12 @@ class Session:
             self.forget()
 
     def forget(self) -> None:
-        self._id = None
+        self.id = None
         self._sequence = self.acknowledge_attempts = 0
 
     async def close(self) -> None:
         """Makes one attempt. After a failure, the session expires by itself."""
-        if self._id is not None and (connection := self._cluster.ready_connection(self._shard)):
-            request = pb.CloseSessionRequest(session=self._id).SerializeToString()
+        if self.id is not None and (connection := self._cluster.ready_connection(self._shard)):
+            request = pb.CloseSessionRequest(session=self.id).SerializeToString()
             with suppress(AttemptError):
                 await connection.call(wire.CLOSE, request, self._cluster.options.attempt_timeout)

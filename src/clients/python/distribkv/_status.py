@@ -1,15 +1,15 @@
-"""Maps a gRPC status to the outcome of an attempt, by the rules at the top of kv.proto."""
+"""Maps a gRPC status to the outcome of an attempt, by the cases in proto/clerk-cases.json."""
 
 import random
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from google.protobuf.message import DecodeError
-from grpc import StatusCode
-from grpc.aio import AioRpcError
+from grpc import RpcError, StatusCode
 
 from . import _errors as errors
-from ._wire import Message, pb
+from ._wire import pb
 
 BACKOFF_MAX = 0.5
 RETRY_AFTER_MAX = 10.0
@@ -43,6 +43,8 @@ class AttemptError(Exception):
     retry_after: float = 0.0
     # The request may have been executed.
     is_lost: bool = False
+    address: str = ""
+    method: str = ""
 
     @property
     def is_transient(self) -> bool:
@@ -58,22 +60,36 @@ class AttemptError(Exception):
         return max(delay, min(self.retry_after, RETRY_AFTER_MAX))
 
 
-def judge(address: str, status: AioRpcError) -> AttemptError:
-    code = status.code()
+def ended(address: str) -> AttemptError:
+    return AttemptError(f"{address}: the connection has ended", address=address)
+
+
+def malformed(address: str, method: str) -> AttemptError:
+    return AttemptError(f"{address}: the answer is malformed", is_lost=True, address=address, method=method)
+
+
+def judge(address: str, method: str, status: RpcError) -> AttemptError:
+    code, trailer = status.code(), trailer_of(status)
     message = f"{address}: {status.details() or code.name}"
+    failure = AttemptError(message, code=code, address=address, method=method)
     if code == StatusCode.UNIMPLEMENTED:
         advice = "this Clerk needs nodes of 0.5.0 or later, and `kvctl cluster finalize` after an upgrade"
-        return AttemptError(f"{advice} ({message})", errors.NotFinalizedError, code)
-    trailer = trailer_of(status)
-    if trailer is None or code not in REFUSALS or trailer.reason == pb.REASON_OUTCOME_UNKNOWN:
-        return AttemptError(message, code=code, is_lost=True)
-    error = REASONS.get(trailer.reason, REFUSALS[code])
-    is_lost = error is errors.OutcomeUnknownError
-    return AttemptError(message, error, code, trailer.reason, trailer.retry_after_ms / 1000, is_lost)
+        if trailer is None:
+            advice = "check the address, and the routes of any proxy"
+        failure.message = f"{method} is not served: {advice} ({message})"
+        failure.error = errors.NotFinalizedError
+    elif trailer is None or code not in REFUSALS or trailer.reason == pb.REASON_OUTCOME_UNKNOWN:
+        failure.is_lost = True
+    else:
+        failure.error = REASONS.get(trailer.reason, REFUSALS[code])
+        failure.is_lost = failure.error is errors.OutcomeUnknownError
+        failure.reason = trailer.reason
+        failure.retry_after = trailer.retry_after_ms / 1000
+    return failure
 
 
-def trailer_of(status: AioRpcError) -> Message | None:
-    metadata: Message = status.trailing_metadata()
+def trailer_of(status: RpcError) -> pb.Error | None:
+    metadata: Any = status.trailing_metadata()
     for name, value in metadata or ():
         if name == "distribkv-error-bin":
             with suppress(DecodeError):
@@ -81,7 +97,7 @@ def trailer_of(status: AioRpcError) -> Message | None:
     return None
 
 
-def operation_error(error: Message) -> errors.Error:
+def operation_error(error: pb.Error) -> errors.Error:
     """The refusal of one operation of an answered batch."""
     if error.code == StatusCode.FAILED_PRECONDITION.value[0] and not error.reason:
         return errors.NotAnIntegerError(error.message)

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Literal
 
 # A key or a value. A `str` is stored as UTF-8.
-Data = str | bytes
+Data = str | bytes | bytearray | memoryview
 # A time to live. A number counts seconds.
 Duration = float | timedelta
 Comparison = Literal["==", "!=", "<", ">"]

@@ -1,42 +1,15 @@
-"""The messages of the API. Their descriptor pool is private, so they collide with no other package's."""
+"""The methods and the limits of the API."""
 
-from types import SimpleNamespace
-from typing import Any
+from __future__ import annotations
 
-from google.protobuf import descriptor_pb2, message_factory
+from collections.abc import Callable, Sequence
+from typing import Generic, NamedTuple, TypeVar
+from zlib import crc32
 
-from ._generated import DESCRIPTOR
+from . import _generated
 
-# The classes are built at run time, so a type checker does not know their fields.
-Message = Any
-
-_file = descriptor_pb2.FileDescriptorProto.FromString(DESCRIPTOR)
-_classes = message_factory.GetMessages([_file])
-pb = SimpleNamespace(
-    **{name.rpartition(".")[2]: message for name, message in _classes.items()},
-    **{value.name: value.number for enum in _file.enum_type for value in enum.value},
-)
-
-AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
-IDENTIFY = "/distribkv.v1.Cluster/Identify"
-SHARDS = "/distribkv.v1.Cluster/Shards"
-FEATURES = "/distribkv.v1.Cluster/Features"
-SHARD_BATCH = "/distribkv.v1.KV/ShardBatch"
-SCAN = "/distribkv.v1.KV/Scan"
-OPEN = "/distribkv.v1.Session/Open"
-KEEP_ALIVE = "/distribkv.v1.Session/KeepAlive"
-CLOSE = "/distribkv.v1.Session/Close"
-
-RESPONSES = {
-    AUTHENTICATE: pb.AuthenticateResponse,
-    IDENTIFY: pb.IdentifyResponse,
-    SHARDS: pb.ShardsResponse,
-    FEATURES: pb.FeaturesResponse,
-    SHARD_BATCH: pb.ShardBatchResponse,
-    OPEN: pb.OpenSessionResponse,
-    KEEP_ALIVE: pb.KeepAliveResponse,
-    CLOSE: pb.CloseSessionResponse,
-}
+pb = _generated
+R = TypeVar("R")
 
 SLOTS = 16_384
 KEY_BYTES_MAX = 4096
@@ -44,3 +17,52 @@ BATCH_OPERATIONS_MAX = 512
 # Both leave room for the request id.
 BATCH_BYTES_MAX = (64 << 10) - 64
 OPERATION_BYTES_MAX = (4 << 20) - 64
+PAGE_BYTES = 1 << 20
+OPEN_BRACE = ord("{")
+
+
+def slot_of(key: bytes) -> int:
+    if OPEN_BRACE in key:
+        tag, brace, _ = key.partition(b"{")[2].partition(b"}")
+        if tag and brace:
+            key = tag
+    return crc32(key) % SLOTS
+
+
+class Method(str, Generic[R]):
+    """The path of a method, with the parser of its answer."""
+
+    parse: Callable[[bytes], R]
+
+
+def method(path: str, parse: Callable[[bytes], R]) -> Method[R]:
+    typed: Method[R] = Method(path)
+    typed.parse = parse
+    return typed
+
+
+class Page(NamedTuple):
+    kvs: Sequence[pb.KeyValue]
+    has_ended: bool
+
+
+def parse_page(data: bytes) -> Page:
+    """Parses the concatenated first messages of a Scan."""
+    kvs = pb.ScanResponse.FromString(data).kvs
+    return Page(kvs, has_ended=len(data) < PAGE_BYTES or not kvs)
+
+
+def is_full_page(data: bytes) -> bool:
+    return len(data) >= PAGE_BYTES and not parse_page(data).has_ended
+
+
+AUTHENTICATE = method("/etcdserverpb.Auth/Authenticate", pb.AuthenticateResponse.FromString)
+IDENTIFY = method("/distribkv.v1.Cluster/Identify", pb.IdentifyResponse.FromString)
+SHARDS = method("/distribkv.v1.Cluster/Shards", pb.ShardsResponse.FromString)
+FEATURES = method("/distribkv.v1.Cluster/Features", pb.FeaturesResponse.FromString)
+SHARD_BATCH = method("/distribkv.v1.KV/ShardBatch", pb.ShardBatchResponse.FromString)
+SCAN = method("/distribkv.v1.KV/Scan", parse_page)
+OPEN = method("/distribkv.v1.Session/Open", pb.OpenSessionResponse.FromString)
+KEEP_ALIVE = method("/distribkv.v1.Session/KeepAlive", pb.KeepAliveResponse.FromString)
+CLOSE = method("/distribkv.v1.Session/Close", pb.CloseSessionResponse.FromString)
+UNARY: list[str] = [AUTHENTICATE, IDENTIFY, SHARDS, FEATURES, SHARD_BATCH, OPEN, KEEP_ALIVE, CLOSE]

@@ -2,18 +2,22 @@
 
 import asyncio
 from collections import defaultdict, deque
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from zlib import crc32
 
 import grpc
 from grpc import StatusCode
 
+import distribkv as kv
 from distribkv import _wire as wire
 from distribkv._wire import pb
 
+RESPONSES = {method: type(method.parse(b"")) for method in wire.UNARY} | {wire.SCAN: pb.ScanResponse}
+
 
 class StatusError(Exception):
-    """Without a reason it has no trailer, like the status of a proxy."""
+    """Without a reason it has no trailer, like the status of a proxy. Bytes are the whole trailer."""
 
     def __init__(self, code, reason=0):
         self.code, self.reason = code, reason
@@ -46,6 +50,7 @@ class Node(grpc.GenericRpcHandler):
         self.faults = deque()
         self.paths, self.batches, self.peers, self.timeouts = [], [], [], []
         self.frozen_peers = set()
+        self.frozen_paths = set()
 
     def wipe(self, instance, shards):
         self.instance, self.shards = instance, shards
@@ -55,7 +60,7 @@ class Node(grpc.GenericRpcHandler):
 
     async def start(self, address="127.0.0.1:0"):
         self.server = grpc.aio.server(handlers=[self])
-        self.address = f"127.0.0.1:{self.server.add_insecure_port(address)}"
+        self.address = f"{address.split(':')[0]}:{self.server.add_insecure_port(address)}"
         await self.server.start()
 
     async def __aenter__(self):
@@ -72,15 +77,17 @@ class Node(grpc.GenericRpcHandler):
         self.paths.append(path)
         self.peers.append(context.peer())
         self.timeouts.append(context.time_remaining())
-        if context.peer() in self.frozen_peers:
+        if context.peer() in self.frozen_peers or path in self.frozen_paths:
             await hang(self, data)
         try:
             instance = dict(context.invocation_metadata()).get("distribkv-instance", self.instance)
             if int(instance) != self.instance:
                 raise StatusError(StatusCode.UNAVAILABLE, pb.REASON_SESSION_EXPIRED)
-            return wire.RESPONSES[path](**await self.answer(path, data)).SerializeToString()
+            return RESPONSES[path](**await self.answer(path, data)).SerializeToString()
         except StatusError as status:
-            trailer = ("distribkv-error-bin", pb.Error(reason=status.reason).SerializeToString())
+            reason = status.reason
+            error = reason if isinstance(reason, bytes) else pb.Error(reason=reason).SerializeToString()
+            trailer = ("distribkv-error-bin", error)
             await context.abort(status.code, "scripted", () if status.reason is None else (trailer,))
 
     async def answer(self, path, data):
@@ -144,3 +151,45 @@ class Node(grpc.GenericRpcHandler):
                 key = operation.get.key
                 outcomes.append({"get": {"kv": {"key": key, "value": self.values.get(key)}}})
         return {"outcomes": outcomes, "header": {"node_id": self.leader.node_id}}
+
+
+class ThreadedClerk:
+    """A blocking Clerk with the interface of `AsyncClerk`."""
+
+    def __init__(self, *arguments, **options):
+        self.clerk = kv.Clerk(*arguments, **options)
+
+    def __getattr__(self, name):
+        return partial(asyncio.to_thread, getattr(self.clerk, name))
+
+    async def scan(self, **options):
+        for found in await asyncio.to_thread(list, self.clerk.scan(**options)):
+            yield found
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        await self.close()
+
+
+def side_by_side(coroutines):
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(64))
+        for error in await asyncio.wait_for(asyncio.gather(*coroutines, return_exceptions=True), 60):
+            if error:
+                raise error
+
+    asyncio.run(main())
+
+
+def both_clerks(test):
+    """Runs a coroutine with each class of Clerks."""
+    return lambda: side_by_side(map(test, [kv.AsyncClerk, ThreadedClerk]))
+
+
+async def until(condition, action=None):
+    while not condition():
+        if action:
+            await action()
+        await asyncio.sleep(0.01)

@@ -21,6 +21,17 @@ def test_single_keys(clerk):
     assert clerk.get("é", stale=True) is None
 
 
+def test_buffers_are_copied(clerk):
+    def items():
+        buffer = bytearray(b"buffer 0")
+        for buffer[-1] in b"12":
+            yield buffer, memoryview(buffer)[-1:]
+
+    clerk.put_many(items())
+    assert clerk.txn([kv.Condition.value(memoryview(b"buffer 1"), "==", bytearray(b"1"))])
+    assert [found.value for found in clerk.scan(bytearray(b"buffer"))] == [b"1", b"2"]
+
+
 def test_a_failed_comparison_is_false(clerk):
     assert clerk.put("lock", "mine", if_mod_revision=0)
     assert not clerk.put("lock", "yours", if_mod_revision=0)
@@ -112,7 +123,7 @@ def test_threads_share_a_clerk(clerk):
         (ValueError, lambda clerk: clerk.delete_prefix("")),
         (ValueError, lambda clerk: clerk.txn()),
         (ValueError, lambda _: kv.Clerk("localhost")),
-        (ValueError, lambda _: kv.Clerk("https://localhost:1")),
+        (ValueError, lambda _: kv.Clerk("localhost:99999")),
         (ValueError, lambda _: kv.Tls(ca=b"text")),
         (kv.InvalidRequestError, lambda clerk: clerk.get("")),
     ],

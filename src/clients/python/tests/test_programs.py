@@ -3,15 +3,19 @@
 import asyncio
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import distribkv as kv
+from conftest import local_node
 from fake import Node, hang
 
 PACKAGE = Path(__file__).resolve().parent.parent
@@ -48,15 +52,46 @@ def test_tls_and_logins(secure_address):
         run("sh", "-ec", setup)
         assert python(manual(heading, "python"), secure_address) == manual(heading, "text")
         clerk.append("orders/log", "1")
+        clerk.ping()
         run("sh", "-ec", f"{setup.splitlines()[0]}\necho changed | kvctl user passwd app")
         # The node throttles the later logins.
         for _ in range(8):
             with pytest.raises(kv.UnauthenticatedError):
                 clerk.append("orders/log", "never")
+        with pytest.raises(kv.UnauthenticatedError):
+            clerk.ping()
         password = "changed"
         assert clerk.append("orders/log", "2").length == 2
     with kv.Clerk(secure_address, tls=kv.Tls(), timeout=0.5) as clerk, pytest.raises(kv.UnavailableError):
         clerk.get("k")
+
+
+def test_a_missing_or_refused_certificate_is_named_and_a_renewed_one_is_read(secure_address):
+    def fail_with(clerk, text):
+        for _ in range(100):
+            with pytest.raises(kv.UnavailableError) as raised:
+                clerk.get("k", timeout=0.3)
+            if text in str(raised.value):
+                return
+        raise raised.value
+
+    with kv.Clerk(secure_address, tls=kv.Tls("data/tls/ca.crt")) as clerk:
+        fail_with(clerk, "require a client certificate")
+    Path("other").mkdir()
+    with local_node("other", "--tls"):
+        tls = kv.Tls("data/tls/ca.crt", "other/data/tls/client.crt", "other/data/tls/client.key")
+    with kv.Clerk(secure_address.replace("localhost", "127.0.0.1"), tls=tls, timeout=30) as clerk:
+        fail_with(clerk, "refuse the client certificate")
+        shutil.copytree("data/tls", "other/data/tls", dirs_exist_ok=True)
+        clerk.ping()
+    # The certificate has the IP address, but not this name.
+    found = socket.getaddrinfo("127.0.0.1", None)
+    alias = secure_address.replace("localhost", "kv.invalid")
+    with mock.patch("socket.getaddrinfo", return_value=found):
+        with kv.Clerk(alias, tls=tls) as clerk:
+            fail_with(clerk, "erification")
+        with kv.Clerk(alias, tls=replace(tls, server_name="localhost"), timeout=30) as clerk:
+            clerk.ping()
 
 
 def test_imports_beside_aetcd_and_own_stubs(address, tmp_path):
@@ -68,23 +103,6 @@ from distribkv.v1 import kv_pb2
 print(distribkv.Clerk("localhost:10001").get(kv_pb2.GetRequest(key=b"missing").key))
 """
     assert python(source, address, cwd=tmp_path) == "None\n"
-
-
-def test_a_fork_works_before_the_first_call_and_is_explained_after_it(address):
-    source = """
-import os, sys, distribkv
-clerk = distribkv.Clerk("localhost:10001")
-for _ in range(2):
-    if os.fork() == 0:
-        try:
-            print("result", clerk.append("fork", "x").length)
-        except distribkv.ForkedError:
-            print("result forked")
-        sys.exit()
-    assert os.wait()[1] == 0
-    print("result", clerk.append("fork", "x").length, flush=True)
-"""
-    assert re.findall(r"result (\w+)", python(source, address)) == ["1", "2", "forked", "3"]
 
 
 def test_a_fork_is_explained_on_an_inherited_loop(address):

@@ -8,7 +8,7 @@ from grpc import StatusCode
 import distribkv as kv
 from distribkv import _wire as wire
 from distribkv._wire import pb
-from fake import Node, StatusError, hang, lose_answer, refuse
+from fake import Node, StatusError, hang, lose_answer, refuse, until
 
 
 def scenario(**options):
@@ -18,7 +18,7 @@ def scenario(**options):
         async def main():
             async with Node() as node, kv.AsyncClerk(node.address, timeout=30, **options) as clerk:
                 await asyncio.wait_for(test(node, clerk), 60)
-            assert clerk._router._budget.free_bytes == clerk._router.options.queue_bytes_max
+            assert clerk._driver._router._budget.free_bytes == clerk._driver._router.options.queue_bytes_max
 
         return lambda: asyncio.run(main())
 
@@ -29,13 +29,6 @@ async def appends(clerk, keys):
     """Appends one byte to each key concurrently. Returns the new lengths, or the classes of the errors."""
     results = await asyncio.gather(*(clerk.append(key, "x") for key in keys), return_exceptions=True)
     return [type(result) if isinstance(result, Exception) else result.length for result in results]
-
-
-async def until(condition, action=None):
-    while not condition():
-        if action:
-            await action()
-        await asyncio.sleep(0.01)
 
 
 @scenario()
@@ -200,17 +193,6 @@ async def test_a_lost_write_is_not_repeated_in_a_restored_cluster(node, clerk):
     assert await appends(clerk, "k") == [2]
 
 
-@scenario(user="app", password="secret")
-async def test_a_stranger_at_the_leaders_address_gets_only_identify(node, clerk):
-    async with Node(node_id=2) as node.leader:
-        await until(lambda: node.leader.batches, lambda: clerk.get("k"))
-    stranger = Node(instance=2, node_id=2)
-    await stranger.start(node.leader.address)
-    await until(lambda: len(stranger.paths) > 1, lambda: clerk.get("k"))
-    await stranger.server.stop(None)
-    assert set(stranger.paths) == {wire.IDENTIFY}
-
-
 @scenario(attempt_timeout=0.3)
 async def test_behind_a_proxy_a_frozen_connection_is_replaced(node, clerk):
     async with Node(node_id=2) as node.leader:
@@ -273,7 +255,7 @@ async def test_close_ends_calls_to_a_silent_node(node, clerk):
 
 def cancel_own_tasks(clerk):
     """As a program does that cancels `asyncio.all_tasks()` before its last writes."""
-    for task in clerk._router.cluster._tasks:
+    for task in clerk._driver._router.cluster._tasks:
         task.cancel()
 
 

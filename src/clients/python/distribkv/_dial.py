@@ -1,0 +1,83 @@
+"""Connects to one `host:port`. It tries the IP addresses of a name side by side, up to Identify."""
+
+import asyncio
+import random
+from collections.abc import Callable
+
+from ._connection import Connection, Identity, Spawn
+from ._errors import NotFinalizedError, UnavailableError
+from ._network import Network, Target
+from ._options import Options, host_of, is_ip
+from ._status import AttemptError
+
+CONNECT_TIMEOUT_MIN = 1.0
+IPS_MAX = 16
+# The head start of the other IP addresses, before the one whose node has failed.
+HEAD_START = 0.25
+
+
+class Dialer:
+    def __init__(self, options: Options, network: Network, spawn: Spawn) -> None:
+        self._options = options
+        self._network = network
+        self._spawn = spawn
+        self._lookups: list[str] = []
+
+    def pending_lookups(self) -> list[str]:
+        return [f"the DNS lookup of {host} has not ended" for host in dict.fromkeys(self._lookups)]
+
+    async def dial(
+        self, address: str, failed_ip: str | None, is_own: Callable[[Identity], bool]
+    ) -> Connection:
+        """Returns a connection to another cluster only if no IP address has the Clerk's own."""
+        ips = await self._look_up(host_of(address))
+        opened: list[Connection] = []
+        identified: list[Connection] = []
+        failures: list[AttemptError] = []
+
+        async def connect(ip: str) -> None:
+            if ip == failed_ip and len(ips) > 1:
+                await asyncio.sleep(HEAD_START)
+            target = Target(address, ip, self._options.tls)
+            try:
+                connection = Connection(target, await self._network.open(target), self._options, self._spawn)
+                opened.append(connection)
+                await connection.identify(max(self._options.attempt_timeout, CONNECT_TIMEOUT_MIN))
+                identified.append(connection)
+            except AttemptError as failure:
+                failures.append(failure)
+
+        tasks = {self._spawn(connect(ip)) for ip in random.sample(ips, min(len(ips), IPS_MAX))}
+        try:
+            own: list[Connection] = []
+            while tasks and not own:
+                _, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                own = [connection for connection in identified if is_own(connection.identity)]
+            if not identified:
+                raise combined(address, failures)
+            chosen = (own or identified)[0]
+            opened.remove(chosen)
+            return chosen
+        finally:
+            for task in tasks:
+                task.cancel()
+            for connection in opened:
+                connection.retire()
+
+    async def _look_up(self, host: str) -> list[str]:
+        """Has no timeout besides the resolver's: a slow lookup would otherwise never end."""
+        if is_ip(host):
+            return [host]
+        self._lookups.append(host)
+        try:
+            return await self._network.look_up(host)
+        finally:
+            self._lookups.remove(host)
+
+
+def combined(address: str, failures: list[AttemptError]) -> AttemptError:
+    message = "; ".join(dict.fromkeys(failure.message for failure in failures))
+    is_final = {failure.error for failure in failures} == {NotFinalizedError}
+    return AttemptError(
+        message or f"{address}: no answer", NotFinalizedError if is_final else UnavailableError
+    )
