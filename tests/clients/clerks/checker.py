@@ -13,6 +13,7 @@ UNKNOWN = "outcome_unknown"
 # All other outcomes mean "not executed".
 UNAVAILABLE = "unavailable"
 UNAUTHENTICATED = "unauthenticated"
+LOCK_LOST = "lock_lost"
 # That of `put_with_ttl` in the workers.
 TTL_SECONDS = 1
 APPENDS = {"append", "cancelled_append", "txn"}
@@ -90,6 +91,24 @@ def check_log(appends: list[Call], reads: list[Call]) -> Iterator[str]:
             yield f"no prefix of the final value: {read}"
     counts = [(append, marks.index(append.mark) + 1) for append in appends if copies[append.mark]]
     yield from check_order(counts + [(read, read.result.count(";")) for read in reads])
+
+
+def lock_violations(history: list[Call], log: str) -> Iterator[str]:
+    """Checks the calls on one lock against the final value of its log."""
+    grants = [(call, int(call.result)) for call in history if call.operation == "lock" and call.outcome == OK]
+    for grant, token in grants:
+        if any(it is not grant and other == token for it, other in grants):
+            yield f"a token was granted twice: {grant}"
+        if any(it.precedes(grant) and other > token for it, other in grants):
+            yield f"a token has fallen: {grant}"
+    writes = {call.mark: call for call in history if call.operation.endswith("_append")}
+    yield from check_log(list(writes.values()), [Call("test", "get", "", "", math.inf, result=log)])
+    newest = 0
+    for write in (writes[mark] for mark in marks_of(log) if mark in writes):
+        token = int(write.mark.partition("/")[0])
+        newest = max([newest, token, *(other for grant, other in grants if grant.precedes(write))])
+        if token < newest:
+            yield f"a write under an older token: {write}"
 
 
 def check_counts(writes: list[Call], reads: list[Call]) -> Iterator[str]:

@@ -3,7 +3,8 @@
 import re
 import shutil
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -60,12 +61,23 @@ class Cluster:
         for node in self.nodes:
             node.secure_clients(server, root)
         self.start()
+        self.add_users()
+        self.nodes[0].kvctl("auth", "enable")
+        files = {"CA": client.ca, "CERT": client.cert, "KEY": client.key}
+        self.clerk_settings |= {f"CLERK_{name}": str(path) for name, path in files.items()}
+
+    def add_users(self) -> None:
         for user in ["root", USER]:
             self.nodes[0].kvctl("user", "add", f"{user}:{PASSWORD}")
             self.nodes[0].kvctl("user", "grant-role", user, "root")
-        self.nodes[0].kvctl("auth", "enable")
-        login = {"CA": client.ca, "CERT": client.cert, "KEY": client.key, "USER": USER, "PASSWORD": PASSWORD}
-        self.clerk_settings |= {f"CLERK_{name}": str(value) for name, value in login.items()}
+        self.clerk_settings |= {"CLERK_USER": USER, "CLERK_PASSWORD": PASSWORD}
+
+    @contextmanager
+    def access_control(self) -> Iterator[None]:
+        """Without TLS, the test itself cannot read meanwhile."""
+        self._etcdctl("auth", "enable")
+        yield
+        self._etcdctl(f"--user=root:{PASSWORD}", "auth", "disable")
 
     def close(self) -> None:
         kill_all(self.nodes)
@@ -77,11 +89,14 @@ class Cluster:
             relay.is_muted = is_muted
 
     def set_password(self, password: str) -> None:
-        """Uses etcdctl, which stays away from the relays."""
+        self._etcdctl("user", "passwd", USER, "--interactive=false", line=password)
+
+    def _etcdctl(self, *arguments: str, line: str = "") -> None:
+        """Unlike kvctl, it stays away from the relays."""
         node = self.nodes[0]
         flags = [f"--endpoints={node.client_url}", "--dial-timeout=60s", "--command-timeout=60s"]
-        command = ["etcdctl", *flags, *node.etcdctl_flags, "user", "passwd", USER, "--interactive=false"]
-        subprocess.run(command, input=f"{password}\n", text=True, timeout=COMMAND_SECONDS, check=True)
+        command = ["etcdctl", *flags, *node.etcdctl_flags, *arguments]
+        subprocess.run(command, input=f"{line}\n", text=True, timeout=COMMAND_SECONDS, check=True)
 
     def wipe(self) -> None:
         kill_all(self.nodes)

@@ -1,7 +1,9 @@
-"""A TCP proxy that can lose answers. It has no health checks."""
+"""A TCP proxy that can lose answers and delay requests. It has no health checks."""
 
 import socket
-from contextlib import suppress
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from selectors import EVENT_READ, DefaultSelector
 from socketserver import BaseRequestHandler, ThreadingTCPServer
@@ -11,6 +13,7 @@ from typing import Any
 from processes import REQUEST_SECONDS, free_port
 
 POLL_SECONDS = 0.1
+CHUNK_BYTES = 1 << 16
 
 
 class Relay(ThreadingTCPServer):
@@ -29,11 +32,35 @@ class Relay(ThreadingTCPServer):
         self.ports = ports
         self.is_muted = False
         self._turns = count()
+        self._delays = 0
+        self._delayed: list[tuple[socket.socket, bytes]] = []
         Thread(target=self.serve_forever, args=[POLL_SECONDS], daemon=True).start()
 
     def close(self) -> None:
         self.shutdown()
         self.server_close()
+
+    @contextmanager
+    def delaying(self) -> Iterator[None]:
+        """The existing connections fall silent. Their next requests reach the node at the end."""
+        self._delays += 1
+        yield
+        delayed, self._delayed = self._delayed, []
+        assert delayed, "no request was delayed"
+        with ExitStack() as stack:
+            for node, request in delayed:
+                with suppress(OSError):
+                    stack.enter_context(node).sendall(request)
+            # A node drops the calls of a closed connection.
+            time.sleep(3 * POLL_SECONDS)
+
+    def _delay(self, client: socket.socket, node: socket.socket) -> None:
+        """Keeps the request, but not the reset with which its client gives up."""
+        time.sleep(POLL_SECONDS)
+        request = client.recv(CHUNK_BYTES)
+        self._delayed.append((node.dup(), request))
+        while client.recv(CHUNK_BYTES):
+            pass
 
     def finish_request(self, request: Any, client_address: object) -> None:
         if ports := self.ports:
@@ -47,10 +74,14 @@ class Relay(ThreadingTCPServer):
                 source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 selector.register(source, EVENT_READ, (source, target))
             has_lost = False
+            delays = self._delays
             while self.is_muted or not has_lost:
                 for ready, _ in selector.select(POLL_SECONDS):
                     source, target = ready.data
-                    if not (data := source.recv(1 << 16)):
+                    if source is client and delays != self._delays:
+                        self._delay(client, node)
+                        return
+                    if not (data := source.recv(CHUNK_BYTES)):
                         return
                     if source is node and (self.is_muted or has_lost):
                         has_lost = True

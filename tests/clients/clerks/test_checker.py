@@ -2,7 +2,7 @@
 
 import pytest
 
-from .checker import Call, violations
+from .checker import Call, lock_violations, violations
 
 # A call is [CLIENT:]OPERATION MARK OUTCOME [RESULT]. One follows the other, 0.4 s later.
 BROKEN = [
@@ -49,15 +49,37 @@ CORRECT = [
     "put a ok 1, delete - ok a, delete - ok, put b ok 1, get - ok b",
     "put_with_ttl a ok 1, get - ok a, get - ok a, get - ok",
 ]
+# Each has its final log.
+LOCKS = [
+    ([], "lock - ok 1, locked_append 1/a; ok 1, B:lock - ok 2, guarded_append 1/b; lock_lost", "1/a;"),
+    (["a token was granted twice"] * 2, "lock - ok 1, B:lock - ok 1", ""),
+    (["a token has fallen"], "lock - ok 2, B:lock - ok 1", ""),
+    (["a write under an older token"], "lock - ok 1, B:lock - ok 2, guarded_append 1/a; ok 1", "1/a;"),
+    (
+        ["a write under an older token"],
+        "locked_append 1/; outcome_unknown, B:locked_append 2/; ok 1",
+        "2/;1/;",
+    ),
+    (["reported as not executed, but applied"], "lock - ok 1, locked_append 1/a; lock_lost", "1/a;"),
+]
 
 
-def broken_rules(history: str) -> list[str]:
+def calls_of(history: str) -> list[Call]:
     calls = []
     for index, text in enumerate(history.split(", ")):
         client, _, call = text.rpartition(":")
         operation, mark, *outcome = call.split()
         calls.append(Call(client, operation, "key", mark, 0.4 * index, 0.4 * index + 0.1, *outcome))
-    return [violation.partition(":")[0] for violation in violations(calls)]
+    return calls
+
+
+def broken_rules(history: str) -> list[str]:
+    return [violation.partition(":")[0] for violation in violations(calls_of(history))]
+
+
+@pytest.mark.parametrize(("rules", "history", "log"), LOCKS)
+def test_history_of_a_lock(rules: list[str], history: str, log: str) -> None:
+    assert [violation.partition(":")[0] for violation in lock_violations(calls_of(history), log)] == rules
 
 
 @pytest.mark.parametrize(("rule", "history"), BROKEN)

@@ -1,58 +1,28 @@
 """The Clerks of Rust, Go and Python go through each fault together. It lasts until it has had its effect."""
 
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from contextlib import ExitStack, closing
 from time import monotonic
 
 import pytest
 
-from fleet import Store
 from processes import kill_all, start_all, wait_for
 
-from .checker import OK, UNAUTHENTICATED, UNAVAILABLE, UNKNOWN, Call, violations
+from .checker import OK, UNAUTHENTICATED, UNAVAILABLE, UNKNOWN
 from .cluster import PASSWORD, Cluster
 from .relay import Relay
-from .worker import Worker, commands
-from .workload import EXPIRING, LOG, LONG_TIMEOUT, PAUSE, WRITES, Workload
-
-Clerks = dict[str, list[str]]
-REPORTED_MAX = 10
-
-
-@pytest.fixture
-def clerks(request: pytest.FixtureRequest) -> Clerks:
-    return commands(Path(request.config.getoption("--installed")))
-
-
-@pytest.fixture
-def cluster(kvserver: Store, directory: Path) -> Iterator[Cluster]:
-    with TemporaryDirectory(dir=directory) as name, closing(Cluster(kvserver.program, Path(name))) as cluster:
-        yield cluster
-
-
-def expect(calls: list[Call], *outcomes: str) -> None:
-    others = [str(call) for call in calls if not call.has_ended or call.outcome not in outcomes]
-    assert not others, "\n".join([f"expected {outcomes}:", *others[:REPORTED_MAX]])
-
-
-def check(cluster: Cluster, calls: list[Call]) -> None:
-    """Completes the history with reads that use no Clerk, until the expiring key is gone, and checks it."""
-    history = list(calls)
-
-    def read(key: str) -> str:
-        started, value = monotonic(), cluster.read(key)
-        history.append(Call("test", "get", key, "", started, monotonic(), OK, value))
-        return value
-
-    wait_for("the expiry", lambda: not read(EXPIRING), pause=PAUSE)
-    for key in WRITES:
-        read(key)
-    first_of_rule: dict[str, str] = {}
-    for violation in violations(history):
-        first_of_rule.setdefault(violation.partition(":")[0], violation)
-    assert not first_of_rule, "\n".join(first_of_rule.values())
+from .worker import Clerks, Worker
+from .workload import (
+    LOG,
+    LONG_TIMEOUT,
+    Workload,
+    call_all,
+    calls_of,
+    check,
+    expect,
+    idle_workers,
+    launched,
+    paused,
+)
 
 
 def test_kills(cluster: Cluster, clerks: Clerks) -> None:
@@ -146,12 +116,12 @@ def test_pause_beyond_the_session(cluster: Cluster, clerks: Clerks) -> None:
     cluster.start()
     with Workload(cluster, clerks).running() as load:
         lost = load.lose_answers()
-        with load.paused():
+        with paused(load.workers):
             cluster.set_muted(False)
             cluster.wait_until_sessions_expire()
         load.wait_for_all(OK)
         load.stop()
-        with load.paused():
+        with paused(load.workers):
             cluster.wait_until_sessions_expire()
         expect([worker.call("append", LOG, LONG_TIMEOUT) for worker in load.workers], OK)
     check(cluster, load.calls)
@@ -181,27 +151,42 @@ def test_changed_password(cluster: Cluster, clerks: Clerks) -> None:
     expect(load.calls, OK, UNKNOWN, UNAUTHENTICATED)
 
 
-@contextmanager
-def idle_workers(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
-    """Each has one session."""
-    workers = Workload(cluster, clerks).workers
-    try:
-        for worker in workers:
-            worker.launch()
-        expect(append_once(workers, LONG_TIMEOUT), OK)
-        yield workers
-    finally:
-        kill_all(workers)
+def test_wrong_password_under_load(cluster: Cluster, clerks: Clerks) -> None:
+    """The node soon throttles it. It remains the reported cause, and the right one still logs in."""
+    cluster.keep_one_node()
+    cluster.start_secure()
+    with Workload(cluster, clerks).running() as load:
+        cluster.clerk_settings["CLERK_PASSWORD"] = "wrong"
+        with launched(cluster, {f"wrong-{name}": it for name, it in clerks.items()}) as refused:
+            expect(call_all(refused, "ping"), UNAUTHENTICATED)
+            for operation in ["append", "get", "txn"]:
+                expect(call_all(50 * refused, operation), UNAUTHENTICATED)
+            cluster.set_password(PASSWORD)
+            load.wait_for_all(OK)
+            expect(call_all(50 * refused, "append"), UNAUTHENTICATED)
+        call_all(load.workers, "ping")
+    check(cluster, [call for call in load.calls + calls_of(refused) if call.operation != "ping"])
+    expect(load.calls, OK)
 
 
-def append_once(workers: list[Worker], timeout: int) -> list[Call]:
-    calls = {worker: worker.submit("append", LOG, timeout) for worker in workers}
-    return [worker.finish(call) for worker, call in calls.items()]
+def test_access_control_enabled_under_load(cluster: Cluster, clerks: Clerks) -> None:
+    """Each switch ends the sessions, and with them the stored answers."""
+    cluster.start()
+    cluster.add_users()
+    with Workload(cluster, clerks).running() as load:
+        lost = load.lose_answers()
+        with cluster.access_control():
+            cluster.set_muted(False)
+            load.wait_for_all(OK)
+        load.wait_for_all(OK)
+    check(cluster, load.calls)
+    expect(lost, UNKNOWN)
+    expect(load.calls, OK, UNKNOWN)
 
 
 def abandon_a_write(cluster: Cluster, workers: list[Worker]) -> None:
     cluster.set_muted(True)
-    expect(append_once(workers, 1), UNKNOWN)
+    expect(call_all(workers, "append", 1), UNKNOWN)
     cluster.set_muted(False)
 
 
@@ -213,7 +198,7 @@ def test_switched_access_control(cluster: Cluster, clerks: Clerks) -> None:
         abandon_a_write(cluster, workers)
         cluster.nodes[0].kvctl("auth", "disable")
         cluster.nodes[0].kvctl("auth", "enable")
-        expect(append_once(workers, 30), OK)
+        expect(call_all(workers, "append", 30), OK)
 
 
 def test_certificate_with_another_login(cluster: Cluster, clerks: Clerks) -> None:
@@ -227,11 +212,11 @@ def test_certificate_with_another_login(cluster: Cluster, clerks: Clerks) -> Non
     with idle_workers(cluster, clerks) as workers:
         # The Clerks have no token, and need none until their certificate is refused.
         kvctl("auth", "enable")
-        expect(append_once(workers, LONG_TIMEOUT), OK)
+        expect(call_all(workers, "append"), OK)
         abandon_a_write(cluster, workers)
         kvctl("user", "delete", "client")
         expect([worker.call("get", LOG, LONG_TIMEOUT) for worker in workers], OK)
-        expect(append_once(workers, 3), UNAVAILABLE)
+        expect(call_all(workers, "append", 3), UNAVAILABLE)
 
 
 def test_restore_with_other_shards(cluster: Cluster, clerks: Clerks) -> None:
@@ -239,7 +224,7 @@ def test_restore_with_other_shards(cluster: Cluster, clerks: Clerks) -> None:
     cluster.start_secure()
     with Workload(cluster, clerks).running() as load:
         lost = load.lose_answers()
-        with load.paused():
+        with paused(load.workers):
             cluster.set_muted(False)
             cluster.restore_with_shards(5)
         load.wait_for_all(OK)
@@ -257,7 +242,7 @@ def test_wiped_cluster(cluster: Cluster, clerks: Clerks) -> None:
         old = stack.enter_context(Workload(cluster, clerks).running())
         old.wait_for_all(OK)
         lost = old.lose_answers()
-        with old.paused():
+        with paused(old.workers):
             check(cluster, old.calls)
             cluster.wipe()
             wiped = monotonic()

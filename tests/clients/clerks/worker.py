@@ -6,7 +6,24 @@ It starts a call for each line of its input, without waiting for earlier ones, a
     ID ok RESULT
     ID ERROR_KIND MESSAGE
 
-The result is the value for `get` and `increment`, and otherwise the version. The end of the input closes it.
+The end of the input closes the Clerk. The result of a write is the key's version, unless the table names one.
+
+    put, append
+    put_with_ttl       the key lives for 1 s
+    get, increment     the value
+    delete             the previous value
+    txn                appends if the key exists, and otherwise puts
+    cancelled_append   its caller cancels it at the timeout, which is not the Clerk's deadline
+    ping               no result
+    put_many           writes N to KEY + N for each N below 1100, padded with zeros to VALUE bytes
+    get_many           the numbers in these keys; both join their results with commas
+    lock               waits for the lock KEY, with a lifetime of VALUE seconds; the token
+
+For the calls of a holder, VALUE begins with its token and a slash:
+
+    locked_append      appends to KEY/log through the lock
+    guarded_append     the same in a plain Txn with the lock's guard, so that the node decides
+    wait_lost, unlock  no result
 """
 
 import os
@@ -22,9 +39,12 @@ from .checker import Call
 
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE.parents[2] / "src" / "clients" / "python"
+MANY_KEYS = 1100
+
+Clerks = dict[str, list[str]]
 
 
-def commands(installed: Path) -> dict[str, list[str]]:
+def commands(installed: Path) -> Clerks:
     rust = installed.parent / "debug" / "examples" / "clerk-worker"
     assert rust.exists(), f"{rust} is missing: run `cargo build --example clerk-worker`"
     python = [sys.executable, str(HERE / "workers" / "python.py")]
@@ -50,18 +70,19 @@ class Worker(Process):
             self.process = Popen(self.command, stdin=PIPE, stdout=PIPE, stderr=log, env=self.environment)
         Thread(target=self._read_outcomes, daemon=True).start()
 
-    def submit(self, operation: str, key: str, timeout: int) -> Call:
+    def submit(self, operation: str, key: str, timeout: float, value: str = "{}") -> Call:
+        """A unique mark replaces the braces in `value`."""
         assert self.process and self.process.stdin
         with self._changed:
             number = len(self.calls)
-            call = Call(self.name, operation, key, f"{self.name}-{number};", monotonic())
+            call = Call(self.name, operation, key, value.format(f"{self.name}-{number};"), monotonic())
             self.calls.append(call)
         # A pipe does not interleave short writes.
         os.write(self.process.stdin.fileno(), f"{number} {timeout} {operation} {key} {call.mark}\n".encode())
         return call
 
-    def call(self, operation: str, key: str, timeout: int) -> Call:
-        return self.finish(self.submit(operation, key, timeout))
+    def call(self, operation: str, key: str, timeout: float, value: str = "{}") -> Call:
+        return self.finish(self.submit(operation, key, timeout, value))
 
     def finish(self, call: Call) -> Call:
         with self._changed:

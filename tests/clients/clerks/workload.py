@@ -1,4 +1,4 @@
-"""The same writers for each Clerk. All share four keys, and read their key after each write."""
+"""The same writers for each Clerk. All share five keys, and read their key after each write."""
 
 import time
 from collections.abc import Iterator
@@ -8,26 +8,35 @@ from threading import Event
 
 from processes import kill_all, wait_for
 
-from .checker import OK, Call, marks_of
+from .checker import OK, Call, marks_of, violations
 from .cluster import Cluster
-from .worker import Worker
+from .worker import Clerks, Worker
 
 # With three shards, these two keys are in different ones. So neither waits for a batch of the other.
 LOG = "log"
 COUNTER = "counter"
 EXPIRING = "expiring"
-WRITES = {LOG: "append", COUNTER: "increment", "register": "put", EXPIRING: "put_with_ttl"}
-# The key of each writer. A Clerk can combine those of the log.
-WRITERS = [LOG, LOG, *WRITES]
+# The key and the operation of each writer. A Clerk can combine those of one key.
+WRITERS = [
+    (LOG, "append"),
+    (LOG, "append"),
+    (LOG, "txn"),
+    (COUNTER, "increment"),
+    ("register", "put"),
+    (EXPIRING, "put_with_ttl"),
+    ("mailbox", "put"),
+    ("mailbox", "delete"),
+]
 TICK_SECONDS = 0.4
 # No fault lasts this long.
 LONG_TIMEOUT = 120
 PAUSE = 0.1
 LOSS_POLLS_MAX = 30
+REPORTED_MAX = 10
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, commands: dict[str, list[str]]) -> None:
+    def __init__(self, cluster: Cluster, commands: Clerks) -> None:
         self.cluster = cluster
         self.workers = [
             Worker(name, cluster.directory, command, cluster.clerk_settings)
@@ -40,7 +49,7 @@ class Workload:
 
     @property
     def calls(self) -> list[Call]:
-        return [call for worker in self.workers for call in worker.calls]
+        return calls_of(self.workers)
 
     @contextmanager
     def running(self) -> Iterator["Workload"]:
@@ -63,7 +72,9 @@ class Workload:
 
     def start(self) -> None:
         self._stopping.clear()
-        self._writers = [self._threads.submit(self._write, it, key) for it in self.workers for key in WRITERS]
+        self._writers = [
+            self._threads.submit(self._write, worker, *it) for worker in self.workers for it in WRITERS
+        ]
 
     def stop(self) -> None:
         """Returns when all calls have ended."""
@@ -74,16 +85,17 @@ class Workload:
             for call in worker.calls:
                 worker.finish(call)
 
-    def _write(self, worker: Worker, key: str) -> None:
+    def _write(self, worker: Worker, key: str, operation: str) -> None:
         # All writers wake at the same time, so that their calls are concurrent even at a low rate.
         while not self._stopping.wait(TICK_SECONDS - time.monotonic() % TICK_SECONDS):
-            worker.call(WRITES[key], key, self.timeout)
+            worker.call(operation, key, self.timeout)
             worker.call("get", key, self.timeout)
 
     def wait_for_all(self, *outcomes: str) -> None:
         """Waits until all earlier calls have ended, and each Clerk has such outcomes of all operations."""
         since = time.monotonic()
-        wanted = {(worker.name, it) for worker in self.workers for it in ["get", *WRITES.values()]}
+        operations = ["get", *(operation for _, operation in WRITERS)]
+        wanted = {(worker.name, it) for worker in self.workers for it in operations}
 
         def missing() -> list[object]:
             for worker in self.workers:
@@ -93,13 +105,6 @@ class Workload:
             return [*(wanted - seen), *(it for it in self.calls if it.started <= since and not it.has_ended)]
 
         wait_for(f"calls that end with {outcomes}", missing, lambda calls: not calls, pause=PAUSE)
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        with ExitStack() as stack:
-            for worker in self.workers:
-                stack.enter_context(worker.paused())
-            yield
 
     def lose_answers(self) -> list[Call]:
         """Mutes the cluster, and returns appends of each Clerk that are applied, but not answered.
@@ -116,7 +121,7 @@ class Workload:
         for worker in self.workers:
             worker.call("append", LOG, LONG_TIMEOUT)
         self.cluster.set_muted(True)
-        calls = [worker.submit(WRITES[key], key, self.timeout) for worker in self.workers for key in WRITERS]
+        calls = [worker.submit(it, key, self.timeout) for worker in self.workers for key, it in WRITERS]
         for _ in range(LOSS_POLLS_MAX):
             time.sleep(PAUSE)
             applied = marks_of(self.cluster.read(LOG))
@@ -125,3 +130,65 @@ class Workload:
                 return lost
         self.cluster.set_muted(False)
         return None
+
+
+@contextmanager
+def launched(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
+    workers = Workload(cluster, clerks).workers
+    try:
+        for worker in workers:
+            worker.launch()
+        yield workers
+        for worker in workers:
+            worker.close()
+    finally:
+        kill_all(workers)
+
+
+@contextmanager
+def idle_workers(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
+    """Each has one session."""
+    with launched(cluster, clerks) as workers:
+        expect(call_all(workers, "append"), OK)
+        yield workers
+
+
+@contextmanager
+def paused(workers: list[Worker]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for worker in workers:
+            stack.enter_context(worker.paused())
+        yield
+
+
+def call_all(workers: list[Worker], operation: str, timeout: float = LONG_TIMEOUT) -> list[Call]:
+    """Makes concurrent calls on the log."""
+    calls = [(worker, worker.submit(operation, LOG, timeout)) for worker in workers]
+    return [worker.finish(call) for worker, call in calls]
+
+
+def calls_of(workers: list[Worker]) -> list[Call]:
+    return [call for worker in workers for call in worker.calls]
+
+
+def expect(calls: list[Call], *outcomes: str) -> None:
+    others = [str(call) for call in calls if not call.has_ended or call.outcome not in outcomes]
+    assert not others, "\n".join([f"expected {outcomes}:", *others[:REPORTED_MAX]])
+
+
+def check(cluster: Cluster, calls: list[Call]) -> None:
+    """Completes the history with reads that use no Clerk, until the expiring key is gone, and checks it."""
+    history = list(calls)
+
+    def read(key: str) -> str:
+        started, value = time.monotonic(), cluster.read(key)
+        history.append(Call("test", "get", key, "", started, time.monotonic(), OK, value))
+        return value
+
+    wait_for("the expiry", lambda: not read(EXPIRING), pause=PAUSE)
+    for key in dict(WRITERS):
+        read(key)
+    first_of_rule: dict[str, str] = {}
+    for violation in violations(history):
+        first_of_rule.setdefault(violation.partition(":")[0], violation)
+    assert not first_of_rule, "\n".join(first_of_rule.values())

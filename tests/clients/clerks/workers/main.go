@@ -4,16 +4,24 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log"
 	"os"
+	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"distribkv.example/distribkv"
 )
+
+const manyKeys = 1100
+
+// locks has each acquired lock by its key and token.
+var locks sync.Map
 
 func main() {
 	clerk := connect()
@@ -63,8 +71,84 @@ func call(ctx context.Context, clerk *distribkv.Clerk, operation, key string, va
 	case "get":
 		kv, err := clerk.Get(ctx, key)
 		return string(kv.Value), err
+	case "delete":
+		result, err := clerk.Delete(ctx, key, distribkv.WithPrevious())
+		return string(result.KV.Value), err
+	case "txn":
+		return versionOf(clerk.Txn(ctx, distribkv.Txn{
+			If:   []distribkv.Condition{distribkv.Exists(key)},
+			Then: []distribkv.Op{distribkv.OpAppend(key, value)},
+			Else: []distribkv.Op{distribkv.OpPut(key, value)},
+		}))
+	case "cancelled_append":
+		withoutDeadline, cancel := context.WithCancel(context.Background())
+		context.AfterFunc(ctx, cancel)
+		return call(withoutDeadline, clerk, "append", key, value)
+	case "ping":
+		return "", clerk.Ping(ctx)
+	case "put_many", "get_many":
+		return callMany(ctx, clerk, operation, key, must(strconv.Atoi(string(value))))
+	case "lock":
+		lock, err := clerk.Lock(ctx, key, must(time.ParseDuration(string(value)+"s")))
+		if err != nil {
+			return nil, err
+		}
+		locks.Store(fmt.Sprint(key, lock.Token()), lock)
+		return lock.Token(), nil
+	}
+	return asHolder(ctx, clerk, operation, key, value)
+}
+
+func callMany(ctx context.Context, clerk *distribkv.Clerk, operation, prefix string, size int) (any, error) {
+	var keys, numbers []string
+	var pairs []distribkv.KeyValue
+	for n := range manyKeys {
+		keys = append(keys, fmt.Sprint(prefix, n))
+		pairs = append(pairs, distribkv.KeyValue{Key: keys[n], Value: fmt.Appendf(nil, "%0*d", size, n)})
+	}
+	if operation == "put_many" {
+		results, err := clerk.PutMany(ctx, pairs)
+		for _, result := range results {
+			numbers = append(numbers, fmt.Sprint(result.Version))
+		}
+		return strings.Join(numbers, ","), err
+	}
+	results, err := clerk.GetMany(ctx, keys)
+	if err != nil {
+		return nil, err
+	}
+	for _, result := range results {
+		numbers = append(numbers, fmt.Sprint(must(strconv.Atoi(string(result.KV.Value)))))
+	}
+	return strings.Join(numbers, ","), nil
+}
+
+func asHolder(ctx context.Context, clerk *distribkv.Clerk, operation, key string, mark []byte) (any, error) {
+	token, _, _ := strings.Cut(string(mark), "/")
+	found, _ := locks.Load(key + token)
+	lock := found.(*distribkv.Lock)
+	write := distribkv.Txn{Then: []distribkv.Op{distribkv.OpAppend(key+"/log", mark)}}
+	switch operation {
+	case "locked_append":
+		return versionOf(lock.Txn(ctx, write))
+	case "guarded_append":
+		write.If = []distribkv.Condition{lock.Guard()}
+		return versionOf(clerk.Txn(ctx, write))
+	case "wait_lost":
+		<-lock.Context().Done()
+		return "", nil
+	case "unlock":
+		return "", lock.Release(ctx)
 	}
 	panic("unknown operation " + operation)
+}
+
+// versionOf returns the version after a Txn. Only a failed guard leaves it without a write.
+func versionOf(txn distribkv.Result, err error) (any, error) {
+	if len(txn.Results) == 0 {
+		return nil, cmp.Or(err, distribkv.ErrLockLost)
+	}
+	return txn.Results[0].Version, err
 }
 
 func outcomeOf(err error) string {
@@ -75,6 +159,8 @@ func outcomeOf(err error) string {
 		return "unavailable"
 	case errors.Is(err, distribkv.ErrUnauthenticated):
 		return "unauthenticated"
+	case errors.Is(err, distribkv.ErrLockLost):
+		return "lock_lost"
 	}
 	return "other"
 }
