@@ -255,11 +255,11 @@ class Cluster:
         try:
             await asyncio.sleep(pause)
             failed_ip = self._failed_ips.pop(address, None)
-            connection = await self._dialer.dial(
+            connection, all_answered = await self._dialer.dial(
                 address, failed_ip, lambda its: self._identity in (None, its)
             )
             if is_endpoint:
-                self._learn_identity(address, connection.identity)
+                self._learn_identity(address, connection.identity, all_answered)
             if connection.identity != self._identity:
                 raise AttemptError(f"{address}: a node of another cluster has this address")
             self._add(connection)
@@ -274,12 +274,13 @@ class Cluster:
             if connection and self._connections.get(address) is not connection:
                 connection.retire()
 
-    def _learn_identity(self, endpoint: str, identity: Identity) -> None:
+    def _learn_identity(self, endpoint: str, identity: Identity, all_answered: bool) -> None:
         """Moves to the endpoint's cluster if the Clerk's own is gone, as after a wipe or a restore."""
         self._identity = self._identity or identity
         if identity == self._identity or self._suspects or self.ready_connection(None):
             return
-        self._strangers.add(endpoint)
+        if all_answered:
+            self._strangers.add(endpoint)
         self._doubted_at = self._doubted_at or monotonic()
         is_unanimous = self._strangers.issuperset(self.options.endpoints)
         if is_unanimous or not self._has_served or monotonic() >= self._doubted_at + GRACE_TIME:

@@ -28,8 +28,11 @@ class Dialer:
 
     async def dial(
         self, address: str, failed_ip: str | None, is_own: Callable[[Identity], bool]
-    ) -> Connection:
-        """Returns a connection to another cluster only if no IP address has the Clerk's own."""
+    ) -> tuple[Connection, bool]:
+        """Returns a connection to another cluster only if no IP address has the Clerk's own.
+
+        Also returns whether all IP addresses of its family have answered. Nodes often serve only one family.
+        """
         ips = await self._look_up(host_of(address))
         opened: list[Connection] = []
         identified: list[Connection] = []
@@ -57,7 +60,8 @@ class Dialer:
                 raise combined(address, failures)
             chosen = (own or identified)[0]
             opened.remove(chosen)
-            return chosen
+            silent = set(ips) - {connection.ip for connection in identified}
+            return chosen, all((":" in ip) != (":" in chosen.ip) for ip in silent)
         finally:
             for task in tasks:
                 task.cancel()

@@ -85,6 +85,22 @@ async def test_the_addresses_of_a_name_are_dialed_side_by_side(clerk_class):
 
 
 @both_clerks
+async def test_a_stranger_among_the_addresses_is_not_adopted_during_a_restart(clerk_class):
+    async with Node() as node:
+        stranger = await start_beside(node, "127.0.0.2", instance=2)
+        ips = ["127.0.0.1"]
+        async with clerk_class(name_for(node, lambda: ips)) as clerk:
+            await clerk.append("k", "x")
+            ips.append("127.0.0.2")
+            await node.server.stop(None)
+            read = asyncio.create_task(clerk.get("k"))
+            await until(lambda: len(stranger.paths) > 1)
+            await node.start(node.address)
+            assert (await read).value == b"x"
+        await stranger.server.stop(None)
+
+
+@both_clerks
 async def test_a_slow_lookup_is_named_and_awaited(clerk_class):
     answered, lookups = threading.Event(), []
 

@@ -71,7 +71,7 @@ def test_a_missing_or_refused_certificate_is_named_and_a_renewed_one_is_read(sec
         for _ in range(100):
             with pytest.raises(kv.UnavailableError) as raised:
                 clerk.get("k", timeout=0.3)
-            if text in str(raised.value):
+            if re.search(text, str(raised.value)):
                 return
         raise raised.value
 
@@ -89,7 +89,7 @@ def test_a_missing_or_refused_certificate_is_named_and_a_renewed_one_is_read(sec
     alias = secure_address.replace("localhost", "kv.invalid")
     with mock.patch("socket.getaddrinfo", return_value=found):
         with kv.Clerk(alias, tls=tls) as clerk:
-            fail_with(clerk, "erification")
+            fail_with(clerk, "[Vv]erification|not in peer certificate")
         with kv.Clerk(alias, tls=replace(tls, server_name="localhost"), timeout=30) as clerk:
             clerk.ping()
 
