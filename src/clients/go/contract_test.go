@@ -178,3 +178,13 @@ func TestEndpointWithoutIdentifyDoesNotHideASlowOne(t *testing.T) {
 	clerk := newClerk(t, Config{}, proxyWithout(t, f, wire.Cluster_Identify), slow)
 	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
 }
+
+func TestMissingRouteOfAnOldDialFailsNoCall(t *testing.T) {
+	t.Parallel()
+	endpoint := newFake(t).named(hostRecord{[]byte{1}, 3 * connectWaitMax})
+	clerk := newClerk(t, Config{}, endpoint)
+	clerk.pool.dialFailure = failureOfStatus(status.Error(codes.Unimplemented, "404"), nil)
+	clerk.pool.targets[endpoint].isUnserved = true
+	clerk.pool.targets[endpoint].missedAt = time.Now().Add(-time.Minute)
+	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
+}

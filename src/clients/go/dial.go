@@ -5,6 +5,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"net"
+	"strings"
 	"time"
 )
 
@@ -44,11 +45,14 @@ type dialer struct {
 type dialed struct {
 	conn    *connection
 	failure *failure
+	// isPartial means that another IP address of conn's family has failed. Nodes often serve only one family.
+	isPartial bool
+	isIPv6    bool
 }
 
 // race dials side by side, and returns the first connection that identifies the home cluster. It returns one
 // to another cluster only after all dials have ended.
-func (d dialer) race(ctx context.Context, ips []string) (*connection, *failure) {
+func (d dialer) race(ctx context.Context, ips []string) dialed {
 	if d.home != (identity{}) {
 		// A node without a quorum answers Identify too, so it must not always come first.
 		rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] })
@@ -57,12 +61,13 @@ func (d dialer) race(ctx context.Context, ips []string) (*connection, *failure) 
 	defer cancel()
 	results := make(chan dialed)
 	var best dialed
+	familyHasFailed := map[bool]bool{}
 	for running := 0; len(ips) > 0 || running > 0; {
 		var stagger <-chan time.Time
 		if len(ips) > 0 {
 			go func(ip string) {
 				conn, f := connect(ctx, d.address, ip, d.config)
-				results <- dialed{conn, f}
+				results <- dialed{conn: conn, failure: f, isIPv6: strings.HasPrefix(ip, "[")}
 			}(ips[0])
 			ips = ips[1:]
 			running++
@@ -72,6 +77,9 @@ func (d dialer) race(ctx context.Context, ips []string) (*connection, *failure) 
 		case <-stagger:
 		case result := <-results:
 			running--
+			if result.conn == nil {
+				familyHasFailed[result.isIPv6] = true
+			}
 			if d.isBetter(result, best) {
 				best, result = result, best
 			}
@@ -84,7 +92,8 @@ func (d dialer) race(ctx context.Context, ips []string) (*connection, *failure) 
 			}
 		}
 	}
-	return best.conn, best.failure
+	best.isPartial = familyHasFailed[best.isIPv6]
+	return best
 }
 
 func (d dialer) isHome(conn *connection) bool {

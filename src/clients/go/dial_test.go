@@ -122,3 +122,17 @@ func TestErrorNamesTheLookup(t *testing.T) {
 	awaitText(t, newClerk(t, Config{}, f.named(hostRecord{})), "no such host")
 	awaitText(t, newClerk(t, Config{}, f.named(hostRecord{delay: time.Hour})), "lookup of the name")
 }
+
+func TestSilentAddressOfANameGetsTimeToReturn(t *testing.T) {
+	t.Parallel()
+	home := newFake(t)
+	clerk := newClerk(t, Config{}, home.named(hostRecord{hosts: []byte{1, 2}}))
+	stranger := newFakeOn(t, listenAt(t, home.atHost("127.0.0.2")))
+	stranger.locked(func() { stranger.instance = 0 })
+	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
+	stranger.locked(func() { stranger.instance = 2 })
+	start := time.Now()
+	home.locked(func() { home.instance = 0 })
+	wantError(t, add(t.Context(), clerk, "a", "y"), nil)
+	want(t, time.Since(start) >= adoptionGrace, true)
+}

@@ -22,6 +22,8 @@ const (
 	advertisedPause = time.Second
 	// adoptionGrace is the time that silent endpoints get to return before the Clerk leaves their cluster.
 	adoptionGrace = 5 * time.Second
+	// unservedAgeMax is how long a missing route fails calls without a new dial. It exceeds a call's backoff.
+	unservedAgeMax = 2 * time.Second
 )
 
 // A pool has at most one usable connection to each address. It dials in the background, and every node
@@ -64,7 +66,7 @@ type target struct {
 	isDialing   bool
 	isResolving atomic.Bool
 	isUnserved  bool // its latest dial found a server without Identify
-	isForeign   bool // its latest dial found another cluster
+	isForeign   bool // its latest dial found another cluster, and no silent node
 	dialedAt    time.Time
 	missedAt    time.Time // when a dial last ended without the home cluster
 	dialAfter   time.Time
@@ -138,7 +140,7 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 func (p *pool) explain() *failure {
 	f := *cmp.Or(p.dialFailure, unavailable("no endpoint has answered yet"))
 	for address, t := range p.targets {
-		if !t.isUnserved {
+		if !t.isUnserved || time.Since(t.missedAt) > unservedAgeMax {
 			f.kind, f.isUnrouted = ErrUnavailable, false
 		}
 		if t.isResolving.Load() {
@@ -259,19 +261,21 @@ func (p *pool) dial(d dialer, t *target) {
 	t.isResolving.Store(true)
 	ips, f := resolve(p.ctx, d.address, p.config)
 	t.isResolving.Store(false)
-	var conn *connection
+	result := dialed{failure: f}
 	if f == nil {
-		conn, f = d.race(p.ctx, ips)
+		result = d.race(p.ctx, ips)
 	}
+	conn, f := result.conn, result.failure
 	p.mu.Lock()
 	defer p.unlock()
 	t.isDialing = false
 	t.isUnserved = f != nil && !f.isTransient()
-	t.isForeign = f == nil && conn.cluster != p.home
-	if f != nil || t.isForeign {
+	isStranger := f == nil && conn.cluster != p.home
+	t.isForeign = isStranger && !result.isPartial
+	if f != nil || isStranger {
 		t.missedAt = time.Now()
 	}
-	if t.isForeign && !(t.isEndpoint && p.adopt(conn)) {
+	if isStranger && !(t.isEndpoint && p.adopt(conn)) {
 		conn.close()
 		f = unavailable("%s: a node of another cluster has this address", d.address)
 	}
