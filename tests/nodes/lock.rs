@@ -113,6 +113,26 @@ async fn a_holder_has_no_effect_on_its_twin_in_a_wiped_cluster() {
 }
 
 #[tokio::test]
+async fn a_claim_across_a_restore_passes_the_tokens_that_the_backup_lacks() {
+    let (mut cluster, clerk) = start().await;
+    // As after an import, the tokens are above the revisions.
+    clerk.put(format!("{KEY}/token"), (1_u64 << 50).to_string()).await.expect("a put");
+    cluster.back_up(1).await;
+    let mut waiter = Box::pin(clerk.lock(KEY, HOUR));
+    assert!(poll_once(&mut waiter).await.is_none());
+    let mut last = 0;
+    for _ in 0..10 {
+        last = acquire(&clerk, KEY, HOUR).await.token();
+    }
+    cluster.wipe(1);
+    cluster.restore_node(1, &cluster.backup_file(), &[]).await.assert_prints(&[]);
+    cluster.start_all().await;
+    wait_until("the Clerk has the new cluster", async || clerk.put(STATE, "").await.is_ok()).await;
+    let token = in_time("acquiring", waiter).await.expect("a lock").token();
+    assert!(token > last, "{token} follows {last}");
+}
+
+#[tokio::test]
 async fn a_future_can_be_dropped_at_any_point() {
     let (_cluster, clerk) = start().await;
     for polls in 1..6 {

@@ -3,6 +3,7 @@ package distribkv
 // The calls of the protocol in proto/lock.md.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,8 @@ const (
 	lockPauseMax        = 250 * time.Millisecond
 	lockFreeAttemptsMax = 3
 	lockTokenDigitsMax  = 18
+	// lockRevisionGapMax is far more than a shard writes during an attempt, and less than a restore skips.
+	lockRevisionGapMax = 1 << 32
 )
 
 // A lockStore is the part of a Clerk that a lock uses.
@@ -28,10 +31,12 @@ type lockStore interface {
 
 // A lockClaim is one attempt to write the lock's key. Competing claims can share a token, but not a value.
 type lockClaim struct {
-	store lockStore
-	key   string
-	value []byte
-	token uint64
+	store   lockStore
+	key     string
+	value   []byte
+	token   uint64
+	counter string
+	readAt  uint64 // the revision from which the token was computed
 }
 
 func (c *lockClaim) guard() Condition { return Value(c.key, Equal, c.value) }
@@ -45,6 +50,13 @@ func (c *lockClaim) renew(ctx context.Context, ttl time.Duration) (sentAt time.T
 	sentAt = time.Now()
 	isHeld, err = c.store.SetTTL(ctx, c.key, ttl, IfModRevision(read.Results[0].KV.ModRevision))
 	return sentAt, isHeld, err
+}
+
+// skip moves the counter beyond the tokens that a restored cluster lacks.
+func (c *lockClaim) skip(ctx context.Context, revisions uint64) error {
+	put := OpPut(c.counter, fmt.Append(nil, c.token+revisions))
+	_, err := c.store.Txn(ctx, Txn{If: []Condition{c.guard()}, Then: []Op{put}})
+	return err
 }
 
 // free deletes the key if it has this claim. The Clerk applies no earlier write after this one.
@@ -145,6 +157,10 @@ func (c *lockContender) attempt(ctx context.Context) (*Lock, error) {
 		return nil, err
 	case !result.Succeeded:
 		return nil, ErrLockBusy
+	case result.Revision > claim.readAt+lockRevisionGapMax:
+		c.unsettled = claim
+		restored := fmt.Errorf("%w: the cluster was restored while the lock was acquired", ErrUnavailable)
+		return nil, cmp.Or(claim.skip(ctx, result.Revision-claim.readAt), restored)
 	case lockRemaining(sentAt, c.ttl) <= 0:
 		c.unsettled = claim
 		return nil, fmt.Errorf("%w: acquiring the lock took longer than its time to live", ErrUnavailable)
@@ -178,7 +194,7 @@ func (c *lockContender) prepare(ctx context.Context) (*lockClaim, Txn, error) {
 		isUnchanged = Value(counter, Equal, last.Value)
 	}
 	value := fmt.Appendf(nil, "%d:%016x", token, rand.Uint64())
-	return &lockClaim{c.store, c.key, value, token}, Txn{
+	return &lockClaim{c.store, c.key, value, token, counter, read.Revision}, Txn{
 		If:   []Condition{Absent(c.key), isUnchanged},
 		Then: []Op{OpPut(c.key, value, WithTTL(c.ttl)), OpPut(counter, fmt.Append(nil, token))},
 	}, nil

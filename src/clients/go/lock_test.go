@@ -155,6 +155,26 @@ func TestLockOvertakenClaimTakesANewToken(t *testing.T) {
 	want(t, len(others) == 2 && lock.Token() > others[1].Token(), true)
 }
 
+// A lockRestored answers its first write like a cluster that was restored just before.
+type lockRestored struct{ lockFaulty }
+
+func (r *lockRestored) Txn(ctx context.Context, txn Txn) (Result, error) {
+	result, err := r.lockFaulty.Txn(ctx, txn)
+	if r.writes.Load() == 1 {
+		result.Revision += 1 << 40
+	}
+	return result, err
+}
+
+func TestLockClaimAcrossARestoreSkipsAhead(t *testing.T) {
+	l, ctx := newLockTest(t)
+	contender := l.contender()
+	contender.store = &lockRestored{lockFaulty{clerk: l.clerk}}
+	lock, err := contender.wait(ctx)
+	wantError(t, err, nil)
+	want(t, lock.Token() > 1<<40, true)
+}
+
 func TestLockOfAReplacedHolderHasNoEffect(t *testing.T) {
 	l, ctx := newLockTest(t)
 	replaced := func() *Lock {

@@ -38,6 +38,8 @@ FIRST_PAUSE = 0.01
 PAUSE_MAX = 0.25
 FREE_ATTEMPTS_MAX = 3
 TOKEN_DIGITS_MAX = 18
+# Far more than a shard writes during an attempt, and less than a restore skips.
+REVISION_GAP_MAX = 2**32
 TRANSIENT = (UnavailableError, OverloadedError, OutcomeUnknownError)
 
 RELEASED = "it was released"
@@ -199,12 +201,17 @@ class Contender:
         holder = Holder(claim, self._ttl)
         self._unsettled = claim
         try:
-            if not await self._driver.txn([Condition.absent(key), is_unchanged], puts, []):
+            stored = await self._driver.txn([Condition.absent(key), is_unchanged], puts, [])
+            if not stored:
                 raise LockBusyError(f"another holder has taken the lock {key!r}")
         except Error as error:
             if not isinstance(error, OutcomeUnknownError):
                 self._unsettled = None
             raise
+        if (gap := stored.revision - read.revision) > REVISION_GAP_MAX:
+            # Moves the counter beyond the tokens that the restored cluster lacks.
+            await self._driver.txn([claim.guard], [Put(counter, str(claim.token + gap))], [])
+            raise UnavailableError(f"the cluster was restored while the lock {key!r} was acquired")
         if holder.remaining() <= 0:
             raise UnavailableError(f"acquiring the lock {key!r} took longer than its time to live")
         self._driver.spawn(holder.keep)

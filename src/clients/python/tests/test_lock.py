@@ -145,6 +145,16 @@ def test_an_overtaken_claim_takes_a_new_token(clerk, key):
         assert tokens[0] < tokens[1] < lock.token
 
 
+def test_a_claim_across_a_restore_skips_ahead(clerk, key):
+    def restore(send):
+        result = send()
+        result.revision += 2**40
+        return result
+
+    with acquire(Faulty(clerk, restore), key) as lock:
+        assert lock.token > 2**40
+
+
 def test_a_replaced_holder_neither_writes_nor_releases(clerk, key):
     writer, releaser, failing = [(acquire(clerk, key), clerk.delete(key))[0] for _ in range(3)]
     with acquire(clerk, key) as lock:

@@ -14,6 +14,8 @@ use crate::{Clerk, Error, Writes};
 
 const FREE_ATTEMPTS_MAX: u32 = 3;
 const TOKEN_DIGITS_MAX: usize = 18;
+/// Far more than a shard writes during an attempt, and less than a restore skips.
+const REVISION_GAP_MAX: u64 = 1 << 32;
 
 /// One attempt to write the lock's key. Competing claims can share a token, but not a value.
 pub(super) struct Claim {
@@ -21,6 +23,8 @@ pub(super) struct Claim {
     key: Vec<u8>,
     value: String,
     token: u64,
+    /// The revision from which the token was computed.
+    read_at: u64,
     ttl: Duration,
     /// Whether the value may be stored, now or later.
     needs_freeing: AtomicBool,
@@ -44,7 +48,8 @@ impl Claim {
             return Err(LockError::Busy);
         }
         let last = found(&read);
-        let token = next_token(last, read.header.unwrap_or_default().revision)?;
+        let read_at = read.header.unwrap_or_default().revision;
+        let token = next_token(last, read_at)?;
         let value = format!("{token}:{:016x}", random());
         let is_unchanged = match last {
             Some(last) => Condition::value_is(counter, last.value.clone()),
@@ -59,6 +64,7 @@ impl Claim {
             key: key.to_vec(),
             value,
             token,
+            read_at,
             ttl,
             needs_freeing: AtomicBool::new(true),
             process: std::process::id(),
@@ -68,13 +74,24 @@ impl Claim {
 
     pub(super) async fn store(&self, request: v1::ExpiringTxnRequest) -> Result<(), LockError> {
         let refusal = match self.clerk.expiring_txn(request).await {
-            Ok(response) if response.succeeded => return Ok(()),
+            Ok(response) if response.succeeded => return self.check_revision(&response).await,
             Ok(_) => LockError::Busy,
             Err(error) if error.is_not_executed() => error.into(),
             Err(unknown) => return Err(unknown.into()),
         };
         self.needs_freeing.store(false, Ordering::Relaxed);
         Err(refusal)
+    }
+
+    /// Fails if the cluster was restored since the read, and moves the counter beyond the lost tokens.
+    async fn check_revision(&self, stored: &v1::TxnResponse) -> Result<(), LockError> {
+        let gap = stored.header.unwrap_or_default().revision.saturating_sub(self.read_at);
+        if gap <= REVISION_GAP_MAX {
+            return Ok(());
+        }
+        let put = Operation::put(counter_of(&self.key)?, (self.token + gap).to_string());
+        self.clerk.txn(TxnRequest::when([self.guard()]).then([put])).await?;
+        Err(Error::TryAgain { last: None }.into())
     }
 
     pub(super) fn token(&self) -> u64 {
