@@ -6,6 +6,7 @@
 //! A block that cannot be read or verified gets no heads. A request that needs it, or the scrub, reports it.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
 use distribkv_env::{Env, Instant};
@@ -27,6 +28,7 @@ const MISS_BLOCKS: u64 = 2;
 const SAMPLE_SHARE: u64 = 24;
 /// After a replay, the reader rests for this fraction of its time, while other cores finish theirs.
 const REST_SHARE: u32 = 3;
+const REST_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct HeadReader {
@@ -52,6 +54,15 @@ impl Replay {
 }
 
 impl HeadReader {
+    fn note_replay(&mut self, is_replaying: bool, now: Instant) {
+        if is_replaying {
+            self.replay_began.get_or_insert(now);
+        } else if let Some(began) = self.replay_began.take() {
+            let rest = (now.since(began) / REST_SHARE).min(REST_MAX);
+            self.rests_until = self.rests_until.max(now + rest);
+        }
+    }
+
     /// Starts the tasks that are due. Returns the shards that no longer wait.
     pub(super) fn check<E: Env>(
         &mut self,
@@ -70,11 +81,7 @@ impl HeadReader {
             replay.applied += group.state.applied().0.saturating_sub(group.stored().table_end().0);
             replay.remaining += group.raft.commit().0.saturating_sub(group.state.applied().0);
         }
-        if replay.remaining > 0 {
-            self.replay_began.get_or_insert(now);
-        } else if let Some(began) = self.replay_began.take() {
-            self.rests_until = self.rests_until.max(now + now.since(began) / REST_SHARE);
-        }
+        self.note_replay(groups.iter().any(|it| it.kind == GroupKind::Hashed && it.is_replaying), now);
         let may_read = now >= self.rests_until
             && (replay.remaining == 0
                 || groups.iter().any(|it| it.storage.waits_for_heads)
@@ -158,6 +165,18 @@ async fn read_part<E: Env>(shared: &Shared<E>, shard: ShardId, SharedTable { fil
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_rest_after_a_replay_grows_with_it_up_to_a_limit() {
+        let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+        for (end, rests_until) in [(6, 8), (600, 605)] {
+            let mut reader = HeadReader::default();
+            for (is_replaying, time) in [(true, 0), (true, 3), (false, end), (false, end + 1)] {
+                reader.note_replay(is_replaying, at(time));
+            }
+            assert_eq!(reader.rests_until, at(rests_until));
+        }
+    }
 
     #[test]
     fn only_a_long_replay_with_many_misses_waits_for_the_heads() {
