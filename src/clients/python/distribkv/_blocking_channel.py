@@ -5,27 +5,23 @@ each call, the contention for the GIL would cost a fifth of the rate.
 """
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
 import grpc
-from google.protobuf.message import DecodeError
 
 from . import _grpcio
 from . import _wire as wire
 from ._fork import Process
 from ._grpcio import UnaryCall, plugin_lock
-from ._native import RLock, sleep, thread_id
+from ._native import RLock, thread_id
 from ._network import Metadata, Target, look_up
 from ._offer import Report
-from ._status import AttemptError, ended, judge, malformed
+from ._public_channel import POLL_PAUSE, PublicChannel
+from ._status import AttemptError, ended
 from ._threads import Threads
 
 T = TypeVar("T")
-
-# Between two checks whether a fork has ended, or a sender has left a channel.
-POLL_PAUSE = 0.005
 
 
 def complete(future: asyncio.Future[None]) -> None:
@@ -33,30 +29,15 @@ def complete(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-class BlockingChannel:
-    def __init__(self, target: Target, process: Process, threads: Threads) -> None:
-        uri, options, credentials, self.certificate = target.read_settings()
-        options.append(_grpcio.STREAMS_WITHOUT_THREAD)
-        if credentials:
-            self._channel = grpc.secure_channel(uri, credentials, options)
-        else:
-            self._channel = grpc.insecure_channel(uri, options)
-        self._address = target.address
-        self._process = process
-        self._threads = threads
-        self._shard_batch: Any = self._channel.unary_unary(str(wire.SHARD_BATCH))
-        self._scan: Any = self._channel.unary_stream(str(wire.SCAN))
+class BlockingChannel(PublicChannel):
+    def __init__(self, channel: grpc.Channel, address: str, process: Process, threads: Threads) -> None:
+        super().__init__(channel, address, process, threads)
         # The calls of the loop, from before their start until their end.
         self._calls: dict[UnaryCall, asyncio.Future[None]] = {}
         # The loop counts the first, and the polling helper the second.
         self._started = self._ended = 0
         self._is_polling = False
         self._is_new = True
-        self._is_closed = False
-        # The threads within `send_directly`.
-        self._senders: dict[int, None] = {}
-        self.takes_senders = _grpcio.replace_locks(self._channel, self._senders)
-        process.channels.add(self)
 
     def is_ready(self) -> bool:
         thread = thread_id()
@@ -70,14 +51,13 @@ class BlockingChannel:
 
     async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         if method == wire.SCAN:
-            read = partial(self._parse, method, self._first_page, request, timeout, metadata)
-            return await self._threads.run_on_helper(partial(self._between_forks, read))
+            return await super().send(method, request, timeout, metadata)
         call = UnaryCall()
         while not self._process.try_enter(call, self):
             await asyncio.sleep(POLL_PAUSE)
         end = self._calls[call] = asyncio.Future()
         try:
-            self._check_transport()
+            self._check_transport(timeout)
             call.start(self._channel, method, request, timeout, metadata)
         except BaseException:
             del self._calls[call], self._process.users[call]
@@ -109,8 +89,8 @@ class BlockingChannel:
             plugin_lock.lock = RLock()
             if not self._process.try_enter(thread, None):
                 return None
-            self._check_transport()
-            return self._parse(wire.SHARD_BATCH, self._shard_batch, request, timeout, metadata)
+            self._check_transport(timeout)
+            return self._parse(wire.SHARD_BATCH, self._stubs[wire.SHARD_BATCH], request, timeout, metadata)
         except AttemptError as failure:
             return failure
         finally:
@@ -119,61 +99,21 @@ class BlockingChannel:
             del self._senders[thread]
             self._process.users.pop(thread, None)
 
-    def _between_forks(self, work: Callable[[], T]) -> T:
-        thread = thread_id()
-        while not self._process.try_enter(thread, self):
-            sleep(POLL_PAUSE)
-        try:
-            return work()
-        except ValueError:
-            if not self._is_closed:
-                raise
-            raise ended(self._address) from None
-        finally:
-            self._process.users.pop(thread, None)
-
-    def _check_transport(self) -> None:
+    def _check_transport(self, timeout: float) -> None:
         # Only the first call, which is Identify, may make the channel connect.
         if self._is_closed or not (self._is_new or _grpcio.is_ready(self._channel)):
             raise ended(self._address)
         self._is_new = False
 
-    def _parse(self, method: wire.Method[T], receive: Callable[..., bytes | None], *arguments: object) -> T:
-        try:
-            answer = receive(*arguments)
-            if answer is None:
-                raise DecodeError
-            return method.parse(answer)
-        except grpc.RpcError as status:
-            raise judge(self._address, method, status) from None
-        except DecodeError:
-            raise malformed(self._address, method) from None
-
-    def _first_page(self, request: bytes, timeout: float, metadata: Metadata) -> bytes:
-        self._check_transport()
-        stream = self._scan(request, timeout, metadata)
-        page = b""
-        try:
-            while not wire.is_full_page(page) and (message := next(stream, None)) is not None:
-                page += message
-        finally:
-            _grpcio.end_stream(stream)
-        return page
-
-    async def close(self) -> None:
-        while not await self._threads.run_on_helper(partial(self._between_forks, self.try_close)):
-            await asyncio.sleep(POLL_PAUSE)
+    def _end_stream(self, stream: Any) -> None:
+        _grpcio.end_stream(stream)
 
     def try_close(self) -> bool:
         """Refuses new calls, and cancels those of the loop. Returns false while a unary call runs."""
         self._is_closed = True
         for call in self._calls.copy():
             call.cancel()
-        if self._senders or self._calls:
-            return False
-        self._channel.close()
-        self._process.channels.discard(self)
-        return True
+        return not (self._senders or self._calls) and super().try_close()
 
     def forget_calls(self) -> None:
         _grpcio.forget_calls(self._channel)
@@ -187,10 +127,15 @@ class BlockingNetwork:
     async def look_up(self, host: str) -> list[str]:
         return await self._threads.run_on_helper(partial(look_up, host))
 
-    async def open(self, target: Target) -> BlockingChannel:
+    async def open(self, target: Target) -> PublicChannel:
         while not self._process.try_enter(thread_id(), None):
             await asyncio.sleep(POLL_PAUSE)
         try:
-            return BlockingChannel(target, self._process, self._threads)
+            uri, options, credentials, certificate = target.read_settings()
+            opened = _grpcio.open_channel(uri, options, credentials)
+            kind = BlockingChannel if _grpcio.supports(opened) else PublicChannel
+            channel = kind(opened, target.address, self._process, self._threads)
+            channel.certificate = certificate
+            return channel
         finally:
             self._process.users.pop(thread_id(), None)

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from . import _fork
 from ._blocking_channel import BlockingChannel, BlockingNetwork
 from ._errors import ClosedError, ForkedError
+from ._grpcio import may_have_plugin
 from ._lanes import abandoned
 from ._native import is_gevent_active, thread_id
 from ._offer import Offer
@@ -60,7 +61,7 @@ class Runtime:
         if offer is None:
             return self.wait(reply, partial(router.admit, call))
         channel, metadata = offer.connection.channel, offer.connection.metadata
-        if metadata is None or not (isinstance(channel, BlockingChannel) and channel.takes_senders):
+        if metadata is None or not isinstance(channel, BlockingChannel) or may_have_plugin():
             return self.wait(reply, partial(router.admit, call))
         call.sent_at = now
         call.attempt_timeout = min(timeout, router.options.attempt_timeout)

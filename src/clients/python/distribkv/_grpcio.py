@@ -1,8 +1,8 @@
-"""All uses of grpcio's private names. The tests run with the oldest allowed version and a current one.
+"""All uses of grpcio's private names. They only add speed: a channel that fails `supports` needs none.
 
 A blocking call runs Python code under two locks: its channel's, and a global one for observability plugins. A
 KeyboardInterrupt there leaves them locked, and a signal handler holds them while it runs. Either stops all
-other threads. So a caller that sends its own batch bypasses both. If this module does not find them, only
+other threads. So a caller that sends its own batch bypasses both. While a plugin is registered, only
 the Clerk's threads send.
 """
 
@@ -11,7 +11,10 @@ import os
 import re
 import threading
 import time
-from collections.abc import Container
+from collections.abc import Callable, Container
+from contextlib import suppress
+from functools import cache
+from inspect import unwrap
 from operator import attrgetter
 from typing import Any
 
@@ -23,16 +26,55 @@ READY = grpc.ChannelConnectivity.READY.value[0]
 # The default starts a `threading.Thread` for each stream, which gevent turns into a greenlet.
 STREAMS_WITHOUT_THREAD = ("SingleThreadedUnaryStream", 1)
 FORKS_BY_DEFAULT = [1, 80]
+TRIAL_PATH = "/distribkv.Trial/Call"
+TRIAL_TIMEOUT = 0.1
 
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 
-_private: Any = grpc
-cygrpc = _private._cython.cygrpc
+cygrpc: Any = getattr(getattr(grpc, "_cython", None), "cygrpc", None)
+observability: Any = getattr(grpc, "_observability", None)
+
+
+def open_channel(
+    uri: str, options: list[tuple[str, Any]], credentials: grpc.ChannelCredentials | None
+) -> grpc.Channel:
+    """Skips the wrappers of tracers, whose channels lack the private names."""
+    create: Callable[..., grpc.Channel] = unwrap(
+        grpc.secure_channel if credentials else grpc.insecure_channel
+    )
+    options = [*options, STREAMS_WITHOUT_THREAD]
+    return create(uri, credentials, options) if credentials else create(uri, options)
+
+
+def supports(channel: grpc.Channel) -> bool:
+    return type(channel) is supported_type()
+
+
+@cache
+def supported_type() -> type | None:
+    """Tries the private names on a channel without addresses, whose calls fail at once."""
+    try:
+        channel, call = open_channel("ipv4:", [], None), UnaryCall()
+        is_ready(channel)
+        has_own_locks = replace_locks(channel, ())
+        start_stream: Any = channel.unary_stream(TRIAL_PATH)
+        end_stream(start_stream(b"", TRIAL_TIMEOUT))
+        call.start(channel, TRIAL_PATH, b"", TRIAL_TIMEOUT, ())
+        ended = next_ended_call(channel)
+        call.cancel()
+        channel.close()
+        with suppress(grpc.RpcError):
+            ended.answer()
+    except Exception:  # noqa: BLE001
+        return None
+    return type(channel) if has_own_locks else None
 
 
 def can_fork() -> bool:
-    if cygrpc.is_fork_support_enabled():
-        return True
+    # An old grpcio reads the variable only during its import.
+    with suppress(AttributeError):
+        if cygrpc.is_fork_support_enabled():
+            return True
     version = [int(number) for number in re.findall(r"\d+", grpc.__version__)]
     is_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no")
     return version >= FORKS_BY_DEFAULT and not is_off
@@ -71,11 +113,11 @@ class UnaryCall:
 
     def answer(self) -> bytes | None:
         """Raises `RpcError`. The call must have ended."""
+        message: bytes | None = self._message.message()
         if code := self._status.code():
             trailers = grpc.aio.Metadata(*self._status.trailing_metadata())
             known = CODES.get(code, grpc.StatusCode.UNKNOWN)
             raise grpc.aio.AioRpcError(known, grpc.aio.Metadata(), trailers, self._status.details(), None)
-        message: bytes | None = self._message.message()
         return message
 
 
@@ -95,7 +137,7 @@ def end_stream(stream: Any) -> None:
 
 def state_of(channel: Any) -> list[Any]:
     """The fields of the channel's state, which Cython shows only to the collector."""
-    parts = gc.get_referents(channel._channel)
+    parts = gc.get_referents(getattr(channel, "_channel", None))
     return gc.get_referents(*(part for part in parts if type(part).__name__ == "_ChannelState"))
 
 
@@ -129,9 +171,15 @@ class ChannelLock:
 
 
 class PluginLock(Local):  # type: ignore[misc]
-    """A shared lock, except in a thread that has set its own. Like an `RLock`, it runs no bytecode."""
+    """grpcio's lock, except in a thread that has set its own. Like an `RLock`, it runs no bytecode."""
 
-    shared = lock = RLock()
+    shared: Any = getattr(observability, "_plugin_lock", None)
+    # gevent's variant is written in Python.
+    if type(shared).__name__ == "_RLock":
+        shared = RLock()
+    lock = shared
+    acquire = property(attrgetter("lock.acquire"))
+    release = property(attrgetter("lock.release"))
     __enter__ = property(attrgetter("lock.__enter__"))
     __exit__ = property(attrgetter("lock.__exit__"))
 
@@ -139,12 +187,16 @@ class PluginLock(Local):  # type: ignore[misc]
 plugin_lock = PluginLock()
 
 
+def may_have_plugin() -> bool:
+    return getattr(observability, "_OBSERVABILITY_PLUGIN", True) is not None
+
+
 def replace_locks(channel: grpc.Channel, senders: Container[int]) -> bool:
-    """Returns whether callers may send. The new locks also work between real threads under gevent."""
+    """Returns whether it has found them. The new locks also work between real threads under gevent."""
     conditions = [field for field in state_of(channel) if isinstance(field, threading.Condition)]
-    if len(conditions) != 1 or not hasattr(getattr(grpc, "_observability", None), "_plugin_lock"):
+    if len(conditions) != 1 or not isinstance(plugin_lock.shared, RLock):
         return False
     lock: Any = ChannelLock(senders)
     threading.Condition.__init__(conditions[0], lock)
-    _private._observability._plugin_lock = plugin_lock
+    observability._plugin_lock = plugin_lock
     return True

@@ -42,6 +42,7 @@ class Scan:
         self._request = pb.ScanRequest(start=start, end=end, keys_only=keys_only, consistency=int(stale))
         self._remaining = 1 << 64 if limit is None else limit
         self._timeout = None if timeout is None else checked_timeout(timeout)
+        self._page_keys = PAGE_KEYS_MAX
         self._identity: Identity | None = None
 
     async def next_page(self, router: Router) -> list[KeyValue]:
@@ -54,11 +55,13 @@ class Scan:
         request = self._request
         if self._identity not in (None, connection.identity):
             raise UnavailableError("the endpoints now lead to another cluster: start the scan again")
-        request.limit = min(self._remaining, PAGE_KEYS_MAX)
+        request.limit = min(self._remaining, self._page_keys)
         kvs, has_ended = await cluster.call(connection, SCAN, request.SerializeToString(), timeout)
         self._identity = connection.identity
         self._remaining -= len(kvs)
         if kvs:
+            # The rest of a stream after a full page is discarded, so it should be short.
+            self._page_keys = min(2 * len(kvs), PAGE_KEYS_MAX)
             key = kvs[-1].key
             request.start = key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
         if not request.start or (has_ended and len(kvs) < request.limit):

@@ -57,11 +57,20 @@ def test_a_child_works_or_gets_the_remedy(address, env):
     assert f"{FORK_SUPPORT}=1" in run("fork_once.py", address, env)
 
 
+@pytest.mark.parametrize("change", ["wrapper", "opaque-wrapper", "plugin", "module", "signature"])
+def test_a_changed_grpcio(address, env, change):
+    run("changed_grpcio.py", address, env | {"CHANGE": change})
+
+
+def test_forks_on_the_public_api(address, env):
+    run("forks.py", address, env | {"PUBLIC_API": "1"})
+
+
 def test_signals_at_any_point(address, env):
     run("signals.py", address, env)
 
 
-@pytest.mark.parametrize("extra", [{}, {"INIT_GEVENT": "1"}])
+@pytest.mark.parametrize("extra", [{}, {"INIT_GEVENT": "1"}, {"PUBLIC_API": "1"}, {"UNKNOWN_LOCKS": "1"}])
 def test_gevent(address, env, extra):
     run("greenlets.py", address, env | extra)
 

@@ -156,6 +156,11 @@ async def test_a_stranger_at_the_leaders_address_gets_only_identify(clerk_class)
         assert set(stranger.paths) == {wire.IDENTIFY}
 
 
+def test_a_stranger_gets_only_identify_on_the_public_api(monkeypatch):
+    monkeypatch.setattr(kv._grpcio, "supports", lambda _: False)
+    test_a_stranger_at_the_leaders_address_gets_only_identify()
+
+
 @both_clerks
 async def test_many_keys_reach_all_shards_at_once(clerk_class):
     async def wait_for_all(node, request):

@@ -15,6 +15,10 @@ import distribkv as kv
 
 if "INIT_GEVENT" in os.environ:
     init_gevent()
+if "PUBLIC_API" in os.environ:
+    kv._grpcio.supports = lambda _: False
+if is_serial := "UNKNOWN_LOCKS" in os.environ:
+    kv._grpcio.state_of = lambda _: []
 clerk, key = kv.Clerk(sys.argv[1], timeout=30), f"greenlets {os.getpid()}/"
 
 
@@ -29,7 +33,7 @@ def work(own):
 
 with socket.create_server(("127.0.0.1", 0)) as silent:
     stuck = kv.Clerk(f"127.0.0.1:{silent.getsockname()[1]}", timeout=600)
-    waiter = gevent.spawn(stuck.ping)
+    waiter = gevent.spawn_later(600 if is_serial else 0, stuck.ping)
     gevent.joinall([gevent.spawn(work, f"{key}{n}") for n in range(20)], raise_error=True)
     assert not waiter.dead
     waiter.kill()
