@@ -57,7 +57,7 @@ class Process:
         if not _grpcio.can_fork():
             return (
                 "after a Clerk had connected, and grpcio's support for that is off: use grpcio 1.80 or "
-                f"later, start the program with GRPC_ENABLE_FORK_SUPPORT=1, {REMEDY}"
+                f"later with its defaults, start an older one with GRPC_ENABLE_FORK_SUPPORT=1, {REMEDY}"
             )
         if self.users and not (_forks and self._is_drained):
             return f"during a call of a Clerk, and grpcio does not survive that: {REMEDY}"
