@@ -171,8 +171,8 @@ impl CombiningClerk {
                 has_resent |= self.is_resent(stamp);
             }
         }
-        let mark = if has_resent { Mark::CombinedWriteResent } else { Mark::CallsCombined };
-        self.transport.cluster.marks().set_if(mark, members.len() > 1);
+        self.transport.cluster.marks().set_if(Mark::CallsCombined, members.len() > 1);
+        self.transport.cluster.marks().set_if(Mark::BatchWriteResent, has_resent);
         let attempts: Vec<AttemptId> = members.iter().map(|member| member.attempt).collect();
         let expires_at = members.iter().map(|member| member.expires_at).max().unwrap_or_default();
         let timeout = expires_at.saturating_sub(self.transport.now());

@@ -56,8 +56,8 @@ pub enum Mark {
     // --batches
     /// Several single calls of a Clerk travel in one Batch.
     CallsCombined,
-    /// Such a Batch has a write that was sent before.
-    CombinedWriteResent,
+    /// A Batch has a write that was sent before.
+    BatchWriteResent,
     /// A ShardBatch is answered that was sent before.
     ShardBatchResent,
     /// Such a call is denied instead.

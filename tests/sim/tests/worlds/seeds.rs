@@ -87,7 +87,7 @@ fn runs_with_combined_calls_are_correct() {
         0..100,
         &[
             CallsCombined,
-            CombinedWriteResent,
+            BatchWriteResent,
             LeaderChanged,
             ShardBatchResent,
             ResentShardBatchDenied,
