@@ -4,6 +4,7 @@
 //! once, so an identity holds for every request of its channel.
 
 use std::error::Error as _;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
+    /// Its server is foreign, and another address of its name may still return with the client's cluster.
+    pub(crate) has_absent_peer: AtomicBool,
     responded_at: Mutex<Option<Instant>>,
     /// The latest answer and its time. Concurrent calls wait for the lock, and share one question.
     answer: tokio::sync::Mutex<Option<(Option<Identity>, Instant)>>,
@@ -30,7 +33,8 @@ impl Connection {
     /// Its first request connects.
     pub(crate) fn new(endpoint: &Endpoint, connector: &Connector) -> Arc<Self> {
         let channel = endpoint.connect_with_connector_lazy(connector.once());
-        Arc::new(Self { channel, responded_at: Mutex::default(), answer: tokio::sync::Mutex::default() })
+        let (has_absent_peer, responded_at, answer) = Default::default();
+        Arc::new(Self { channel, has_absent_peer, responded_at, answer })
     }
 
     pub(crate) fn responded_at(&self) -> Option<Instant> {

@@ -8,11 +8,12 @@
 //! - A server of another cluster wins only if all other candidates have failed, or after [`GRACE_TIME`].
 //! - No result of a lookup is reused: an IP address may have passed to another cluster.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,14 +21,14 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 #[cfg(test)]
 use crate::clerk_tests::connections::lookup_host;
 use crate::connection::Connection;
-use crate::identity::{GRACE_TIME, Home};
+use crate::identity::{GRACE_TIME, Home, Instance};
 use crate::tls_connector::{Connector, is_mismatch, is_tls_required};
 use crate::tracker::lock;
 use crate::unprocessed::{is_unreached, unreached};
@@ -58,7 +59,8 @@ pub(crate) enum Candidate {
 /// The state of a dial. It ends early if all its receivers are dropped.
 #[derive(Clone)]
 pub(crate) enum Progress {
-    LookingUp,
+    /// Since this time.
+    LookingUp(Instant),
     Connecting,
     Ended(Result<Arc<Connection>, Status>),
 }
@@ -70,7 +72,7 @@ enum Step {
     /// The server has refused Identify for now.
     Unready(Arc<Connection>),
     /// The server may belong to another cluster.
-    Foreign(Arc<Connection>),
+    Foreign(Arc<Connection>, Instance),
     Failed(Status),
 }
 
@@ -85,6 +87,7 @@ impl Dialer {
             progress: progress.clone(),
             waiting: candidates.into(),
             running: JoinSet::new(),
+            families: Families::default(),
             head_start: HEAD_START,
             round_end: Box::pin(sleep(self.round_time)),
             fallback: Err(unreached("no answer in time")),
@@ -117,10 +120,28 @@ impl Dialer {
         };
         let connection = Connection::new(&self.endpoint, &connector);
         match connection.identity().await {
-            Ok(Some(server)) if lock(&self.home).doubts(server) => Step::Foreign(connection),
+            Ok(Some(server)) if lock(&self.home).doubts(server) => Step::Foreign(connection, server.instance),
             Ok(_) => Step::Answered(connection),
             Err(status) if status.source().is_some() || is_tls_required(&status) => Step::Failed(status),
             Err(_) => Step::Unready(connection),
+        }
+    }
+}
+
+/// The results of a name's addresses by family, because nodes often serve only one. `true` is IPv6.
+#[derive(Default)]
+struct Families {
+    foreign: BTreeSet<bool>,
+    /// The address has not shown its cluster.
+    absent: BTreeSet<bool>,
+}
+
+impl Families {
+    fn record(&mut self, step: &Step, socket: Option<SocketAddr>) {
+        let family = socket.map(|it| it.is_ipv6());
+        match step {
+            Step::Foreign(_, instance) if *instance != Instance::Pending => self.foreign.extend(family),
+            _ => self.absent.extend(family),
         }
     }
 }
@@ -129,7 +150,9 @@ struct Dial {
     dialer: Arc<Dialer>,
     progress: watch::Sender<Progress>,
     waiting: VecDeque<Candidate>,
-    running: JoinSet<Step>,
+    /// Each result comes with its IP address, if that is from a lookup.
+    running: JoinSet<(Step, Option<SocketAddr>)>,
+    families: Families,
     head_start: Duration,
     round_end: Pin<Box<Sleep>>,
     /// The result if no candidate does better.
@@ -140,12 +163,13 @@ impl Dial {
     async fn run(mut self) -> Result<Arc<Connection>, Status> {
         let mut round = 1;
         while !self.running.is_empty() {
-            let is_looking_up = matches!(*self.progress.borrow(), Progress::LookingUp);
+            let is_looking_up = matches!(*self.progress.borrow(), Progress::LookingUp(_));
             tokio::select! {
                 biased;
                 Some(step) = self.running.join_next() => {
                     // An error means that the runtime is shutting down.
-                    let Ok(step) = step else { break };
+                    let Ok((step, socket)) = step else { break };
+                    self.families.record(&step, socket);
                     if let Some(winner) = self.record(step) {
                         return Ok(winner);
                     }
@@ -153,7 +177,7 @@ impl Dial {
                 () = sleep(self.head_start), if !self.waiting.is_empty() => self.head_start /= 2,
                 () = &mut self.round_end, if !is_looking_up => {
                     if self.fallback.is_ok() || round == ROUNDS_MAX {
-                        break;
+                        return self.fallback;
                     }
                     round += 1;
                     self.round_end.set(sleep(self.dialer.round_time));
@@ -162,15 +186,21 @@ impl Dial {
             }
             self.start_next();
         }
+        if let Ok(connection) = &self.fallback {
+            let Families { foreign, absent } = &self.families;
+            connection.has_absent_peer.store(!foreign.is_disjoint(absent), Ordering::Relaxed);
+        }
         self.fallback
     }
 
     fn start_next(&mut self) {
         let Some(candidate) = self.waiting.pop_front() else { return };
         if matches!(candidate, Candidate::New) && self.dialer.connector.name().is_some() {
-            self.progress.send_replace(Progress::LookingUp);
+            self.progress.send_replace(Progress::LookingUp(Instant::now()));
         }
-        self.running.spawn(Arc::clone(&self.dialer).try_candidate(candidate));
+        let socket = if let Candidate::At(socket) = candidate { Some(socket) } else { None };
+        let step = Arc::clone(&self.dialer).try_candidate(candidate);
+        self.running.spawn(async move { (step.await, socket) });
     }
 
     /// Returns the connection if this result ends the dial.
@@ -179,11 +209,11 @@ impl Dial {
             Step::Answered(connection) => return Some(connection),
             Step::Resolved(result) => self.resolved(result),
             Step::Unready(connection) => self.fallback = Ok(connection),
-            Step::Foreign(connection) if self.fallback.is_err() => {
+            Step::Foreign(connection, _) if self.fallback.is_err() => {
                 self.round_end.set(sleep(GRACE_TIME));
                 self.fallback = Ok(connection);
             }
-            Step::Foreign(_) => {}
+            Step::Foreign(..) => {}
             Step::Failed(status) => self.failed(status),
         }
         None

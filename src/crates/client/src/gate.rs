@@ -204,11 +204,15 @@ impl Gate {
         }
         let mut others = Vec::new();
         while let Some(answer) = questions.join_next().await {
-            let identity = answer.ok().and_then(Result::ok).flatten();
+            let (identity, has_absent_peer) = answer.ok().and_then(Result::ok).flatten().unzip();
             if identity.is_some_and(|identity| self.home().confirm(identity)) {
                 return;
             }
             others.push(identity);
+            if has_absent_peer == Some(true) {
+                // That address counts as a silent endpoint.
+                others.push(None);
+            }
         }
         let before = self.home().adoptions();
         self.home().conclude(&others, self.started_at.elapsed());

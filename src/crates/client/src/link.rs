@@ -29,6 +29,8 @@ const LONG_SILENCE: Duration = Duration::from_secs(1);
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// How long an attempt waits for a lookup. The lookup continues, and the next attempt may use another name.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A shorter attempt does not wait for a late lookup: its own timeout could fire first, and hide the cause.
+const SHORT_ATTEMPT: Duration = Duration::from_millis(100);
 /// Covers the resolution of timers, so that the wait for a dial ends before its attempt.
 const TIMER_MARGIN: Duration = Duration::from_millis(5);
 /// The pause after a failure to open an additional connection.
@@ -117,7 +119,9 @@ impl Link {
                     let is_running = dial.has_changed().is_ok();
                     match &*dial.borrow() {
                         Progress::Ended(Ok(connection)) => State::Open(Arc::clone(connection)),
-                        Progress::LookingUp | Progress::Connecting if is_running => return Err(dial.clone()),
+                        Progress::LookingUp(_) | Progress::Connecting if is_running => {
+                            return Err(dial.clone());
+                        }
                         _ => State::Closed,
                     }
                 }
@@ -166,12 +170,17 @@ impl Link {
     /// outcome of a write unknown, although nothing was sent.
     pub(crate) async fn wait_for_dial(&self, attempt_time: Duration) -> Result<(), Status> {
         let Err(dial) = self.current() else { return Ok(()) };
+        if attempt_time < SHORT_ATTEMPT
+            && matches!(*dial.borrow(), Progress::LookingUp(since) if since.elapsed() > attempt_time)
+        {
+            return Err(self.late_lookup());
+        }
         let limit = (attempt_time - attempt_time / 8).saturating_sub(TIMER_MARGIN);
         for part in [limit.min(LOOKUP_WAIT_MAX), limit.saturating_sub(LOOKUP_WAIT_MAX)] {
             if let Ok(result) = Box::pin(timeout(part, self.result_of(dial.clone()))).await {
                 return result.map(drop);
             }
-            if matches!(*dial.borrow(), Progress::LookingUp) {
+            if matches!(*dial.borrow(), Progress::LookingUp(_)) {
                 return Err(self.late_lookup());
             }
         }
@@ -181,7 +190,7 @@ impl Link {
     /// Waits until no lookup delays the next request.
     pub(crate) async fn wait_for_lookup(&self, limit: Duration) -> Result<(), Status> {
         let Err(mut dial) = self.current() else { return Ok(()) };
-        let resolved = timeout(limit, dial.wait_for(|it| !matches!(it, Progress::LookingUp)));
+        let resolved = timeout(limit, dial.wait_for(|it| !matches!(it, Progress::LookingUp(_))));
         let has_ended = match resolved.await {
             Ok(progress) => matches!(progress.as_deref(), Ok(Progress::Ended(_))),
             Err(_) => return Err(self.late_lookup()),
@@ -276,14 +285,15 @@ impl Link {
         connection.is_to_node().await
     }
 
-    /// See [`Connection::identify_again`].
-    pub(crate) async fn identify_again(&self) -> Option<Identity> {
-        let connection = self.connection().await.ok()?;
+    /// See [`Connection::identify_again`]. Also returns [`Connection::has_absent_peer`].
+    pub(crate) async fn identify_again(&self) -> Option<(Identity, bool)> {
+        let mut connection = self.connection().await.ok()?;
         let mut answer = connection.identify_again().await;
         if answer.as_ref().is_err_and(|status| is_spent(status) || is_refused(status)) {
             self.discard(&connection);
-            answer = self.connection().await.ok()?.identify_again().await;
+            connection = self.connection().await.ok()?;
+            answer = connection.identify_again().await;
         }
-        answer.ok()?
+        Some((answer.ok()??, connection.has_absent_peer.load(Ordering::Relaxed)))
     }
 }
