@@ -33,6 +33,20 @@ class Channel(Protocol):
     def forget_calls(self) -> None: ...
 
 
+class Canary:
+    """Shows whether a daemon has closed all files. grpcio would then spin, and use their numbers."""
+
+    def __init__(self) -> None:
+        self._pipe = os.pipe()
+        self._status = os.fstat(self._pipe[0])
+
+    def is_open(self) -> bool:
+        try:
+            return os.path.samestat(self._status, os.fstat(self._pipe[0]))
+        except OSError:
+            return False
+
+
 class Process:
     def __init__(self, parent: Process | None) -> None:
         self.pid = os.getpid()
@@ -43,6 +57,7 @@ class Process:
         self._inherits_grpc: bool = parent is not None and parent._uses_grpc
         self._obstacle: str | None = parent._obstacle_of_child() if parent else None
         self._uses_grpc: bool = self._inherits_grpc
+        self._canary: Canary | None = parent._canary if parent else None
         self._uses_asyncio = False
         self._is_drained = False
 
@@ -66,6 +81,9 @@ class Process:
     def claim_blocking(self) -> None:
         if self._obstacle:
             raise ForkedError(f"this process was forked {self._obstacle}")
+        self._canary = self._canary or Canary()
+        if not self._canary.is_open():
+            raise ForkedError(f"this process has closed the files of grpcio after a fork: {REMEDY}")
         self._uses_grpc = True
 
     def claim_asyncio(self) -> None:

@@ -123,6 +123,29 @@ os._exit(0)
     assert "explained" in python(source, address)
 
 
+@pytest.mark.parametrize("reopened", [0, 64])
+def test_a_daemon_that_closes_its_files_gets_the_remedy(address, reopened):
+    source = f"""
+import os, signal, distribkv
+clerk = distribkv.Clerk("localhost:10001")
+clerk.ping()
+if os.fork() == 0:
+    signal.alarm(30)
+    os.closerange(3, 256)
+    for _ in range({reopened}):
+        os.pipe()
+    try:
+        clerk.ping(timeout=0.1)
+    except distribkv.ForkedError as error:
+        print(error, flush=True)
+    finally:
+        os._exit(0)
+os.wait()
+clerk.ping()
+"""
+    assert "first call after the fork" in python(source, address)
+
+
 def test_a_finalizer_on_the_clerks_thread_does_not_block_it(address):
     source = """
 import gc, signal, distribkv
