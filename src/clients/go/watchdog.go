@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// For each of these sizes in a request, the timeout grows by an eighth.
+	// For each of these sizes in a request, the timeout grows by a sixth.
 	uploadBytes = 64 << 10
 	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
 	timeoutsMax = 32
@@ -42,8 +42,9 @@ type watchdog struct {
 	timer          *time.Timer
 	socket         *socket
 	start, timeout time.Duration
-	sentAt         atomic.Int64 // when gRPC last sent a part of a large request, or the start
-	isTransferring atomic.Bool  // the answer has begun
+	upload         time.Duration // the additional time for the size of the request
+	sentAt         atomic.Int64  // when gRPC last sent a part of a large request, or the start
+	isTransferring atomic.Bool   // the answer has begun
 }
 
 func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
@@ -54,16 +55,20 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 		longest *= timeoutsMax
 	}
 	w.Context, w.cancel = context.WithTimeout(ctx, longest)
-	// A node may receive for a while before it sends a window update.
-	upload := r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
+	w.upload = r.timeout / 6 * time.Duration(len(r.body)/uploadBytes)
 	w.sentAt.Store(int64(w.start))
-	w.timer = time.AfterFunc(r.timeout+upload, w.expire)
+	w.timer = time.AfterFunc(r.timeout+w.upload, w.expire)
 	return w
 }
 
 func (w *watchdog) expire() {
 	defer w.cancel()
 	for w.Err() == nil {
+		// Buffers may still hold all sent parts, and a node sends few window updates.
+		if rest := time.Duration(w.sentAt.Load()) + w.timeout + w.upload - w.socket.now(); rest > 0 {
+			sleep(w, rest)
+			continue
+		}
 		silence := w.socket.silence()
 		// Behind an HTTP/2 proxy, other nodes keep the connection busy while this attempt's node is silent.
 		// The answer to an attempt that began after the last sent part shows that the link is not the cause.
