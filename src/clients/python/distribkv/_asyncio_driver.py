@@ -16,7 +16,7 @@ from ._network import Metadata, Target, look_up
 from ._operations import Call
 from ._options import Options
 from ._router import Router
-from ._status import ended, judge, malformed
+from ._status import NOT_BEGUN, ended, judge, malformed
 
 T = TypeVar("T")
 
@@ -40,15 +40,33 @@ class AsyncChannel:
         if not (self._is_new or self.is_ready()):
             raise ended(self._address)
         self._is_new = False
+        receive = self._download if method is wire.DOWNLOAD else self._stubs[method]
         try:
-            answer = await self._stubs[method](request, timeout=timeout, metadata=metadata)
+            answer = await receive(request, timeout=timeout, metadata=metadata)
             if answer is None:
                 raise DecodeError
             return method.parse(answer)
         except grpc.aio.AioRpcError as status:
+            # A lane keeps its failure. These refer to the call, which keeps a closed channel's socket open.
+            status.__traceback__ = status.__context__ = None
             raise judge(self._address, method, status) from None
         except DecodeError:
             raise malformed(self._address, method) from None
+
+    async def _download(self, request: bytes, timeout: float, metadata: Metadata) -> bytes:
+        """Uses a stream, because a unary call shows its headers only at its end."""
+        start: Any = self._channel.unary_stream(str(wire.DOWNLOAD))
+        stream = start(request, timeout=timeout * wire.DOWNLOAD_TIMEOUTS, metadata=metadata)
+        try:
+            await asyncio.wait_for(stream.initial_metadata(), timeout)
+            return b"".join([message async for message in stream])
+        except asyncio.TimeoutError:
+            empty = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(
+                grpc.StatusCode.DEADLINE_EXCEEDED, empty, empty, NOT_BEGUN, None
+            ) from None
+        finally:
+            stream.cancel()
 
     async def _first_page(self, request: bytes, **options: Any) -> bytes:
         scan: Any = self._channel.unary_stream(str(wire.SCAN))

@@ -52,13 +52,15 @@ class BlockingChannel(PublicChannel):
     async def send(self, method: wire.Method[T], request: bytes, timeout: float, metadata: Metadata) -> T:
         if method == wire.SCAN:
             return await super().send(method, request, timeout, metadata)
-        call = UnaryCall()
+        is_download = method is wire.DOWNLOAD
+        longest = timeout * wire.DOWNLOAD_TIMEOUTS if is_download else timeout
+        call = UnaryCall(shows_headers=is_download)
         while not self._process.try_enter(call, self):
             await asyncio.sleep(POLL_PAUSE)
         end = self._calls[call] = asyncio.Future()
         try:
             self._check_transport(timeout)
-            call.start(self._channel, method, request, timeout, metadata)
+            call.start(self._channel, method, request, longest, metadata)
         except BaseException:
             del self._calls[call], self._process.users[call]
             raise
@@ -67,8 +69,20 @@ class BlockingChannel(PublicChannel):
             # The other lanes start their calls first.
             self._is_polling = True
             end.get_loop().call_soon(self._start_polling)
+        if is_download:
+            timer = end.get_loop().call_later(timeout, self._require_headers, call)
+            end.add_done_callback(lambda _: timer.cancel())
         await end
         return self._parse(method, call.answer)
+
+    def _require_headers(self, call: UnaryCall) -> None:
+        thread = thread_id()
+        try:
+            # A fork cancels the call itself.
+            if self._process.try_enter(thread, None):
+                call.require_headers()
+        finally:
+            self._process.users.pop(thread, None)
 
     def _start_polling(self, _previous: object = None) -> None:
         self._is_polling = self._ended < self._started

@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 
 from ._native import Local, RLock, thread_id
+from ._status import NOT_BEGUN
 
 READY = grpc.ChannelConnectivity.READY.value[0]
 # The default starts a `threading.Thread` for each stream, which gevent turns into a greenlet.
@@ -54,7 +55,7 @@ def supports(channel: grpc.Channel) -> bool:
 def supported_type() -> type | None:
     """Tries the private names on a channel without addresses, whose calls fail at once."""
     try:
-        channel, call = open_channel("ipv4:", [], None), UnaryCall()
+        channel, call = open_channel("ipv4:", [], None), UnaryCall(shows_headers=True)
         is_ready(channel)
         has_own_locks = replace_locks(channel, ())
         start_stream: Any = channel.unary_stream(TRIAL_PATH)
@@ -88,28 +89,35 @@ def is_ready(channel: Any) -> bool:
 class UnaryCall:
     """A call that starts without blocking. The public `future` would start a `threading.Thread` each time."""
 
-    def __init__(self) -> None:
+    def __init__(self, shows_headers: bool) -> None:
+        self.events_due = 2 if shows_headers else 1
         self._message = cygrpc.ReceiveMessageOperation(0)
         self._status = cygrpc.ReceiveStatusOnClientOperation(0)
         self._call: Any = None
 
     def start(self, channel: Any, path: str, request: bytes, timeout: float, metadata: object) -> None:
-        operations = (
+        head = (
             cygrpc.SendInitialMetadataOperation(metadata, 0),
             cygrpc.SendMessageOperation(request, 0),
             cygrpc.SendCloseFromClientOperation(0),
             cygrpc.ReceiveInitialMetadataOperation(0),
-            self._message,
-            self._status,
         )
+        tail = self._message, self._status
+        # Each batch ends with one event.
+        batches = [(head + tail, self)] if self.events_due == 1 else [(head, self), (tail, self)]
         flags, deadline = cygrpc.PropagationConstants.GRPC_PROPAGATE_DEFAULTS, time.time() + timeout
         self._call = channel._channel.integrated_call(
-            flags, path.encode(), None, deadline, metadata, None, ((operations, self),)
+            flags, path.encode(), None, deadline, metadata, None, batches
         )
 
     def cancel(self) -> None:
         if self._call:
             self._call.cancel(cygrpc.StatusCode.cancelled, "the connection was closed")
+
+    def require_headers(self) -> None:
+        """Ends a call that shows its headers, if it has none yet."""
+        if self.events_due == 2:
+            self._call.cancel(cygrpc.StatusCode.deadline_exceeded, NOT_BEGUN)
 
     def answer(self) -> bytes | None:
         """Raises `RpcError`. The call must have ended."""
@@ -122,10 +130,12 @@ class UnaryCall:
 
 
 def next_ended_call(channel: Any) -> UnaryCall:
-    call: UnaryCall | None = None
-    while call is None:
-        call = channel._channel.next_call_event().tag
-    return call
+    while True:
+        call: UnaryCall | None = channel._channel.next_call_event().tag
+        if call:
+            call.events_due -= 1
+            if call.events_due == 0:
+                return call
 
 
 def end_stream(stream: Any) -> None:

@@ -42,8 +42,8 @@ ACKNOWLEDGE_DELAY = 0.005
 # Large transfers share a link. With more of them at a time, all would time out on a slow one.
 TRANSFERS_MAX = 4
 # For each of these sizes, an attempt gets one more attempt timeout.
-TRANSFER_BYTES = 512 << 10
-LARGE_ANSWER_BYTES = TRANSFER_BYTES // 2
+TRANSFER_BYTES = 384 << 10
+LARGE_ANSWER_BYTES = 256 << 10
 # How long after the timeout of its attempt a lane still waits for the report of a caller.
 REPORT_DELAY = 0.25
 # The refusals that one operation can cause for its whole batch.
@@ -393,7 +393,10 @@ class ShardLane(Lane):
         # A very short timeout, however, would leave more outcomes unknown.
         remaining = max(call.deadline for call in self._sent) - sent_at
         timeout = min(self._attempt_timeout() + transfer, max(remaining, base / 4))
-        response = await self._cluster.call(connection, wire.SHARD_BATCH, self._request, timeout)
+        # A download costs more CPU time, so a read must time out first.
+        is_download = self._timeouts > 0 and self._mode != WRITE and timeout < remaining
+        method = wire.DOWNLOAD if is_download else wire.SHARD_BATCH
+        response = await self._cluster.call(connection, method, self._request, timeout)
         self._on_answer(connection, response, sent_at)
 
     def _on_answer(self, connection: Connection, response: pb.ShardBatchResponse, sent_at: float) -> None:

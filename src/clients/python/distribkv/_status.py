@@ -13,6 +13,7 @@ from ._wire import pb
 
 BACKOFF_MAX = 0.5
 RETRY_AFTER_MAX = 10.0
+NOT_BEGUN = "no answer has begun in time"
 
 # With a node's trailer, these codes guarantee that the attempt was not executed.
 REFUSALS: dict[StatusCode, type[errors.Error]] = {

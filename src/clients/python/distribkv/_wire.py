@@ -61,6 +61,10 @@ IDENTIFY = method("/distribkv.v1.Cluster/Identify", pb.IdentifyResponse.FromStri
 SHARDS = method("/distribkv.v1.Cluster/Shards", pb.ShardsResponse.FromString)
 FEATURES = method("/distribkv.v1.Cluster/Features", pb.FeaturesResponse.FromString)
 SHARD_BATCH = method("/distribkv.v1.KV/ShardBatch", pb.ShardBatchResponse.FromString)
+# A batch of reads whose answer must begin within the timeout, and end within `DOWNLOAD_TIMEOUTS` of them.
+# It equals SHARD_BATCH, so a channel that cannot see the beginning treats it as that.
+DOWNLOAD = method(SHARD_BATCH, SHARD_BATCH.parse)
+DOWNLOAD_TIMEOUTS = 2
 SCAN = method("/distribkv.v1.KV/Scan", parse_page)
 OPEN = method("/distribkv.v1.Session/Open", pb.OpenSessionResponse.FromString)
 KEEP_ALIVE = method("/distribkv.v1.Session/KeepAlive", pb.KeepAliveResponse.FromString)
