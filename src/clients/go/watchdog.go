@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// For each of these sizes in a request, the timeout grows by a sixth.
+	// For each of these sizes in a request, the timeout grows by an eighth.
 	uploadBytes = 64 << 10
 	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
 	timeoutsMax = 32
@@ -55,7 +55,7 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 		longest *= timeoutsMax
 	}
 	w.Context, w.cancel = context.WithTimeout(ctx, longest)
-	w.upload = r.timeout / 6 * time.Duration(len(r.body)/uploadBytes)
+	w.upload = r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)
 	w.sentAt.Store(int64(w.start))
 	w.timer = time.AfterFunc(r.timeout+w.upload, w.expire)
 	return w

@@ -17,13 +17,13 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 		sends, receives, lasts time.Duration
 	}{
 		"silent node":                 {lasts: timeout},
-		"silent node, 1 MiB":          {bytes: 1 << 20, lasts: 7 * time.Second},
+		"silent node, 1 MiB":          {bytes: 1 << 20, lasts: 6 * time.Second},
 		"silent node, busy proxy":     {isOvertaken: true, receives: time.Minute, lasts: timeout},
 		"behind other transfers":      {receives: 9 * time.Second, lasts: 11 * time.Second},
 		"endless trickle":             {receives: time.Hour, lasts: timeoutsMax * timeout},
-		"silent node after an upload": {1 << 20, true, 3 * step, time.Minute, 8 * time.Second},
+		"silent node after an upload": {1 << 20, true, 3 * step, time.Minute, 6 * time.Second},
 		"upload beside smaller calls": {250_000, true, 9 * time.Second, 9 * time.Second, 12 * time.Second},
-		"upload without any reply":    {bytes: 900_000, sends: 8 * time.Second, lasts: 14 * time.Second},
+		"upload without any reply":    {bytes: 900_000, sends: 8 * time.Second, lasts: 13 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

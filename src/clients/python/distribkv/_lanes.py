@@ -42,8 +42,8 @@ ACKNOWLEDGE_DELAY = 0.005
 # Large transfers share a link. With more of them at a time, all would time out on a slow one.
 TRANSFERS_MAX = 4
 # For each of these sizes, an attempt gets one more attempt timeout.
-TRANSFER_BYTES = 384 << 10
-LARGE_ANSWER_BYTES = 256 << 10
+TRANSFER_BYTES = 512 << 10
+LARGE_ANSWER_BYTES = TRANSFER_BYTES // 2
 # How long after the timeout of its attempt a lane still waits for the report of a caller.
 REPORT_DELAY = 0.25
 # The refusals that one operation can cause for its whole batch.

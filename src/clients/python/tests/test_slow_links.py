@@ -54,11 +54,11 @@ def test_a_repeated_read_leaves_a_silent_node(monkeypatch):
 
 
 @both_clerks
-async def test_the_largest_value_has_time_for_170_kb_a_second(clerk_class):
+async def test_the_largest_value_has_time_for_200_kb_a_second(clerk_class):
     # All times are 100 times the default.
     async with Node() as node, clerk_class(node.address, timeout=1000, attempt_timeout=200) as clerk:
         await clerk.append("k", bytes(1 << 20))
-        assert (1 << 20) / 170_000 < node.timeouts[node.paths.index(wire.SHARD_BATCH)] / 100 < 8
+        assert (1 << 20) / 200_000 < node.timeouts[node.paths.index(wire.SHARD_BATCH)] / 100 < 8
 
 
 @both_clerks
