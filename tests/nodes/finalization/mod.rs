@@ -18,7 +18,7 @@ use crate::processes::{Cluster, Node, QUICK_FLAGS, sample};
 use crate::shard_batch::SHARD_BATCH;
 
 const REMINDER: &str = "the upgrade is not finalized";
-const FEATURES: [&str; 2] = ["shard-batches", "ordered-session-ends"];
+const FEATURES: [&str; 3] = ["shard-batches", "ordered-session-ends", "placement"];
 
 async fn features(node: &Node) -> v1::FeaturesResponse {
     node.cluster().features(v1::FeaturesRequest {}).await.expect("the node answers").into_inner()

@@ -22,7 +22,12 @@ pub struct Release {
 
 pub const RELEASES: [Release; 2] = [
     Release { version: "0.5.0", link_minor: 14, backup_format: 4, features: &["shard-batches"] },
-    Release { version: "0.6.0", link_minor: 15, backup_format: 4, features: &["ordered-session-ends"] },
+    Release {
+        version: "0.6.0",
+        link_minor: 15,
+        backup_format: 4,
+        features: &["ordered-session-ends", "placement"],
+    },
 ];
 
 impl Level {
@@ -32,6 +37,8 @@ impl Level {
     pub const SHARD_BATCHES: Self = Self(1);
     /// A session is reported as ended only after the log of its shard has ended it.
     pub const ORDERED_SESSION_ENDS: Self = Self(2);
+    /// Shards on some of the members, and the announcements between nodes.
+    pub const PLACEMENT: Self = Self(2);
     pub const LATEST: Self = Self(RELEASES.len() as u8);
 
     /// `None` if only a later version knows this level.

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 13] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 14] = [$(Self::$group,)*];
         }
     };
 }
@@ -387,6 +387,31 @@ planted_bugs! {
         KeyExpiresEarly,
         /// A listed key is freed although it was written again.
         RenewedKeyFreed,
+    }
+    /// Bugs of placement.
+    PLACEMENT {
+        /// A leaving holder is unlisted before its shard has settled without it.
+        UnlistedBeforeSettled,
+        /// A report about an earlier revision of a row ends a move.
+        ReportOfOtherRowAccepted,
+        /// A shard that returns to a founder starts whole.
+        ReturningFounderWhole,
+        /// Recovery keeps the records that a shard wrote before its mark.
+        RecordsBeforeMarkRecovered,
+        /// An arriving replica starts before its mark is durable.
+        StartedBeforeMarkDurable,
+        /// A catalog that is older than a mark deletes the replica.
+        OlderCatalogDeletesShard,
+        /// A move goes to a member that has not adopted the current row.
+        DestinationWithOldCatalog,
+        /// A deleted replica answers "not proposed" to the calls that it has proposed.
+        DeletedReplicaDeniesProposal,
+        /// The announcement of an earlier term replaces the known leader.
+        OlderAnnouncementWins,
+        /// The planner ignores the zones.
+        ZoneIgnored,
+        /// A backup omits a shard that its node does not hold.
+        RemotePartOmitted,
     }
     /// Bugs of the storage engine.
     STORAGE {
