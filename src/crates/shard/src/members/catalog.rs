@@ -14,11 +14,13 @@ use distribkv_raft::{self as raft, Target};
 use serde::{Deserialize, Serialize};
 
 use super::keyspaces::{Keyspace, Keyspaces, first_group};
+use super::placement::Placement;
 use crate::config::Cluster;
 
-/// The versions of the encoding. A reader of the first one would ignore the keyspaces.
+/// The versions of the encoding. A reader of an earlier one would ignore the new field.
 const FORMAT: u32 = 1;
 const FORMAT_WITH_KEYSPACES: u32 = 2;
+const FORMAT_WITH_PLACEMENT: u32 = 3;
 
 /// The size of the largest encoded catalog. It fits into one value.
 pub const CATALOG_BYTES_MAX: usize = 1_000_000;
@@ -44,6 +46,8 @@ pub struct Catalog {
     pub(super) founder_directories: Vec<u64>,
     #[serde(default, skip_serializing_if = "is_default", with = "shared")]
     keyspaces: Arc<Keyspaces>,
+    #[serde(default, skip_serializing_if = "is_default", with = "shared")]
+    pub(super) placement: Arc<Option<Placement>>,
 }
 
 /// The settings that are fixed when a cluster is created.
@@ -117,7 +121,7 @@ impl MemberState {
         }
     }
 
-    /// Whether the member is a voter of the target.
+    /// Whether it is a [full member](Catalog::full_members).
     #[must_use]
     pub fn is_wanted_voter(self) -> bool {
         matches!(self, Self::Promoting | Self::Voter)
@@ -218,6 +222,7 @@ impl Catalog {
             members,
             founder_directories: Vec::new(),
             keyspaces: Arc::default(),
+            placement: Arc::default(),
         }
     }
 
@@ -250,7 +255,11 @@ impl Catalog {
     }
 
     pub(super) fn set_keyspaces(&mut self, keyspaces: Arc<Keyspaces>) {
-        (self.format, self.keyspaces) = (FORMAT_WITH_KEYSPACES, keyspaces);
+        (self.format, self.keyspaces) = (self.format.max(FORMAT_WITH_KEYSPACES), keyspaces);
+    }
+
+    pub(super) fn set_placement(&mut self, placement: Placement) {
+        (self.format, self.placement) = (FORMAT_WITH_PLACEMENT, Arc::new(Some(placement)));
     }
 
     /// Returns a test whether a group has existed, and no longer does. A group of a later catalog fails it.
@@ -344,15 +353,25 @@ impl Catalog {
         self.members.iter().any(|member| member.id != own && member.state.may_vote())
     }
 
-    /// The voters of the target.
-    pub fn voters(&self) -> impl Iterator<Item = NodeId> + Clone {
+    /// The members that have caught up, and are neither learners nor leaving. Without placement, all vote.
+    pub fn full_members(&self) -> impl Iterator<Item = NodeId> + Clone {
         self.members.iter().filter(|member| member.state.is_wanted_voter()).map(|member| member.id)
     }
 
-    /// The nodes that every group should have.
+    /// Whether a member is a voter of [`Self::target`].
+    pub(super) fn is_voter(&self, member: &Member) -> bool {
+        self.placement().map_or(member.state.is_wanted_voter(), |it| it.shared().wants(member.id))
+    }
+
+    /// The voters of [`Self::target`].
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.members.iter().filter(|member| self.is_voter(member)).map(|member| member.id)
+    }
+
+    /// The nodes that the [groups on all nodes](Self::groups_on_all_nodes) should have.
     #[must_use]
     pub fn target(&self) -> Target {
-        let learners = self.members.iter().filter(|member| !member.state.is_wanted_voter());
+        let learners = self.members.iter().filter(|member| !self.is_voter(member));
         let learners = learners.map(|member| member.id).collect();
         Target { revision: self.target_revision, voters: self.voters().collect(), learners }
     }
@@ -386,6 +405,14 @@ impl Catalog {
         let mut next = self.clone();
         edit(&mut next);
         next.revision += 1;
+        if let Some(placement) = next.placement()
+            && next.members != self.members
+        {
+            let mut placement = placement.clone();
+            placement.retain(&next.members);
+            placement.awaits_members |= next.full_members().count() > self.full_members().count();
+            next.set_placement(placement);
+        }
         if !self.is_activated() || next.target() != self.target() {
             next.target_revision = next.revision;
         }
@@ -414,12 +441,14 @@ impl Catalog {
     pub(crate) fn is_valid(&self) -> bool {
         let Founding { name, peers, shards } = self.founding.clone();
         let is_member = |it: &Member| (1..self.next_id).contains(&it.id.0) && it.addresses().next().is_some();
-        self.format == (if self.keyspaces.are_enabled() { FORMAT_WITH_KEYSPACES } else { FORMAT })
+        let unplaced = if self.keyspaces.are_enabled() { FORMAT_WITH_KEYSPACES } else { FORMAT };
+        self.format == self.placement().map_or(unplaced, |_| FORMAT_WITH_PLACEMENT)
             && Cluster { name, peers, shards, ..Cluster::default() }.validate().is_ok()
             && (self.target_revision..1 << 62).contains(&self.revision)
             && self.members.len() <= raft::MEMBERS_MAX
             && self.members.iter().all(is_member)
             && self.members.is_sorted_by(|a, b| a.id < b.id)
+            && self.placement().is_none_or(|placement| placement.is_valid(self))
             && (1..=raft::VOTERS_MAX).contains(&self.voters().count())
             && self.keyspaces.is_valid(shards)
     }
@@ -438,31 +467,35 @@ pub fn is_unspecified(address: &str) -> bool {
     address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 mod shared {
-    use super::{Arc, Deserialize, Keyspaces, Serialize};
+    use serde::{Deserializer, Serializer};
 
-    pub(super) fn serialize<S: serde::Serializer>(all: &Keyspaces, to: S) -> Result<S::Ok, S::Error> {
-        all.serialize(to)
+    use super::{Arc, Deserialize, Serialize};
+
+    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, to: S) -> Result<S::Ok, S::Error> {
+        T::serialize(value, to)
     }
 
-    pub(super) fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Arc<Keyspaces>, D::Error> {
-        Keyspaces::deserialize(from).map(Arc::new)
+    pub(super) fn deserialize<'a, T: Deserialize<'a>, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<Arc<T>, D::Error> {
+        T::deserialize(from).map(Arc::new)
     }
 }
 
-mod node_id {
+pub(super) mod node_id {
     use super::{Deserialize, NodeId};
 
     #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    pub(super) fn serialize<S: serde::Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: serde::Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_u32(id.0)
     }
 
-    pub(super) fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<NodeId, D::Error> {
+    pub(crate) fn deserialize<'a, D: serde::Deserializer<'a>>(from: D) -> Result<NodeId, D::Error> {
         u32::deserialize(from).map(NodeId)
     }
 }

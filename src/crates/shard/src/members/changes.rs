@@ -9,6 +9,7 @@ use distribkv_log::PeerDirectory;
 
 use super::catalog::{Catalog, Member, MemberState, address_of, is_unspecified};
 use super::controller::GroupReport;
+use super::placement::PlacementRefusal;
 
 /// The most voters, once all changes are done.
 const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
@@ -67,8 +68,15 @@ pub enum ChangeError {
     UrlInUse { address: String, by: NodeId },
     #[error("member {by} has this name")]
     NameInUse { by: NodeId },
-    #[error("a cluster has at most {VOTERS_MAX} voters, and {MEMBERS_MAX} members with its learners")]
+    #[error(
+        "a cluster has at most {VOTERS_MAX} voters, and {MEMBERS_MAX} members with its learners. After \
+         `kvctl placement set`, all {MEMBERS_MAX} can hold shards"
+    )]
     TooMany,
+    #[error("the list of members, keyspaces and shards would be too large; delete some keyspaces")]
+    TooLarge,
+    #[error(transparent)]
+    Placement(#[from] PlacementRefusal),
     #[error("member {by} is already replacing this member")]
     BeingReplaced { by: NodeId },
     #[error("the member is not a learner: it has its vote, or gets it by itself when it has caught up")]
@@ -112,7 +120,11 @@ impl Catalog {
         match change {
             Change::Add(add) => self.add(add, reports),
             Change::Promote(id) => self.promote(*id, reports),
-            Change::Remove(id) => self.remove(*id, reports),
+            Change::Remove(id) => {
+                let next = self.remove(*id, reports)?;
+                next.check_drain(self, *id)?;
+                Ok(next)
+            }
             Change::Update(id, urls) => self.update(*id, urls),
         }
     }
@@ -266,21 +278,34 @@ impl Catalog {
     }
 
     fn check_quorum(&self, reports: &[GroupReport]) -> Result<(), ChangeError> {
-        let voters = self.voters().count();
+        // A holder keeps its vote until another one has taken its place.
+        let remaining: Vec<_> =
+            if self.has_replica_count() { self.voters().collect() } else { self.full_members().collect() };
+        let voters = remaining.len();
         if voters == 0 {
             return Err(ChangeError::LastVoter);
         }
         let quorum = voters / 2 + 1;
-        let missing_in = |it: &GroupReport| self.voters().filter(|id| !it.ready.contains(id)).collect();
+        let missing_in =
+            |it: &GroupReport| remaining.iter().copied().filter(|id| !it.ready.contains(id)).collect();
         let worst = reports.iter().map(missing_in).find(|missing: &Vec<_>| voters - missing.len() < quorum);
         worst.map_or(Ok(()), |missing| Err(ChangeError::NoQuorum { quorum, missing }))
     }
 
-    fn check_size(self) -> Result<Self, ChangeError> {
+    fn has_replica_count(&self) -> bool {
+        self.placement().is_some_and(|placement| placement.replicas.count().is_some())
+    }
+
+    /// The number of full members, once all changes are done.
+    pub(super) fn future_voters(&self) -> usize {
         let is_replaced = |it: &Member| self.listed().any(|new| new.replaces == Some(it.id.0));
         let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == MemberState::Joining;
-        let voters = self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count();
-        let fits = voters <= VOTERS_MAX && self.listed().count() <= MEMBERS_MAX;
+        self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count()
+    }
+
+    fn check_size(self) -> Result<Self, ChangeError> {
+        let fits = (self.has_replica_count() || self.future_voters() <= VOTERS_MAX)
+            && self.listed().count() <= MEMBERS_MAX;
         let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= NODES_MAX;
         if fits && is_stored { Ok(self) } else { Err(ChangeError::TooMany) }
     }

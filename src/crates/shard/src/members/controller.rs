@@ -21,14 +21,20 @@ impl Catalog {
     /// Whether [`Self::advanced`] can have a result.
     #[must_use]
     pub fn is_changing(&self) -> bool {
-        self.members.iter().any(|member| match member.state {
-            MemberState::Joining => member.binding.is_some(),
-            MemberState::Promoting | MemberState::Leaving => true,
-            MemberState::Learner | MemberState::Voter | MemberState::Removed => false,
-        })
+        self.placement().is_some_and(|placement| placement.shared().is_moving())
+            || self.members.iter().any(|member| match member.state {
+                MemberState::Joining => member.binding.is_some(),
+                MemberState::Promoting => true,
+                MemberState::Leaving => self.is_drained(member.id),
+                MemberState::Learner | MemberState::Voter | MemberState::Removed => false,
+            })
     }
 
-    /// The next catalog, if the reports of all groups allow a step.
+    fn is_drained(&self, node: NodeId) -> bool {
+        self.placement().is_none_or(|placement| !placement.lists(node))
+    }
+
+    /// The next catalog, if the reports of the [groups on all nodes](Self::groups_on_all_nodes) allow a step.
     #[must_use]
     pub fn advanced(&self, reports: &[GroupReport], planted: Planted) -> Option<Self> {
         let has_settled = |report: &GroupReport| {
@@ -38,14 +44,18 @@ impl Catalog {
         let is_settled = reports.iter().all(has_settled) || planted.is(PlantedBug::RemovedBeforeSettled);
         let next = self.edited(|next| {
             if is_settled {
+                next.end_shared_move();
                 for member in &mut next.members {
                     match member.state {
                         MemberState::Promoting => {
                             (member.state, member.is_learner, member.replaces) =
                                 (MemberState::Voter, false, None);
                         }
-                        MemberState::Leaving => member.state = MemberState::Removed,
-                        MemberState::Learner
+                        MemberState::Leaving if self.is_drained(member.id) => {
+                            member.state = MemberState::Removed;
+                        }
+                        MemberState::Leaving
+                        | MemberState::Learner
                         | MemberState::Joining
                         | MemberState::Voter
                         | MemberState::Removed => {}
@@ -57,7 +67,8 @@ impl Catalog {
                 next.begin_promotion(member.id);
             }
         });
-        (next.members != self.members && next.is_valid()).then_some(next)
+        let has_changed = next.members != self.members || next.placement != self.placement;
+        (has_changed && next.is_valid()).then_some(next)
     }
 
     /// The catalog without the members that are [`MemberState::Removed`], if it has any.

@@ -269,7 +269,7 @@ impl Catalog {
 
     /// The founders of a new group.
     pub(super) fn founders(&self) -> Vec<(u32, u64)> {
-        let voters = self.members.iter().filter(|member| member.state.is_wanted_voter());
+        let voters = self.members.iter().filter(|member| self.is_voter(member));
         voters
             .map(|it| (it.id.0, it.binding.map_or(0, |bound| PeerDirectory::from(bound).directory.0)))
             .collect()

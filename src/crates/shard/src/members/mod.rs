@@ -5,6 +5,7 @@
 //! | `catalog` | the list of members, and its format |
 //! | `changes` | the requests of an operator: add, promote, remove, update |
 //! | `keyspaces`, `keyspace_changes` | the created keyspaces in the catalog; their changes |
+//! | [`placement`] | the members that hold each shard, and the moves between them |
 //! | `restored` | the keyspaces in a backup, and the catalog of a restored cluster |
 //! | `controller` | the steps that follow from the reports of the Raft groups |
 //!
@@ -22,6 +23,9 @@
 //! A leaving member stays a learner of every group, so it serves until no group needs it. Every state is in
 //! the catalog, so any leader of the system group continues a change.
 //!
+//! With placement, a `Voter` is a member that may hold shards. Only the rows name the groups that it votes
+//! in, and a leaving member is removed when no row lists it.
+//!
 //! # Activation
 //! A cluster that never changed its members has no stored catalog. Its nodes use revision 0, which lists the
 //! founders. The first change *activates* the cluster for good.
@@ -35,6 +39,7 @@ mod changes;
 mod controller;
 mod keyspace_changes;
 mod keyspaces;
+pub mod placement;
 mod restored;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -15,7 +15,6 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
-use crate::members::{Catalog, keyspace_number};
 use crate::runner_config::Config;
 
 const LOG_TARGET: &str = "distribkv::shard::leadership_balance";
@@ -45,7 +44,7 @@ pub(crate) struct LeadershipBalance {
 impl LeadershipBalance {
     pub(crate) fn new(shard: ShardId, config: &Config, now: Instant) -> Self {
         let is_first = shard.0 >= config.layout.groups()
-            && preferred_leader(shard, &config.members.get()) == config.node();
+            && config.members.get().preferred_leader(shard) == config.node();
         let first_ticks = if is_first { config.times.election_ticks } else { 0 };
         Self {
             checked_at: now,
@@ -87,7 +86,7 @@ impl LeadershipBalance {
     pub(crate) fn idle_until(&self, shard: ShardId, raft: &Raft, config: &Config) -> Option<Instant> {
         if self.is_draining || self.is_node_stalled {
             None
-        } else if raft.role() != Role::Leader || preferred_leader(shard, &config.members.get()) == raft.id() {
+        } else if raft.role() != Role::Leader || config.members.get().preferred_leader(shard) == raft.id() {
             Some(Instant::MAX)
         } else {
             self.moved_at.map(|at| at + config.times.spread_rest)
@@ -157,7 +156,7 @@ impl LeadershipBalance {
         if !is_due {
             return;
         }
-        let preferred = preferred_leader(shard, &config.members.get());
+        let preferred = config.members.get().preferred_leader(shard);
         let wanted = successors(raft).filter(|id| must_leave || *id == preferred);
         let Some(to) = wanted.max_by_key(|id| (Some(*id) != self.held_by, *id == preferred)) else { return };
         // A failed transfer counts as well, because proposals wait for it.
@@ -177,20 +176,6 @@ impl LeadershipBalance {
     pub(crate) fn is_draining(&self) -> bool {
         self.is_draining
     }
-}
-
-/// Spreads the leaders evenly over the voters.
-pub(super) fn preferred_leader(shard: ShardId, members: &Catalog) -> NodeId {
-    let voters = members.voters().count() as u32;
-    // The remainder of a keyspace's number selects its lane. The sum of its digits is independent of that.
-    let digit_sum = |number| {
-        std::iter::successors(Some(number), |rest| Some(rest / voters.max(2)))
-            .take_while(|rest| *rest > 0)
-            .map(|rest| rest % voters)
-            .sum()
-    };
-    let position = keyspace_number(shard, members.founding.shards).map_or(shard.0, digit_sum);
-    members.voters().nth((position % voters) as usize).expect("a catalog has a voter")
 }
 
 /// The followers that vote.

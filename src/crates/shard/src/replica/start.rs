@@ -140,18 +140,18 @@ fn recover<E: Env>(
         Raft::new(raft_config(config, group), recovered, low_word(random)).map_err(StartError::Log)?;
     raft.applied(at.0);
     if members.is_activated() {
-        set_target(&mut raft, &members);
+        set_target(&mut raft, shard, &members);
     }
     Ok(Recovered { raft, state, files, lost })
 }
 
 /// Passes the target of an activated catalog to Raft. One of two voters can recover from the other only while
 /// their configuration is the first one, so a keyspace or a domain must not replace that.
-pub(crate) fn set_target(raft: &mut Raft, members: &Catalog) {
+pub(crate) fn set_target(raft: &mut Raft, group: ShardId, members: &Catalog) {
     if members.is_founding_pair() {
-        raft.set_founding_target(members.target());
+        raft.set_founding_target(members.target_of(group));
     } else {
-        raft.set_target(members.target());
+        raft.set_target(members.target_of(group));
     }
 }
 

@@ -258,11 +258,14 @@ impl<E: Env> Runner<E> {
         let mut core = self.core.borrow_mut();
         core.routes.note_members(catalog);
         core.windows.retain(|node| catalog.node(node).is_some());
-        if catalog.target() != core.config.members.get().target() {
-            for (_, replica) in core.shards.iter_mut() {
+        let before = core.config.members.get();
+        let groups: Vec<_> = core.shards.iter_mut().map(|(group, _)| group).collect();
+        for group in groups {
+            if catalog.target_of(group) != before.target_of(group)
+                && let Some(replica) = core.shards.change(group)
+            {
                 replica.set_target(catalog);
             }
-            core.shards.change_all();
         }
         // A copy of its own keeps the count of references off the other cores.
         core.config.members.set(Arc::new(catalog.clone()));

@@ -36,7 +36,7 @@ use distribkv_state::engine::table::Block;
 
 use super::applying::Applying;
 use super::calls::ReplicaCalls;
-use super::leadership_balance::{self, LeaderConditions, LeadershipBalance, preferred_leader};
+use super::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use super::leadership_hold::LeadershipHold;
 use super::log_writer::{LogWriter, is_large, own_entries};
 use super::replication_timer::ReplicationTimer;
@@ -209,7 +209,7 @@ impl<E: Env> Replica<E> {
 
     /// Sets the nodes that the group should have.
     pub(crate) fn set_target(&mut self, members: &Catalog) {
-        super::start::set_target(&mut self.raft, members);
+        super::start::set_target(&mut self.raft, self.shard, members);
         self.disturb();
     }
 
@@ -256,7 +256,7 @@ impl<E: Env> Replica<E> {
         if has_moved && self.service.kind() == GroupKind::Etcd {
             self.hold.begin(turn.now);
         }
-        self.hold.tick(&self.raft, turn.now, || preferred_leader(self.shard, &turn.config.members.get()));
+        self.hold.tick(&self.raft, turn.now, || turn.config.members.get().preferred_leader(self.shard));
         if self.raft.role() == Role::Leader {
             let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.storage.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };

@@ -1,0 +1,56 @@
+//! What a node tells the others with its signs of life.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use distribkv_base::ids::{NodeId, ShardId, Term};
+use serde::{Deserialize, Serialize};
+
+pub const ZONE_BYTES_MAX: usize = 63;
+
+/// The latest announcement of each node that is present, including the own one.
+pub type Announcements = BTreeMap<NodeId, Arc<Announcement>>;
+
+/// The state of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Announcement {
+    pub site: Site,
+    /// The revision of the catalog that all its cores have adopted.
+    pub adopted: u64,
+    /// The size of the tables that it can still take, and keep its disk reserve. It is rounded down.
+    pub room_bytes: u64,
+    /// The native shards that it leads.
+    pub leads: Vec<LedShard>,
+}
+
+/// A shard, as its leader announces it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LedShard {
+    pub shard: ShardId,
+    pub term: Term,
+    /// The approximate size of its tables.
+    pub bytes: u64,
+}
+
+/// The zone and the lanes of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// Empty: the member is a zone of its own.
+    pub zone: String,
+    /// With `is_spread`, this decides the lane of each shard: see [`Layout`](crate::route::place::Layout).
+    pub lanes: u32,
+    pub is_spread: bool,
+}
+
+impl Site {
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        is_valid_zone(&self.zone) && (1..=u32::from(u16::MAX)).contains(&self.lanes)
+    }
+}
+
+/// Whether a text has only the characters of a Kubernetes label, and at most [`ZONE_BYTES_MAX`] of them.
+#[must_use]
+pub fn is_valid_zone(zone: &str) -> bool {
+    zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
+}

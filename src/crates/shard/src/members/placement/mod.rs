@@ -1,0 +1,41 @@
+//! Which members hold which shard. Pure.
+//!
+//! | module | content |
+//! |---|---|
+//! | `rows` | the holders of each group, in the catalog |
+//! | `announcement` | what each node tells the others about itself |
+//! | `changes` | the requests of an operator, and their refusals |
+//! | `model`, `leaders` | the moves and the preferred leaders that even out the cluster |
+//! | `plan` | which of those moves may begin now |
+//! | `moves` | the controller's steps: begin, end and cancel a move |
+//!
+//! Each shard has a [`Row`]. The *shared groups*, system and etcd keyspaces, have a replica on every member,
+//! and one common row that names their voters. Without placement, each row is derived from the members.
+//!
+//! ```text
+//! not listed ─► wanted ◄─► leaving ─ the group has settled on the row's revision ─► not listed
+//! ```
+//!
+//! Invariants:
+//! 1. A holder stays listed, with the same `since`, until its group has settled without it.
+//! 2. A node is listed again only after it has adopted the row that lacks it. Otherwise it could vote with
+//!    its old replica, and then drop that.
+//! 3. No exchange of holders lowers the number of zones of a shard, or raises its most holders in one zone.
+//! 4. Without new faults, the moves end.
+
+mod announcement;
+mod changes;
+mod leaders;
+mod model;
+mod moves;
+mod plan;
+mod rows;
+#[cfg(test)]
+mod tests;
+
+pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
+pub use changes::{PlacementChange, PlacementRefusal};
+pub use model::{Move, Purpose};
+pub use moves::Observed;
+pub use plan::{Obstacle, Plan, Survival};
+pub use rows::{Holder, Placement, Replicas, Row};

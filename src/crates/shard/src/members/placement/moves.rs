@@ -1,0 +1,137 @@
+//! The controller's steps. Each is one write of the catalog, so any leader of the system group continues.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_log::PeerDirectory;
+
+use super::announcement::Announcements;
+use super::leaders;
+use super::model::{Model, Move};
+use super::plan::schedule;
+use super::rows::{Holder, Placement, Row};
+use crate::members::catalog::Catalog;
+
+/// The balancing moves that one step considers: several for each member.
+const BALANCING_MAX: usize = 64;
+
+/// What the controller knows beside the catalog. It may be outdated.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    pub announced: Announcements,
+    /// The [settled revisions](crate::members::GroupReport::settled) of the moving shards that have answered.
+    pub settled: BTreeMap<ShardId, u64>,
+    /// The members that have long been absent, or without room. Moves to them are cancelled.
+    pub stalled: BTreeSet<NodeId>,
+    /// Whether the members have not changed for some time.
+    pub are_members_steady: bool,
+}
+
+impl Catalog {
+    /// The next catalog, if placement can take a step.
+    #[must_use]
+    pub fn moved(&self, observed: &Observed, planted: Planted) -> Option<Self> {
+        let (old, revision) = (self.placement()?, self.revision + 1);
+        let mut new = old.clone();
+        new.record_sites(self, &observed.announced);
+        new.awaits_members &= !observed.are_members_steady;
+        for (shard, row) in (0..).map(ShardId).zip(&mut new.rows).filter(|(_, row)| row.is_moving()) {
+            let settled = observed.settled.get(&shard).filter(|_| shard.0 < self.founding.shards);
+            if settled.is_some_and(|settled| row.has_settled(*settled, planted)) {
+                row.end_move(revision);
+            } else if row.arriving().any(|node| observed.stalled.contains(&node)) {
+                row.cancel_move(self);
+            }
+        }
+        // A destination has to adopt these changes before a move can follow them.
+        if new == *old {
+            let model = Model::new(self, old, &observed.announced, planted);
+            let moves = model.clone().even_out(BALANCING_MAX);
+            let plan = schedule(self, old, &observed.announced, moves, planted);
+            for (step, _) in plan.iter().filter(|(_, obstacle)| obstacle.is_none()) {
+                new.begin(step, self);
+            }
+            if new == *old && !old.is_paused && old.shards().all(|(_, row)| !row.is_moving()) {
+                leaders::even_out(&model, &mut new.rows);
+            }
+        }
+        (new != *old).then(|| self.edited(|next| next.set_placement(new))).filter(Self::is_valid)
+    }
+
+    /// Ends the move of the shared groups, as part of the next revision. They have all settled.
+    pub(in crate::members) fn end_shared_move(&mut self) {
+        if let Some(mut placement) = self.placement().filter(|it| it.shared().is_moving()).cloned() {
+            placement.rows[self.founding.shards as usize].end_move(self.revision + 1);
+            self.set_placement(placement);
+        }
+    }
+}
+
+impl Placement {
+    pub(super) fn record_sites(&mut self, catalog: &Catalog, announced: &Announcements) {
+        for member in catalog.listed() {
+            if let Some(announced) = announced.get(&member.id).filter(|it| it.site.is_valid()) {
+                self.sites.insert(member.id.0, announced.site.clone());
+            }
+        }
+    }
+
+    pub(super) fn row_of(&self, step: &Move) -> usize {
+        step.shard.map_or(self.rows.len() - 1, |shard| shard.0 as usize)
+    }
+
+    /// Begins a move, for the revision after `catalog`.
+    pub(super) fn begin(&mut self, step: &Move, catalog: &Catalog) {
+        let at = self.row_of(step);
+        let row = &mut self.rows[at];
+        row.revision = catalog.revision + 1;
+        for node in step.to.iter().copied() {
+            // A leaving holder keeps its replica, with which it may still vote.
+            let since = row.holder(node).map_or(row.revision, |leaving| leaving.since);
+            let binding = catalog.member(node).and_then(|member| member.binding);
+            let arrives_in = Some(binding.map_or(0, |it| PeerDirectory::from(it).directory.0));
+            row.leaving.retain(|holder| holder.node != node);
+            row.wanted.push(Holder { node, since, arrives_in });
+        }
+        row.dismiss(|holder| step.from.contains(&holder.node));
+    }
+}
+
+impl Row {
+    fn has_settled(&self, reported: u64, planted: Planted) -> bool {
+        if planted.is(PlantedBug::UnlistedBeforeSettled) {
+            return true;
+        }
+        if planted.is(PlantedBug::ReportOfOtherRowAccepted) {
+            return reported > 0;
+        }
+        reported == self.revision
+    }
+
+    pub(super) fn end_move(&mut self, revision: u64) {
+        self.revision = revision;
+        self.leaving.clear();
+        for holder in &mut self.wanted {
+            holder.arrives_in = None;
+        }
+    }
+
+    /// Lets the arriving holders leave, and wants those again that have last made way for them.
+    fn cancel_move(&mut self, catalog: &Catalog) {
+        self.revision = catalog.revision + 1;
+        for _ in 0..self.arriving().count() {
+            let may_vote = |it: &Holder| catalog.member(it.node).is_some_and(|it| it.state.may_vote());
+            if let Some(at) = self.leaving.iter().rposition(may_vote) {
+                self.wanted.push(self.leaving.remove(at));
+            }
+        }
+        self.dismiss(|holder| holder.arrives_in.is_some());
+    }
+
+    /// Makes wanted holders leave.
+    fn dismiss(&mut self, is_dismissed: impl Fn(&Holder) -> bool) {
+        let dismissed = self.wanted.extract_if(.., |holder| is_dismissed(holder));
+        self.leaving.extend(dismissed.map(|holder| Holder { arrives_in: None, ..holder }));
+    }
+}

@@ -1,0 +1,246 @@
+//! The plan: the moves that have not begun, and what each one waits for.
+//!
+//! A shard has one move at a time, and a member one arrival and one departure with a copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::planted::{Planted, PlantedBug};
+
+use super::announcement::Announcements;
+use super::leaders;
+use super::model::{Model, Move, Purpose, each};
+use super::rows::{Placement, Row};
+use crate::members::catalog::{Catalog, MemberState};
+
+/// What the controller will do, unless the cluster changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The moves that have not begun, in order. One without an obstacle begins with the next step.
+    pub moves: Vec<(Move, Option<Obstacle>)>,
+    /// The rows after all moves.
+    pub outcome: Placement,
+    /// What the outcome survives.
+    pub survival: Survival,
+}
+
+/// The failures after which every group keeps its quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Survival {
+    /// Any members, up to this number.
+    pub members: u32,
+    /// All members of any one zone. False without zones.
+    pub zone: bool,
+}
+
+/// Why a move does not begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("it waits for earlier moves")]
+    Queued,
+    #[error("balancing waits for further members; `kvctl placement resume` starts it now")]
+    AwaitsMembers,
+    #[error("member {0} has not adopted the current catalog yet")]
+    Behind(NodeId),
+    #[error("placement is paused; run `kvctl placement resume`")]
+    Paused,
+    #[error("member {0} is down")]
+    Absent(NodeId),
+    #[error("member {0} has no room on its disk")]
+    NoRoom(NodeId),
+    #[error("the shard has no leader")]
+    Leaderless,
+    #[error("member {0} has no zone, but others have one; restart it with --zone")]
+    ZoneMissing(NodeId),
+    #[error("the replacement, member {0}, has not started or not caught up")]
+    AwaitsSuccessor(NodeId),
+    #[error("no member can take the replica and keep it spread over the zones; add one")]
+    NoDestination,
+}
+
+impl Obstacle {
+    /// Whether it ends by itself in a healthy cluster.
+    #[must_use]
+    pub fn is_transient(self) -> bool {
+        matches!(self, Self::Queued | Self::AwaitsMembers | Self::Behind(_))
+    }
+}
+
+/// The moves that run, or are about to.
+struct Schedule<'a> {
+    catalog: &'a Catalog,
+    placement: &'a Placement,
+    announced: &'a Announcements,
+    planted: Planted,
+    /// The size of each shard that has a leader.
+    bytes: BTreeMap<ShardId, u64>,
+    loads: BTreeMap<NodeId, i32>,
+    /// The rows with an earlier move in the plan.
+    planned: BTreeSet<Option<ShardId>>,
+    arrivals: BTreeSet<NodeId>,
+    departures: BTreeSet<NodeId>,
+}
+
+impl Catalog {
+    /// The whole plan. `None` without placement.
+    #[must_use]
+    pub fn plan(&self, announced: &Announcements) -> Option<Plan> {
+        let placement = self.placement()?;
+        let mut model = Model::new(self, placement, announced, Planted::NONE);
+        let moves = schedule(self, placement, announced, model.even_out(usize::MAX), Planted::NONE);
+        let mut outcome = placement.clone();
+        for (step, _) in moves.iter().filter(|(step, _)| !step.lacks_destination()) {
+            outcome.begin(step, self);
+        }
+        for row in outcome.rows.iter_mut().filter(|row| row.is_moving()) {
+            row.end_move(self.revision + 1);
+        }
+        leaders::even_out(&model, &mut outcome.rows);
+        let spare = |holders: &u64| (holders.count_ones() - 1) / 2;
+        let is_spread =
+            |holders: &u64| each(*holders).all(|it| model.neighbours(*holders, it) < spare(holders));
+        let has_zones = self.full_members().all(|it| placement.has_zone(it) != Some(false));
+        let survival = Survival {
+            members: model.rows.iter().map(spare).min().unwrap_or(0),
+            zone: has_zones && model.rows.iter().all(is_spread),
+        };
+        Some(Plan { moves, outcome, survival })
+    }
+
+    /// The member that will take the holdings of this one, when it has caught up.
+    pub(super) fn awaited_successor(&self, node: NodeId) -> Option<NodeId> {
+        let mut joining = self.members.iter().filter(|it| it.state == MemberState::Joining);
+        joining.find(|it| it.replaces == Some(node.0)).map(|it| it.id)
+    }
+}
+
+impl Move {
+    fn lacks_destination(&self) -> bool {
+        self.purpose == Purpose::Drain && self.to.is_empty()
+    }
+}
+
+impl Placement {
+    /// `None`: the member has not announced itself yet.
+    fn has_zone(&self, node: NodeId) -> Option<bool> {
+        self.site(node).map(|site| !site.zone.is_empty())
+    }
+
+    /// A member without a zone, if another has one.
+    pub(super) fn missing_zone(&self, catalog: &Catalog) -> Option<NodeId> {
+        let with = |has_zone| catalog.full_members().find(|it| self.has_zone(*it) == Some(has_zone));
+        with(true).and(with(false))
+    }
+}
+
+/// Finds the obstacle of each move.
+pub(super) fn schedule(
+    catalog: &Catalog,
+    placement: &Placement,
+    announced: &Announcements,
+    moves: Vec<Move>,
+    planted: Planted,
+) -> Vec<(Move, Option<Obstacle>)> {
+    let copying = || placement.shards().map(|(_, row)| row).filter(|row| row.arriving().next().is_some());
+    let load = |node| placement.shards().filter(|(_, row)| row.wants(node)).count() as i32;
+    let mut schedule = Schedule {
+        catalog,
+        placement,
+        announced,
+        planted,
+        bytes: announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect(),
+        loads: catalog.members.iter().map(|member| (member.id, load(member.id))).collect(),
+        planned: BTreeSet::new(),
+        arrivals: copying().flat_map(Row::arriving).collect(),
+        departures: copying().flat_map(|row| &row.leaving).map(|holder| holder.node).collect(),
+    };
+    let mut plan = Vec::new();
+    for step in moves {
+        let obstacle = schedule.check(&step).and_then(|()| schedule.reserve(&step)).err();
+        if !step.lacks_destination() {
+            schedule.planned.insert(step.shard);
+        }
+        plan.push((step, obstacle));
+    }
+    plan
+}
+
+impl Schedule<'_> {
+    fn row(&self, step: &Move) -> &Row {
+        &self.placement.rows[self.placement.row_of(step)]
+    }
+
+    fn is_present(&self, node: NodeId) -> bool {
+        self.announced.contains_key(&node)
+    }
+
+    /// The obstacles that need an operator or a recovery.
+    fn check(&self, step: &Move) -> Result<(), Obstacle> {
+        if step.lacks_destination() {
+            let successor = self.catalog.awaited_successor(step.from[0]);
+            return Err(successor.map_or(Obstacle::NoDestination, Obstacle::AwaitsSuccessor));
+        }
+        if self.placement.is_paused {
+            return Err(Obstacle::Paused);
+        }
+        // A removal cannot wait. Any other move would only weaken a group that already lacks a holder.
+        let is_removal = step.from.iter().any(|it| self.catalog.full_members().all(|full| full != *it));
+        let staying = self.row(step).wanted.iter().map(|it| it.node).filter(|it| !step.from.contains(it));
+        let mut needed = step.to.iter().copied().chain(staying.filter(|_| !is_removal));
+        if let Some(absent) = needed.find(|it| !self.is_present(*it)) {
+            return Err(Obstacle::Absent(absent));
+        }
+        let bytes =
+            step.shard.map_or(Some(&0), |shard| self.bytes.get(&shard)).ok_or(Obstacle::Leaderless)?;
+        if let Some(full) = step.to.iter().find(|it| self.announced[*it].room_bytes <= *bytes) {
+            return Err(Obstacle::NoRoom(*full));
+        }
+        match self.placement.missing_zone(self.catalog) {
+            Some(node) if !is_removal && self.placement.replicas.count().is_some() => {
+                Err(Obstacle::ZoneMissing(node))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Counts a move as running, unless it has to wait for its turn.
+    fn reserve(&mut self, step: &Move) -> Result<(), Obstacle> {
+        let is_optional = matches!(step.purpose, Purpose::Spread | Purpose::Balance);
+        if is_optional && self.placement.awaits_members {
+            return Err(Obstacle::AwaitsMembers);
+        }
+        // A running move may never end while it wants a member that is gone.
+        let is_rescue = !is_optional && step.from.iter().any(|it| !self.is_present(*it));
+        let has_copy = step.shard.is_some() && !step.to.is_empty();
+        let is_busy = step.to.iter().any(|it| self.arrivals.contains(it))
+            || (!is_rescue && step.from.iter().any(|it| self.departures.contains(it)));
+        // It may even out its members only after an earlier move.
+        let is_early =
+            step.purpose == Purpose::Balance && self.loads[&step.from[0]] < self.loads[&step.to[0]] + 2;
+        let is_moving = self.planned.contains(&step.shard) || (self.row(step).is_moving() && !is_rescue);
+        if is_moving || (has_copy && is_busy) || is_early {
+            return Err(Obstacle::Queued);
+        }
+        if let Some(behind) = step.to.iter().find(|it| !self.has_adopted(**it, self.row(step))) {
+            return Err(Obstacle::Behind(*behind));
+        }
+        if has_copy {
+            self.arrivals.extend(&step.to);
+            self.departures.extend(&step.from);
+        }
+        if step.shard.is_some() {
+            for (node, load) in &mut self.loads {
+                *load += i32::from(step.to.contains(node)) - i32::from(step.from.contains(node));
+            }
+        }
+        Ok(())
+    }
+
+    fn has_adopted(&self, node: NodeId, row: &Row) -> bool {
+        let is_bound = self.catalog.member(node).is_some_and(|member| member.binding.is_some());
+        if self.planted.is(PlantedBug::DestinationWithOldCatalog) {
+            return is_bound;
+        }
+        is_bound && self.announced[&node].adopted >= row.revision
+    }
+}

@@ -1,0 +1,255 @@
+//! The holders of each group.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
+use distribkv_raft::{Target, VOTERS_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::announcement::Site;
+use crate::members::catalog::{Catalog, Member, is_default, node_id};
+use crate::members::keyspaces::keyspace_number;
+use crate::route::place::additional_groups;
+
+/// The number of holders of each shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Replicas {
+    Three,
+    Five,
+    All,
+}
+
+/// The stored rows. They stay stored for [`Replicas::All`], because a derived row has no `since`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    pub replicas: Replicas,
+    /// No move begins. Those that have begun continue.
+    pub is_paused: bool,
+    /// A member has just joined. Balancing waits, because others may follow.
+    pub awaits_members: bool,
+    /// By the id of a member, as it has last announced it.
+    pub(super) sites: BTreeMap<u32, Site>,
+    /// One for each shard, and the last one for the shared groups.
+    pub(super) rows: Vec<Row>,
+}
+
+/// The holders of a shard, or the voters of the shared groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    /// The revision of the catalog that last changed more than the order of the holders.
+    pub revision: u64,
+    /// The voters of the target. A shard's preferred leader comes first.
+    pub wanted: Vec<Holder>,
+    /// Those that may still vote. In a derived row, the learners too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leaving: Vec<Holder>,
+}
+
+/// A member with a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    #[serde(with = "node_id")]
+    pub node: NodeId,
+    /// The revision of the catalog that listed it. 0: it has held the shard since before placement.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub since: u64,
+    /// While a move brings the replica: the data directory that the member had at its beginning.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) arrives_in: Option<u64>,
+}
+
+impl Replicas {
+    /// `None` for all members.
+    #[must_use]
+    pub const fn count(self) -> Option<usize> {
+        match self {
+            Self::Three => Some(3),
+            Self::Five => Some(5),
+            Self::All => None,
+        }
+    }
+}
+
+impl fmt::Display for Replicas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count() {
+            Some(count) => count.fmt(f),
+            None => f.write_str("all"),
+        }
+    }
+}
+
+impl std::str::FromStr for Replicas {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let all = [Self::Three, Self::Five, Self::All];
+        all.into_iter().find(|it| it.to_string() == text).ok_or("the number of replicas is 3, 5 or all")
+    }
+}
+
+impl Row {
+    /// The wanted and the leaving holders.
+    pub fn listed(&self) -> impl Iterator<Item = &Holder> + Clone {
+        self.wanted.iter().chain(&self.leaving)
+    }
+
+    #[must_use]
+    pub fn holder(&self, node: NodeId) -> Option<Holder> {
+        self.listed().find(|holder| holder.node == node).copied()
+    }
+
+    #[must_use]
+    pub fn wants(&self, node: NodeId) -> bool {
+        self.wanted.iter().any(|holder| holder.node == node)
+    }
+
+    /// The members to which a move is bringing the replica.
+    pub fn arriving(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.wanted.iter().filter(|holder| holder.arrives_in.is_some()).map(|holder| holder.node)
+    }
+
+    /// Whether a move is bringing the replica to this directory of a node. A later directory does not count,
+    /// because the group may have relied on the vote of the lost one.
+    #[must_use]
+    pub fn arrives_at(&self, node: NodeId, directory: DirectoryId) -> bool {
+        self.wanted.iter().any(|holder| holder.node == node && holder.arrives_in == Some(directory.0))
+    }
+
+    /// Whether a stored row waits for its group to settle.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        !self.leaving.is_empty() || self.arriving().next().is_some()
+    }
+
+    fn is_valid(&self, catalog: &Catalog) -> bool {
+        let mut seen = BTreeSet::new();
+        self.revision <= catalog.revision
+            && (1..=VOTERS_MAX).contains(&self.wanted.len())
+            && self.listed().all(|it| it.since <= self.revision && seen.insert(it.node))
+            && self.wanted.iter().all(|it| catalog.member(it.node).is_some())
+            && self.leaving.iter().all(|it| catalog.node(it.node).is_some())
+    }
+}
+
+impl Placement {
+    #[must_use]
+    pub fn site(&self, node: NodeId) -> Option<&Site> {
+        self.sites.get(&node.0)
+    }
+
+    /// The rows of the native shards.
+    pub fn shards(&self) -> impl Iterator<Item = (ShardId, &Row)> {
+        (0..).map(ShardId).zip(&self.rows[..self.rows.len() - 1])
+    }
+
+    /// The row of the shared groups.
+    #[must_use]
+    pub fn shared(&self) -> &Row {
+        &self.rows[self.rows.len() - 1]
+    }
+
+    /// Whether any row has this member.
+    #[must_use]
+    pub fn lists(&self, node: NodeId) -> bool {
+        self.rows.iter().any(|row| row.holder(node).is_some())
+    }
+
+    /// Whether a move has begun, and not ended.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.rows.iter().any(Row::is_moving)
+    }
+
+    /// Drops the nodes that the catalog no longer has. Those that a row still lists were learners.
+    pub(in crate::members) fn retain(&mut self, members: &[Member]) {
+        let is_known = |id: u32| members.iter().any(|member| member.id.0 == id);
+        self.sites.retain(|id, _| is_known(*id));
+        for row in &mut self.rows {
+            row.leaving.retain(|holder| is_known(holder.node.0));
+        }
+    }
+
+    pub(in crate::members) fn is_valid(&self, catalog: &Catalog) -> bool {
+        self.rows.len() == catalog.founding.shards as usize + 1
+            && self.rows.iter().all(|row| row.is_valid(catalog))
+            && self.sites.iter().all(|(id, site)| catalog.node(NodeId(*id)).is_some() && site.is_valid())
+    }
+}
+
+impl Catalog {
+    /// `None` until an operator has set a number of replicas.
+    #[must_use]
+    pub fn placement(&self) -> Option<&Placement> {
+        Option::as_ref(&self.placement)
+    }
+
+    /// The row of a group. Without placement it lists all nodes, and each call allocates.
+    #[must_use]
+    pub fn row(&self, group: ShardId) -> Cow<'_, Row> {
+        if let Some(placement) = self.placement() {
+            return Cow::Borrowed(&placement.rows[group.0.min(self.founding.shards) as usize]);
+        }
+        let holders = |nodes: Vec<NodeId>| -> Vec<Holder> {
+            nodes.into_iter().map(|node| Holder { node, since: 0, arrives_in: None }).collect()
+        };
+        let Target { revision, mut voters, learners } = self.target();
+        let preferred = group.0 as usize % voters.len();
+        voters.rotate_left(preferred);
+        Cow::Owned(Row { revision, wanted: holders(voters), leaving: holders(learners) })
+    }
+
+    /// The row of a group that is not on all nodes.
+    fn placed_row(&self, group: ShardId) -> Option<&Row> {
+        let placement = self.placement().filter(|_| group.0 < self.founding.shards)?;
+        Some(&placement.rows[group.0 as usize])
+    }
+
+    /// The [`Holder::since`] of a node, if it has a replica of an existing group.
+    #[must_use]
+    pub fn held_since(&self, group: ShardId, node: NodeId) -> Option<u64> {
+        self.placed_row(group).map_or(Some(0), |row| Some(row.holder(node)?.since))
+    }
+
+    /// Whether a node has a replica of an existing group.
+    #[must_use]
+    pub fn holds(&self, group: ShardId, node: NodeId) -> bool {
+        self.held_since(group, node).is_some()
+    }
+
+    /// The nodes that a group should have.
+    #[must_use]
+    pub fn target_of(&self, group: ShardId) -> Target {
+        let Some(row) = self.placed_row(group) else { return self.target() };
+        let voters = row.wanted.iter().map(|holder| holder.node).collect();
+        Target { revision: row.revision, voters, learners: Vec::new() }
+    }
+
+    /// The groups that follow [`Self::target`]: the shared ones, and without placement the shards too.
+    pub fn groups_on_all_nodes(&self) -> impl Iterator<Item = ShardId> {
+        let shards = (0..self.founding.shards).map(ShardId).filter(|it| self.placed_row(*it).is_none());
+        let created = self.keyspaces().groups().map(|(_, group)| group.id());
+        shards.chain(additional_groups(self.founding.shards)).chain(created)
+    }
+
+    /// The voter that should lead a group, so that the leaders are spread evenly.
+    #[must_use]
+    pub fn preferred_leader(&self, group: ShardId) -> NodeId {
+        if let Some(row) = self.placed_row(group) {
+            return row.wanted[0].node;
+        }
+        let voters = self.voters().count() as u32;
+        // The remainder of a keyspace's number selects its lane. The sum of its digits is independent of it.
+        let digit_sum = |number| {
+            std::iter::successors(Some(number), |rest| Some(rest / voters.max(2)))
+                .take_while(|rest| *rest > 0)
+                .map(|rest| rest % voters)
+                .sum()
+        };
+        let position = keyspace_number(group, self.founding.shards).map_or(group.0, digit_sum);
+        self.voters().nth((position % voters) as usize).expect("a catalog has a voter")
+    }
+}
