@@ -23,6 +23,7 @@ use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
+use distribkv_shard::members::placement::Announcements;
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
@@ -69,6 +70,12 @@ pub trait Store: Clone + 'static {
     /// Sends a catalog that this node has committed to the other nodes.
     #[doc(hidden)]
     fn send_catalog(&self, _catalog: &Arc<Catalog>) {}
+
+    /// The announcements of the nodes that are present, including this one.
+    #[doc(hidden)]
+    fn announced(&self) -> Announcements {
+        Announcements::new()
+    }
 
     /// The data directory with which a node was last admitted.
     #[doc(hidden)]

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
-use distribkv_shard::members::{Catalog, Change, ChangeError, GroupReport, MemberState};
+use distribkv_shard::members::placement::{PlacementChange, PlacementRefusal};
+use distribkv_shard::members::{CATALOG_BYTES_MAX, Catalog, Change, ChangeError, GroupReport, MemberState};
 use distribkv_shard::route::call::{Body, Consistency, Failure, FailureKind, Request};
 use distribkv_state::kv;
 use futures_lite::future::or;
@@ -26,6 +28,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The longest wait for this node's disk, after a change is committed.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The groups that are asked together: fewer than the lowest limit of calls in flight.
+pub(super) const REPORTS_AT_ONCE: usize = 12;
 
 /// Why a change was not made, or is not known to be complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,6 +115,44 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         }
     }
 
+    /// The catalog as it would be after a change. Nothing is written.
+    pub async fn preview(&self, change: &Change) -> Result<Catalog, MemberError> {
+        let stored = self.read(Consistency::Linearizable).await?;
+        self.changed(&*self.activated(&stored).await?, change).await
+    }
+
+    /// Changes the placement, and returns the new catalog. A dry run writes nothing.
+    pub async fn change_placement(
+        &self,
+        change: PlacementChange,
+        is_dry_run: bool,
+    ) -> Result<Arc<Catalog>, MemberError> {
+        // A node that has just started, or has just been finalized, has not heard of the others yet.
+        let refuse_at = self.deadline.min(self.env.now() + 2 * PATIENCE);
+        loop {
+            let stored = self.read(Consistency::Linearizable).await?;
+            let catalog = self.activated(&stored).await?;
+            let next = match self.store.level() >= Level::PLACEMENT {
+                true => catalog.changed_placement(change, &self.store.announced()),
+                false => Err(PlacementRefusal::Unfinalized),
+            };
+            match next {
+                Err(PlacementRefusal::UnknownZone(_) | PlacementRefusal::Unfinalized)
+                    if self.env.now() + 2 * RETRY_INTERVAL < refuse_at => {}
+                Err(why) => return Err(MemberError::Refused(why.into())),
+                Ok(next) if is_dry_run || next.revision == catalog.revision => return Ok(Arc::new(next)),
+                Ok(next) => match self.write(&stored, next).await {
+                    Ok(Some(written)) => return Ok(written),
+                    // A repeated change has no further effect.
+                    Ok(None)
+                    | Err(MemberError::Failed(Failure { kind: FailureKind::OutcomeUnknown, .. })) => {}
+                    Err(error) => return Err(error),
+                },
+            }
+            self.env.sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Waits a moment for this node to store a catalog, so that its own lists and invitations have the
     /// change.
     pub async fn wait_until_adopted(&self, catalog: &Catalog) {
@@ -136,11 +178,7 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
             return Ok(Some((id, stored.catalog)));
         }
         let catalog = self.activated(&stored).await?;
-        // A request that is refused in any case does not wait for all groups.
-        let mut next = catalog.changed(change, &[]).map_err(MemberError::Refused)?;
-        if catalog.needs_reports(change) {
-            next = catalog.changed(change, &self.reports(&catalog).await?).map_err(MemberError::Refused)?;
-        }
+        let next = self.changed(&catalog, change).await?;
         let id = match *change {
             Change::Add(_) => next.members.last().expect("a member was added").id,
             Change::Promote(id) | Change::Remove(id) | Change::Update(id, _) => id,
@@ -155,6 +193,15 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
             *attempted = Some(id);
         }
         Ok(written?.map(|catalog| (id, catalog)))
+    }
+
+    async fn changed(&self, catalog: &Catalog, change: &Change) -> Result<Catalog, MemberError> {
+        // A request that is refused in any case does not wait for all groups.
+        let next = catalog.changed(change, &[]).map_err(MemberError::Refused)?;
+        if !catalog.needs_reports(change) {
+            return Ok(next);
+        }
+        catalog.changed(change, &self.reports(catalog).await?).map_err(MemberError::Refused)
     }
 
     /// The catalog that a change is applied to. Before the first one, it gets what the founders have
@@ -204,12 +251,16 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         old: &Stored,
         new: Catalog,
     ) -> Result<Option<Arc<Catalog>>, MemberError> {
+        let value = Bytes::from(new.encode());
+        if value.len() > CATALOG_BYTES_MAX {
+            return Err(MemberError::Refused(ChangeError::TooLarge));
+        }
         for purged in old.catalog.members.iter().filter(|member| new.node(member.id).is_none()) {
             let (key, return_previous) = (confirmation_key(purged.id), kv::Previous::Omit);
             let write = kv::Write::Delete { key, if_mod_revision: None, return_previous };
             self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
         }
-        let (key, value, if_mod_revision) = (self.key(), new.encode().into(), Some(old.written_at));
+        let (key, if_mod_revision) = (self.key(), Some(old.written_at));
         let write = kv::Write::Put { key, value, if_mod_revision, return_previous: kv::Previous::Omit };
         let answer = self.call(Request::Command(kv::Command::Write { id: None, write })).await?;
         let is_written = matches!(answer, Body::Command(kv::Answer::Put { succeeded: true, .. }));
@@ -218,20 +269,17 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         }
         let written = Arc::new(new);
         self.store.offer_catalog(Arc::clone(&written));
-        if written.keyspaces().are_enabled() {
+        if written.keyspaces().are_enabled() || written.placement().is_some() {
             self.store.send_catalog(&written);
         }
         Ok(Some(written))
     }
 
-    /// The reports of the leaders of all groups.
+    /// The reports of the leaders of the groups that are on all nodes.
     pub(super) async fn reports(&self, catalog: &Catalog) -> Result<Vec<GroupReport>, MemberError> {
-        let created = catalog.keyspaces().groups().map(|(_, group)| group.id());
-        let groups =
-            (0..=self.store.identity().system_group().0).map(ShardId).chain(created).collect::<Vec<_>>();
+        let groups: Vec<_> = catalog.groups_on_all_nodes().collect();
         let mut reports = Vec::new();
-        // Fewer than the lowest limit of calls in flight.
-        for some in groups.chunks(12) {
+        for some in groups.chunks(REPORTS_AT_ONCE) {
             let ask = |group: &ShardId| self.store.call(*group, Request::Members, self.deadline);
             for (group, answering) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {
                 let named =

@@ -12,16 +12,17 @@ use futures_lite::future::or;
 
 use super::catalog_store::{CatalogStore, MemberError};
 use super::keyspace_admin::KeyspaceAdmin;
+use super::mover::Mover;
 use crate::keyspace::Store;
 
-const LOG_TARGET: &str = "distribkv::edge::members";
+pub(super) const LOG_TARGET: &str = "distribkv::edge::members";
 
 /// The pause between two reads of the local replica. Peers usually send a new catalog before that.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two steps of a change.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit of one step.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which a removed member keeps its links. It is longer than a drain.
 const DRAIN_TIME: Duration = Duration::from_secs(12);
 
@@ -43,15 +44,18 @@ impl<E: Env, S: Store> Controller<E, S> {
         // The adopted members, and when this task first saw them.
         let mut adopted = (Vec::new(), self.env.now());
         let mut poll_at = self.env.now();
+        let mut mover = Mover::default();
         loop {
             let (seen, catalog) = (self.store.health_version(), self.store.catalog());
             if adopted.0 != catalog.members {
                 adopted = (catalog.members.clone(), self.env.now());
             }
-            let is_busy = self.step(&catalog, adopted.1).await.unwrap_or_else(|error| {
-                tracing::debug!(target: LOG_TARGET, %error, "cannot update the members, retrying");
+            let retry = |error: MemberError| {
+                tracing::debug!(target: LOG_TARGET, %error, "cannot update the catalog, retrying");
                 true
-            });
+            };
+            let mut is_busy = mover.step(&self.env, &self.store, adopted.1).await.unwrap_or_else(retry);
+            is_busy |= self.step(&catalog, adopted.1).await.unwrap_or_else(retry);
             if poll_at <= self.env.now() {
                 poll_at = self.env.now() + POLL_INTERVAL;
                 // A replica that cannot be read yet is read again with the next poll.

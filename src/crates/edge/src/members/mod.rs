@@ -5,6 +5,7 @@
 //! | `catalog_store` | reads and changes the catalog in the system group |
 //! | `client_ids` | the cluster ids in etcd's headers |
 //! | `controller` | the task of each node that completes the changes |
+//! | `mover` | its part that moves shards |
 //! | `keyspace_admin` | creates, restores and deletes keyspaces |
 //! | `archivers` | their last reports, for `kvctl status` and the status page |
 
@@ -12,6 +13,7 @@ mod catalog_store;
 mod client_ids;
 mod controller;
 mod keyspace_admin;
+mod mover;
 pub(crate) mod archivers;
 
 use std::sync::Arc;

@@ -1,0 +1,105 @@
+//! The part of the controller that moves shards. It gathers what [`Catalog::moved`] needs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_env::{Env, Instant};
+use distribkv_shard::members::Catalog;
+use distribkv_shard::members::placement::{Holder, Observed, Placement};
+use distribkv_shard::route::call::{Body, Consistency, Request};
+
+use super::catalog_store::{CatalogStore, MemberError, REPORTS_AT_ONCE};
+use super::controller::{LOG_TARGET, STEP_TIMEOUT};
+use crate::keyspace::Store;
+
+/// The time after a change of members for which balancing waits.
+const STEADY_AFTER: Duration = Duration::from_secs(30);
+/// The time for which a destination may be absent or full, before its move is cancelled.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
+/// The wait for the report of a shard. One without a quorum must not stop the moves of the others.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timers of a leader of the system group. A new leader starts them again.
+#[derive(Default)]
+pub(super) struct Mover {
+    /// The members that are absent or full, and since when.
+    unfit: BTreeMap<NodeId, Instant>,
+}
+
+impl Mover {
+    /// Returns whether another step is due soon. The members last changed at `since`.
+    pub(super) async fn step(
+        &mut self,
+        env: &impl Env,
+        store: &impl Store,
+        since: Instant,
+    ) -> Result<bool, MemberError> {
+        let (adopted, identity) = (store.catalog(), store.identity());
+        let leads = store.leader(identity.system_group()).leader == Some(identity.node);
+        let (Some(placement), true) = (adopted.placement(), leads) else {
+            self.unfit.clear();
+            return Ok(false);
+        };
+        let are_members_steady = env.now().since(since) >= STEADY_AFTER;
+        let settled = settled_revisions(env, store, placement).await;
+        let (announced, now) = (store.announced(), env.now());
+        let unfit = adopted.listed().filter(|it| announced.get(&it.id).is_none_or(|it| it.room_bytes == 0));
+        self.unfit = unfit.map(|it| (it.id, self.unfit.get(&it.id).copied().unwrap_or(now))).collect();
+        let stalled = self.unfit.iter().filter(|(_, at)| now.since(**at) >= STALLED_AFTER);
+        let stalled = stalled.map(|(node, _)| *node).collect();
+        let observed = Observed { announced, settled, stalled, are_members_steady };
+        let Some(next) = adopted.moved(&observed, store.planted()) else {
+            let is_behind = observed.announced.values().any(|it| it.adopted < adopted.revision);
+            return Ok(placement.is_moving() || is_behind);
+        };
+        let catalogs = CatalogStore::new(env, store, env.now() + STEP_TIMEOUT);
+        let stored = catalogs.read(Consistency::Linearizable).await?;
+        // The own node may be unable to adopt a catalog, for example with a full disk.
+        let next = match stored.catalog.revision == adopted.revision {
+            true => Some(next),
+            false => {
+                stored.catalog.moved(&Observed { are_members_steady: false, ..observed }, store.planted())
+            }
+        };
+        if let Some(next) = next
+            && let Some(written) = catalogs.write(&stored, next).await?
+        {
+            log_rows(&written);
+        }
+        Ok(true)
+    }
+}
+
+/// Asks the leaders of the moving shards.
+async fn settled_revisions(
+    env: &impl Env,
+    store: &impl Store,
+    placement: &Placement,
+) -> BTreeMap<ShardId, u64> {
+    let moving = placement.shards().filter(|(shard, row)| row.is_moving() && store.leader(*shard).is_serving);
+    let moving: Vec<_> = moving.map(|(shard, _)| shard).collect();
+    let mut settled = BTreeMap::new();
+    for some in moving.chunks(REPORTS_AT_ONCE) {
+        let ask = |shard: &ShardId| store.call(*shard, Request::Members, env.now() + REPORT_TIMEOUT);
+        for (shard, answering) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {
+            if let Ok(Body::Members(report)) = answering.await.map(|answered| answered.body) {
+                settled.insert(*shard, report.settled);
+            }
+        }
+    }
+    settled
+}
+
+fn log_rows(written: &Catalog) {
+    let ids = |holders: &[Holder]| holders.iter().map(|holder| holder.node.0).collect::<Vec<_>>();
+    let rows = written.placement().into_iter().flat_map(Placement::shards);
+    for (shard, row) in rows.filter(|(_, row)| row.revision == written.revision) {
+        let (holders, leaving) = (ids(&row.wanted), ids(&row.leaving));
+        if row.is_moving() {
+            tracing::info!(target: LOG_TARGET, %shard, ?holders, ?leaving, "moving a shard");
+        } else {
+            tracing::info!(target: LOG_TARGET, %shard, ?holders, "shard moved");
+        }
+    }
+}
