@@ -65,6 +65,7 @@ mod mishaps;
 mod monitoring;
 mod old_copy;
 mod open_files;
+mod placement;
 mod pods;
 mod power_failure;
 mod redistribution;
