@@ -551,8 +551,10 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Rebuild(rebuild) => rebuild.from == from,
         Parcel::Report(report) => report.from == from,
         Parcel::LeaseTimes(times) => times.from == from,
+        Parcel::Export(export) => export.from == from,
         Parcel::ApplyLag(lag) => lag.from == from,
         Parcel::Hint(hint) => hint.from == from,
+        Parcel::Sign(sign) => sign.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) | Parcel::Members(_) => true,
     }
 }

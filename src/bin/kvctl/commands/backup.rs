@@ -14,7 +14,7 @@ use std::time::Instant;
 use distribkv_archive::Fault;
 use distribkv_archive::encryption::{Encryptor, Key, KeyArgs};
 use distribkv_archive::source::backup::mirror_warning;
-use distribkv_archive::upload::{Upload, expected_backup_bytes};
+use distribkv_archive::upload::{Upload, expected_backup_bytes, shard_sizes};
 use distribkv_base::input::path;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::size::Size;
@@ -93,10 +93,13 @@ async fn estimate_length(clerk: &Clerk, address: &str) -> u64 {
     let (status, groups, list) =
         tokio::join!(clerk.status_at(address), clerk.groups(address), admin.list_at(address, request));
     let groups = groups.unwrap_or_default().into_iter().filter_map(|it| it.replica);
-    let replicas = status.unwrap_or_default().replicas.into_iter().chain(groups);
+    let shards = match status {
+        Ok(status) => shard_sizes(clerk, &status).await,
+        Err(_) => Vec::new(),
+    };
     let keyspaces = list.unwrap_or_default().keyspaces.into_iter().filter_map(|it| it.replica);
-    let sizes = replicas.map(|it| (it.keys, it.bytes)).chain(keyspaces.map(|it| (it.keys, it.bytes)));
-    expected_backup_bytes(sizes)
+    let sizes = groups.map(|it| (it.keys, it.bytes)).chain(keyspaces.map(|it| (it.keys, it.bytes)));
+    expected_backup_bytes(sizes.chain(shards))
 }
 
 async fn to_file(context: &Context, file: &Path, key: Option<&Key>) -> Result<Saved, Failure> {

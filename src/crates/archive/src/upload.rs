@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
+use distribkv_client::Clerk;
+use distribkv_client::wire::v1;
 use object_store::multipart::PartId;
 use tokio::sync::{OnceCell, OwnedRwLockReadGuard};
 use tokio::task::JoinSet;
@@ -37,6 +39,27 @@ const SPACE_AMPLIFICATION: u64 = 3;
 pub fn expected_backup_bytes(sizes: impl Iterator<Item = (u64, u64)>) -> u64 {
     let live = sizes.map(|(keys, bytes)| keys.saturating_mul(KEY_OVERHEAD_BYTES).saturating_add(bytes));
     live.fold(0, u64::saturating_add).saturating_mul(SPACE_AMPLIFICATION)
+}
+
+/// The keys and the bytes of each shard, for [`expected_backup_bytes`]. With placement, the `status` of a
+/// node lacks some shards, so the size of the tables that each leader announces counts too.
+pub async fn shard_sizes(clerk: &Clerk, status: &v1::StatusResponse) -> Vec<(u64, u64)> {
+    // An older node lacks the call, and has all shards.
+    let placement = clerk.members().placement(v1::PlacementRequest::default()).await;
+    sizes_of(status, &placement.unwrap_or_default())
+}
+
+fn sizes_of(status: &v1::StatusResponse, placement: &v1::PlacementResponse) -> Vec<(u64, u64)> {
+    let mut sizes: BTreeMap<_, _> =
+        status.replicas.iter().map(|it| (it.shard, (it.keys, it.bytes))).collect();
+    if placement.placed {
+        for (shard, row) in (0..).zip(&placement.shards) {
+            // An arriving replica is still empty.
+            let (_, bytes) = sizes.entry(shard).or_default();
+            *bytes = row.bytes.max(*bytes);
+        }
+    }
+    sizes.into_values().collect()
 }
 
 /// An unfinished object. Dropping it removes its parts; see [`Store::close`].
@@ -269,5 +292,23 @@ impl TrailingHash {
     #[must_use]
     pub fn matches(self) -> bool {
         self.hash.finish().as_ref() == self.tail
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shard_of_a_placed_cluster_counts_once() {
+        let replica = |(shard, keys, bytes)| v1::ReplicaStatus { shard, keys, bytes, ..Default::default() };
+        let status = v1::StatusResponse {
+            replicas: [(0, 2, 90), (2, 0, 0)].map(replica).into(),
+            ..Default::default()
+        };
+        let shards = [50, 60, 70].map(|bytes| v1::PlacementRow { bytes, ..Default::default() }).into();
+        let placement = v1::PlacementResponse { placed: true, shards, ..Default::default() };
+        assert_eq!(sizes_of(&status, &placement), [(2, 90), (0, 60), (0, 70)]);
+        assert_eq!(sizes_of(&status, &v1::PlacementResponse::default()), [(2, 90), (0, 0)]);
     }
 }

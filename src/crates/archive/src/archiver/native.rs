@@ -26,7 +26,7 @@ use crate::fault::Fault;
 use crate::native_age::{Schedule, period_for};
 use crate::native_backups::{NativeBackup, NativeBackups};
 use crate::time::Time;
-use crate::upload::{Upload, expected_backup_bytes};
+use crate::upload::{Upload, expected_backup_bytes, shard_sizes};
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The longest pause after a failed daily backup.
@@ -320,9 +320,10 @@ async fn sum_of_revisions(clerk: &Clerk) -> Result<u64, Fault> {
 }
 
 async fn expected_bytes(clerk: &Clerk) -> u64 {
+    let clerk = clerk.with_timeout(STATUS_TIMEOUT);
     for address in clerk.endpoints() {
-        if let Ok(status) = clerk.with_timeout(STATUS_TIMEOUT).status_at(address).await {
-            return expected_backup_bytes(status.replicas.iter().map(|it| (it.keys, it.bytes)));
+        if let Ok(status) = clerk.status_at(address).await {
+            return expected_backup_bytes(shard_sizes(&clerk, &status).await.into_iter());
         }
     }
     0

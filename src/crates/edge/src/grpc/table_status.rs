@@ -24,9 +24,10 @@ pub(crate) fn status_of(failure: &TableFailure, shards: u32) -> Status {
         TableFailure::Unwritten { fault: WriteFault { is_disk_full: true, .. }, .. } => {
             Status::new(Code::ResourceExhausted, Reason::DiskFull, text)
         }
-        TableFailure::Unwritten { .. } | TableFailure::Behind { .. } | TableFailure::Closed => {
-            Status::new(Code::Unavailable, Reason::Unspecified, text)
-        }
+        TableFailure::Unwritten { .. }
+        | TableFailure::Behind { .. }
+        | TableFailure::Holders { .. }
+        | TableFailure::Closed => Status::new(Code::Unavailable, Reason::Unspecified, text),
         TableFailure::Busy { .. } => Status::overloaded(text),
         TableFailure::Unreadable { .. } => {
             tracing::error!(target: LOG_TARGET, failure = %text, "backup failed: a table is damaged");

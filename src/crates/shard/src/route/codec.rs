@@ -3,7 +3,8 @@
 //! ```text
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
 //!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…,
-//!                                  36 hint: see `hint`
+//!                                  36 hint: see `hint`, 37 sign: see `sign`
+//!                                  40 export: see `export`
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -50,12 +51,14 @@ use distribkv_state::mvcc::{self, LeaseId};
 use crate::members::{Catalog, GroupReport};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, LeaseTime, Question};
+use crate::route::export::Export;
 use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
     PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
     TablePart,
 };
+use crate::route::sign::Sign;
 
 /// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,6 +114,8 @@ const LEASE_TIMES: u8 = 33;
 const APPLY_LAG: u8 = 34;
 const MEMBERS: u8 = 35;
 const HINT: u8 = 36;
+const SIGN: u8 = 37;
+const EXPORT: u8 = 40;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -138,7 +143,15 @@ impl Parcel {
                 out.push(MEMBERS);
                 out.append(&mut catalog.encode());
             }
+            Self::Sign(sign) => {
+                out.push(SIGN);
+                sign.encode(out);
+            }
             Self::Hint(hint) => encode_hint(hint, out),
+            Self::Export(export) => {
+                out.push(EXPORT);
+                export.encode(out);
+            }
             Self::Report(report) => encode_report(report, out),
         }
     }
@@ -161,7 +174,9 @@ impl Parcel {
             REBUILD => Ok(Self::Rebuild(decode_rebuild(reader)?)),
             LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
             APPLY_LAG => Ok(Self::ApplyLag(decode_apply_lag(reader)?)),
+            SIGN => Ok(Self::Sign(Sign::decode(reader)?)),
             HINT => Ok(Self::Hint(decode_hint(reader)?)),
+            EXPORT => Ok(Self::Export(Export::decode(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
             MEMBERS => match Catalog::decode(&reader.into_rest()) {
                 Some(catalog) => Ok(Self::Members(catalog.into())),
@@ -538,7 +553,7 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
     }
 }
 
-fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
+pub(super) fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
     out.push(kind);
     for field in fields.iter() {
         out.extend_from_slice(&field.to_le_bytes());

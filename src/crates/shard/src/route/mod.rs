@@ -4,7 +4,7 @@
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
 //!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
-//!   format. [`hint`] has the parcels that save wake-ups.
+//!   format. [`hint`] has the parcels that save wake-ups, and [`sign`] the signs of life, and [`export`] those of backups.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
 //! - [`window`] detects duplicate calls.
 //!
@@ -15,6 +15,10 @@ pub mod place;
 pub mod groups;
 #[doc(hidden)]
 pub mod hint;
+#[doc(hidden)]
+pub mod sign;
+#[doc(hidden)]
+pub mod export;
 pub mod call;
 pub mod etcd;
 /// The released path of [`etcd`].

@@ -15,7 +15,9 @@ use distribkv_state::mvcc::LeaseId;
 
 use crate::members::Catalog;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
+use crate::route::export::Export;
 use crate::route::hint::Hint;
+use crate::route::sign::Sign;
 
 /// A message between cores or nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +50,12 @@ pub enum Parcel {
     /// A message about sleep or deferred commits.
     #[doc(hidden)]
     Hint(Hint),
+    /// A sign of life.
+    #[doc(hidden)]
+    Sign(Sign),
+    /// A message between a backup and the holder of a shard.
+    #[doc(hidden)]
+    Export(Export),
 }
 
 /// How long a follower takes to apply entries that it knows to be committed.
@@ -264,7 +272,8 @@ impl Parcel {
             | Self::LeaseTimes(LeaseTimes { shard, .. })
             | Self::Hint(Hint { shard, .. })
             | Self::ApplyLag(ApplyLag { shard, .. }) => Some(*shard),
-            Self::Reply(_) | Self::Report(_) | Self::Members(_) => None,
+            Self::Export(export) => Some(export.id.shard),
+            Self::Reply(_) | Self::Report(_) | Self::Members(_) | Self::Sign(_) => None,
         }
     }
 
@@ -322,6 +331,8 @@ impl Parcel {
                 Self::Members(catalog) => {
                     FIXED * (catalog.members.len() + 2 * catalog.keyspaces().all().len())
                 }
+                Self::Export(export) => export.weight(),
+                Self::Sign(sign) => sign.announcement.as_ref().map_or(0, |it| size_of_val(&it.leads[..])),
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{LaneId, NodeId, ShardId};
+use distribkv_base::level;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
@@ -12,15 +13,21 @@ use distribkv_raft::{ReadMode, SnapshotOffer};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
 
+use super::announcer::{Announcer, coarse};
+use super::backup::exporter::Exporters;
+use super::backup::remote::RemoteParts;
 use super::presence::{Presence, silence_at_absence};
 use super::routes::Routes;
 use super::stalls::{NextTurns, StallWatch};
+use crate::admission::board::CorePart;
 use crate::calls::Calls;
+use crate::members::placement::LedShard;
 use crate::replica::Replica;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::route::place::system_group;
+use crate::route::sign::Sign;
 use crate::route::window::Windows;
 use crate::runner::clock::Clock;
 use crate::runner::event::{Event, MeshItem};
@@ -56,6 +63,9 @@ pub(super) struct Core<E: Env> {
     pub(super) clock: Clock,
     /// Only on the core of the system group.
     presence: Option<Presence>,
+    pub(super) announcer: Announcer,
+    /// Whether the next turn has to post this core's part of the announcement.
+    pub(super) is_part_outdated: bool,
     pub(super) stalls: StallWatch,
     has_reported_stall: bool,
     /// The next check for calls that a sleeping group may have to wake for.
@@ -67,6 +77,8 @@ pub(super) struct Core<E: Env> {
     pub(super) outgoing: Signal,
     pub(super) status_questions: Questions<CoreStatus>,
     pub(super) snapshot_questions: Questions<SnapshotAnswer>,
+    pub(super) exporters: Exporters,
+    pub(super) remote_parts: RemoteParts,
     /// The reason to end the process, if it was found between turns.
     pub(super) end: Option<RunEnd>,
     /// Whether this node may vote and acknowledge. Until then, Raft gets no messages and no ticks.
@@ -95,6 +107,8 @@ impl<E: Env> Core<E> {
             identity: None,
             clock: Clock::new(env.now(), &config.times),
             presence: has_system_group.then(|| Presence::new(&config.times)),
+            announcer: Announcer::new(Rc::clone(&config)),
+            is_part_outdated: true,
             stalls: StallWatch::new(config.core(), NextTurns::default()),
             has_reported_stall: false,
             suspect_at: env.now(),
@@ -103,6 +117,8 @@ impl<E: Env> Core<E> {
             outgoing: Signal::default(),
             status_questions: Questions::default(),
             snapshot_questions: Questions::default(),
+            exporters: Exporters::default(),
+            remote_parts: RemoteParts::default(),
             end: None,
             is_entitled: config.planted.is(PlantedBug::WipedNodeVotes),
             is_resuming: false,
@@ -134,6 +150,12 @@ impl<E: Env> Core<E> {
             }
         }
         self.shards.drive(&mut turn);
+        if std::mem::take(&mut self.is_part_outdated) || !out.news.is_empty() {
+            self.post_part();
+        }
+        if self.announcer.take_news() && self.routes.directory().has_placement() {
+            out.notices.push(Notice::Announced);
+        }
         self.routes.route(&mut out, now);
         out
     }
@@ -149,6 +171,11 @@ impl<E: Env> Core<E> {
                     self.routes.with_calls(turn.now, |calls, moment, out| calls.link_down(node, moment, out));
                 }
                 Event::Presence { node, is_present } => self.note_presence(node, is_present),
+                Event::Announced => {
+                    let announced = self.announcer.board.lock().announced.clone();
+                    self.routes.follow_announcements(announced, turn.now);
+                }
+                Event::Posted => self.announce_change(),
                 Event::MemoryShort => turn.out.storage.is_memory_short = true,
                 Event::BlocksRead { shard, waiter, result } => {
                     if let Some(replica) = self.shards.change(shard) {
@@ -201,12 +228,14 @@ impl<E: Env> Core<E> {
                     presence.receive(from, incarnation, turn.now, &mut turn.out.notices);
                 }
             }
+            Parcel::Sign(sign) => self.take_sign(sign, turn),
             Parcel::Hint(hint) => {
                 if let Some(replica) = self.shards.change(hint.shard) {
                     replica.receive_hint(hint);
                 }
             }
             Parcel::Members(catalog) => self.offers.add(catalog, &self.config),
+            Parcel::Export(export) => turn.out.exports.push(export),
             Parcel::TablePart(part) => turn.out.storage.parts.push(part),
             // The link passes it to the monitor, if there is one.
             Parcel::Report(_) => {}
@@ -252,9 +281,55 @@ impl<E: Env> Core<E> {
 
     fn tick_presence(&mut self, turn: &mut Turn<'_>) {
         if self.presence.as_mut().is_some_and(|presence| presence.tick(turn.now, &mut turn.out.notices)) {
-            for member in &self.config.members.get().members {
-                self.send_alive(member.id);
+            self.announcer.expire(turn.now);
+            if self.may_announce() {
+                self.announcer.compose();
             }
+            self.send_signs();
+        }
+    }
+
+    pub(super) fn are_signs_due(&self, now: Instant) -> bool {
+        self.presence.as_ref().is_some_and(|presence| presence.are_signs_due(now))
+    }
+
+    fn may_announce(&self) -> bool {
+        self.offers.recorded.finalization().level() >= level::Level::PLACEMENT
+    }
+
+    fn take_sign(&mut self, sign: Sign, turn: &mut Turn<'_>) {
+        let (Some(presence), from) = (&mut self.presence, sign.from) else { return };
+        presence.receive(from, sign.version.incarnation, turn.now, &mut turn.out.notices);
+        // A node that has just started needs the leaders.
+        if self.announcer.receive(sign, turn.now) && self.routes.directory().has_placement() {
+            self.send_alive(from);
+        }
+    }
+
+    /// Updates this core's part of the announcement. With placement, calls and moves wait for a change, so
+    /// it is announced at once.
+    fn post_part(&mut self) {
+        let leads = self.shards.iter().filter_map(Replica::led_shard);
+        let leads = leads.map(|led| LedShard { bytes: coarse(led.bytes), ..led }).collect();
+        let part = CorePart { adopted: self.config.members.get().revision, leads };
+        if !self.announcer.post(part) || !self.routes.directory().has_placement() {
+            return;
+        }
+        match self.routes.core_of(system_group(self.config.layout.shards)) {
+            core if core == self.config.core() => self.announce_change(),
+            core => self.routes.push_mesh(core, MeshItem::Notice(Notice::Posted)),
+        }
+    }
+
+    fn announce_change(&mut self) {
+        if self.may_announce() && self.announcer.compose() {
+            self.send_signs();
+        }
+    }
+
+    fn send_signs(&mut self) {
+        for member in &self.config.members.get().members {
+            self.send_alive(member.id);
         }
     }
 
@@ -263,8 +338,8 @@ impl<E: Env> Core<E> {
         let (shard, from) = (system_group(layout.shards), self.config.node());
         let is_alive = self.is_entitled && !self.stalls.suspects();
         if to != from && is_alive {
-            self.routes
-                .try_link(to, Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } }));
+            let hint = Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } });
+            self.routes.try_link(to, self.announcer.sign(to).map_or(hint, Parcel::Sign));
         }
     }
 
@@ -280,7 +355,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Wakes the local replicas of groups whose leaders do not answer, although their nodes may be present.
+    /// Wakes the replicas of groups whose leaders do not answer, although their nodes may be present.
     fn suspect_leaders(&mut self, now: Instant) {
         let (silence, from) = (self.config.times.election() / 4, self.config.node());
         if now < self.suspect_at || self.routes.calls().is_idle() {
@@ -289,7 +364,11 @@ impl<E: Env> Core<E> {
         self.suspect_at = now + silence / 2;
         for shard in self.routes.calls().unanswered(Instant(now.0.saturating_sub(silence.as_micros() as u64)))
         {
-            self.routes.deliver(Parcel::Hint(Hint { shard, from, kind: HintKind::Wake { silence } }));
+            let wake = Parcel::Hint(Hint { shard, from, kind: HintKind::Wake { silence } });
+            for holder in self.routes.directory().remote_holders(shard) {
+                self.routes.try_link(holder, wake.clone());
+            }
+            self.routes.deliver(wake);
         }
     }
 
@@ -301,6 +380,11 @@ impl<E: Env> Core<E> {
         self.wake.raise();
     }
 
+    /// Ends the calls of a shard's replica that is about to be deleted, and withdraws its reports.
+    pub(super) fn dismiss(&mut self, shard: ShardId) {
+        self.change(shard, Replica::dismiss);
+    }
+
     /// Whether all groups sleep, and no call is in flight.
     pub(super) fn is_idle(&self) -> bool {
         !self.shards.has_awake() && self.routes.calls().is_idle()
@@ -310,6 +394,8 @@ impl<E: Env> Core<E> {
     fn sweep(&mut self, now: Instant) {
         if now.since(self.swept_at) >= SWEEP_EVERY {
             self.swept_at = now;
+            // The sizes of the tables may have changed.
+            self.is_part_outdated = true;
             for (_, replica) in self.shards.iter_mut() {
                 replica.sweep(now);
             }

@@ -4,12 +4,14 @@
 //! a tick is due. Then it takes one turn for all events that have arrived, so that one wake-up serves many
 //! requests.
 
+mod announcer;
 pub(crate) mod backup;
 mod clock;
 mod core;
 pub(crate) mod event;
 mod keyspaces;
 mod monitoring;
+mod moves;
 mod peers;
 pub(crate) mod pipeline;
 mod presence;
@@ -82,7 +84,7 @@ impl<E: Env> Runner<E> {
         lanes: BTreeMap<LaneId, Lane<E>>,
         starts: Vec<ReplicaStart<E>>,
     ) -> Result<Self, Unreadable> {
-        let groups = Groups::of_catalog(&config.layout, &config.members.get());
+        let groups = Groups::held_by(config.node(), &config.layout, &config.members.get());
         let now = env.now();
         let config = Rc::new(config);
         assert!(
@@ -474,10 +476,11 @@ impl<E: Env> Runner<E> {
         self.core.borrow().is_draining
     }
 
-    /// Whether no replica of this core still has a leadership to transfer.
+    /// Whether no replica of this core still has a leadership to transfer, or is being deleted after a move.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.core.borrow().shards.iter().all(Replica::is_drained)
+        let shards = &self.core.borrow().shards;
+        shards.iter().all(Replica::is_drained) && !shards.slots.is_any_marking()
     }
 
     /// Seals the lanes and ends the event loop.
@@ -509,6 +512,10 @@ impl<E: Env> Runner<E> {
     /// Takes one turn, and starts the work that it leaves. Returns the reason if the process has to end.
     fn turn(&self) -> Option<RunEnd> {
         let (now, random) = (self.env.now(), self.env.random());
+        if self.core.borrow().are_signs_due(now) {
+            let room_bytes = self.storage.room_bytes();
+            self.core.borrow_mut().announcer.room_bytes = room_bytes;
+        }
         let mut core = self.core.borrow_mut();
         let (events, since) = core.routes.begin_turn();
         if let Some(since) = since {
@@ -529,6 +536,9 @@ impl<E: Env> Runner<E> {
         drop(core);
         for read in out.reads {
             self.read_log(read);
+        }
+        for export in out.exports {
+            self.receive_export(export);
         }
         self.storage.turn(out.storage, is_idle, now, random);
         let is_idle = is_idle && !self.storage.is_busy(now);
@@ -556,7 +566,7 @@ impl<E: Env> Runner<E> {
     /// Reads entries in a separate task, which reports them with an event.
     fn read_log(&self, read: LogRead) {
         let lane = self.core.borrow().shards.lane_of(read.shard).clone();
-        let runner = self.clone();
+        let (runner, guard) = (self.clone(), self.storage.guard(read.shard));
         self.env.spawn(async move {
             let LogRead { shard, purpose, first, last, bytes_max } = read;
             let result = match purpose {
@@ -566,6 +576,7 @@ impl<E: Env> Runner<E> {
                 _ => lane.read(shard, first, last, bytes_max).await,
             };
             runner.core.borrow_mut().enter(Event::LogRead { shard, purpose, result });
+            drop(guard);
         });
     }
 

@@ -15,9 +15,12 @@ use distribkv_env::Instant;
 use crate::calls::directory::{Directory, LeaderUpdate};
 use crate::calls::{Calls, Moment, Sending};
 use crate::members::Catalog;
+use crate::members::placement::Announcements;
 use crate::route::call::{Failure, FailureKind};
+use crate::route::export::{Export, ExportKind};
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
+use crate::route::place::system_group;
 use crate::runner::event::{Event, MeshItem};
 use crate::runner_config::Config;
 use crate::turn::{Notice, Output};
@@ -148,6 +151,7 @@ impl Routes {
     pub(super) fn note_members(&mut self, members: &Catalog) {
         self.links.retain(|node| members.node(node).is_some());
         self.directory.forget(members.deleted_groups());
+        self.directory.place(members, self.config.node());
         self.calls.set_created(members.keyspaces().groups().map(|(_, group)| group.id()));
         self.directory.touch();
     }
@@ -209,6 +213,8 @@ impl Routes {
             Notice::Lag { shard, is_lagging } => self.directory.note_lag(*shard, *is_lagging),
             &Notice::Presence { node, is_present } => self.enter(Event::Presence { node, is_present }),
             Notice::MemoryShort => self.enter(Event::MemoryShort),
+            Notice::Announced => self.enter(Event::Announced),
+            Notice::Posted => self.enter(Event::Posted),
         }
     }
 
@@ -253,6 +259,20 @@ impl Routes {
             let Self { calls, directory, .. } = self;
             calls.leader_changed(news.shard, &Moment { now, directory }, sendings);
         }
+    }
+
+    /// Learns the leaders of placed shards from the announcements of the other nodes.
+    pub(super) fn follow_announcements(&mut self, mut announced: Announcements, now: Instant) {
+        announced.remove(&self.config.node());
+        let (changed, ends) = self.directory.follow(&announced, self.config.planted);
+        self.with_calls(now, |calls, moment, out| {
+            for shard in changed {
+                calls.leader_changed(shard, moment, out);
+            }
+            for end in &ends {
+                calls.term_ended(end, moment, out);
+            }
+        });
     }
 
     /// Runs an action on the calls of this core, and routes the calls that it sends.
@@ -330,7 +350,9 @@ impl Routes {
         let core = match parcel {
             Parcel::Reply(reply) => reply.id.core,
             Parcel::TablePart(part) => part.core,
+            Parcel::Export(Export { id, kind: ExportKind::Answer(_), .. }) => id.core,
             Parcel::Members(_) => CoreId(0),
+            Parcel::Sign(_) => self.core_of(system_group(self.config.layout.shards)),
             other => other.group().map_or(own, |group| self.core_of(group)),
         };
         if core.0 < self.config.layout.cores { core } else { own }

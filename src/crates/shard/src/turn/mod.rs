@@ -11,6 +11,7 @@ use distribkv_raft::CopyRead;
 
 use crate::calls::directory::LeaderUpdate;
 use crate::calls::term_end::TermEnd;
+use crate::route::export::Export;
 use crate::route::parcel::Parcel;
 use crate::runner_config::Config;
 use crate::storage::StorageWork;
@@ -24,6 +25,8 @@ pub(crate) struct Output {
     /// Entries to read from the log.
     pub(crate) reads: Vec<LogRead>,
     pub(crate) storage: StorageWork,
+    /// The messages of backups that have arrived.
+    pub(crate) exports: Vec<Export>,
     /// Changes of leadership.
     pub(crate) news: Vec<LeaderUpdate>,
     /// Other reports to all cores. They are delivered after the changes of leadership.
@@ -85,4 +88,8 @@ pub enum Notice {
     Presence { node: NodeId, is_present: bool },
     /// A busy core needs the memory that the caches of idle ones hold.
     MemoryShort,
+    /// With placement: the announcements of the peers have changed.
+    Announced,
+    /// With placement, only to the core of the system group: a part of the own announcement has changed.
+    Posted,
 }
