@@ -60,6 +60,7 @@ mod salvage;
 pub mod report;
 mod survivor;
 mod survivor_catalog;
+mod survivor_shards;
 
 use distribkv_archive::source::backup::Backup;
 use distribkv_base::ids::{ClusterId, NodeId};

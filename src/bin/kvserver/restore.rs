@@ -229,19 +229,20 @@ fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArg
         }
         other => other,
     })?;
-    let _lock = lock_empty(&settings.data_dir())?;
-    let history = History::of_survivor(&source.path);
-    let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
-    let report = store_survivor(&settings, source, attempt, changes_of(args))?;
-    if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
-        print_ports(catalog.keyspaces());
-    }
-    if settings.cluster.peers.len() > 1 {
-        restore_source::print_flags(None, report.cluster, &settings, args);
-    }
-    history.finish(&settings, attempt, args.attempt.is_some(), output::stdout());
-    print_report(&report, &settings);
-    Ok(())
+    in_empty_directory(&settings.data_dir(), || {
+        let history = History::of_survivor(&source.path);
+        let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
+        let report = store_survivor(&settings, source, attempt, changes_of(args))?;
+        if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
+            print_ports(catalog.keyspaces());
+        }
+        if settings.cluster.peers.len() > 1 {
+            restore_source::print_flags(None, report.cluster, &settings, args);
+        }
+        history.finish(&settings, attempt, args.attempt.is_some(), output::stdout());
+        print_report(&report, &settings);
+        Ok(())
+    })
 }
 
 /// Creates a node from the locked store of a survivor.

@@ -21,7 +21,7 @@ use crate::host::exit::{Exit, code};
 // `r#source` is no `Error::source`: the message already contains the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The backup cannot be read.
+    /// The source cannot be read, or is a directory that lacks a shard.
     #[error("{0}")]
     Read(io::Error),
     /// The file is damaged or not a backup.

@@ -150,6 +150,7 @@ impl Survivor {
             let is_learner = source.log.is_learner_on(self.identity.node);
             let began_empty = match self.keyspaces.groups().find(|(_, group)| group.id() == shard) {
                 Some((_, group)) => !group.is_founded_in(&self.identity),
+                None if lane.marks.revision_of(shard) > 0 => true,
                 None => self.identity.is_recovered() || self.identity.node.0 > self.identity.nodes,
             };
             if is_learner || source.log.standing.map_or(began_empty, is_forgetful) {

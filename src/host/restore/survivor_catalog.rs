@@ -1,4 +1,4 @@
-//! Finds the keyspaces of a survivor.
+//! Finds the keyspaces and the shards of a survivor.
 //!
 //! Its catalog is in the file `members` and in the system group, and either may be behind the other. The
 //! newer one decides. Otherwise a deleted keyspace could return without its users, or a replaced one with its
@@ -19,8 +19,9 @@ use super::error::RestoreError;
 use super::progress::WorkCounter;
 use super::replay::Replay;
 use super::survivor::Survivor;
+use super::survivor_shards::check_shards;
 
-/// Reads a survivor with the keyspaces of its newest catalog.
+/// Reads a survivor with the keyspaces of its newest catalog. Fails if it lacks a shard.
 pub(super) async fn read_survivor<E: Env>(
     env: &E,
     settings: &Settings,
@@ -44,11 +45,11 @@ pub(super) async fn read_survivor<E: Env>(
         Survivor::new(identity.clone(), keyspaces).read(env, settings, dir, skip_damaged, counter).await
     };
     let mut survivor = read(stored.as_ref()).await?;
-    if let Some(logged) = logged_catalog(env, settings, &survivor, counter).await?
-        && stored.is_none_or(|stored| stored.is_replaced_by(&logged))
-        && *logged.keyspaces() != survivor.keyspaces
-    {
-        survivor = read(Some(&logged)).await?;
+    let logged = logged_catalog(env, settings, &survivor, counter).await?;
+    let newer = logged.filter(|logged| stored.as_ref().is_none_or(|stored| stored.is_replaced_by(logged)));
+    check_shards(&survivor, newer.as_ref().or(stored.as_ref()), skip_damaged)?;
+    if let Some(newer) = newer.filter(|newer| *newer.keyspaces() != survivor.keyspaces) {
+        survivor = read(Some(&newer)).await?;
     }
     survivor.damages.extend(damages.into_iter().chain(survivor.keyspaces.omissions()));
     Ok(survivor)
