@@ -194,7 +194,8 @@ impl<E: Env> NodeCore<E> {
                     });
                 }
                 // The writer has sent it, and it may be large.
-                if catalog.keyspaces().are_enabled() && catalog.members == before.members {
+                let may_be_large = catalog.keyspaces().are_enabled() || catalog.placement().is_some();
+                if may_be_large && catalog.members == before.members {
                     continue;
                 }
             }

@@ -26,13 +26,13 @@ use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 use distribkv_log::read::read_only::read_identity;
 use distribkv_log::{
     self as log, Disagreement, Identity, IdentityConfig, IdentityStore, LANE_DIR_PREFIX, Lane, LaneConfig,
-    LostDirectory, OnDamage, OpenError,
+    LostDirectory, OnDamage, OpenError, OpenOptions,
 };
 use distribkv_raft as raft;
 use distribkv_shard::admission::{Invitation, RecordedStarts};
 use distribkv_shard::config::{self, Settings};
 use distribkv_shard::members::{Catalog, Roster};
-use distribkv_shard::route::groups::{Group, Groups};
+use distribkv_shard::route::groups::{Group, Groups, holdings};
 use distribkv_shard::route::place::{Layout, Place, additional_groups};
 use distribkv_shard::tables::{MemoryBudget, NodePermits, OpenSnapshot, Permits, Snapshots, TableReadError};
 use distribkv_shard::{
@@ -319,7 +319,7 @@ pub async fn open_core<E: Env>(
     let members = node.members.get().cloned();
     let members = members.unwrap_or_else(|| Catalog::founding(identity.cluster, &settings.cluster));
     let has_peers = members.has_other_voter(identity.node);
-    let (groups, is_deleted) = (Groups::of_catalog(&layout, &members), members.deleted_groups());
+    let (groups, is_deleted) = (Groups::held_by(identity.node, &layout, &members), members.deleted_groups());
     let may_lose = |(_, group): &(_, &Group)| {
         group.created.is_none() || !node.planted.is(PlantedBug::LostLaneFoundsAgain)
     };
@@ -331,9 +331,9 @@ pub async fn open_core<E: Env>(
         };
         let path = dir.join(lane_dir(lane));
         let first_bytes = first_segment_bytes(settings, &layout, lane, groups.in_lane(lane).next().is_some());
-        let open = async || {
-            Lane::open_without(env.clone(), &path, lane_config.clone(), first_bytes, &is_deleted).await
-        };
+        let holdings = holdings(identity.node, lane, &layout, &members);
+        let options = OpenOptions { first_bytes, is_deleted: &is_deleted, holdings };
+        let open = async || Lane::open_with(env.clone(), &path, lane_config.clone(), &options).await;
         let opened = retry_while_disk_full(env, open).await;
         let (opened, recovery) = opened.map_err(|source| Exit::Open { dir: dir.clone(), source })?;
         // It would be founded again, without its votes and entries.
@@ -360,6 +360,7 @@ pub async fn open_core<E: Env>(
     let runner = Runner::new(env.clone(), config, lanes, starts);
     let runner = runner.map_err(|source| Exit::Unreadable { dir, source })?;
     runner.set_identity(identity.clone());
+    runner.set_zone(&settings.node.zone);
     runner.watch_cores(node.next_turns.clone());
     runner.set_recorded(node.starts.clone());
     let cache_bytes = usize::try_from(settings.node.block_cache_bytes).ok().filter(|bytes| *bytes > 0);

@@ -20,6 +20,8 @@ use distribkv_env::stages::Stages;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::admission::Finalization;
 use distribkv_shard::fair_queue::Account;
+use distribkv_shard::members::placement::Announcements;
+use distribkv_shard::members::placement::Duty;
 use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::hint::HintKind;
@@ -141,12 +143,17 @@ impl<E: Env> Store for NodeStore<E> {
     fn routing(&self) -> Routing {
         let catalog = described(self, self.catalog());
         let started = || catalog.listed().filter(|member| catalog.has_started(member));
-        let nodes = |votes| started().filter(|it| it.state.may_vote() == votes).map(|it| it.id).collect();
+        let nodes = |shard, votes| {
+            let arrives =
+                |id| catalog.placement().is_some() && catalog.row(shard).arriving().any(|it| it == id);
+            let holders = started().filter(|it| catalog.holds(shard, it.id));
+            holders.filter(|it| (it.state.may_vote() && !arrives(it.id)) == votes).map(|it| it.id).collect()
+        };
         let route = |(shard, known): (ShardId, shard::ShardLeader)| ShardRoute {
             shard,
             leader: known.leader,
-            voters: nodes(true),
-            learners: nodes(false),
+            voters: nodes(shard, true),
+            learners: nodes(shard, false),
         };
         let address = |member: &Member| NodeAddress { node: member.id, address: client_address(member) };
         Routing {
@@ -169,6 +176,10 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn send_catalog(&self, catalog: &Arc<Catalog>) {
         self.runner.send_members(catalog);
+    }
+
+    fn announced(&self) -> Announcements {
+        self.runner.announced()
     }
 
     fn admitted_directory(&self, node: NodeId) -> Option<Binding> {
@@ -279,9 +290,10 @@ impl<E: Env> Store for NodeStore<E> {
     async fn snapshot(&self, shards: Vec<ShardId>, deadline: Instant) -> Result<(), TableFailure> {
         let timeout = deadline.since(self.env.now());
         // All shards are requested before the first answer is awaited, so that the cores write tables in
-        // parallel.
+        // parallel. Remote and moving shards are skipped.
         let requested: Vec<_> = shards
             .into_iter()
+            .filter(|shard| self.duty(*shard).is_required)
             .map(|shard| (shard, self.runner.ask_snapshot(shard, Wanted::Applied, timeout)))
             .collect();
         for (shard, answer) in requested {
@@ -310,6 +322,10 @@ impl<E: Env> Store for NodeStore<E> {
             None => return None,
         };
         Some(if serves { Serving::Yes } else { Serving::No })
+    }
+
+    fn duty(&self, group: ShardId) -> Duty {
+        self.runner.duty(group)
     }
 
     fn lagging_replicas(&self) -> usize {

@@ -101,7 +101,10 @@ impl Raft {
         if self.config.planted.is(PlantedBug::TransferBeforeStamp) {
             has_stamp = true;
         }
-        if is_caught_up && has_stamp && !transfer.is_requested {
+        // The successor drops a leader that the target lacks, which may then never learn of a later commit.
+        let is_kept = self.members.target.as_ref().is_none_or(|it| it.nodes().any(|id| id == self.config.id));
+        let can_answer = is_kept || self.commit == last;
+        if is_caught_up && has_stamp && can_answer && !transfer.is_requested {
             transfer.is_requested = true;
             own.is_lease_void = true;
             let to = transfer.to;

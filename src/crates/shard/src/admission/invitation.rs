@@ -12,6 +12,7 @@ use distribkv_log::Identity;
 use distribkv_log::metadata::starts::{PeerStart, Starts};
 use serde::{Deserialize, Serialize};
 
+use super::board::Board;
 use super::descent;
 use super::finalization::Finalization;
 use super::hello::{Hello, Rejection};
@@ -42,6 +43,7 @@ pub struct RecordedStarts {
     pub(crate) directories: KnownDirectories,
     instance: NodeInstance,
     finalization: Finalization,
+    pub(crate) board: Board,
 }
 
 impl RecordedStarts {

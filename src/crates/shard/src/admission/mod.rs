@@ -35,6 +35,9 @@
 //! replica ids of the founding, so it still needs its witnesses among the founders. If too few of them
 //! remain, its process exits, and it has to be recovered.
 //!
+//! Placement changes none of this. Every member has links to all others, and records their directories and
+//! starts, whichever shards it holds. An entitled node needs no further welcome, and no system group.
+//!
 //! A node that is refused for another reason may be right or wrong; [`refusals`] decides when it exits.
 //!
 //! Invariants:
@@ -49,6 +52,7 @@
 //! Admission runs on core 0, which owns and scrubs the node's identity. The other cores send it their hellos
 //! over the mesh.
 
+pub(crate) mod board;
 pub mod descent;
 mod finalization;
 mod greeting;
@@ -355,7 +359,7 @@ impl<E: Env> Admission<E> {
             self.wake.raise();
         }
         let members = inner.members.as_deref();
-        let votes = members.is_none_or(|members| members.voters().any(|voter| voter == by));
+        let votes = members.is_none_or(|members| members.full_members().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
         let is_stray =
@@ -370,7 +374,7 @@ impl<E: Env> Admission<E> {
         {
             return inner.refusals.remove(by);
         }
-        let nodes = members.map_or(inner.own.nodes, |members| members.voters().count() as u32);
+        let nodes = members.map_or(inner.own.nodes, |members| members.full_members().count() as u32);
         let own = inner.standing();
         if let Some(refused) = inner.refusals.add(by, refusal, nodes, own) {
             inner.refused = Some(refused);
@@ -515,7 +519,7 @@ impl<E: Env> Admission<E> {
         // The directory stays as it is, so that it can be recovered.
         if let Some(known) = catalog.member(own.node).and_then(|it| it.other_directory(own.peer_directory()))
         {
-            let by = catalog.voters().filter(|voter| *voter != own.node).collect();
+            let by = catalog.full_members().filter(|voter| *voter != own.node).collect();
             let refused = Refused { by, rejection: own.other_directory(known), settings: None };
             self.inner.borrow_mut().refused = Some(refused);
             return Ok(());
@@ -665,7 +669,7 @@ impl Inner {
         let can_vouch =
             |id: &NodeId| *id != node && (self.recorded_by.contains(id) || !members.has_removed(*id));
         ((1..=nodes).map(NodeId).filter(can_vouch).count() < others_needed(nodes)).then(|| Refused {
-            by: members.voters().filter(|voter| *voter != node).collect(),
+            by: members.full_members().filter(|voter| *voter != node).collect(),
             rejection: Rejection::NoWitness { ours: RecoveredAt::NEVER, theirs: directory },
             settings: None,
         })

@@ -1,12 +1,18 @@
 //! The known leader of each shard, and the local replicas that lag, for routing and health checks.
 //!
 //! Every core of a node has its own copy. The core that holds a shard's replica sends changes to the other
-//! cores.
+//! cores. With placement, the announcements of the other nodes count too: see `placed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
+use distribkv_base::planted::Planted;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
+
+use super::placed::PlacedShard;
+use super::term_end::TermEnd;
+use crate::members::Catalog;
+use crate::members::placement::{Announcements, Placement};
 
 /// The leader of a shard, as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,6 +39,10 @@ pub struct Directory {
     shards: Vec<ShardLeader>,
     /// The groups of created keyspaces. An update may arrive before the catalog that lists its group.
     created: BTreeMap<ShardId, ShardLeader>,
+    /// One for each native shard. Empty without placement.
+    placed: Vec<PlacedShard>,
+    /// With placement: the other nodes that have an announcement.
+    present: BTreeSet<NodeId>,
     lagging: BTreeSet<ShardId>,
     /// The groups that have had a known leader since the start of the node.
     led: BTreeSet<ShardId>,
@@ -48,6 +58,8 @@ impl Directory {
         Self {
             shards,
             created: BTreeMap::new(),
+            placed: Vec::new(),
+            present: BTreeSet::new(),
             lagging: BTreeSet::new(),
             led: BTreeSet::new(),
             version: 1,
@@ -56,7 +68,15 @@ impl Directory {
     }
 
     /// Applies an update. Returns whether it changed anything.
-    pub fn learn(&mut self, update: LeaderUpdate) -> bool {
+    pub fn learn(&mut self, mut update: LeaderUpdate) -> bool {
+        if let Some(placed) = self.placed.get_mut(update.shard.0 as usize) {
+            placed.local = update.known;
+            update.known = placed.known();
+        }
+        self.set(update)
+    }
+
+    fn set(&mut self, update: LeaderUpdate) -> bool {
         let known = self
             .shards
             .get_mut(update.shard.0 as usize)
@@ -70,6 +90,70 @@ impl Directory {
         }
         self.touch();
         true
+    }
+
+    /// Follows the rows of a catalog.
+    pub(crate) fn place(&mut self, catalog: &Catalog, own: NodeId) {
+        for (shard, row) in catalog.placement().into_iter().flat_map(Placement::shards) {
+            if self.placed(shard).is_none() {
+                self.placed.push(PlacedShard::new(self.known(shard)));
+            }
+            self.placed[shard.0 as usize].set_row(row, own);
+        }
+    }
+
+    /// Follows the announcements of the other nodes. Returns the changed shards, and the ended terms.
+    pub(crate) fn follow(
+        &mut self,
+        announced: &Announcements,
+        planted: Planted,
+    ) -> (Vec<ShardId>, Vec<TermEnd>) {
+        let (mut changed, mut ends) = (Vec::new(), Vec::new());
+        self.present = announced.keys().copied().collect();
+        for placed in &mut self.placed {
+            placed.withdraw();
+        }
+        for (node, announcement) in announced {
+            for led in &announcement.leads {
+                if let Some(placed) = self.placed.get_mut(led.shard.0 as usize) {
+                    ends.extend(placed.announce(*node, led, planted));
+                }
+            }
+        }
+        for shard in (0..).map(ShardId).take(self.placed.len()) {
+            if self.set(LeaderUpdate { shard, known: self.placed[shard.0 as usize].known() }) {
+                changed.push(shard);
+            }
+        }
+        (changed, ends)
+    }
+
+    pub(crate) fn has_placement(&self) -> bool {
+        !self.placed.is_empty()
+    }
+
+    pub(super) fn placed(&self, shard: ShardId) -> Option<&PlacedShard> {
+        self.placed.get(shard.0 as usize)
+    }
+
+    pub(super) fn is_present(&self, node: NodeId) -> bool {
+        self.present.contains(&node)
+    }
+
+    /// The other holders of a shard, unless the local replica is certain to be in contact with them.
+    pub(crate) fn remote_holders(&self, shard: ShardId) -> Vec<NodeId> {
+        self.placed(shard).filter(|it| !it.is_resident).map(|it| it.others.clone()).unwrap_or_default()
+    }
+
+    /// The node for an attempt of a stale read. A replica that moves may be empty or dropped, so it is last.
+    pub(super) fn reader(&self, shard: ShardId, own: NodeId, attempt: u32) -> Option<NodeId> {
+        let Some(placed) = self.placed(shard) else { return Some(own) };
+        let leader = self.known(shard).leader;
+        let followers =
+            placed.others.iter().copied().filter(|it| Some(*it) != leader && self.is_present(*it));
+        let first = placed.is_resident.then_some(own);
+        let last = (placed.is_listed && !placed.is_resident).then_some(own);
+        first.into_iter().chain(leader).chain(followers).chain(last).cycle().nth(attempt as usize)
     }
 
     /// Records whether the local replica of a shard is too far behind to serve clients.

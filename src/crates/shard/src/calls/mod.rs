@@ -19,10 +19,12 @@
 //! - A read of the local replica may take long. If its caller is gone, it is cancelled at the next tick.
 //! - At most `calls_max` calls are held, and an eighth more for renewals. So there is always room for the
 //!   answer to an accepted call.
-//!   A created keyspace gets three quarters of what the other groups leave.
+//!   A created keyspace or a placed shard gets three quarters of what the other groups leave.
 
 pub(crate) mod outgoing_streams;
 pub(crate) mod directory;
+mod pending;
+mod placed;
 pub(crate) mod term_end;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -37,9 +39,9 @@ use distribkv_base::ids::{IdHasher, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender};
-use distribkv_state::kv::Command;
 
 use self::outgoing_streams::{Member, OutgoingStreams};
+use self::pending::{Pending, no_leader_at};
 use self::term_end::TermEnd;
 use crate::calls::directory::Directory;
 use crate::route::call::{Answered, Consistency, Failure, FailureKind, Request, Witnessed};
@@ -85,6 +87,10 @@ fn is_local_read(request: &Request) -> bool {
     matches!(request, Request::Ordered(request) if matches!(**request, etcd::Request::Read { .. }))
 }
 
+fn is_stale_read(request: &Request) -> bool {
+    matches!(request, Request::Query { consistency: Consistency::Stale, .. })
+}
+
 /// Whether a request waits for the next revision, as a watch does all the time.
 fn is_poll(request: &Request) -> bool {
     let Request::Ordered(request) = request else { return false };
@@ -107,31 +113,6 @@ pub(crate) struct NewCall {
     pub(crate) sender: AnswerSender<Outcome>,
 }
 
-/// A call that has no answer yet.
-pub(crate) struct Pending {
-    pub(crate) shard: ShardId,
-    pub(crate) request: Request,
-    pub(crate) deadline: Instant,
-    /// If no leader is known by then, the call fails with NO_LEADER.
-    no_leader_at: Instant,
-    sender: AnswerSender<Outcome>,
-    /// An attempt ended without an answer, so the call may have been executed.
-    pub(crate) was_lost: bool,
-    pub(crate) member: Option<Member>,
-    to: NodeId,
-    term: Term,
-    sent_at: Instant,
-    /// The start of the current wait for an answer.
-    waits_since: Instant,
-    /// The attempt counts as lost then, because its leader was voted out or its link has failed.
-    lost_at: Instant,
-    /// Attempts that ended without an answer.
-    resends: u32,
-    /// The node that last refused the call, and its term. It gets the call again only after `retry_at`.
-    refused_by: Option<(NodeId, Term)>,
-    retry_at: Instant,
-}
-
 /// The calls of one core.
 pub(crate) struct Calls {
     config: Rc<Config>,
@@ -144,6 +125,8 @@ pub(crate) struct Calls {
     polls: usize,
     /// The part of `count` that each group of a created keyspace has. Calls to any other such group fail.
     created: BTreeMap<ShardId, usize>,
+    /// The part of `count` that each native shard has.
+    native: Vec<usize>,
     sent: HashMap<u64, Held, BuildHasherDefault<IdHasher>>,
     /// No sent call needs a resend or expires before this time.
     attention_at: Instant,
@@ -161,6 +144,7 @@ pub(crate) struct Moment<'a> {
 impl Calls {
     pub(crate) fn new(config: Rc<Config>) -> Self {
         Self {
+            native: vec![0; config.layout.shards as usize],
             config,
             last_number: 0,
             created: BTreeMap::new(),
@@ -222,13 +206,13 @@ impl Calls {
         // A created keyspace leaves half of the places to the other groups.
         let is_over_share = shard.0 >= self.config.layout.groups()
             && self.parked.get(&shard).is_some_and(|own| own.len() > self.config.limits.calls_max / 4);
-        let has_parking = self.has_parking() && !is_over_share;
-        let is_stale = || matches!(request, Request::Query { consistency: Consistency::Stale, .. });
-        let waits = || !is_stale() && moment.directory.known(shard).leader.is_none();
+        let of_placed = moment.directory.placed(shard).map(|_| self.native[shard.0 as usize]);
+        let has_parking = self.has_parking(of_placed) && !is_over_share;
+        let waits = || !is_stale_read(&request) && moment.directory.known(shard).leader.is_none();
         if stream.is_some() && !has_parking && waits() {
             return sender.send(Err(Failure::of(FailureKind::Overloaded)));
         }
-        if let Err(kind) = self.take_place(shard, &request) {
+        if let Err(kind) = self.take_place(shard, &request, of_placed) {
             return sender.send(Err(Failure::of(kind)));
         }
         if let more @ 1.. = request.operations() - 1 {
@@ -251,6 +235,8 @@ impl Calls {
             waits_since: moment.now,
             lost_at: Instant::MAX,
             resends: 0,
+            detours: 0,
+            has_link_failed: false,
             refused_by: None,
             retry_at: moment.now,
         });
@@ -266,15 +252,24 @@ impl Calls {
         }
     }
 
-    /// Counts a new call towards `calls_max`, and towards the share of its created keyspace, or refuses it.
-    fn take_place(&mut self, shard: ShardId, request: &Request) -> Result<(), FailureKind> {
+    /// Counts a new call towards `calls_max`, and towards the share of its group, or refuses it.
+    /// `of_placed` is the number of calls to its shard, if that is placed.
+    fn take_place(
+        &mut self,
+        shard: ShardId,
+        request: &Request,
+        of_placed: Option<usize>,
+    ) -> Result<(), FailureKind> {
         let (calls_max, operations) = (self.config.limits.calls_max, request.operations());
         let reserve = if request.is_renewal() { calls_max.div_ceil(8) } else { 0 };
         let free = (calls_max + reserve).saturating_sub(self.count);
         // A shard's batches take as much as they leave, so that one without a leader blocks no other.
         let is_over_share =
             operations > 1 && self.batched_total + self.batched.get(&shard).unwrap_or(&0) >= free;
-        if free == 0 || is_over_share {
+        if free == 0
+            || is_over_share
+            || of_placed.is_some_and(|own| !Share::THREE_QUARTERS.admits(own, 1, free))
+        {
             return Err(FailureKind::Overloaded);
         }
         if shard.0 >= self.config.layout.groups() {
@@ -282,6 +277,9 @@ impl Calls {
             if !Share::THREE_QUARTERS.admits(*own, 1, free) {
                 return Err(FailureKind::Overloaded);
             }
+            *own += 1;
+        }
+        if let Some(own) = self.native.get_mut(shard.0 as usize) {
             *own += 1;
         }
         self.count += 1;
@@ -306,9 +304,11 @@ impl Calls {
     }
 
     /// Whether a new call may wait for a leader. Unsent calls may take at most half of `calls_max`: otherwise
-    /// shards without a leader would block calls to the other shards.
-    fn has_parking(&self) -> bool {
-        self.count - self.sent.len() < self.config.limits.calls_max.div_ceil(2)
+    /// shards without a leader would block calls to the other shards. A placed shard with few calls gets a
+    /// part of the third quarter, so that it can change its leader while others have no quorum.
+    fn has_parking(&self, of_placed: Option<usize>) -> bool {
+        let (unsent, calls_max) = (self.count - self.sent.len(), self.config.limits.calls_max);
+        unsent < calls_max.div_ceil(2) || of_placed.is_some_and(|own| unsent + 4 * own < calls_max / 4 * 3)
     }
 
     /// Prefetches these calls into the CPU cache before their answers are handled, so that their cache misses
@@ -327,13 +327,14 @@ impl Calls {
             return;
         }
         let Some(mut pending) = self.sent.remove(&reply.id.number) else { return };
-        let is_unknown =
-            matches!(&reply.outcome, Err(failure) if failure.kind == FailureKind::OutcomeUnknown);
-        let is_unproposed =
-            matches!(&reply.outcome, Err(failure) if failure.kind == FailureKind::NotProposed);
-        if is_unknown {
+        let failure = reply.outcome.as_ref().err().map(|failure| failure.kind);
+        let needs_other_holder = matches!(failure, Some(FailureKind::NotProposed | FailureKind::Damaged))
+            && is_stale_read(&pending.request)
+            && moment.directory.placed(pending.shard).is_some();
+        if failure == Some(FailureKind::OutcomeUnknown) {
             self.lost(pending, moment, out);
-        } else if is_unproposed {
+        } else if failure == Some(FailureKind::NotProposed) || needs_other_holder {
+            pending.detours += u32::from(needs_other_holder);
             self.unproposed(pending, moment, out);
         } else {
             if let Some(member) = pending.member.take() {
@@ -362,6 +363,7 @@ impl Calls {
                 self.lost(pending, moment, out);
                 continue;
             }
+            pending.has_link_failed = true;
             pending.lost_at = pending.lost_at.min(lost_at);
             self.attention_at = self.attention_at.min(lost_at);
             self.sent.insert(number, pending);
@@ -373,6 +375,7 @@ impl Calls {
     pub(crate) fn link_up(&mut self, node: NodeId, now: Instant) {
         for number in self.sent_where(|pending| pending.to == node && !self.may_resend(pending)) {
             let Some(pending) = self.sent.get_mut(&number) else { continue };
+            pending.has_link_failed = true;
             pending.lost_at = pending.lost_at.min(now + 3 * self.config.times.election());
             self.attention_at = self.attention_at.min(pending.lost_at);
         }
@@ -404,8 +407,12 @@ impl Calls {
     /// Handles the end of a term for the calls that other nodes have not answered. A change that is not in
     /// the log goes to the new leader. For any other call, only the old leader has the answer. It will send
     /// it if it has handed over. If it was voted out, it gets T / 4, in case that only its disk is stalled.
+    ///
+    /// A node without a vote may not know of a handover. So with placement, an old leader that is present
+    /// gets 2 T, and one that has succeeded itself, as for an arriving replica, any time.
     pub(crate) fn term_ended(&mut self, end: &TermEnd, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        let (own, lost_at) = (self.config.node(), moment.now + self.config.times.election() / 4);
+        let (own, election, directory) = (self.config.node(), self.config.times.election(), moment.directory);
+        let announced = directory.placed(end.shard).map(|placed| placed.handed_over);
         let is_affected =
             |it: &Pending| it.shard == end.shard && it.to != own && end.terms.contains(&it.term);
         for number in self.sent_where(is_affected) {
@@ -414,9 +421,12 @@ impl Calls {
                 self.unproposed(pending, moment, out);
                 continue;
             }
-            if pending.term != end.handed_over {
-                pending.lost_at = lost_at;
-                self.attention_at = self.attention_at.min(lost_at);
+            let is_handed_over = pending.term == end.handed_over || Some(pending.term) == announced;
+            let is_present = directory.is_present(pending.to) && !pending.has_link_failed;
+            let still_leads = is_present && directory.known(end.shard).leader == Some(pending.to);
+            if !is_handed_over && !still_leads {
+                pending.lost_at = moment.now + if is_present { 2 * election } else { election / 4 };
+                self.attention_at = self.attention_at.min(pending.lost_at);
             }
             self.sent.insert(number, pending);
         }
@@ -506,7 +516,7 @@ impl Calls {
         }
     }
 
-    /// The destination of a call: the leader, or this node for a stale read. In a stream, stale reads also go
+    /// The destination of a call: the leader, or a holder for a stale read. In a stream, stale reads also go
     /// to the leader if it is known: each change of the destination would wait for all calls in flight.
     fn target(&self, pending: &Pending, moment: &Moment<'_>) -> Option<(NodeId, Option<Term>)> {
         let known = moment.directory.known(pending.shard);
@@ -517,7 +527,9 @@ impl Calls {
             Request::Query { consistency: Consistency::Stale, .. } => {
                 let is_anywhere = self.config.planted.is(PlantedBug::ReadServedByAnyNode);
                 let in_stream = if pending.member.is_some() && !is_anywhere { to_leader } else { None };
-                Some(in_stream.map_or((self.config.node(), None), |(leader, _)| (leader, None)))
+                let attempt = pending.detours + pending.resends;
+                let holder = || moment.directory.reader(pending.shard, self.config.node(), attempt);
+                Some((in_stream.map(|(leader, _)| leader).or_else(holder)?, None))
             }
             Request::Query { consistency: Consistency::Linearizable, .. }
             | Request::Command(_)
@@ -547,6 +559,7 @@ impl Calls {
             request: pending.request.clone(),
         };
         pending.to = to;
+        pending.has_link_failed = false;
         // A stale read names no term. In a stream it still ends with the term of the leader that it went to.
         let known_term = || order.map(|_| moment.directory.known(pending.shard).term);
         pending.term = term.or_else(known_term).unwrap_or_default();
@@ -577,9 +590,11 @@ impl Calls {
     }
 
     fn unpark(&mut self, shard: ShardId, moment: &Moment<'_>, out: &mut Vec<Sending>) {
-        let has_local_read =
-            || self.parked.get(&shard).into_iter().flatten().any(|held| held.is_local_read());
-        if moment.directory.known(shard).leader.is_none() && !has_local_read() {
+        let is_placed = moment.directory.placed(shard).is_some();
+        let needs_no_leader =
+            |held: &Held| held.is_local_read() || (is_placed && is_stale_read(&held.request));
+        let has_sendable = || self.parked.get(&shard).into_iter().flatten().any(needs_no_leader);
+        if moment.directory.known(shard).leader.is_none() && !has_sendable() {
             return;
         }
         let parked = self.parked.remove(&shard).unwrap_or_default();
@@ -684,6 +699,9 @@ impl Calls {
     fn finish(&mut self, pending: Held, outcome: Outcome) {
         assert!(self.count > 0, "finished a call that was not counted");
         self.count -= 1;
+        if let Some(own) = self.native.get_mut(pending.shard.0 as usize) {
+            *own -= 1;
+        }
         if let more @ 1.. = pending.request.operations() - 1 {
             *self.batched.entry(pending.shard).or_default() -= more;
             self.batched_total -= more;
@@ -703,64 +721,6 @@ impl Calls {
         };
         pending.sender.send(outcome);
     }
-}
-
-impl Pending {
-    /// Whether it reads this node's replica of the etcd keyspace, which needs no leader.
-    fn is_local_read(&self) -> bool {
-        is_local_read(&self.request)
-    }
-
-    /// Whether the call can safely be resent: it is a read, or the state machine deduplicates it by its id.
-    fn may_be_sent_again(&self, config: &Config) -> bool {
-        match &self.request {
-            Request::Query { .. } | Request::Members | Request::Witnessed(_) => true,
-            // A read of the local replica cannot be lost, and may take long.
-            Request::Ordered(request) => matches!(**request, etcd::Request::Leader(_)),
-            Request::Command(Command::Write { id, .. } | Command::Batch { id, .. }) => {
-                id.is_some() || config.planted.is(PlantedBug::ResentWithoutAnswer)
-            }
-            Request::Command(Command::EnterEpoch(_)) => true,
-            Request::Command(
-                Command::OpenSession { .. }
-                | Command::KeepAlive { .. }
-                | Command::CloseSession { .. }
-                | Command::Expire { .. }
-                | Command::Advance { .. }
-                | Command::Free { .. },
-            )
-            | Request::Transfer { .. } => false,
-        }
-    }
-
-    /// Whether the call may be sent there: not at once to the node that has just refused it.
-    fn may_go_to(&self, target: (NodeId, Term), now: Instant) -> bool {
-        self.refused_by != Some(target) || now >= self.retry_at
-    }
-
-    /// The time at which the answer is late or the deadline is reached.
-    fn attention_at(&self, resend_after: Duration) -> Instant {
-        // Exponential backoff: resends must not overload a slow node further.
-        let timeout = resend_after * (1 << self.resends.min(6));
-        self.deadline.min(self.lost_at).min(self.waits_since + timeout)
-    }
-
-    /// Whether an unsent call is to be dropped: its caller is gone, or no leader was found in time.
-    fn is_abandoned(&self, now: Instant) -> bool {
-        !self.sender.is_awaited() || now >= self.no_leader_at
-    }
-}
-
-/// The time at which a call fails with NO_LEADER. It is a tenth of the call's timeout before the deadline, at
-/// most 200 ms or the 4 % by which a client may overstate it, so that the caller still receives the answer.
-/// Calls are checked at ticks, up to two ticks apart, so it is also at least three ticks before the deadline,
-/// but never in the first half of the timeout.
-fn no_leader_at(now: Instant, deadline: Instant, tick: Duration) -> Instant {
-    const EARLY_MAX: Duration = Duration::from_millis(200);
-    let wait = deadline.since(now);
-    let early = (wait / 10).min(EARLY_MAX.max(wait / 25)).max((3 * tick).min(wait / 2));
-    assert!(early <= wait, "NO_LEADER {early:?} before the end of a timeout of {wait:?}");
-    now + (wait - early)
 }
 
 #[cfg(all(test, debug_assertions))]

@@ -41,6 +41,11 @@ pub struct TermEnd {
 }
 
 impl TermEnd {
+    /// The end of terms on a node without the log. Any change may be applied.
+    pub(super) fn announced(shard: ShardId, terms: Range<Term>, handed_over: Term) -> Self {
+        Self { shard, terms, handed_over, listed_since: Instant::MAX, listed: BTreeMap::new() }
+    }
+
     /// Whether a change that was sent at this time, in one of the terms, is certainly never applied.
     pub(crate) fn lacks(&self, request: &Request, sent_at: Instant) -> bool {
         let mut data = Vec::new();
@@ -73,7 +78,7 @@ pub(crate) struct Arrivals {
     /// The term of the last committed entry.
     committed_term: Term,
     /// The last term that ended with a transfer of leadership.
-    handed_over: Term,
+    pub(crate) handed_over: Term,
 }
 
 impl Arrivals {

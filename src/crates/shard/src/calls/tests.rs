@@ -8,7 +8,7 @@ use bytes::Bytes;
 use distribkv_base::ids::{Revision, Sequence, SessionId};
 use distribkv_base::planted::Planted;
 use distribkv_env::signal::answer;
-use distribkv_state::kv::{Answer, Query, Refusal, RequestId, Write};
+use distribkv_state::kv::{Answer, Command, Query, Refusal, RequestId, Write};
 
 use super::*;
 use crate::calls::directory::{LeaderUpdate, ShardLeader};

@@ -51,6 +51,18 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
         self.follow(admission);
     }
 
+    /// Ends every call, because the replica is deleted. Those that are not in the log go to another holder.
+    pub(super) fn end_all(&mut self) {
+        let Self { cx, service, .. } = self;
+        self.proposals.abandon(cx);
+        self.transfers.abandon(cx);
+        service.refuse_all(cx);
+        cx.refuse_queued(Streams::close_all);
+        let mut queued = self.throttle.take_queued();
+        queued.extend(std::iter::from_fn(|| service.next_prepared(true, cx)));
+        cx.refuse_queued(|_| queued);
+    }
+
     fn throttle(&mut self) -> &mut Throttle {
         self.throttle.is_window_full =
             self.storage.has_light_neighbour() && self.cx.raft.uncommitted_bytes() >= SHARED_BYTES_MAX;
@@ -170,7 +182,14 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
 
     /// Returns the reason if the state of this replica must not be read now, even by a stale read.
     fn stale_refusal(&self, config: &Config) -> Option<FailureKind> {
-        if self.is_damaged || self.is_incomplete() {
+        // A node needs its policy to serve shards while the system group has no leader. The reader of the
+        // policy checks that a replica without a vote has caught up before.
+        let is_checked_by_reader = || {
+            self.service.kind() == GroupKind::System
+                && self.cx.raft.standing() == Standing::Whole
+                && config.members.get().placement().is_some()
+        };
+        if self.is_damaged || (self.is_incomplete() && !is_checked_by_reader()) {
             return Some(FailureKind::Damaged);
         }
         // The read is retried until the replay ends, unless the replay waits for disk space. An outdated

@@ -110,14 +110,30 @@ impl Proposals {
     /// Handles the loss of leadership. The next leader may still commit the pending changes. Callers that
     /// may resend, and those in a stream, are informed at once that the outcome is unknown. Any other
     /// caller waits until its change or an entry of a later term is applied.
-    pub(crate) fn deposed(&mut self, revision: Revision, cx: &mut Context<'_, '_>) {
+    ///
+    /// Each move of a shard ends a term. So with placement a stream waits too, unless the quorum is lost.
+    pub(crate) fn deposed(&mut self, led: Term, revision: Revision, cx: &mut Context<'_, '_>) {
         if cx.turn.config.planted.is(PlantedBug::ReplyFromDeposedLeader) {
             invent_answers(self.take_where(|_| true), revision, cx);
         }
-        for caller in self.take_where(|caller| caller.may_resend || caller.stream.is_some()) {
+        let streams_wait = cx.raft.term() > led && cx.turn.config.members.get().placement().is_some();
+        for caller in
+            self.take_where(|caller| caller.may_resend || (caller.stream.is_some() && !streams_wait))
+        {
             cx.fail(&caller, FailureKind::OutcomeUnknown);
         }
         cx.refuse_queued(Streams::close_all);
+    }
+
+    /// Handles the deletion of the replica. The other holders may have the entries.
+    pub(crate) fn abandon(&mut self, cx: &mut Context<'_, '_>) {
+        let mut kind = FailureKind::OutcomeUnknown;
+        if cx.turn.config.planted.is(PlantedBug::DeletedReplicaDeniesProposal) {
+            kind = FailureKind::NotProposed;
+        }
+        for caller in self.take_where(|_| true) {
+            cx.fail(&caller, kind);
+        }
     }
 
     /// Drops the callers whose deadline has passed.

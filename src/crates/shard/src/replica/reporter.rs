@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{Index, ShardId};
+use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::Instant;
 use distribkv_raft::{Message, Raft, Role, Standing};
 
@@ -31,6 +31,15 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn new(group: GroupKind) -> Self {
         Self { is_read_on_followers: group != GroupKind::Hashed, ..Self::default() }
+    }
+
+    pub(crate) fn is_serving(&self) -> bool {
+        self.leader.is_serving
+    }
+
+    /// The last term that has ended with a transfer of leadership.
+    pub(crate) fn handed_over(&self) -> Term {
+        self.arrivals.handed_over
     }
 
     /// Inspects the message of a peer.
@@ -75,12 +84,21 @@ impl Reporter {
         }
     }
 
-    /// Asks the leader to slow the writers, if this follower is a late voter and is not recovering.
+    /// Whether clients read this replica, although placement gives its member no vote in the group.
+    fn serves_without_vote(&self, raft: &Raft, turn: &Turn<'_>) -> bool {
+        let catalog = turn.config.members.get();
+        self.is_read_on_followers
+            && !self.lag.is_filling(raft)
+            && catalog.placement().is_some()
+            && catalog.full_members().any(|node| node == raft.id())
+    }
+
+    /// Asks the leader to slow the writers, if this follower is late, is not recovering, and votes or serves.
     fn send_lag(&mut self, shard: ShardId, lag: Duration, raft: &Raft, turn: &mut Turn<'_>) {
         let is_due = lag > LAG_MAX
             && turn.now.since(self.lag_sent_at) >= INTERVAL
             && raft.standing() == Standing::Whole
-            && raft.is_voter();
+            && (raft.is_voter() || self.serves_without_vote(raft, turn));
         if is_due && let Some(leader) = raft.leader().filter(|leader| *leader != raft.id()) {
             self.lag_sent_at = turn.now;
             turn.out.parcels.push((leader, Parcel::ApplyLag(ApplyLag { shard, from: raft.id(), lag })));

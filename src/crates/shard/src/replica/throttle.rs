@@ -114,6 +114,11 @@ impl Throttle {
         Some(if is_expired { Admission::Refused(call) } else { Admission::Now(call) })
     }
 
+    pub(crate) fn take_queued(&mut self) -> Vec<Call> {
+        self.queued_cost = 0;
+        self.queue.drain(..).map(|(call, _)| call).collect()
+    }
+
     /// Counts a cost, unless the rate has no room for it yet.
     fn take(&mut self, cost: u64, now: Instant) -> bool {
         if now.since(self.since) >= INTERVAL {

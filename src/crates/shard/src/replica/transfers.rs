@@ -39,6 +39,13 @@ impl Transfers {
         }
     }
 
+    /// Handles the deletion of the replica: the callers ask the current leader.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_, '_>) {
+        for transfer in self.0.drain(..) {
+            cx.fail(&transfer.caller, FailureKind::NotProposed);
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -6,7 +6,7 @@
 //! - Short replies are always accepted. Their number is limited, because the number of calls in flight is. A
 //!   long reply that does not fit is returned, and the caller replaces it by a short one.
 //! - If one group has most of a full queue, the others get half of the limit in addition.
-//! - Renewals get three quarters of the limit in addition.
+//! - Renewals and signs of life get three quarters of the limit in addition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
@@ -82,7 +82,10 @@ impl<P: Ord + Copy> Outbox<P> {
         let weight = parcel.weight();
         let is_short_reply = matches!(&parcel, Parcel::Reply(reply) if weight <= short_bytes(reply));
         let excess = (queue.bytes + weight).saturating_sub(self.bytes_max);
-        let is_renewal = || matches!(&parcel, Parcel::Call(call) if call.request.is_renewal());
+        let is_renewal = || match &parcel {
+            Parcel::Call(call) => call.request.is_renewal(),
+            other => matches!(other, Parcel::Sign(_)),
+        };
         let fits = excess == 0
             || is_short_reply
             || queue.parcels.is_empty()

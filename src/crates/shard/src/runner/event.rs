@@ -24,6 +24,10 @@ pub(crate) enum Event {
     Presence { node: NodeId, is_present: bool },
     /// Another core needs memory.
     MemoryShort,
+    /// See [`Notice::Announced`].
+    Announced,
+    /// See [`Notice::Posted`].
+    Posted,
     /// The result of reading blocks of a shard's table.
     BlocksRead {
         shard: ShardId,

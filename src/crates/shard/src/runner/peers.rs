@@ -11,9 +11,13 @@ use distribkv_env::signal::Signal;
 
 use super::Runner;
 use super::core::LOG_TARGET;
+use super::event::Event;
+use super::monitoring::duties;
 use crate::admission::{
     Finalization, Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection,
 };
+use crate::members::placement::Announcements;
+use crate::members::placement::Duty;
 use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
@@ -28,7 +32,7 @@ pub(super) struct Offers {
     /// On any core: whether a catalog that was not accepted has been logged.
     has_warned: bool,
     /// On any core: identifies the catalogs of this cluster.
-    recorded: RecordedStarts,
+    pub(super) recorded: RecordedStarts,
 }
 
 impl Offers {
@@ -72,7 +76,20 @@ impl<E: Env> Runner<E> {
 
     /// Shares the records of admission with this core.
     pub fn set_recorded(&self, recorded: RecordedStarts) {
-        self.core.borrow_mut().offers.recorded = recorded;
+        let mut core = self.core.borrow_mut();
+        core.announcer.board = recorded.board.clone();
+        core.offers.recorded = recorded;
+    }
+
+    /// Sets the zone that the node announces.
+    pub fn set_zone(&self, zone: &str) {
+        self.core.borrow_mut().announcer.zone = zone.into();
+    }
+
+    /// The announcements of the nodes that are present. Empty below [`Level::PLACEMENT`].
+    #[must_use]
+    pub fn announced(&self) -> Announcements {
+        self.core.borrow().announcer.board.lock().announced.clone()
     }
 
     /// Raised when a replica of this core has the record of a mirror.
@@ -144,7 +161,7 @@ impl<E: Env> Runner<E> {
 
     /// Sends that parcel to all members, because idle links would send it only with their next frame.
     pub fn announce_finalized(&self) {
-        self.send_to_members(&self.members(), &self.finalized_hint());
+        self.send_to_all(self.members().members.iter(), &self.finalized_hint());
     }
 
     /// Whether the node with this introduction is known to be of this cluster.
@@ -269,20 +286,27 @@ impl<E: Env> Runner<E> {
         }
         // A copy of its own keeps the count of references off the other cores.
         core.config.members.set(Arc::new(catalog.clone()));
+        core.is_part_outdated = true;
+        if before.placement().is_none() && catalog.placement().is_some() {
+            core.enter(Event::Announced);
+        }
         drop(core);
-        self.follow_keyspaces();
+        self.follow_catalog();
         self.wake.raise();
     }
 
-    /// Sends a committed catalog to all other nodes in it.
+    /// Sends a committed catalog to the other nodes in it. With placement, only to those that may lack it.
     pub fn send_members(&self, catalog: &Arc<Catalog>) {
-        self.send_to_members(catalog, &Parcel::Members(Arc::clone(catalog)));
+        let announced = if catalog.placement().is_some() { self.announced() } else { Announcements::new() };
+        let may_lack =
+            |member: &&Member| announced.get(&member.id).is_none_or(|it| it.adopted < catalog.revision);
+        self.send_to_all(catalog.members.iter().filter(may_lack), &Parcel::Members(Arc::clone(catalog)));
     }
 
-    fn send_to_members(&self, catalog: &Catalog, parcel: &Parcel) {
+    fn send_to_all<'a>(&self, members: impl Iterator<Item = &'a Member>, parcel: &Parcel) {
         let mut core = self.core.borrow_mut();
         let own = core.config.node();
-        for member in catalog.members.iter().filter(|member| member.id != own) {
+        for member in members.filter(|member| member.id != own) {
             core.routes.try_link(member.id, parcel.clone());
         }
         self.outgoing.raise();
@@ -301,10 +325,26 @@ impl<E: Env> Runner<E> {
 }
 
 impl<E: Env> Runner<E> {
-    /// The groups that need a leader for this node to be ready and healthy: all but those of created
-    /// keyspaces.
+    /// The groups that need a leader for this node to be ready and healthy: the system group, the etcd
+    /// keyspace, and the shards that stay on this node.
     pub fn required_groups(&self) -> impl Iterator<Item = ShardId> + use<E> {
-        (0..self.core.borrow().config.layout.groups()).map(ShardId)
+        let core = self.core.borrow();
+        let duty = duties(&core);
+        (0..core.config.layout.groups()).map(ShardId).filter(move |group| duty(*group).is_required)
+    }
+
+    /// What the adopted catalog expects of this node in a group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn duty(&self, group: ShardId) -> Duty {
+        duties(&self.core.borrow())(group)
+    }
+
+    /// The id of a replica of this core. It changes if the replica loses entries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replica_id(&self, group: ShardId) -> Option<u64> {
+        self.core.borrow().shards.get(group).map(|replica| replica.id().0)
     }
 
     /// Whether a parcel is for an additional group.

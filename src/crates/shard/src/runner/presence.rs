@@ -56,9 +56,13 @@ impl Presence {
     pub(super) fn tick(&mut self, now: Instant, out: &mut Vec<Notice>) -> bool {
         let silent = self.peers.extract_if(.., |_, peer| peer.silent_at <= now);
         out.extend(silent.map(|(node, _)| Notice::Presence { node, is_present: false }));
-        let (is_due, interval) = (self.send_at <= now, self.interval.as_micros() as u64);
+        let (is_due, interval) = (self.are_signs_due(now), self.interval.as_micros() as u64);
         self.send_at = Instant((now.0 / interval + 1) * interval);
         is_due
+    }
+
+    pub(super) fn are_signs_due(&self, now: Instant) -> bool {
+        self.send_at <= now
     }
 
     /// The time at which [`Self::tick`] is needed.

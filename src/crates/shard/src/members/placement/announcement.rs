@@ -6,7 +6,7 @@ use std::sync::Arc;
 use distribkv_base::ids::{NodeId, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
-pub const ZONE_BYTES_MAX: usize = 63;
+pub use crate::config::{ZONE_BYTES_MAX, is_valid_zone};
 
 /// The latest announcement of each node that is present, including the own one.
 pub type Announcements = BTreeMap<NodeId, Arc<Announcement>>;
@@ -28,6 +28,8 @@ pub struct Announcement {
 pub struct LedShard {
     pub shard: ShardId,
     pub term: Term,
+    /// Whether the leader of the previous term has transferred its leadership. It still answers its calls.
+    pub is_handed_over: bool,
     /// The approximate size of its tables.
     pub bytes: u64,
 }
@@ -47,10 +49,4 @@ impl Site {
     pub fn is_valid(&self) -> bool {
         is_valid_zone(&self.zone) && (1..=u32::from(u16::MAX)).contains(&self.lanes)
     }
-}
-
-/// Whether a text has only the characters of a Kubernetes label, and at most [`ZONE_BYTES_MAX`] of them.
-#[must_use]
-pub fn is_valid_zone(zone: &str) -> bool {
-    zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
 }

@@ -20,6 +20,7 @@
 mod damage;
 mod entry_memory;
 mod idle;
+mod placed;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,7 @@ use super::log_writer::{LogWriter, is_large, own_entries};
 use super::replication_timer::ReplicationTimer;
 use super::reporter::Reporter;
 use super::sleep::Sleep;
-use super::start::{Recovered, ReplicaStart, Unreadable, low_word};
+use super::start::{Recovered, ReplicaStart, Unreadable, awaits_catalog, low_word};
 use super::throttle::Throttle;
 use crate::counters::RaftCounters;
 use crate::fair_queue::{Account, Cost};
@@ -193,6 +194,12 @@ impl<E: Env> Replica<E> {
                 }
                 own_entries(entries);
             }
+            raft::Body::Configuration(offered)
+                if self.service.kind() == GroupKind::Hashed
+                    && awaits_catalog(&self.raft, offered, turn.config) =>
+            {
+                return;
+            }
             raft::Body::EntriesReply(copied) => own_entries(&mut copied.entries),
             raft::Body::TermTold { request: Raft::STAY_REQUEST } => self.balance.stay(message.from),
             _ => self.leaderless.observe(&message, &self.raft),
@@ -210,6 +217,9 @@ impl<E: Env> Replica<E> {
     /// Sets the nodes that the group should have.
     pub(crate) fn set_target(&mut self, members: &Catalog) {
         super::start::set_target(&mut self.raft, self.shard, members);
+        if members.placement().is_some() {
+            self.balance.end_rest();
+        }
         self.disturb();
     }
 
@@ -375,9 +385,9 @@ impl<E: Env> Replica<E> {
         let leads = self.raft.role() == Role::Leader;
         let led_term = leads.then(|| self.raft.term());
         if led_term != self.led_term {
-            if self.led_term.is_some() {
+            if let Some(term) = self.led_term {
                 let ReplicaCalls { mut cx, service, proposals, .. } = self.calls(turn);
-                proposals.deposed(service.state().revision(), &mut cx);
+                proposals.deposed(term, service.state().revision(), &mut cx);
             }
             // The first leader of a shard is arbitrary, so its election does not delay balancing.
             if self.raft.last_index() > Index(1) {
@@ -765,6 +775,15 @@ impl<E: Env> Replica<E> {
     /// Whether it began without a vote, and has not caught up since the start.
     pub(crate) fn is_filling(&self) -> bool {
         self.reporter.lag.is_filling(&self.raft)
+    }
+
+    /// Whether it has had a vote since the start.
+    pub(crate) fn was_voter(&self) -> bool {
+        self.reporter.lag.was_voter
+    }
+
+    pub(crate) fn id(&self) -> distribkv_raft::ReplicaId {
+        self.raft.replica_id()
     }
 
     /// Whether a peer has offered it a table that it needs.

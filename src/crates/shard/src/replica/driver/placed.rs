@@ -1,0 +1,29 @@
+//! The replica of a shard that not all nodes hold: its announcement, and its departure.
+
+use distribkv_env::Env;
+
+use super::Replica;
+use crate::calls::directory::{LeaderUpdate, ShardLeader};
+use crate::members::placement::LedShard;
+use crate::route::place::GroupKind;
+use crate::turn::{Notice, Turn};
+
+impl<E: Env> Replica<E> {
+    /// Its announcement, if it leads a native shard with a quorum.
+    pub(crate) fn led_shard(&self) -> Option<LedShard> {
+        let term = self.led_term?;
+        (self.service.kind() == GroupKind::Hashed && self.reporter.is_serving()).then(|| LedShard {
+            shard: self.shard,
+            term,
+            is_handed_over: self.reporter.handed_over().next() == term,
+            bytes: self.storage.with(self.service.state()).table_bytes(),
+        })
+    }
+
+    /// Ends all calls, and withdraws its reports to the cores. It must not be driven afterwards.
+    pub(crate) fn dismiss(&mut self, turn: &mut Turn<'_>) {
+        self.calls(turn).end_all();
+        turn.out.news.push(LeaderUpdate { shard: self.shard, known: ShardLeader::default() });
+        turn.out.notices.push(Notice::Lag { shard: self.shard, is_lagging: false });
+    }
+}

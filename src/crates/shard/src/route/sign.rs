@@ -1,0 +1,96 @@
+//! The sign of life from level 2 on. It has the sender's announcement until the receiver acknowledges that.
+//!
+//! ```text
+//! sign      from u32 | version | received: version | present u8 (0, 1) [ content ]
+//! version   incarnation u64 | number u64
+//! content   length u32 | zone | lanes u32 | is_spread u8 | adopted u64 | room_bytes u64
+//!           | count u32 | count × { shard u32 | term u64 | is_handed_over u8 | bytes u64 }
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use distribkv_base::codec::{self, Sink as _};
+use distribkv_base::ids::{NodeId, ShardId, Term};
+
+use crate::members::placement::{Announcement, LedShard, Site};
+use crate::route::codec::DecodeError;
+
+type Reader = codec::Reader<Bytes, DecodeError>;
+
+/// A message to the core of the system group: the node runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sign {
+    pub from: NodeId,
+    /// The version of the sender's announcement.
+    pub version: Version,
+    /// The version that the sender has of the receiver's announcement.
+    pub received: Version,
+    pub announcement: Option<Arc<Announcement>>,
+}
+
+/// Orders the announcements of one data directory. The default stands for none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version {
+    pub incarnation: u64,
+    pub number: u64,
+}
+
+impl Sign {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.u32(self.from.0);
+        for version in [self.version, self.received] {
+            out.u64(version.incarnation);
+            out.u64(version.number);
+        }
+        out.option(self.announcement.as_deref(), encode_announcement);
+    }
+
+    pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
+        let sign = Self {
+            from: NodeId(reader.u32()?),
+            version: Version { incarnation: reader.u64()?, number: reader.u64()? },
+            received: Version { incarnation: reader.u64()?, number: reader.u64()? },
+            announcement: reader.option(decode_announcement)?.map(Arc::new),
+        };
+        reader.end()?;
+        Ok(sign)
+    }
+}
+
+fn encode_announcement(out: &mut Vec<u8>, Announcement { site, adopted, room_bytes, leads }: &Announcement) {
+    out.blob(site.zone.as_bytes());
+    out.u32(site.lanes);
+    out.flag(site.is_spread);
+    out.u64(*adopted);
+    out.u64(*room_bytes);
+    out.list(leads, |out, led| {
+        out.u32(led.shard.0);
+        out.u64(led.term.0);
+        out.flag(led.is_handed_over);
+        out.u64(led.bytes);
+    });
+}
+
+fn decode_announcement(reader: &mut Reader) -> Result<Announcement, DecodeError> {
+    let zone = String::from_utf8_lossy(&reader.blob()?).into_owned();
+    let site = Site { zone, lanes: reader.u32()?, is_spread: reader.flag()? };
+    if !site.is_valid() {
+        return Err(DecodeError::Unknown { field: "zone or lanes", value: site.lanes.into() });
+    }
+    Ok(Announcement {
+        site,
+        adopted: reader.u64()?,
+        room_bytes: reader.u64()?,
+        leads: reader.list(decode_led)?,
+    })
+}
+
+fn decode_led(reader: &mut Reader) -> Result<LedShard, DecodeError> {
+    Ok(LedShard {
+        shard: ShardId(reader.u32()?),
+        term: Term(reader.u64()?),
+        is_handed_over: reader.flag()?,
+        bytes: reader.u64()?,
+    })
+}
