@@ -11,11 +11,12 @@ use crate::processes::{Cluster, Node, get, put};
 use crate::shard_batch::shard_batch;
 
 /// The methods that any user may call. An empty Alarm request lists the alarms.
-const FOR_USERS: [&str; 11] = [
+const FOR_USERS: [&str; 12] = [
     "Cluster/ArchiverDetails",
     "Cluster/Archivers",
     "Cluster/Features",
     "Cluster/Members",
+    "Cluster/Placement",
     "Cluster/Problems",
     "Cluster/Status",
     "Cluster/Shards",

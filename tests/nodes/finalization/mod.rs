@@ -113,7 +113,7 @@ async fn a_backup_of_the_previous_release_restores_only_its_features() {
     assert!(!cluster.backup_has_groups(1).await, "the instance alone is no data");
     sample::grant(cluster.node(1), 1).await;
     assert!(cluster.backup_has_groups(1).await, "a lease alone is data");
-    cluster.kvctl("status").await.assert_prints(&["so ordered-session-ends are off"]);
+    cluster.kvctl("status").await.assert_prints(&["so ordered-session-ends, placement are off"]);
     cluster.kvctl("cluster finalize").await.assert_prints(&[&FEATURES.join(",")]);
     assert_level(&cluster, Level::LATEST).await;
 }

@@ -19,6 +19,7 @@ pub mod increment;
 pub mod keyspace;
 pub mod member;
 pub mod mirror;
+pub mod placement;
 pub mod put;
 pub mod role;
 pub mod scan;
@@ -70,6 +71,7 @@ pub enum Command {
     Archive(ArchiveCommand),
     #[command(subcommand)]
     Member(member::args::MemberCommand),
+    Placement(placement::Args),
     #[command(subcommand)]
     Keyspace(keyspace::args::KeyspaceCommand),
     #[command(subcommand)]
@@ -130,6 +132,7 @@ impl Command {
             Self::Archive(ArchiveCommand::Run(args)) => archive::run(context, args).await,
             Self::Archive(ArchiveCommand::Forget { url }) => archive::forget(context, url).await,
             Self::Member(args) => member::run(context, args).await,
+            Self::Placement(args) => placement::run(context, args).await,
             Self::Keyspace(args) => keyspace::run(context, args).await,
             Self::Cluster(args) => cluster::run(context, args).await,
             Self::Auth(args) => auth::run(context, args).await,

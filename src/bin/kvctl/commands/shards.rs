@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
-use crate::shared::table::Table;
+use crate::shared::table::{Table, list_of};
 
 /// Prints the routing table: slots, leaders, voters
 #[derive(Debug, clap::Args)]
@@ -43,12 +43,4 @@ fn json_of_shards(response: &v1::ShardsResponse) -> Value {
     });
     let nodes = response.nodes.iter().map(|node| json!({"node": node.node_id, "address": node.address}));
     json!({"shards": shards.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>()})
-}
-
-/// Ids separated by commas, or "-".
-fn list_of(ids: &[u32]) -> String {
-    if ids.is_empty() {
-        return "-".to_owned();
-    }
-    ids.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
 }

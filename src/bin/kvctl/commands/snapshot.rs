@@ -13,7 +13,8 @@ use crate::shared::values::ShardName;
 ///
 /// A table replaces the older part of the log, so a node with a recent one starts faster. Nodes write
 /// tables by themselves; this command requests them immediately. It asks every node in --endpoints, and
-/// prints one line for each. The exit status is 1 if one of them failed.
+/// prints one line for each. The exit status is 1 if one of them failed. A node skips the shards that it
+/// does not hold.
 ///
 /// To save the data in a file, use `kvctl backup`.
 #[derive(Debug, clap::Args)]

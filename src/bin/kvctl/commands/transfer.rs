@@ -1,11 +1,13 @@
 //! `kvctl transfer`.
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_client::ErrorKind;
 use serde_json::json;
 
 use crate::shared::context::Context;
 use crate::shared::failure::{Failure, last_attempt};
 use crate::shared::groups::Groups;
+use crate::shared::table::list_of;
 use crate::shared::values::ShardName;
 
 /// Transfers the leadership of a shard to another node
@@ -22,12 +24,25 @@ pub struct Args {
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let node = args.node.map(NodeId);
     let ShardName::Native(shard) = args.shard else { return transfer_etcd(context, node).await };
-    let leader = context.clerk.transfer(shard, node).await?;
+    let leader = match context.clerk.transfer(shard, node).await {
+        Err(error) if error.kind() == ErrorKind::InvalidRequest => {
+            let advice = advice_for_target(context, shard, node).await.unwrap_or_default();
+            return Err(Failure::Call(format!("{error}{advice}"), error));
+        }
+        outcome => outcome?,
+    };
     let name = leader.map_or_else(|| "unknown".to_owned(), |leader| leader.to_string());
     context.report(
         &format!("ok shard={shard} leader={name}"),
         &json!({"shard": shard.0, "leader": leader.map(|leader| leader.0)}),
     )
+}
+
+/// Names the voters of a shard, if the target is not among them.
+async fn advice_for_target(context: &Context, shard: ShardId, target: Option<NodeId>) -> Option<String> {
+    let (target, table) = (target?, context.clerk.shards().await.ok()?);
+    let voters = &table.shards.get(shard.0 as usize)?.voters;
+    (!voters.contains(&target.0)).then(|| format!("; only nodes {} can lead shard {shard}", list_of(voters)))
 }
 
 /// Transfers the leadership of the etcd keyspace. etcd's call needs a target, so kvctl may choose one.

@@ -23,6 +23,21 @@ impl KeyCounts {
     }
 }
 
+/// Adds up a value of the native shards in the cluster of the first node that has answered. Each shard counts
+/// once, with its newest replica.
+pub fn sum_over_shards(nodes: &[NodeStatus], value: fn(&v1::ReplicaStatus) -> u64) -> u64 {
+    let answered = || nodes.iter().flat_map(|node| &node.status);
+    let cluster = answered().next().map(|status| status.cluster_id);
+    let mut newest = BTreeMap::new();
+    for replica in answered().filter(|it| Some(it.cluster_id) == cluster).flat_map(|it| &it.replicas) {
+        let known = newest.entry(replica.shard).or_insert(replica);
+        if known.applied_index < replica.applied_index {
+            *known = replica;
+        }
+    }
+    newest.into_values().map(value).fold(0, u64::saturating_add)
+}
+
 fn etcd_replica(groups: &[v1::GroupStatus]) -> Option<&v1::ReplicaStatus> {
     groups.iter().find(|group| group.name == ETCD)?.replica.as_ref()
 }

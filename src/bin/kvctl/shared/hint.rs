@@ -11,7 +11,7 @@ use distribkv_client::wire::{etcdserverpb as pb, v1};
 
 use super::context::Context;
 use super::failure::Failure;
-use super::groups::KeyCounts;
+use super::groups::{KeyCounts, sum_over_shards};
 use super::keys::not_found;
 use super::print::note;
 use super::values::{KEYSPACE_VARIABLE, KeyspaceName};
@@ -98,5 +98,13 @@ async fn first_counts(context: &Context) -> Option<KeyCounts> {
         let clerk = context.clerk.clone();
         async move { tokio::try_join!(clerk.status_at(&address), clerk.groups(&address)) }
     };
-    context.first_answer(call).await.map(|(status, groups)| KeyCounts::of(&status, &groups))
+    let (status, groups) = context.first_answer(call).await?;
+    let mut counts = KeyCounts::of(&status, &groups);
+    // The groups have the numbers that follow those of the shards.
+    let shards = groups.iter().filter_map(|group| Some(group.replica.as_ref()?.shard)).min().unwrap_or(0);
+    // With placement, the keys may be in the shards of other nodes.
+    if counts.native == 0 && status.replicas.len() < shards as usize {
+        counts.native = sum_over_shards(&context.statuses().await.ok()?, |replica| replica.keys);
+    }
+    Some(counts)
 }

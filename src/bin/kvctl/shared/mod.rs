@@ -15,6 +15,7 @@ pub mod input;
 pub mod json;
 pub mod keys;
 pub mod partial;
+pub mod placement;
 pub mod print;
 pub mod retries;
 pub mod scan;

@@ -31,6 +31,14 @@ impl Table {
     }
 }
 
+/// Ids separated by commas, or "-".
+pub fn list_of(ids: &[u32]) -> String {
+    if ids.is_empty() {
+        return "-".to_owned();
+    }
+    ids.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
 //! The command line of `kvctl member`. The doc comments are the help texts.
 
 use clap::{Args, Subcommand};
+use distribkv_shard::members::placement::{ZONE_BYTES_MAX, is_valid_zone};
 
 /// Lists, adds, replaces, moves and removes the nodes of the cluster while it serves
 #[derive(Debug, Subcommand)]
@@ -29,10 +30,14 @@ pub enum MemberCommand {
     },
     /// Removes a member, and waits until no group needs it
     ///
-    /// Its process then exits with status 0. A removal that would cost the quorum is refused.
+    /// Its process then exits with status 0. A removal that would cost the quorum is refused. With
+    /// placement, its shards first move to other members.
     Remove {
         /// The name or the id of the member
         member: String,
+        /// Prints the moves that would follow, or the refusal, and changes nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Changes the address of a member; then restart its node at the new address
     ///
@@ -64,6 +69,19 @@ pub struct NewMember {
     /// Waits until the node has started and the change is complete, and shows its progress
     #[arg(long)]
     pub wait: bool,
+    /// The zone in the printed command and in a dry run [default: that of the replaced member]
+    #[arg(long, value_parser = parse_zone)]
+    pub zone: Option<String>,
+    /// Prints the moves that would follow, or the refusal, and changes nothing
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
+}
+
+fn parse_zone(text: &str) -> Result<String, String> {
+    if text.is_empty() || !is_valid_zone(text) {
+        return Err(format!("a zone has 1 to {ZONE_BYTES_MAX} letters, digits, '-', '_' and '.'"));
+    }
+    Ok(text.to_owned())
 }
 
 #[derive(Debug, Args)]

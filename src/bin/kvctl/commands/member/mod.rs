@@ -9,10 +9,11 @@ use distribkv_client::Error;
 use distribkv_client::keyspace::Members;
 use distribkv_client::wire::v1::change_members_request::{Add, Change, Update};
 use distribkv_client::wire::v1::member_info::State;
-use distribkv_client::wire::v1::{MemberInfo, MembersRequest};
+use distribkv_client::wire::v1::{MemberInfo, MembersRequest, PlacementRequest, PlacementResponse};
 
 use crate::shared::context::Context;
 use crate::shared::failure::{Failure, reason_of};
+use crate::shared::placement::{self, output::lists};
 use crate::shared::print::note;
 use args::{MemberCommand, NewMember};
 use output::{Rates, name_of};
@@ -59,8 +60,11 @@ async fn run_command(run: &Run<'_>, command: MemberCommand) -> Result<(), Failur
             run.follow(|it| it.node_id == member.node_id && it.state() != State::Voter).await?;
             run.report("promoted", &run.find(&format!("id={}", member.node_id)).await?, None)
         }
-        MemberCommand::Remove { member } => {
+        MemberCommand::Remove { member, dry_run } => {
             let member = run.find(&member).await?;
+            if dry_run {
+                return run.preview(Change::Remove(member.node_id), "").await;
+            }
             run.change(Change::Remove(member.node_id)).await?;
             run.follow(|it| it.node_id == member.node_id).await?;
             run.report("removed", &member, None)
@@ -108,8 +112,12 @@ impl Run<'_> {
     async fn add(&self, new: NewMember, learner: bool, replaces: u32) -> Result<(), Failure> {
         let add = Add { name: new.name, peer_urls: new.urls.peer_urls, learner, replaces };
         let given_urls = add.peer_urls.join(",");
+        if new.dry_run {
+            return self.preview(Change::Add(add), &self.zone_for(new.zone, replaces).await).await;
+        }
         let (member, all) = self.change(Change::Add(add)).await?;
-        self.report("added", &member, Some(output::start_command(&member, &given_urls, &all)))?;
+        let zone = self.zone_for(new.zone, replaces).await;
+        self.report("added", &member, Some(output::start_command(&member, &given_urls, &zone, &all)))?;
         if self.members.are_unprotected().await.unwrap_or(false) {
             note(
                 "warning: the nodes have no TLS for peers, so any host that reaches them can join as this \
@@ -124,6 +132,41 @@ impl Run<'_> {
             self.report("joined", &self.find(&format!("id={}", member.node_id)).await?, None)?;
         }
         Ok(())
+    }
+
+    /// The zone of a new member: the given one, that of the replaced member, or none.
+    async fn zone_for(&self, given: Option<String>, replaces: u32) -> String {
+        if let Some(zone) = given {
+            return zone;
+        }
+        let placement = self.members.placement(PlacementRequest::default()).await.unwrap_or_default();
+        let replaced = placement.members.iter().find(|member| member.node_id == replaces);
+        let zone = replaced.map(|member| member.zone.clone()).unwrap_or_default();
+        if zone.is_empty() && placement.members.iter().any(|member| !member.zone.is_empty()) {
+            note("warning: other members have a zone, so the new one needs --zone too");
+        }
+        zone
+    }
+
+    async fn preview(&self, change: Change, zone: &str) -> Result<(), Failure> {
+        match self.members.preview(change, zone).await {
+            Ok(response) => placement::print_dry_run(self.context, response),
+            Err(error) if error.is_unknown_call() => Err(Failure::usage(placement::failure_of(error))),
+            Err(error) => Err(placement::failure_of(error)),
+        }
+    }
+
+    /// Waits until placement has taken all shards and votes from these members, or they no longer leave.
+    async fn drain(&self, leaving: &[MemberInfo]) -> Result<(), Failure> {
+        let is_drained = |placement: &PlacementResponse| {
+            let is_listed = |id| placement.shards.iter().chain(&placement.shared).any(|row| lists(row, id));
+            let leaves = |id| placement.members.iter().any(|it| it.node_id == id && it.state == "leaving");
+            !placement.placed || !leaving.iter().any(|it| leaves(it.node_id) && is_listed(it.node_id))
+        };
+        match placement::follow(self.context, is_drained).await {
+            Err(Failure::Call(_, error)) if error.is_unknown_call() => Ok(()),
+            outcome => outcome.map(drop),
+        }
     }
 
     /// The member with this name or id. A leaving member is meant only if no other has its name.
@@ -176,6 +219,9 @@ impl Run<'_> {
             members.retain(&is_pending);
             if members.is_empty() {
                 return Ok(());
+            }
+            if members != last && members.iter().all(|member| member.state() == State::Leaving) {
+                self.drain(&members).await?;
             }
             let now = Instant::now();
             if members != last || members.iter().any(|member| !member.started) {

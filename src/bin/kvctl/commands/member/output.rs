@@ -114,13 +114,14 @@ pub fn json_of(member: &MemberInfo, rates: &Rates) -> Value {
 }
 
 /// The command that starts a new member. It names all voters, because some may be down.
-pub fn start_command(new: &MemberInfo, urls: &str, all: &[MemberInfo]) -> String {
+pub fn start_command(new: &MemberInfo, urls: &str, zone: &str, all: &[MemberInfo]) -> String {
     let voters = all.iter().filter(|it| it.state() == State::Voter);
     let contacts =
         voters.filter_map(|it| it.peer_urls.first()?.rsplit("://").next()).collect::<Vec<_>>().join(",");
     let listeners = listener_flags(urls, all).unwrap_or_default();
     let [name, contacts, urls] = [&new.name, &contacts, urls].map(shell_word);
-    format!("kvserver --name={name} --join={contacts} --initial-advertise-peer-urls={urls}{listeners}")
+    let zone = if zone.is_empty() { String::new() } else { format!(" --zone={}", shell_word(zone)) };
+    format!("kvserver --name={name}{zone} --join={contacts} --initial-advertise-peer-urls={urls}{listeners}")
 }
 
 /// The listeners of a new member, if the others serve clients and peers on separate ports.

@@ -13,6 +13,7 @@ use super::output::text_of_uptime;
 use crate::shared::archivers::{name_of, native_point, newest_reports};
 use crate::shared::context::Context;
 use crate::shared::escape::escape;
+use crate::shared::groups::sum_over_shards;
 
 /// The archivers in a short status, and the points in each of its lines.
 const LINES_MAX: usize = 10;
@@ -33,7 +34,7 @@ impl Archivers {
         let Some(first) = nodes.iter().find_map(|node| node.status.as_ref().ok()) else {
             return Self::default();
         };
-        let bytes = first.replicas.iter().map(|replica| replica.bytes).sum();
+        let bytes = sum_over_shards(nodes, |replica| replica.bytes);
         let mut found = Self { cluster_id: Some(first.cluster_id), ..Self::default() };
         let reports = newest_reports(context, nodes).await.unwrap_or_default();
         for ArchiverDetail { status, native_interval_ms, .. } in reports.archivers {

@@ -2,6 +2,7 @@
 
 mod archivers;
 mod output;
+mod placement;
 mod problems;
 
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use crate::shared::failure::Failure;
 use crate::shared::groups::Groups;
 use crate::shared::print::{Format, note, print};
 use archivers::Archivers;
+use placement::Placement;
 use problems::Problems;
 
 /// The time for which `status` asks again while a leader or a client URL is missing, and its pause between
@@ -26,7 +28,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 /// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
 /// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
 /// archiver, with the age of its last restorable points, and a warning if its backup of the native keys is
-/// overdue.
+/// overdue. With placement, it also gets the number of native keys, and a warning for blocked moves.
 #[derive(Debug, Default, clap::Args)]
 pub struct Args {
     /// Also prints the status of every replica and every lane, and all archived keyspaces
@@ -56,12 +58,14 @@ async fn has_dialed_peer_port(context: &Context, nodes: &[NodeStatus]) -> bool {
 /// negative if a missing leader or port outlasts an ordinary election.
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let until = Instant::now() + ELECTION_WAIT_MAX.min(context.timeout / 5);
-    let (nodes, problems) = loop {
+    let (nodes, problems, placement, has_outage) = loop {
         let nodes = context.statuses().await?;
         let problems = Problems::read(&context.clerk, &nodes).await;
-        let may_improve = problems.has_outage() || has_dialed_peer_port(context, &nodes).await;
+        let placement = Placement::read(context, &nodes).await;
+        let has_outage = problems.has_outage() || placement.iter().any(|it| !it.leaderless().is_empty());
+        let may_improve = has_outage || has_dialed_peer_port(context, &nodes).await;
         if !may_improve || Instant::now() + STATUS_INTERVAL >= until {
-            break (nodes, problems);
+            break (nodes, problems, placement, has_outage);
         }
         tokio::time::sleep(STATUS_INTERVAL).await;
     };
@@ -70,13 +74,18 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let objects = nodes.iter().map(|node| {
         let mut object = output::json_of_status(node, &groups, &problems);
         archivers.add_to(&mut object, node);
+        if let Some(placement) = placement.as_ref().filter(|_| node.status.is_ok()) {
+            object["placement"] = placement.json();
+        }
         object
     });
     context.format.print_rows(&output::table_of_nodes(&nodes, &groups, &problems), objects)?;
     // Scripts count the rows of the table.
     if context.format == Format::Text {
         let of_nodes = problems.epoll_note().into_iter().chain(problems.finalize_note());
-        for text in of_nodes.chain(archivers.notes(args.all)) {
+        for text in
+            of_nodes.chain(placement.iter().flat_map(Placement::notes)).chain(archivers.notes(args.all))
+        {
             note(text);
         }
     }
@@ -97,5 +106,5 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             note(text);
         }
     }
-    if problems.has_outage() || is_too_old { Err(Failure::Negative) } else { Ok(()) }
+    if has_outage || is_too_old { Err(Failure::Negative) } else { Ok(()) }
 }

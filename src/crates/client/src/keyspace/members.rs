@@ -1,4 +1,4 @@
-//! Lists and changes the members of a cluster.
+//! Lists and changes the members of a cluster, and the placement of shards on them.
 
 use super::caller::{Access, Caller};
 use crate::clerk::Clerk;
@@ -49,5 +49,39 @@ impl Members {
         let send =
             |channel, request| async move { MaintenanceClient::new(channel).change_members(request).await };
         self.0.call(Access::Write, v1::ChangeMembersRequest { change: Some(change) }, send).await
+    }
+
+    /// Returns the moves that would follow a change, without making it. `zone` is that of an added member, or
+    /// empty. Needs the role root.
+    ///
+    /// # Errors
+    /// [`Error::ChangeRequest`] has the reason for which the change would be refused.
+    pub async fn preview(&self, change: Change, zone: &str) -> Result<v1::ChangePlacementResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).preview_members(request).await };
+        let change = Some(v1::ChangeMembersRequest { change: Some(change) });
+        self.0.call(Access::Read, v1::PreviewMembersRequest { change, zone: zone.into() }, send).await
+    }
+
+    /// Returns the holders of each shard, and the moves that run or are planned.
+    ///
+    /// # Errors
+    /// No node answered in time, or its version is before 0.6.0. A linearizable request needs a quorum.
+    pub async fn placement(&self, request: v1::PlacementRequest) -> Result<v1::PlacementResponse, Error> {
+        let send = |channel, request| async move { ClusterClient::new(channel).placement(request).await };
+        self.0.call(if request.linearizable { Access::Read } else { Access::StaleRead }, request, send).await
+    }
+
+    /// Sets the number of replicas, or pauses or resumes the moves. Needs the role root.
+    ///
+    /// # Errors
+    /// [`Error::ChangeRequest`] has the reason of a refusal. After [`Error::CheckOutcome`], repeat the call.
+    pub async fn change_placement(
+        &self,
+        request: v1::ChangePlacementRequest,
+    ) -> Result<v1::ChangePlacementResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).change_placement(request).await };
+        self.0.call(if request.dry_run { Access::Read } else { Access::Idempotent }, request, send).await
     }
 }

@@ -36,7 +36,7 @@ impl Requirement {
             | Method::Reflection => Self::Nothing,
             Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems)
-            | Method::Unary(Unary::ClusterArchiverDetails)
+            | Method::Unary(Unary::ClusterArchiverDetails | Unary::ClusterPlacement)
             | Method::Unary(Unary::ClusterArchivers | Unary::ClusterFeatures) => Self::Status,
             Method::Unary(
                 Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch | Unary::ShardBatch,
@@ -48,7 +48,7 @@ impl Requirement {
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
             | Method::Unary(Unary::ExportSettings | Unary::ExportAccounts | Unary::SetCertificate)
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
-            | Method::Unary(Unary::ReportArchiverDetails)
+            | Method::Unary(Unary::ReportArchiverDetails | Unary::ChangePlacement | Unary::PreviewMembers)
             | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
             | Method::Backup
             | Method::BackupShards => Self::Root,
@@ -148,7 +148,7 @@ impl Freshness {
             Method::Unary(Unary::HealthCheck | Unary::HealthList | Unary::ClusterIdentify)
             | Method::Unary(Unary::ClusterStatus | Unary::ClusterShards | Unary::ClusterGroups)
             | Method::Unary(Unary::ClusterMembers | Unary::ClusterProblems | Unary::ListKeyspaces)
-            | Method::Unary(Unary::ClusterArchiverDetails)
+            | Method::Unary(Unary::ClusterArchiverDetails | Unary::ClusterPlacement)
             | Method::Unary(Unary::ListRateLimits | Unary::ClusterArchivers | Unary::ClusterFeatures)
             | Method::HealthWatch
             | Method::Reflection

@@ -380,10 +380,10 @@ async fn serve_unary<E: Env, S: Store>(
     let limit = match method {
         Shard(_) | Batch | ShardBatch | ChangeMembers | ChangeKeyspace | ImportKeys | Mirror => None,
         ReportArchiver | ReportArchiverDetails | ForgetArchiver => None,
-        SetRateLimits | SetCertificate | Finalize => None,
+        SetRateLimits | SetCertificate | Finalize | ChangePlacement | PreviewMembers => None,
         ListKeyspaces | ListRateLimits | ExportSettings | ExportAccounts | Snapshot => Some(deadline),
         ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),
-        ClusterArchivers | ClusterArchiverDetails => Some(deadline),
+        ClusterArchivers | ClusterArchiverDetails | ClusterPlacement => Some(deadline),
         ClusterFeatures | ClusterIdentify | HealthCheck | HealthList => Some(deadline),
     };
     let answering = pin!(native::answer_unary(scope, native, budget, caller, method, message, deadline));

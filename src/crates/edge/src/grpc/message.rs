@@ -61,6 +61,7 @@ enum Shape {
     EtcdOperation,
     EtcdTxn,
     MemberChange,
+    MemberPreview,
     /// Its own fields may be many.
     Flat,
     Other,
@@ -75,6 +76,7 @@ impl Shape {
             id if id == TypeId::of::<v1::TxnRequest>() => Self::Txn,
             id if id == TypeId::of::<etcdserverpb::TxnRequest>() => Self::EtcdTxn,
             id if id == TypeId::of::<v1::ChangeMembersRequest>() => Self::MemberChange,
+            id if id == TypeId::of::<v1::PreviewMembersRequest>() => Self::MemberPreview,
             _ => Self::Other,
         }
     }
@@ -83,6 +85,7 @@ impl Shape {
     fn within(self, tag: u32) -> Self {
         match (self, tag) {
             (Self::Pipeline, 2) | (Self::Batch, 1) | (Self::Txn, THEN | OTHERWISE) => Self::Operation,
+            (Self::MemberPreview, 1) => Self::MemberChange,
             (Self::MemberChange, 1..=4) => Self::Flat,
             (Self::Operation, 5) => Self::Txn,
             (Self::EtcdTxn, SUCCESS | FAILURE) => Self::EtcdOperation,

@@ -1,7 +1,9 @@
 //! `Cluster/Members` and `Maintenance/ChangeMembers`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
 use distribkv_env::Env;
@@ -12,6 +14,7 @@ use super::UnaryCall;
 use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
+use crate::members::placement_view::shard_bytes;
 use crate::members::{MemberError, described, urls_of};
 use crate::scope::source::NodeView;
 
@@ -25,37 +28,53 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             false => store.catalog(),
         };
         self.complete_urls().await;
-        let members = members_of(&described(store, catalog), self.caller, &nodes);
+        let members =
+            members_of(&described(store, catalog), self.caller, &nodes, &shard_bytes(&store.announced()));
         self.encode(&v1::MembersResponse { members, node_id: store.identity().node.0 })
     }
 
     pub(super) async fn change_members(&self, message: RawMessage) -> Result<Bytes, Status> {
-        let (v1::ChangeMembersRequest { change }, _reserved) = message.decode()?;
+        let (request, _reserved) = message.decode()?;
         self.require_operator().await?;
-        let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
-            Requested::Add(add) => Change::Add(Add {
-                name: add.name,
-                peer_urls: add.peer_urls,
-                is_learner: add.learner,
-                replaces: (add.replaces != 0).then_some(NodeId(add.replaces)),
-            }),
-            Requested::Promote(id) => Change::Promote(NodeId(id)),
-            Requested::Remove(id) => Change::Remove(NodeId(id)),
-            Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
-        };
+        let change = change_of(request)?;
         let catalogs = self.catalogs();
         let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
         catalogs.wait_until_adopted(&catalog).await;
-        let members = members_of(&catalog, self.caller, &[]);
+        let members = members_of(&catalog, self.caller, &[], &BTreeMap::new());
         self.encode(&v1::ChangeMembersResponse { node_id: id.0, members })
     }
 }
 
-fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1::MemberInfo> {
+pub(super) fn change_of(request: v1::ChangeMembersRequest) -> Result<Change, Status> {
+    Ok(match request.change.ok_or_else(|| Status::invalid("the request names no change"))? {
+        Requested::Add(add) => Change::Add(Add {
+            name: add.name,
+            peer_urls: add.peer_urls,
+            is_learner: add.learner,
+            replaces: (add.replaces != 0).then_some(NodeId(add.replaces)),
+        }),
+        Requested::Promote(id) => Change::Promote(NodeId(id)),
+        Requested::Remove(id) => Change::Remove(NodeId(id)),
+        Requested::Update(update) => Change::Update(NodeId(update.node_id), update.peer_urls),
+    })
+}
+
+/// `sizes` has the table bytes of the shards.
+fn members_of(
+    catalog: &Catalog,
+    caller: &Caller,
+    nodes: &[NodeView],
+    sizes: &BTreeMap<ShardId, u64>,
+) -> Vec<v1::MemberInfo> {
     let view = |id: NodeId| nodes.iter().find(|node| node.id == id.0);
     let total = |id, metric: Metric| view(id)?.summary.as_ref()?.totals.get(metric.name()).copied();
     let voters = catalog.listed().filter(|member| member.state.may_vote());
-    let bytes_total = voters.filter_map(|voter| total(voter.id, Metric::TableBytes)).max().unwrap_or(0);
+    let remote_bytes = |id| {
+        let remote = sizes.iter().filter(|(shard, _)| !catalog.holds(**shard, id));
+        remote.map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
+    };
+    let with_remote = |id| Some(total(id, Metric::TableBytes)?.saturating_add(remote_bytes(id)));
+    let all_bytes = voters.filter_map(|voter| with_remote(voter.id)).max().unwrap_or(0);
     let info = |member: &Member| {
         let (peer_urls, client_urls) = urls_of(member, caller.client().is_tls);
         // Version 0.1 reports these too, unlike its problems.
@@ -65,6 +84,7 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
         let has_data = member.state.may_vote() && !is_recovering;
         let held = [Metric::TableBytes, Metric::FetchedBytes].map(|metric| total(member.id, metric));
         let bytes_done = if has_data { 0 } else { held.into_iter().flatten().sum() };
+        let bytes_total = all_bytes.saturating_sub(remote_bytes(member.id));
         // Merges may shrink the files of the voters during a copy. Its progress must still show.
         let bytes_total = if has_data { 0 } else { bytes_total.max(bytes_done) };
         let behind =
@@ -99,7 +119,7 @@ fn members_of(catalog: &Catalog, caller: &Caller, nodes: &[NodeView]) -> Vec<v1:
     catalog.listed().map(info).collect()
 }
 
-fn status_of(error: MemberError) -> Status {
+pub(super) fn status_of(error: MemberError) -> Status {
     let code = match &error {
         MemberError::Failed(failure) => return Status::of_failure(failure),
         MemberError::Refused(ChangeError::NotFound) => Code::NotFound,

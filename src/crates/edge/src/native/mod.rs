@@ -26,6 +26,7 @@ use crate::members::{CatalogStore, wait_for_client_ids};
 use crate::scope::{Scope, read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
+use placement::PlanCache;
 use reflection::Reflection;
 
 mod archivers;
@@ -39,6 +40,7 @@ mod keyspaces;
 mod members;
 mod mirror;
 pub(super) mod pipeline;
+mod placement;
 pub(super) mod reflection;
 pub(super) mod scan;
 mod session_ends;
@@ -51,6 +53,7 @@ const ANSWER_BYTES_SHORT: usize = 16 << 10;
 /// The state of the native API for one keyspace on one core.
 pub(crate) struct Service {
     reflection: Rc<Reflection>,
+    plans: Rc<PlanCache>,
     /// The running backups. Only the keyspace `etcd` has backups.
     backups: Occupancy,
     /// One report of an archiver is stored at a time.
@@ -59,16 +62,21 @@ pub(crate) struct Service {
 
 impl Service {
     pub(crate) fn new(services: Services) -> Self {
-        Self::with(Rc::new(Reflection::new(services)))
+        Self::with(Rc::new(Reflection::new(services)), Rc::default())
     }
 
     /// The service of a created keyspace on the same core.
     pub(crate) fn sibling(&self) -> Self {
-        Self::with(Rc::clone(&self.reflection))
+        Self::with(Rc::clone(&self.reflection), Rc::clone(&self.plans))
     }
 
-    fn with(reflection: Rc<Reflection>) -> Self {
-        Self { reflection, backups: Occupancy::default(), archiver_turn: tokio::sync::Mutex::default() }
+    fn with(reflection: Rc<Reflection>, plans: Rc<PlanCache>) -> Self {
+        Self {
+            reflection,
+            plans,
+            backups: Occupancy::default(),
+            archiver_turn: tokio::sync::Mutex::default(),
+        }
     }
 }
 
@@ -156,6 +164,9 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterArchiverDetails => scope.data_service(|| unary.list_archiver_details(message)).await,
         Unary::ForgetArchiver => scope.data_service(|| unary.forget_archiver(message)).await,
         Unary::ChangeMembers => scope.data_service(|| unary.change_members(message)).await,
+        Unary::ClusterPlacement => scope.data_service(|| unary.placement(message)).await,
+        Unary::ChangePlacement => scope.data_service(|| unary.change_placement(message)).await,
+        Unary::PreviewMembers => scope.data_service(|| unary.preview_members(message)).await,
         Unary::ListKeyspaces => scope.data_service(|| unary.list_keyspaces(message)).await,
         Unary::ChangeKeyspace => scope.data_service(|| unary.change_keyspace(message)).await,
         Unary::ImportKeys => scope.data_service(|| unary.import_keys(message)).await,

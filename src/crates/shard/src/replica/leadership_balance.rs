@@ -77,6 +77,13 @@ impl LeadershipBalance {
         self.held_by = None;
     }
 
+    /// Ends the rest, because placement has changed the holders or the preferred leader.
+    pub(crate) fn end_rest(&mut self) {
+        if self.held_by.is_none() {
+            self.moved_at = None;
+        }
+    }
+
     /// Starts the rest again, because a drained follower asks for it.
     pub(crate) fn stay(&mut self, follower: NodeId) {
         (self.held_by, self.is_hold_renewed) = (Some(follower), true);

@@ -36,6 +36,11 @@ impl Request {
                 Some(member(to).with(&format!("shard {shard}")))
             }
             Method::Unary(Unary::ChangeMembers) => of_native_member(decode(message)?),
+            Method::Unary(Unary::PreviewMembers) => {
+                let change = decode::<v1::PreviewMembersRequest>(message)?.change?;
+                Some(Self { is_routine: true, ..of_native_member(change)? })
+            }
+            Method::Unary(Unary::ChangePlacement) => of_placement(decode(message)?),
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
             Method::Unary(Unary::SetRateLimits) => decode(message).map(of_rate_limits),
             Method::Unary(Unary::Mirror) => decode(message).map(of_mirror),
@@ -149,6 +154,18 @@ fn of_native_member(request: v1::ChangeMembersRequest) -> Option<Request> {
         Change::Remove(node) => member(node).with("remove"),
         Change::Update(new) => member(new.node_id).with(&format!("update to {}", new.peer_urls.join(","))),
     })
+}
+
+fn of_placement(request: v1::ChangePlacementRequest) -> Option<Request> {
+    use v1::change_placement_request::Change;
+    let change = match request.change? {
+        Change::Set(v1::PlacementSettings { replicas: Some(0) }) => "replicas all".to_owned(),
+        Change::Set(settings) => format!("replicas {}", settings.replicas?),
+        Change::Paused(true) => "pause".to_owned(),
+        Change::Paused(false) => "resume".to_owned(),
+    };
+    let detail = if request.dry_run { change + ", dry run" } else { change };
+    Some(Request { is_routine: request.dry_run, ..Request::default() }.with(&detail))
 }
 
 fn of_mirror(request: v1::MirrorRequest) -> Request {

@@ -41,12 +41,13 @@ impl Topic {
         use Unary::*;
         match method {
             ChangeMembers | Finalize | Shard(TransferLeadership) => Some(Self::Members),
+            ChangePlacement | PreviewMembers => Some(Self::Members),
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),
             Shard(Get | Put | Append | Delete | Txn | SessionOpen | SessionKeepAlive | SessionClose) => None,
             ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => None,
-            ClusterArchivers | ClusterFeatures | ReportArchiver => None,
+            ClusterArchivers | ClusterFeatures | ClusterPlacement | ReportArchiver => None,
             ClusterArchiverDetails | ReportArchiverDetails => None,
             Batch | ShardBatch => None,
             ClusterIdentify | ListKeyspaces | ListRateLimits | HealthCheck | HealthList => None,

@@ -1,0 +1,54 @@
+//! The placement in `kvctl status`. A node's own problems omit the shards that it does not hold.
+
+use distribkv_client::NodeStatus;
+use distribkv_client::wire::v1::{PlacementRequest, PlacementResponse};
+use serde_json::{Value, json};
+
+use crate::shared::context::Context;
+use crate::shared::groups::sum_over_shards;
+use crate::shared::placement::output::{obstacles_of, summary_of};
+use crate::shared::table::list_of;
+
+pub struct Placement {
+    view: PlacementResponse,
+    /// Each key counts once.
+    native_keys: u64,
+}
+
+impl Placement {
+    /// Asks the first node that has reported its status. `None`: it reports no placement.
+    pub async fn read(context: &Context, nodes: &[NodeStatus]) -> Option<Self> {
+        let first = nodes.iter().find(|node| node.status.is_ok())?;
+        let clerk = context.clerk.with_timeout(context.timeout * 2 / 5);
+        // The next call then goes to this node.
+        clerk.keyspaces().members_at(&first.address).await.ok()?;
+        let view = clerk.members().placement(PlacementRequest::default()).await.ok()?;
+        view.placed.then(|| Self { view, native_keys: sum_over_shards(nodes, |replica| replica.keys) })
+    }
+
+    /// The shards without a leader.
+    pub fn leaderless(&self) -> Vec<u32> {
+        (0..).zip(&self.view.shards).filter(|(_, row)| row.leader == 0).map(|(shard, _)| shard).collect()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let (mut warnings, leaderless) = (obstacles_of(&self.view), self.leaderless());
+        if !leaderless.is_empty() {
+            warnings.push(format!("shards without a leader: {}", list_of(&leaderless)));
+        }
+        warnings
+    }
+
+    pub fn notes(&self) -> Vec<String> {
+        let summary = format!("placement: {}, {} native keys", summary_of(&self.view), self.native_keys);
+        let warnings = self.warnings().into_iter().map(|text| format!("warning: {text}"));
+        std::iter::once(summary).chain(warnings).collect()
+    }
+
+    pub fn json(&self) -> Value {
+        json!({
+            "native_keys": self.native_keys, "moves": self.view.moves.len(), "paused": self.view.paused,
+            "warnings": self.warnings(),
+        })
+    }
+}
