@@ -7,7 +7,7 @@
 //! | `member` | a member in the catalog, once the members have changed |
 //! | `keyspace` | a group of a created keyspace in the catalog |
 //! | `copy` | one copy of an identity or a manifest |
-//! | `lane`, `segment`, `table` | the contents of a manifest |
+//! | `lane`, `mark`, `segment`, `table` | the contents of a manifest |
 //! | `batch` | an intact batch of a segment, up to the segment's recorded end |
 //! | `entry`, `hard-state`, `released`, `standing`, `membership`, `restart`, `end` | a record of the batch |
 //! | `no-batch` | blocks without a batch, up to the next batch or the end |
@@ -290,8 +290,8 @@ impl<F: Files> Dump<'_, F> {
         let dir = format!("{}{lane}", distribkv_log::LANE_DIR_PREFIX);
         let copies = FileCopies::read(self.files, &dir, TwoCopyKind::Manifest);
         self.copies(&copies)?;
-        let manifest = match manifest_of(&copies) {
-            Ok(Some(manifest)) => manifest,
+        let (manifest, marks) = match manifest_of(&copies) {
+            Ok(Some(found)) => found,
             Ok(None) => return Ok(()),
             Err(what) => return self.problem(&copies.names[0], what),
         };
@@ -301,6 +301,12 @@ impl<F: Files> Dump<'_, F> {
             .hex("chain", manifest.start.chain.0.into())
             .number("next_segment", manifest.next_segment.0);
         self.emit(fact)?;
+        for (shard, mark) in marks.iter() {
+            if self.wants(shard) {
+                let fact = Fact::of("mark").number("shard", shard.0).number("revision", mark.revision);
+                self.emit(fact.number("last_batch", mark.last_batch.0))?;
+            }
+        }
         for meta in &manifest.segments {
             self.segment(&dir, &manifest, meta)?;
         }

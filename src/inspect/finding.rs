@@ -191,6 +191,9 @@ pub enum Problem {
     /// A file that does not belong to a node.
     #[error("unknown file")]
     Strange,
+    #[doc(hidden)]
+    #[error("shard {0} has moved, but the file members is older than that")]
+    OlderCatalog(ShardId),
 }
 
 #[doc(hidden)]

@@ -3,11 +3,11 @@
 use std::io;
 
 use distribkv_base::ids::{LaneId, ShardId};
-use distribkv_log::Identity;
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
+use distribkv_log::{Holdings, Identity, ShardMarks};
 use distribkv_shard::members::Catalog;
-use distribkv_shard::route::groups::Groups;
+use distribkv_shard::route::groups::{Groups, holdings};
 use distribkv_shard::route::place::{GroupKind, Layout, legend};
 
 use super::files::Files;
@@ -19,6 +19,8 @@ const DELETED: &str = "(deleted)";
 
 pub(super) struct StoredGroups {
     identity: Identity,
+    layout: Layout,
+    catalog: Option<Catalog>,
     table: Groups,
     is_deleted: Box<dyn Fn(ShardId) -> bool>,
 }
@@ -30,7 +32,10 @@ impl StoredGroups {
         let deleted = catalog.map(Catalog::deleted_groups);
         Self {
             identity: identity.clone(),
-            table: catalog.map_or_else(|| Groups::of(&layout), |it| Groups::of_catalog(&layout, it)),
+            layout,
+            catalog: catalog.cloned(),
+            table: catalog
+                .map_or_else(|| Groups::of(&layout), |it| Groups::held_by(identity.node, &layout, it)),
             is_deleted: Box::new(move |group| deleted.as_ref().is_some_and(|test| test(group))),
         }
     }
@@ -47,9 +52,17 @@ impl StoredGroups {
         ids.filter(|id| id.0 < self.identity.shards || self.identity.has_additional_groups()).collect()
     }
 
+    /// What the catalog says about the shards of a lane.
+    pub(super) fn holdings(&self, lane: LaneId) -> Holdings {
+        let of = |catalog| holdings(self.identity.node, lane, &self.layout, catalog);
+        self.catalog.as_ref().map(of).unwrap_or_default()
+    }
+
     /// Whether a start ignores the records of a group, and removes its tables.
-    pub(super) fn is_deleted(&self, group: ShardId) -> bool {
-        (self.is_deleted)(group)
+    pub(super) fn is_deleted(&self, group: ShardId, marks: &ShardMarks) -> bool {
+        let is_other =
+            |it: &Catalog| it.held_since(group, self.identity.node) != Some(marks.revision_of(group));
+        (self.is_deleted)(group) || self.catalog.as_ref().is_some_and(is_other)
     }
 
     /// The kind of a group, even if it is deleted or the catalog is lost.
@@ -62,7 +75,7 @@ impl StoredGroups {
     pub(super) fn name(&self, group: ShardId) -> Option<&str> {
         match self.table.get(group) {
             Ok(found) => (found.kind != GroupKind::Hashed).then_some(&*found.name),
-            Err(_) => self.is_deleted(group).then_some(DELETED),
+            Err(_) => (self.is_deleted)(group).then_some(DELETED),
         }
     }
 

@@ -22,6 +22,7 @@ use std::rc::Rc;
 
 use distribkv_base::ids::{Index, ShardId};
 use distribkv_env::BLOCK_BYTES;
+use distribkv_log::ShardMarks;
 use distribkv_log::format::batch::{Batch, BatchSequence, FORMAT, NotABatch};
 use distribkv_log::format::record::RecordError;
 use distribkv_log::format::segment::{SEGMENT_DATA_AT, is_segment_header, segment_name};
@@ -70,6 +71,7 @@ struct LogScan<'a, F: Files> {
     files: &'a F,
     /// The shards of the lane. An unreadable batch may contain records of any of them.
     shards: &'a [ShardId],
+    marks: &'a ShardMarks,
     findings: &'a mut Vec<Finding>,
     log: LaneLog,
     last: Mark,
@@ -84,6 +86,7 @@ pub(super) fn read_log<F: Files>(
     files: &F,
     dir: &str,
     manifest: &Manifest,
+    marks: &ShardMarks,
     groups: Option<&StoredGroups>,
     findings: &mut Vec<Finding>,
 ) -> LaneLog {
@@ -91,6 +94,7 @@ pub(super) fn read_log<F: Files>(
     let mut scan = LogScan {
         files,
         shards,
+        marks,
         findings,
         log: LaneLog::default(),
         last: manifest.start,
@@ -103,7 +107,7 @@ pub(super) fn read_log<F: Files>(
     }
     scan.check_reach(dir, manifest);
     // Released segments leave gaps in the records of a deleted group.
-    scan.log.index.remove_shards(|shard| groups.is_some_and(|groups| groups.is_deleted(shard)));
+    scan.log.index.remove_shards(|shard| groups.is_some_and(|groups| groups.is_deleted(shard, marks)));
     scan.end(dir)
 }
 
@@ -235,7 +239,9 @@ impl<F: Files> LogScan<'_, F> {
         let notes = &mut self.notes;
         let read = batch.each_record(|record| {
             records += 1;
-            notes.add(&record);
+            if !self.marks.hides(record.shard(), sequence) {
+                notes.add(&record);
+            }
             Ok::<(), RecordError>(())
         });
         self.log.index.apply(at, &self.notes);

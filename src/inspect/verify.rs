@@ -3,7 +3,7 @@
 //! The severity of a problem depends on who can repair it. The results of a crash are not damage, because
 //! the next start handles them: a torn tail, a copy that is one change behind, a file that no manifest
 //! contains. Wrong bytes that are never read are not damage either, nor are the remains of a deleted
-//! keyspace.
+//! keyspace or of a shard that has moved.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,7 +16,7 @@ use distribkv_log::metadata::identity::Identity;
 use distribkv_log::metadata::manifest::{Manifest, table_name, table_of_name};
 use distribkv_log::metadata::reach::REACH_NAMES;
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
-use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, TableRef};
+use distribkv_log::{CLUSTER_FILE, LANE_DIR_PREFIX, ShardMarks, TableRef};
 use distribkv_shard::route::place::GroupKind;
 
 use super::files::Files;
@@ -165,9 +165,9 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
 }
 
 /// The manifest of a lane that a start would use.
-pub(super) fn manifest_of(copies: &FileCopies) -> Result<Option<Manifest>, Problem> {
+pub(super) fn manifest_of(copies: &FileCopies) -> Result<Option<(Manifest, ShardMarks)>, Problem> {
     let Some(payload) = copies.newest() else { return Ok(None) };
-    Manifest::decode(payload).map(Some).ok_or(Problem::Content)
+    Manifest::decode_with_marks(payload).map(Some).ok_or(Problem::Content)
 }
 
 fn read_identity(files: &impl Files, names: &[String], report: &mut Report) -> Option<Identity> {
@@ -234,16 +234,19 @@ fn check_lane(
     }
     let decoded = manifest_of(&copies);
     copies.findings(&mut report.findings);
-    let manifest = match decoded {
-        Ok(Some(manifest)) if manifest.lane == lane => manifest,
-        Ok(Some(manifest)) => {
+    let (manifest, marks) = match decoded {
+        Ok(Some(found)) if found.0.lane == lane => found,
+        Ok(Some((manifest, _))) => {
             return report.add(Severity::Fatal, &first_copy, Problem::LaneOther(manifest.lane));
         }
         Ok(None) => return,
         Err(problem) => return report.add(Severity::Fatal, &first_copy, problem),
     };
-    let log = read_log(files, dir, &manifest, groups, &mut report.findings);
-    check_tables(files, dir, groups, &manifest, &log, report);
+    if let Some(shard) = groups.and_then(|groups| groups.holdings(lane).outdated_by(&marks)) {
+        report.add(Severity::Fatal, dir, Problem::OlderCatalog(shard));
+    }
+    let log = read_log(files, dir, &manifest, &marks, groups, &mut report.findings);
+    check_tables(files, dir, groups, &manifest, &marks, &log, report);
     unreferenced(&names, dir, &manifest, report);
     let counts = &mut report.counts;
     counts.lanes += 1;
@@ -258,11 +261,12 @@ fn check_tables(
     dir: &str,
     groups: Option<&StoredGroups>,
     manifest: &Manifest,
+    marks: &ShardMarks,
     log: &LaneLog,
     report: &mut Report,
 ) {
     for (shard, named) in &manifest.tables {
-        if groups.is_some_and(|groups| groups.is_deleted(*shard)) {
+        if groups.is_some_and(|groups| groups.is_deleted(*shard, marks)) {
             continue;
         }
         let file = join(dir, &table_name(*shard, named.generation));

@@ -522,9 +522,9 @@ pub fn manifest(data: &[u8]) {
 fn read_payload(kind: TwoCopyKind, payload: &[u8]) {
     match kind {
         TwoCopyKind::Manifest => {
-            if let Some(read) = Manifest::decode(payload) {
+            if let Some(read) = Manifest::decode_with_marks(payload) {
                 assert_eq!(
-                    Manifest::decode(&read.encode()).as_ref(),
+                    Manifest::decode_with_marks(&read.0.encode_with_marks(&read.1)).as_ref(),
                     Some(&read),
                     "a manifest must round-trip"
                 );

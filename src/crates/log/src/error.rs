@@ -190,6 +190,9 @@ pub enum DamageKind {
     Record(RecordError),
     #[error("shard {shard}: the entries between {after} and {found} are missing")]
     Gap { shard: ShardId, after: Index, found: Index },
+    #[doc(hidden)]
+    #[error("shard {shard} has moved, but the file members is older than that")]
+    OlderCatalog { shard: ShardId },
 }
 
 impl DamageKind {

@@ -35,8 +35,8 @@ use crate::metadata::table_changes::Change;
 use crate::read::reader::Reader;
 use crate::read::scrub::SegmentScrub;
 use crate::recovery::damaged_segments::DamageNews;
-use crate::recovery::{Recovery, recover};
-use crate::shared::{Phase, Shared};
+use crate::recovery::{OpenOptions, Recovery, recover};
+use crate::shared::{Deletion, Phase, Shared};
 use crate::write::completions::Completed;
 use crate::write::position::Space;
 use crate::write::queue::{FIXED_BYTES_MAX, Origin, Pending};
@@ -117,21 +117,20 @@ impl<E: Env> Lane<E> {
         config: LaneConfig,
         first_bytes: u64,
     ) -> Result<(Self, Recovery), OpenError> {
-        Self::open_without(env, dir, config, first_bytes, &|_| false).await
+        Self::open_with(env, dir, config, &OpenOptions { first_bytes, ..OpenOptions::default() }).await
     }
 
-    /// Like [`Self::open_growing`], and drops the records and tables of the shards that are deleted.
+    /// Like [`Self::open_growing`], and drops the records and tables of the replicas that are deleted.
     #[doc(hidden)]
-    pub async fn open_without(
+    pub async fn open_with(
         env: E,
         dir: &Path,
         config: LaneConfig,
-        first_bytes: u64,
-        is_deleted: &dyn Fn(ShardId) -> bool,
+        options: &OpenOptions<'_>,
     ) -> Result<(Self, Recovery), OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        let first_bytes = first_bytes.min(config.segment_bytes);
-        let (log, recovery) = recover(&env, dir, &config, first_bytes, &[], is_deleted).await?;
+        let first_bytes = options.first_bytes.min(config.segment_bytes);
+        let (log, recovery) = recover(&env, dir, &config, options, &[]).await?;
         Ok((Self { shared: Rc::new(Shared::new(env, dir, config, first_bytes, log)) }, recovery))
     }
 
@@ -144,7 +143,7 @@ impl<E: Env> Lane<E> {
         shards: &[ShardId],
     ) -> Result<Recovery, OpenError> {
         config.check().map_err(OpenError::Settings)?;
-        Ok(recover(env, dir, config, config.segment_bytes, shards, &|_| false).await?.1)
+        Ok(recover(env, dir, config, &OpenOptions::default(), shards).await?.1)
     }
 
     /// Writes batches until the lane is closed and everything is written and sealed, or until the first
@@ -229,13 +228,27 @@ impl<E: Env> Lane<E> {
 
     /// Releases the records and tables of a shard whose id is never used again. The log keeps no mark of
     /// this, which could fall into a hole: the caller must pass the shard to every later
-    /// [`Self::open_without`].
+    /// [`Self::open_with`].
     #[doc(hidden)]
     pub fn delete_shard(&self, shard: ShardId) -> AnswerReceiver<()> {
-        self.shared.tails.borrow_mut().remove(shard);
-        self.shared.index.borrow_mut().remove_shards(|other| other == shard);
-        self.shared.deleted.borrow_mut().push(shard);
-        self.switch(shard, Change::Remove)
+        self.delete(shard, None)
+    }
+
+    /// Drops the records, the tables and the pending appends of a shard, and writes its
+    /// [mark](crate::metadata::shard_marks). That needs no space in the log. A new replica may use the lane
+    /// after the answer.
+    #[doc(hidden)]
+    pub fn mark_shard(&self, shard: ShardId, revision: u64) -> AnswerReceiver<()> {
+        self.delete(shard, Some(revision))
+    }
+
+    fn delete(&self, shard: ShardId, revision: Option<u64>) -> AnswerReceiver<()> {
+        let (sender, receiver) = answer();
+        if !self.shared.has_failed() && !self.shared.is_closing() {
+            self.shared.deletions.borrow_mut().push(Deletion { shard, revision, sender });
+            self.shared.wake.raise();
+        }
+        receiver
     }
 
     fn switch(&self, shard: ShardId, change: Change) -> AnswerReceiver<()> {

@@ -93,11 +93,12 @@ pub use metadata::identity::{
     RecordPeerError, RecoveredAt,
 };
 pub use metadata::manifest::{TableRef, TableSet, table_name, table_of_name};
+pub use metadata::shard_marks::{Holdings, ShardMarks};
 pub use read::bad_sectors::BadSectorError;
 pub use read::index::Survivor;
 pub use read::scrub::{ScrubStep, SegmentScrub};
 pub use recovery::damaged_segments::DamageNews;
 pub use recovery::pass::Cut;
-pub use recovery::{RecoveredShard, Recovery};
+pub use recovery::{OpenOptions, RecoveredShard, Recovery};
 pub use write::completions::Completed;
 pub use write::position::Space;

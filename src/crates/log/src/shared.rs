@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use distribkv_base::ids::ShardId;
-use distribkv_env::signal::Signal;
+use distribkv_env::signal::{AnswerSender, Signal};
 use distribkv_env::{Env, Instant};
 
 use crate::config::LaneConfig;
@@ -43,6 +43,14 @@ pub(super) enum Phase {
     Ended,
 }
 
+/// A shard to remove from the lane.
+pub(super) struct Deletion {
+    pub shard: ShardId,
+    /// The revision of its mark, if it gets one.
+    pub revision: Option<u64>,
+    pub sender: AnswerSender<()>,
+}
+
 pub(super) struct Shared<E: Env> {
     pub env: E,
     pub dir: PathBuf,
@@ -60,8 +68,8 @@ pub(super) struct Shared<E: Env> {
     pub is_manifest_scrub_due: Cell<bool>,
     pub completions: RefCell<Completions>,
     pub tails: RefCell<Tails>,
-    /// The deleted shards that may have records in the queue or in the batch in flight.
-    pub deleted: RefCell<Vec<ShardId>>,
+    /// The writer takes them between two batches.
+    pub deletions: RefCell<Vec<Deletion>>,
     pub commit: RefCell<GroupCommit>,
     /// The durable batches.
     pub index: RefCell<LaneIndex>,
@@ -95,7 +103,7 @@ impl<E: Env> Shared<E> {
             is_manifest_scrub_due: Cell::new(false),
             completions: RefCell::default(),
             tails: RefCell::new(tails),
-            deleted: RefCell::default(),
+            deletions: RefCell::default(),
             index: RefCell::new(index),
             segments: RefCell::new(segments),
             position: RefCell::new(WritePosition::new(current, offset)),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::{CoreId, Index, NodeId, ShardId, Term};
 use distribkv_env::Env;
-use distribkv_log::{Append, Lane, TableRef, table_name};
+use distribkv_log::{Append, Lane, OpenOptions, TableRef, table_name};
 use distribkv_raft::{Entry, HardState};
 use sim::disk::{Crash, DiskConfig, Latencies};
 use sim::env::{Machine, SimEnv};
@@ -34,7 +34,8 @@ struct Story {
 impl Story {
     async fn open(&self, env: &SimEnv) -> Lane<SimEnv> {
         let is_deleted = |shard| shard == DELETED && self.is_deleted.get();
-        let opened = Lane::open_without(env.clone(), Path::new(DIR), config(), u64::MAX, &is_deleted).await;
+        let options = OpenOptions { is_deleted: &is_deleted, ..OpenOptions::default() };
+        let opened = Lane::open_with(env.clone(), Path::new(DIR), config(), &options).await;
         let (lane, recovery) = opened.expect("the gaps of a deleted shard are no damage");
         assert!(!recovery.shards.keys().chain(recovery.tables.keys()).copied().any(is_deleted));
         let found = read_back(&lane, &recovery).await.expect("the log is readable");

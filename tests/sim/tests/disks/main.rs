@@ -11,6 +11,8 @@ mod log_deletion;
 #[cfg(debug_assertions)]
 mod log_flip;
 mod log_loss;
+#[cfg(debug_assertions)]
+mod log_marks;
 mod log_scrub;
 mod log_spare;
 mod two_copy_file;

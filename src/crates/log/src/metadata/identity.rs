@@ -253,7 +253,7 @@ impl<E: Env> IdentityStore<E> {
             store.identity.cluster_hash = config.cluster_hash;
             // A crash may have left one copy without a group that this start will vote in.
             if let Some((file, payload)) = &mut store.members
-                && store.identity.format >= FORMAT_WITH_KEYSPACES
+                && (store.identity.format >= FORMAT_WITH_KEYSPACES || level >= Level::PLACEMENT)
             {
                 file.scrub(payload, Copies::Both).await?;
             }

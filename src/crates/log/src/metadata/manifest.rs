@@ -1,10 +1,10 @@
 //! A lane's manifest: its segments with their salts and ends, and the tables of each shard.
-//! This is the payload of a [`TwoCopyFile`] in format version 1; later versions read it.
+//! This is the payload of a [`TwoCopyFile`] in format version 1, or 2 if it has marks.
 //!
 //! ```text
 //! payload:  0      4          8                16            20       24
 //!           ├ lane ┼ segments ┼ start sequence ┼ start chain ┼ tables ┼ next segment id 8 ┤
-//!           then segments × segment, then tables × table
+//!           then segments × segment, then tables × table, then the marks: see `shard_marks`
 //! table:    0       4          8            16      24     32      40                48
 //!           ├ shard ┼ flag 4   ┼ generation ┼ index ┼ term ┼ bytes ┼ footer checksum ┤
 //! segment:  0    8      16      24       28          32             40
@@ -42,6 +42,7 @@ use distribkv_base::codec::SliceReader;
 use distribkv_base::ids::{Index, LaneId, ShardId, Term};
 use distribkv_env::{BLOCK_BYTES, Env};
 
+use super::shard_marks::{MARKS_BYTES_MAX, ShardMarks};
 use super::two_copy_file::{Copies, CopiesReport, PAYLOAD_BYTES_MAX, TwoCopyFile, TwoCopyKind};
 use crate::error::{Damage, DamageKind, Disagreement, LogFailure, OpenError};
 use crate::format::batch::{BatchSequence, Chain, Place, SegmentId};
@@ -56,8 +57,10 @@ const TABLE_BYTES: usize = 48;
 /// Maximum number of tables of a lane: the runs and value files of all its shards.
 pub const TABLES_MAX: usize = 262_144;
 
-const _: () =
-    assert!(FIXED_BYTES + SEGMENTS_MAX * SEGMENT_BYTES + TABLES_MAX * TABLE_BYTES <= PAYLOAD_BYTES_MAX);
+const _: () = assert!(
+    FIXED_BYTES + SEGMENTS_MAX * SEGMENT_BYTES + TABLES_MAX * TABLE_BYTES + MARKS_BYTES_MAX
+        <= PAYLOAD_BYTES_MAX
+);
 
 /// The flag of a run below the newest one.
 const OLDER_FLAG: u32 = 2;
@@ -349,9 +352,23 @@ impl Manifest {
         out
     }
 
+    /// Like [`Self::encode`], with the marks of the lane.
+    #[must_use]
+    pub fn encode_with_marks(&self, marks: &ShardMarks) -> Vec<u8> {
+        let mut out = self.encode();
+        marks.encode(&mut out);
+        out
+    }
+
     /// Decodes a payload; `None` if it is invalid.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
+        Some(Self::decode_with_marks(payload)?.0)
+    }
+
+    /// Like [`Self::decode`], with the marks of the lane.
+    #[must_use]
+    pub fn decode_with_marks(payload: &[u8]) -> Option<(Self, ShardMarks)> {
         let mut fields = SliceReader::new(payload);
         let lane = LaneId(fields.u32().ok()?);
         let count = fields.u32().ok()? as usize;
@@ -361,7 +378,7 @@ impl Manifest {
         let next_segment = SegmentId(fields.u64().ok()?);
         let can_go_on = sequence.0 < u64::MAX && (1..u64::MAX).contains(&next_segment.0);
         let is_bounded = count <= SEGMENTS_MAX && tables <= TABLES_MAX && can_go_on;
-        if !is_bounded || fields.remaining() != count * SEGMENT_BYTES + tables * TABLE_BYTES {
+        if !is_bounded || fields.remaining() < count * SEGMENT_BYTES + tables * TABLE_BYTES {
             return None;
         }
         let mut segments: Vec<SegmentMeta> = Vec::with_capacity(count);
@@ -381,7 +398,7 @@ impl Manifest {
         for _ in 0..tables {
             manifest.decode_table(&mut fields)?;
         }
-        Some(manifest)
+        Some((manifest, ShardMarks::decode(&mut fields)?))
     }
 
     fn decode_table(&mut self, fields: &mut SliceReader<'_>) -> Option<()> {
@@ -454,6 +471,7 @@ fn decode_segment(fields: &mut SliceReader<'_>) -> Option<SegmentMeta> {
 pub struct ManifestFile<E: Env> {
     /// The current contents, including changes that are not written yet.
     pub manifest: Manifest,
+    pub(crate) marks: ShardMarks,
     file: TwoCopyFile<E>,
     /// The payload on disk. `None`: there is none, or the last write failed.
     stored: Option<Vec<u8>>,
@@ -469,9 +487,9 @@ impl<E: Env> ManifestFile<E> {
         copies: Copies,
     ) -> Result<(Self, CopiesReport), OpenError> {
         let (file, payload, report) = TwoCopyFile::open(env, dir, TwoCopyKind::Manifest, copies).await?;
-        let manifest = match &payload {
-            None => Manifest::new(lane),
-            Some(payload) => Manifest::decode(payload).ok_or_else(|| Damage {
+        let (manifest, marks) = match &payload {
+            None => (Manifest::new(lane), ShardMarks::default()),
+            Some(payload) => Manifest::decode_with_marks(payload).ok_or_else(|| Damage {
                 file: dir.join(TwoCopyKind::Manifest.names()[0]),
                 offset: 0,
                 kind: DamageKind::Content,
@@ -481,7 +499,7 @@ impl<E: Env> ManifestFile<E> {
             let what = Disagreement::Lane { kept: manifest.lane, asked: lane };
             return Err(OpenError::Disagrees { dir: dir.to_path_buf(), what });
         }
-        Ok((Self { manifest, file, stored: payload, copies }, report))
+        Ok((Self { manifest, marks, file, stored: payload, copies }, report))
     }
 
     /// Verifies that both copies hold the last written contents, and rewrites them if not. Later changes of
@@ -493,7 +511,7 @@ impl<E: Env> ManifestFile<E> {
 
     /// Writes all changes of `manifest`: both copies are durable when this returns.
     pub async fn write(&mut self) -> Result<(), LogFailure> {
-        let payload = self.manifest.encode();
+        let payload = self.manifest.encode_with_marks(&self.marks);
         self.stored = None;
         self.file.write(&payload, self.copies).await?;
         self.stored = Some(payload);

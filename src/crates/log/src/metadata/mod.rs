@@ -9,5 +9,6 @@ pub mod manifest;
 pub mod two_copy_file;
 pub mod reach;
 pub(crate) mod reach_writer;
+pub mod shard_marks;
 pub mod starts;
 pub(crate) mod table_changes;

@@ -4,6 +4,7 @@ use distribkv_base::ids::ShardId;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 
 use super::manifest::{Manifest, TableRef, TableSet, table_name};
+use super::shard_marks::{ShardMark, ShardMarks};
 
 /// New tables, and tables that are not trusted.
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(crate) enum Change {
     /// See [`Manifest::edit_snapshot`].
     Edit { removed: Vec<u64>, added: TableSet },
     /// See [`Manifest::remove_shard`].
-    Remove,
+    Remove(Option<ShardMark>),
 }
 
 /// A table in the manifest that is not written yet.
@@ -42,10 +43,15 @@ impl TableChanges {
     /// Installs a table with the next manifest write, which sends the answer.
     pub(crate) fn switch(&mut self, shard: ShardId, change: Change) -> AnswerReceiver<()> {
         let (sender, receiver) = answer();
+        self.push(shard, change, sender);
+        receiver
+    }
+
+    /// Like [`Self::switch`], for a caller that waits already.
+    pub(crate) fn push(&mut self, shard: ShardId, change: Change, sender: AnswerSender<()>) {
         // A pending mark refers to the table that this one replaces.
         self.doubts.retain(|doubted| *doubted != shard || matches!(change, Change::Edit { .. }));
         self.switches.push(Switch { shard, change, sender });
-        receiver
     }
 
     /// Marks a shard's table as not trusted.
@@ -59,11 +65,16 @@ impl TableChanges {
     }
 
     /// Moves all changes to the manifest.
-    pub(crate) fn enter(&mut self, manifest: &mut Manifest) -> Vec<Entered> {
+    pub(crate) fn enter(&mut self, manifest: &mut Manifest, marks: &mut ShardMarks) -> Vec<Entered> {
         let entered = self.switches.drain(..).map(|Switch { shard, change, sender }| {
             let dropped = match change {
                 Change::Replace(files) => manifest.switch_snapshot(shard, files),
-                Change::Remove => manifest.remove_shard(shard),
+                Change::Remove(mark) => {
+                    if let Some(mark) = mark {
+                        marks.set(shard, mark);
+                    }
+                    manifest.remove_shard(shard)
+                }
                 Change::Recent(table) => manifest.switch_recent_table(shard, table),
                 Change::Edit { removed, added } => manifest.edit_snapshot(shard, &removed, added),
             };

@@ -27,6 +27,7 @@ use crate::metadata::features::Features;
 use crate::metadata::identity::{self, Identity};
 use crate::metadata::manifest::{Manifest, ManifestFile};
 use crate::metadata::reach::ReachFiles;
+use crate::metadata::shard_marks::ShardMarks;
 use crate::metadata::starts::StartsStore;
 use crate::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use crate::recovery::pass::scan_segments;
@@ -108,6 +109,8 @@ impl ShardLog {
 pub struct ReadOnlyLane {
     pub dir: PathBuf,
     pub manifest: Manifest,
+    /// The logs have no record from before these.
+    pub marks: ShardMarks,
     /// The damage that the scan skipped.
     pub damages: Vec<Damage>,
 }
@@ -124,13 +127,14 @@ impl ReadOnlyLane {
         shards: &[ShardId],
     ) -> Result<(Self, BTreeMap<ShardId, ShardLog>), OpenError> {
         let config = LaneConfig { damage: OnDamage::Lose(shards.to_vec()), ..config };
-        let manifest = ManifestFile::open(env.clone(), &dir, config.lane, Copies::Both).await?.0.manifest;
+        let ManifestFile { manifest, marks, .. } =
+            ManifestFile::open(env.clone(), &dir, config.lane, Copies::Both).await?.0;
         if manifest.segments.is_empty() {
             let file = dir.join(TwoCopyKind::Manifest.names()[0]);
             return Err(Damage { file, offset: 0, kind: DamageKind::CopiesMissing }.into());
         }
         let reach = ReachFiles::read(env, &dir, &manifest).await?.newest();
-        let mut scan = scan_segments(env, &dir, &config, &manifest, reach).await?;
+        let mut scan = scan_segments(env, &dir, &config, &manifest, &marks, reach).await?;
         scan.accept_uncovered();
         scan.index.remove_shards(|shard| !shards.contains(&shard));
         // Closing a hole may set the entries behind it aside.
@@ -147,7 +151,7 @@ impl ReadOnlyLane {
             log.known_end = log.known_end.max(end.unwrap_or_default());
             logs.insert(*shard, log);
         }
-        Ok((Self { dir, manifest, damages: scan.damages }, logs))
+        Ok((Self { dir, manifest, marks, damages: scan.damages }, logs))
     }
 }
 

@@ -79,6 +79,7 @@ use crate::metadata::manifest::{
     Manifest, ManifestFile, Mark, SegmentMeta, TableRef, TableSet, table_name, table_of_name,
 };
 use crate::metadata::reach::{Reach, ReachFiles};
+use crate::metadata::shard_marks::{Holdings, ShardMark, ShardMarks};
 use crate::metadata::two_copy_file::{Copies, CopiesReport, TwoCopyKind};
 use crate::read::index::{Gap, LaneIndex, Notes, Position, Survivor};
 use crate::write::active_segment::ActiveSegment;
@@ -97,6 +98,21 @@ const SURVIVOR_BYTES: usize = HARD_STATE_BYTES + STANDING_RECORD_BYTES + RELEASE
 const UNUSED_BYTES_MIN: u64 = 1 << 20;
 
 const _: () = assert!(batch_bytes(SURVIVORS_IN_BATCH * SURVIVOR_BYTES) <= 64 << 10);
+
+/// What a start knows beside the files of a lane.
+pub struct OpenOptions<'a> {
+    /// The size from which the segments grow.
+    pub first_bytes: u64,
+    /// Whether a group is deleted for good.
+    pub is_deleted: &'a dyn Fn(ShardId) -> bool,
+    pub holdings: Holdings,
+}
+
+impl Default for OpenOptions<'_> {
+    fn default() -> Self {
+        Self { first_bytes: u64::MAX, is_deleted: &|_| false, holdings: Holdings::default() }
+    }
+}
 
 /// Findings of a start.
 #[derive(Clone, Debug)]
@@ -183,15 +199,15 @@ pub(super) async fn recover<E: Env>(
     env: &E,
     dir: &Path,
     config: &LaneConfig,
-    first_bytes: u64,
+    options: &OpenOptions<'_>,
     added: &[ShardId],
-    is_deleted: &dyn Fn(ShardId) -> bool,
 ) -> Result<(RecoveredLog<E>, Recovery), OpenError> {
     let names = prepared_dir(env, dir).await?;
     let found: Vec<SegmentId> = names.iter().filter_map(|name| segment_of_name(name)).collect();
     let (mut file, report) = open_manifest(env, dir, config, found.is_empty()).await?;
+    check_catalog(dir, config, &options.holdings, &file.marks)?;
     let mut reach = ReachFiles::read(env, dir, &file.manifest).await?;
-    let mut scan = scan_segments(env, dir, config, &file.manifest, reach.newest()).await?;
+    let mut scan = scan_segments(env, dir, config, &file.manifest, &file.marks, reach.newest()).await?;
     if is_lost(config, &file)
         && let OnDamage::Lose(shards) = &config.damage
     {
@@ -216,10 +232,11 @@ pub(super) async fn recover<E: Env>(
         free_unused_space(env, dir, &scan, |meta| meta.end.is_some(), &file.manifest.segments).await;
     }
     let carried = scan.uncovered.as_ref().filter(|last| !last.notes.is_seal()).map(|last| last.mark.sequence);
-    let bytes = grown_bytes(&file.manifest, config).max(first_bytes);
+    let bytes = grown_bytes(&file.manifest, config).max(options.first_bytes.min(config.segment_bytes));
     let segment = create_segment(env, dir, config, place, bytes, &scan, added.len()).await?;
     let mut current = begin_segment(env, dir, config, segment, &mut scan).await?;
-    drop_deleted(&mut scan.index, &mut file.manifest, is_deleted);
+    drop_deleted(&mut scan.index, &mut file.manifest, options.is_deleted);
+    mark_moved(&mut scan, &mut file, &options.holdings);
     let mut survivors = survivors(env, dir, config, &mut scan, &file.manifest.tables)?;
     add_empty(&mut survivors, added, &scan.index);
     write_survivors(env, &mut current, &mut scan, &survivors).await?;
@@ -240,14 +257,45 @@ pub(super) async fn recover<E: Env>(
     let mut recovery = Recovery { carried, survivors, ..summarize(&scan, &file.manifest, report) };
     // The manifest change also dropped a spare without batches: its file is unreferenced now.
     unreferenced.dispose(env, dir, &file.manifest).await?;
+    recovery.removed = unreferenced.remove_departed(env, &file).await?;
     let files = if report.agree() { &mut recovery.removed } else { &mut recovery.kept };
-    *files = unreferenced.files;
+    files.append(&mut unreferenced.files);
     let NewSegment { segment: current, offset } = current;
     let ScannedLog { index, last, ends, damaged, .. } = scan;
     Ok((
         RecoveredLog { manifest: file, reach, index, last, is_sealed, ends, damaged, current, offset },
         recovery,
     ))
+}
+
+/// Refuses a catalog that is older than a mark. It would delete a replica that may vote.
+fn check_catalog(
+    dir: &Path,
+    config: &LaneConfig,
+    holdings: &Holdings,
+    marks: &ShardMarks,
+) -> Result<(), Damage> {
+    if config.planted.is(PlantedBug::OlderCatalogDeletesShard) {
+        return Ok(());
+    }
+    let Some(shard) = holdings.outdated_by(marks) else { return Ok(()) };
+    Err(Damage { file: dir.to_path_buf(), offset: 0, kind: DamageKind::OlderCatalog { shard } })
+}
+
+/// Drops the remains of the shards that have come or gone without a mark, and marks them.
+fn mark_moved<E: Env>(scan: &mut ScannedLog, file: &mut ManifestFile<E>, holdings: &Holdings) {
+    let last_batch = scan.last.sequence;
+    file.marks.limit_to(last_batch);
+    for (&shard, since) in &holdings.since {
+        let revision = holdings.mark_revision(shard);
+        let has_remains = scan.index.shard(shard).is_some() || file.manifest.tables.contains_key(&shard);
+        let marked = file.marks.revision_of(shard);
+        if since.map_or(has_remains || marked == 0, |since| since > marked) {
+            scan.index.remove_shards(|other| other == shard);
+            file.manifest.remove_shard(shard);
+            file.marks.set(shard, ShardMark { revision, last_batch });
+        }
+    }
 }
 
 /// Forgets the deleted shards. Released segments have left gaps in their records.
@@ -564,6 +612,31 @@ impl Unreferenced {
         }
         self.files.append(&mut found);
         Ok(())
+    }
+
+    /// Removes the kept tables of the shards that have had none since their mark, and returns them. A crash
+    /// between the two copies of that mark leaves them.
+    async fn remove_departed<E: Env>(
+        &mut self,
+        env: &E,
+        file: &ManifestFile<E>,
+    ) -> Result<Vec<PathBuf>, LogFailure> {
+        if self.are_removed {
+            return Ok(Vec::new());
+        }
+        let has_departed = |path: &mut PathBuf| {
+            let table = path.file_name().and_then(|name| table_of_name(name.to_str()?));
+            table.is_some_and(|(shard, _)| {
+                file.marks.revision_of(shard) > 0 && !file.manifest.tables.contains_key(&shard)
+            })
+        };
+        let departed: Vec<_> = self.files.extract_if(.., has_departed).collect();
+        for path in &departed {
+            env.remove(path)
+                .await
+                .map_err(|source| LogFailure::new(LogOperation::RemoveSegment, path, source))?;
+        }
+        Ok(departed)
     }
 
     fn find(&self, dir: &Path, manifest: &Manifest) -> Vec<PathBuf> {

@@ -41,6 +41,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::{BLOCK_BYTES, Env};
 
@@ -52,6 +53,7 @@ use crate::format::record::RecordError;
 use crate::format::segment::{SEGMENT_DATA_AT, segment_name};
 use crate::metadata::manifest::{Manifest, Mark, SegmentMeta};
 use crate::metadata::reach::Reach;
+use crate::metadata::shard_marks::ShardMarks;
 use crate::read::index::{LaneIndex, Notes, Position};
 use crate::read::segment_file::{FileScan, Opened, SegmentFile};
 
@@ -133,6 +135,7 @@ pub(crate) struct ScannedLog {
 /// State of the pass.
 struct RecoveryScan<'a> {
     config: &'a LaneConfig,
+    marks: &'a ShardMarks,
     log: ScannedLog,
     end_candidate: Option<EndCandidate>,
     /// Whether the pass is inside a hole: the next batch may have any later sequence.
@@ -150,9 +153,10 @@ pub(crate) async fn scan_segments<E: Env>(
     dir: &Path,
     config: &LaneConfig,
     manifest: &Manifest,
+    marks: &ShardMarks,
     reach: Option<Reach>,
 ) -> Result<ScannedLog, OpenError> {
-    let mut pass = RecoveryScan::new(config, manifest.start);
+    let mut pass = RecoveryScan::new(config, marks, manifest.start);
     for meta in &manifest.segments {
         let path = dir.join(segment_name(meta.id));
         let place = manifest.place(meta);
@@ -236,9 +240,10 @@ impl ScannedLog {
 }
 
 impl<'a> RecoveryScan<'a> {
-    fn new(config: &'a LaneConfig, start: Mark) -> Self {
+    fn new(config: &'a LaneConfig, marks: &'a ShardMarks, start: Mark) -> Self {
         Self {
             config,
+            marks,
             log: ScannedLog::new(start, config.planted),
             end_candidate: None,
             is_in_hole: false,
@@ -548,11 +553,17 @@ impl<'a> RecoveryScan<'a> {
             .unwrap_or_default();
         // This batch was formed after the previous one was durable, so that one can enter the index.
         self.accept_uncovered();
+        if self.is_in_hole {
+            // A hole that ends before the mark of a shard held nothing of its replica.
+            self.log.index.remove_shards(|shard| self.marks.hides(shard, self.log.last.sequence));
+        }
 
         let mut notes = std::mem::take(&mut self.spare_notes);
         notes.clear();
         let read = batch.each_record(|record| {
-            notes.add(&record);
+            if !self.is_before_mark(record.shard(), batch.header.sequence) {
+                notes.add(&record);
+            }
             Ok::<(), RecordError>(())
         });
         let before = self.log.last;
@@ -613,6 +624,13 @@ impl<'a> RecoveryScan<'a> {
             }
         }
         Ok(is_later)
+    }
+
+    fn is_before_mark(&self, shard: ShardId, batch: BatchSequence) -> bool {
+        if self.config.planted.is(PlantedBug::RecordsBeforeMarkRecovered) {
+            return false;
+        }
+        self.marks.hides(shard, batch)
     }
 
     fn cuts_damage(&self) -> bool {

@@ -39,6 +39,11 @@ impl Completions {
         }
     }
 
+    /// Drops the completions of a deleted replica, which a later one would take for its own.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId) {
+        self.completed.retain(|completed| completed.shard != shard);
+    }
+
     /// Takes all completed appends.
     pub(crate) fn take(&mut self) -> Vec<Completed> {
         std::mem::take(&mut self.completed)

@@ -118,9 +118,9 @@ impl GroupCommit {
         self.queue.push(pending);
     }
 
-    /// Whether an append of this shard waits for a batch.
-    pub(crate) fn has_queued(&self, shard: ShardId) -> bool {
-        self.queue.has_shard(shard)
+    /// Drops the queued appends of a shard. They never complete.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId) {
+        self.queue.remove_shard(shard);
     }
 
     /// Bytes queued and in flight.

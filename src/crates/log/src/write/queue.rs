@@ -228,9 +228,13 @@ impl Queue {
         self.cost == 0 || self.cost + bytes + APPEND_COST_BYTES <= cost_max
     }
 
-    /// Whether an append of this shard is queued.
-    pub(crate) fn has_shard(&self, shard: ShardId) -> bool {
-        self.waiting.iter().any(|queued| queued.pending.shard == shard)
+    /// Drops the appends of a shard.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId) {
+        for queued in self.waiting.iter().filter(|queued| queued.pending.shard == shard) {
+            self.bytes -= queued.bytes;
+            self.cost -= queued.cost;
+        }
+        self.waiting.retain(|queued| queued.pending.shard != shard);
     }
 
     /// Adds an append at the end.

@@ -31,8 +31,10 @@ use super::queue::Plan;
 use crate::format::summary::SummarySchedule;
 use crate::metadata::reach::Reach;
 use crate::metadata::reach_writer::ReachWriter;
+use crate::metadata::shard_marks::ShardMark;
+use crate::metadata::table_changes::Change;
 use crate::read::index::Position;
-use crate::shared::{Phase, Shared};
+use crate::shared::{Deletion, Phase, Shared};
 
 /// An encoded batch and its position in the log.
 struct BatchWrite<E: Env> {
@@ -59,6 +61,9 @@ impl<E: Env> Writer<E> {
     /// failure.
     pub(crate) async fn run(mut self) {
         loop {
+            for deletion in self.shared.deletions.take() {
+                self.delete(deletion);
+            }
             match self.next_step() {
                 Step::Wait => self.shared.wake.wait().await,
                 Step::WaitFor(time) => self.shared.wake.wait_until(self.shared.env.sleep(time)).await,
@@ -72,6 +77,24 @@ impl<E: Env> Writer<E> {
         self.reach.close().await;
         self.shared.enter_phase(Phase::Written);
         self.shared.maintenance_wake.raise();
+    }
+
+    /// Forgets a shard. No batch is in flight, so none after the last durable one has a record or a summary
+    /// of its replica.
+    fn delete(&self, Deletion { shard, revision, sender }: Deletion) {
+        let shared = &self.shared;
+        shared.commit.borrow_mut().remove_shard(shard);
+        shared.completions.borrow_mut().remove_shard(shard);
+        shared.tails.borrow_mut().remove(shard);
+        shared.index.borrow_mut().remove_shards(|other| other == shard);
+        let last_batch = shared.commit.borrow().last().sequence;
+        let change = Change::Remove(revision.map(|revision| ShardMark { revision, last_batch }));
+        if shared.config.planted.is(PlantedBug::StartedBeforeMarkDurable) {
+            drop(shared.tables.borrow_mut().switch(shard, change));
+            return sender.send(());
+        }
+        shared.tables.borrow_mut().push(shard, change, sender);
+        shared.maintenance_wake.raise();
     }
 
     fn next_step(&mut self) -> Step {
@@ -173,12 +196,6 @@ impl<E: Env> Writer<E> {
         }
         let mut commit = self.shared.commit.borrow_mut();
         self.shared.index.borrow_mut().apply(at, commit.notes());
-        // An append that was queued before its shard was deleted has just put the shard back into the index.
-        let mut deleted = self.shared.deleted.borrow_mut();
-        if !deleted.is_empty() {
-            self.shared.index.borrow_mut().remove_shards(|shard| deleted.contains(&shard));
-            deleted.retain(|shard| commit.has_queued(*shard));
-        }
         commit.finish(&write.batch, began, now, &mut self.shared.completions.borrow_mut());
         // A seal completes no append, so its own loss need not be detected.
         if !write.batch.is_seal && !self.shared.config.planted.is(PlantedBug::NeverSealed) {

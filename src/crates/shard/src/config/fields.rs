@@ -100,6 +100,8 @@ Node {
     data_dir: Option<PathBuf> = None => "read::path";
     /// `None`: the address of this node in `peers`.
     listen: Option<String> = None => "read::address";
+    /// The name that it shares with the nodes that may fail together with it. Empty: it has none.
+    zone: String = String::new() => "read::text";
 
     // TLS. `kvserver --help` describes each of these, and `tls` checks their relations.
     cert_file: Option<PathBuf> = None => "read::path";
@@ -160,7 +162,7 @@ Node {
     snapshots_at_once_max: u64 = 4, in 1..=Cores::MAX.into();
     /// The cores that may fetch a snapshot at the same time, to catch up or to repair damage.
     fetches_at_once_max: u64 = 1, in 1..=Cores::MAX.into();
-    /// Limits a new member's first fetch of a group. Later ones have no limit, so that it catches up.
+    /// Limits the first fetch of a new member or a move. Later ones have no limit, so that it catches up.
     join_bytes_per_s: u64 = GIB => "read::size", 0 or in MIB..=1024 * GIB;
     /// Flushed entries that the log keeps, so that a follower need not fetch the table after a short outage.
     /// A lane with few writes releases them, unless a follower is known to need them.

@@ -48,6 +48,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use distribkv_base::ids::{NodeId, ShardId};
+
 pub use catalog::{
     Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, MemberState, address_of, is_unspecified,
 };
@@ -61,20 +63,34 @@ pub use keyspaces::{
 
 /// The adopted catalog, as one core knows it. Cloning is cheap: it is a handle.
 #[derive(Clone, Debug)]
-pub struct Roster(Rc<RefCell<Arc<Catalog>>>);
+pub struct Roster(Rc<RefCell<Adopted>>);
+
+#[derive(Debug)]
+struct Adopted {
+    catalog: Arc<Catalog>,
+    /// Counted at its first use.
+    held_shards: Option<u32>,
+}
 
 impl Roster {
     #[must_use]
     pub fn new(catalog: Arc<Catalog>) -> Self {
-        Self(Rc::new(RefCell::new(catalog)))
+        Self(Rc::new(RefCell::new(Adopted { catalog, held_shards: None })))
     }
 
     #[must_use]
     pub fn get(&self) -> Arc<Catalog> {
-        Arc::clone(&self.0.borrow())
+        Arc::clone(&self.0.borrow().catalog)
     }
 
     pub(crate) fn set(&self, catalog: Arc<Catalog>) {
-        self.0.replace(catalog);
+        self.0.replace(Adopted { catalog, held_shards: None });
+    }
+
+    /// How many of the native shards the node of this core holds.
+    pub(crate) fn held_shards(&self, own: NodeId, shards: u32) -> u32 {
+        let Adopted { catalog, held_shards } = &mut *self.0.borrow_mut();
+        *held_shards
+            .get_or_insert_with(|| (0..shards).filter(|it| catalog.holds(ShardId(*it), own)).count() as u32)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use distribkv_base::ids::{Index, ShardId, Term};
+use distribkv_base::ids::{Index, NodeId, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_log as log;
@@ -157,7 +157,7 @@ pub(crate) fn set_target(raft: &mut Raft, group: ShardId, members: &Catalog) {
 
 /// The standing of a replica whose log contains none, because it never had to store one. Only a founder is
 /// whole. A replica in a later directory of its node may have voted and acknowledged from the lost one, so it
-/// is forgetful. So is that of a node that has joined, which makes it draw an id.
+/// is forgetful. So is that of a node that has joined, and one that a move brings. Both draw an id.
 pub fn initial_standing(
     group: &Group,
     identity: &log::Identity,
@@ -169,7 +169,9 @@ pub fn initial_standing(
             created.entry.founders().contains(&identity.node)
         }
         Some(created) => created.entry.is_founded_in(identity),
-        None => !identity.is_recovered() && identity.node.0 <= identity.nodes,
+        None => {
+            !identity.is_recovered() && identity.node.0 <= identity.nodes && !has_moved_in(group, planted)
+        }
     };
     if is_founder {
         raft::Standing::Whole
@@ -178,10 +180,40 @@ pub fn initial_standing(
     }
 }
 
+fn has_moved_in(group: &Group, planted: Planted) -> bool {
+    if planted.is(PlantedBug::ReturningFounderWhole) {
+        return false;
+    }
+    group.since > 0
+}
+
+/// The first voters of a group. A replica that a move brings back to a founder is none of them. It only needs
+/// to know that, and so never counts itself as a voter before its promotion.
+fn founders(config: &Config, group: &Group) -> Vec<NodeId> {
+    let mut founders =
+        group.created.as_ref().map_or_else(|| config.layout.voters(), |it| it.entry.founders());
+    // The only founder draws a new id in any case.
+    if has_moved_in(group, config.planted) && founders.len() > 1 {
+        founders.retain(|node| *node != config.node());
+    }
+    founders
+}
+
+/// Whether a shard's replica has to ignore a configuration that lists it as a learner, until the node has the
+/// catalog behind it. That catalog may replace the replica, which must not have got a vote by then. The
+/// controller waits for a destination's catalog, but a wipe can take the node back to an older one.
+pub(super) fn awaits_catalog(raft: &Raft, offered: &raft::Configuration, config: &Config) -> bool {
+    if config.planted.is(PlantedBug::DestinationWithOldCatalog) {
+        return false;
+    }
+    let is_learner = offered.member(raft.id()).is_some_and(|own| !own.is_voter);
+    is_learner && !raft.is_voter() && offered.revision > config.members.get().revision
+}
+
 fn raft_config(config: &Config, group: &Group) -> raft::Config {
     raft::Config {
         id: config.node(),
-        voters: group.created.as_ref().map_or_else(|| config.layout.voters(), |it| it.entry.founders()),
+        voters: founders(config, group),
         election_ticks: config.times.election_ticks,
         heartbeat_ticks: config.times.heartbeat_ticks,
         append_bytes_max: config.limits.append_bytes_max,

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use distribkv_base::ids::{LaneId, ShardId};
+use distribkv_base::ids::{LaneId, NodeId, ShardId};
+use distribkv_log::Holdings;
 
 use crate::members::{Catalog, KeptHistory, KeyspaceGroup};
 use crate::route::place::{GroupKind, Layout, UnknownGroup};
@@ -20,6 +21,8 @@ pub struct Group {
     pub lane: LaneId,
     /// `None`: every cluster has this group.
     pub created: Option<Created>,
+    /// See [`Catalog::held_since`]. Only [`Groups::held_by`] sets it.
+    pub since: u64,
 }
 
 /// What the catalog says about a group of a created keyspace.
@@ -41,7 +44,7 @@ impl Groups {
     pub fn of(layout: &Layout) -> Self {
         let kinds = (0..).map(ShardId).map_while(|id| Some((id, GroupKind::find(id, layout.shards).ok()?)));
         let group = |(id, kind)| {
-            (id, Group { kind, name: kind.name().into(), lane: layout.lane_of(id), created: None })
+            (id, Group { kind, name: kind.name().into(), lane: layout.lane_of(id), created: None, since: 0 })
         };
         Self(kinds.map(group).collect())
     }
@@ -55,9 +58,16 @@ impl Groups {
             let created =
                 Some(Created { entry: entry.clone(), is_staged, retention: keyspace.settings.retention });
             let (name, lane) = (keyspace.name.as_str().into(), layout.lane_of(entry.id()));
-            groups.0.insert(entry.id(), Group { kind: GroupKind::Etcd, name, lane, created });
+            groups.0.insert(entry.id(), Group { kind: GroupKind::Etcd, name, lane, created, since: 0 });
         }
         groups
+    }
+
+    /// The groups of a catalog that have a replica on a node.
+    #[must_use]
+    pub fn held_by(node: NodeId, layout: &Layout, catalog: &Catalog) -> Self {
+        let held = |(id, group)| Some((id, Group { since: catalog.held_since(id, node)?, ..group }));
+        Self(Self::of_catalog(layout, catalog).0.into_iter().filter_map(held).collect())
     }
 
     /// The groups whose log is in a lane, in order.
@@ -73,4 +83,12 @@ impl Groups {
     pub fn ids(&self) -> impl Iterator<Item = ShardId> {
         self.0.keys().copied()
     }
+}
+
+/// What a catalog says about the native shards in a lane of a node.
+#[must_use]
+pub fn holdings(node: NodeId, lane: LaneId, layout: &Layout, catalog: &Catalog) -> Holdings {
+    let shards = (0..layout.shards).map(ShardId).filter(|shard| layout.lane_of(*shard) == lane);
+    let since = shards.map(|shard| (shard, catalog.held_since(shard, node))).collect();
+    Holdings { revision: catalog.revision, since }
 }

@@ -1,4 +1,4 @@
-//! Starts and stops the replicas of created keyspaces. Only the adopted catalog does so, never a message.
+//! Starts and stops replicas while the node runs. Only the adopted catalog does so, never a message.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::replica::start::{ReplicaStart, StartTable, initial_standing};
 use crate::route::groups::Groups;
 
 impl<E: Env> Runner<E> {
-    /// Sets the data directory. A runner needs it before a catalog adds a keyspace.
+    /// Sets the data directory. A runner needs it before a catalog adds a replica.
     #[doc(hidden)]
     pub fn set_identity(&self, identity: Identity) {
         self.core.borrow_mut().identity = Some(identity);
@@ -41,18 +41,24 @@ impl<E: Env> Runner<E> {
     }
 
     /// Gives this core the replicas that the adopted catalog lists.
-    pub(super) fn follow_keyspaces(&self) {
+    pub(super) fn follow_catalog(&self) {
         let (config, catalog, now) = (self.config(), self.members(), self.env.now());
-        if !catalog.keyspaces().are_enabled() || self.has_stopped() {
+        let is_fixed = !catalog.keyspaces().are_enabled() && catalog.placement().is_none();
+        if is_fixed || self.has_stopped() {
             return;
         }
-        let (groups, resources) = (Groups::of_catalog(&config.layout, &catalog), self.storage.resources());
+        self.follow_moves(&catalog);
+        let groups = Groups::held_by(config.node(), &config.layout, &catalog);
+        let resources = self.storage.resources();
         let mut core = self.core.borrow_mut();
         for (shard, group) in resources.lanes.keys().flat_map(|lane| groups.in_lane(*lane)) {
             if let Some(replica) = core.shards.get_mut(shard) {
                 if replica.service.follow(group, &config, now) {
                     core.disturb(shard);
                 }
+                continue;
+            }
+            if core.shards.slots.is_marking(shard) {
                 continue;
             }
             let identity = core.identity.as_ref().expect("a node sets it when it opens a core");
@@ -68,7 +74,8 @@ impl<E: Env> Runner<E> {
                 replica.drain();
             }
             core.shards.add(shard, replica);
-            tracing::info!(target: LOG_TARGET, %shard, group = %group.name, "replica of a keyspace created");
+            let of = if group.created.is_some() { "keyspace" } else { "shard" };
+            tracing::info!(target: LOG_TARGET, %shard, group = %group.name, "replica of a {of} created");
         }
         let deleted = match config.planted.is(PlantedBug::OutdatedCatalogDeletes) {
             true => core.shards.delete(|shard| groups.get(shard).is_err()),

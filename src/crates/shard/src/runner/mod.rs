@@ -533,6 +533,7 @@ impl<E: Env> Runner<E> {
         self.storage.set_shared(core.shards.fair_queue.has_light(now));
         let end = core.end.take().or(out.end);
         let is_idle = core.is_idle();
+        let has_answered = core.lingering.iter().any(|shard| !core.owes_answers(*shard));
         drop(core);
         for read in out.reads {
             self.read_log(read);
@@ -543,6 +544,9 @@ impl<E: Env> Runner<E> {
         self.storage.turn(out.storage, is_idle, now, random);
         let is_idle = is_idle && !self.storage.is_busy(now);
         self.core.borrow_mut().plan_tick(self.storage.space().level, is_idle, now);
+        if has_answered {
+            self.follow_catalog();
+        }
         if resumes {
             self.env.spawn(self.clone().resume());
         }

@@ -8,12 +8,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{LaneId, NodeId, ShardId};
-use distribkv_env::metrics::Totals;
+use distribkv_env::metrics::keyspaces::KEYSPACES;
+use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
 use distribkv_log::{Damage, DamageNews, Lane};
 use distribkv_raft::ReadMode;
 
+use super::moves::Slots;
 use super::sleepers::Sleepers;
 use crate::fair_queue::{Account, Cost, FairQueue};
 use crate::members::Catalog;
@@ -30,10 +32,11 @@ pub(super) struct Shards<E: Env> {
     config: Rc<Config>,
     lanes: BTreeMap<LaneId, Lane<E>>,
     replicas: BTreeMap<ShardId, Replica<E>>,
+    pub(super) slots: Slots,
     /// The replicas of deleted groups, until their storage work has ended. They are not driven.
     deleted: BTreeMap<ShardId, Replica<E>>,
-    /// The counters of all deleted replicas. Prometheus would take a sum that falls for a restart.
-    deleted_counters: Box<Totals>,
+    /// The counters of deleted replicas, by their label. Prometheus would take a falling sum for a restart.
+    deleted_counters: BTreeMap<&'static str, Box<Totals>>,
     /// The replicas to drive in the next turn.
     changed: Vec<ShardId>,
     /// The replicas that delay entries or calls.
@@ -59,11 +62,12 @@ impl<E: Env> Shards<E> {
         replicas: BTreeMap<ShardId, Replica<E>>,
     ) -> Self {
         let mut shards = Self {
+            slots: Slots::new(&config, lanes.keys().copied()),
             config,
             lanes,
             replicas: BTreeMap::new(),
             deleted: BTreeMap::new(),
-            deleted_counters: Box::default(),
+            deleted_counters: BTreeMap::new(),
             changed: Vec::new(),
             held_back: BTreeSet::new(),
             damaged: BTreeSet::new(),
@@ -118,14 +122,13 @@ impl<E: Env> Shards<E> {
     pub(super) fn delete(&mut self, is_deleted: impl Fn(ShardId) -> bool) -> Vec<ShardId> {
         let stopped: Vec<_> = self.replicas.keys().copied().filter(|shard| is_deleted(*shard)).collect();
         for shard in &stopped {
-            self.replicas[shard].measure(&mut self.deleted_counters);
+            self.keep_counters(*shard);
             self.deleted.extend(self.replicas.remove_entry(shard));
             self.changed.retain(|changed| changed != shard);
             self.held_back.remove(shard);
             self.damaged.remove(shard);
             self.sleepers.remove(*shard);
         }
-        self.deleted_counters.retain_counters();
         stopped
     }
 
@@ -139,7 +142,27 @@ impl<E: Env> Shards<E> {
         });
     }
 
-    pub(super) fn deleted_counters(&self) -> &Totals {
+    /// The label `group` of a replica's metrics.
+    pub(super) fn label_of(&self, shard: ShardId) -> &'static str {
+        match self.replicas[&shard].service.kind() {
+            _ if shard.0 >= self.config.layout.groups() => KEYSPACES,
+            // Existing queries select the etcd keyspace by this value.
+            GroupKind::Etcd => "ordered",
+            kind @ (GroupKind::Hashed | GroupKind::System) => kind.name(),
+        }
+    }
+
+    fn keep_counters(&mut self, shard: ShardId) {
+        let (replica, label) = (&self.replicas[&shard], self.label_of(shard));
+        let totals = self.deleted_counters.entry(label).or_default();
+        replica.measure(totals);
+        // The deletion ends any damage.
+        totals.add(Metric::DamagesFound, replica.damages().found);
+        totals.add(Metric::DamagesRepaired, replica.damages().found);
+        totals.retain_counters();
+    }
+
+    pub(super) fn deleted_counters(&self) -> &BTreeMap<&'static str, Box<Totals>> {
         &self.deleted_counters
     }
 

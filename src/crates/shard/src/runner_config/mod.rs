@@ -193,7 +193,21 @@ const _: () = assert!(crate::route::window::WIDTH >= 4 * (16 << 10));
 impl Config {
     /// The most cores of this node that have groups now. The others need no memory budget and no reserve.
     pub(crate) fn cores_with_groups(&self) -> u32 {
-        self.layout.cores_with_groups(self.members.get().keyspaces().all().len() as u32)
+        let held = Layout { shards: self.held_shards(), ..self.layout };
+        held.cores_with_groups(self.members.get().keyspaces().all().len() as u32)
+    }
+
+    /// The number of native shards on this node. It differs between replicas, so no outcome may depend on it.
+    pub(crate) fn held_shards(&self) -> u32 {
+        self.members.held_shards(self.node(), self.layout.shards)
+    }
+
+    /// Whether a move is bringing a native shard to a node that passes the test.
+    pub(crate) fn has_arrival(&self, shard: ShardId, is_wanted: impl Fn(NodeId) -> bool) -> bool {
+        let catalog = self.members.get();
+        catalog.placement().is_some()
+            && shard.0 < self.layout.shards
+            && catalog.row(shard).arriving().any(is_wanted)
     }
 
     /// The node of this runner.

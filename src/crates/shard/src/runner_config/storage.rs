@@ -56,7 +56,7 @@ pub struct Snapshots {
     pub log_segments_max: usize,
     /// The pause of a follower between two parts of a table that it fetches.
     pub part_rest: Duration,
-    /// The rate of a new member's first fetch of a group; 0: that of other fetches.
+    /// The rate of the first fetch of a new member or a move; 0: that of other fetches.
     pub join_bytes_per_s: u64,
     /// The size of a core's cache, unless it follows from the node's memory budget.
     pub cache_bytes_max: usize,

@@ -1,6 +1,6 @@
-//! The task that releases the files, the log and the memory of a deleted group.
+//! The task that releases the files, the log and the memory of a deleted replica.
 //!
-//! The stored catalog has dropped the group before. So after a crash at any point, the next start ignores
+//! The stored catalog has dropped the replica before. So after a crash at any point, the next start ignores
 //! its records and removes its files.
 
 use std::rc::Rc;
@@ -14,33 +14,57 @@ use crate::storage::shared::{DeadValues, LOG_TARGET, Shared};
 use crate::storage::snapshot_requests::WriteFault;
 use crate::storage::transfer::receiver::remove_parts_where;
 
-/// The polling interval while the jobs and the fetch of the group end.
+/// The polling interval while the jobs, the reads and the fetch of the group end.
 const JOBS_WAIT: Duration = Duration::from_millis(20);
 
-pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, shard: ShardId) {
-    let fault = WriteFault { is_disk_full: false, reason: "its keyspace was deleted or replaced".into() };
+/// Deletes the replica of a keyspace, which never returns.
+pub(super) async fn delete_keyspace<E: Env>(shared: Rc<Shared<E>>, shard: ShardId) {
+    if end_tasks(&shared, shard, "its keyspace was deleted or replaced").await.is_none() {
+        return;
+    }
+    let group = shared.name(shard);
+    if !shared.config.planted.is(PlantedBug::DeletedFilesKept) {
+        // Nothing depends on the write of the manifest.
+        drop(shared.with(shard, |group| group.storage.lane.delete_shard(shard)));
+    }
+    release(&shared, shard).await;
+    tracing::info!(target: LOG_TARGET, %shard, %group, "replica of a keyspace deleted");
+}
+
+/// Deletes the stopped replica of a shard, if there is one, and writes the mark. `None`: the node stops.
+pub(super) async fn mark_shard<E: Env>(shared: Rc<Shared<E>>, shard: ShardId, revision: u64) -> Option<()> {
+    if shared.try_with(shard, |_| ()).is_some() {
+        end_tasks(&shared, shard, "the shard has moved to another node").await?;
+        release(&shared, shard).await;
+        tracing::info!(target: LOG_TARGET, %shard, "replica of a shard deleted");
+    }
+    shared.lanes[&shared.config.layout.lane_of(shard)].mark_shard(shard, revision).await
+}
+
+/// Waits until no task uses the replica, and fails the requests for its tables. `None`: the node stops.
+async fn end_tasks<E: Env>(shared: &Shared<E>, shard: ShardId, reason: &str) -> Option<()> {
+    let fault = WriteFault { is_disk_full: false, reason: reason.into() };
     loop {
         let replies = shared.with(shard, |group| group.storage.requests.fail(&fault));
         shared.replicas.borrow_mut().answer(replies);
         if shared.replicas.borrow().has_stopped() {
-            return;
+            return None;
         }
-        if shared.with(shard, |group| group.storage.merges.cancel()) && shared.fetching.get() != Some(shard) {
-            break;
+        let is_unused = shared.with(shard, |it| it.storage.merges.cancel() && !it.storage.guard.is_held());
+        if is_unused && shared.fetching.get() != Some(shard) {
+            return Some(());
         }
         shared.env.sleep(JOBS_WAIT).await;
     }
-    let (group, lane) = (shared.name(shard), shared.with(shard, |group| group.storage.lane.clone()));
+}
+
+/// Drops the replica, with its part files and its memory.
+async fn release<E: Env>(shared: &Rc<Shared<E>>, shard: ShardId) {
     let files: Vec<_> =
         shared.with(shard, |group| group.storage.files.iter().map(|file| file.salt()).collect());
     let retired = shared.replicas.borrow_mut().drop_deleted(shard);
-    if !shared.config.planted.is(PlantedBug::DeletedFilesKept) {
-        // Nothing depends on the write of the manifest.
-        drop(lane.delete_shard(shard));
-    }
-    remove_parts(Rc::clone(&shared), move |other| other == shard).await;
+    remove_parts(Rc::clone(shared), move |other| other == shard).await;
     shared.free(shard, retired, &files, DeadValues::All).await;
-    tracing::info!(target: LOG_TARGET, %shard, %group, "replica of a keyspace deleted");
 }
 
 /// Removes the files that fetches of deleted groups have left.

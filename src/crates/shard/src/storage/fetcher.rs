@@ -3,6 +3,9 @@
 //! The requests limit the rate: a few parts are in flight at a time, with a pause after them. A core fetches
 //! one snapshot at a time, and the [permits](crate::runner_config::Permits) limit them across the node.
 //!
+//! The first copy for a new member or for a move is paced. A second one is not, so that the replica catches
+//! up under any load. A move also ends its pace when another group waits for a fetch.
+//!
 //! Invariant: a request for a part ends with the part or with a timeout.
 
 use std::cell::{Cell, RefCell};
@@ -54,6 +57,8 @@ pub(super) struct Fetcher<E: Env> {
     resting: RefCell<BTreeMap<ShardId, Instant>>,
     /// When the node last had no permit for this core.
     claimed_at: Cell<Option<Instant>>,
+    /// Whether another group of this core has wanted a fetch since the current one began.
+    is_awaited: Cell<bool>,
     /// The requested parts, by the numbers of their requests. Dropping one ends the wait for it.
     parts: RefCell<BTreeMap<u64, PartRequested>>,
     last_number: Cell<u64>,
@@ -68,8 +73,17 @@ struct PartRequested {
 
 impl<E: Env> Fetcher<E> {
     pub(super) fn new(shared: Rc<Shared<E>>) -> Rc<Self> {
-        let (progress, resting, claimed_at, parts, last_number) = Default::default();
-        Rc::new(Self { env: shared.env.clone(), shared, progress, resting, claimed_at, parts, last_number })
+        let (progress, resting, claimed_at, is_awaited, parts, last_number) = Default::default();
+        Rc::new(Self {
+            env: shared.env.clone(),
+            shared,
+            progress,
+            resting,
+            claimed_at,
+            is_awaited,
+            parts,
+            last_number,
+        })
     }
 
     pub(super) fn progress_of(&self, shard: ShardId) -> Option<FetchProgress> {
@@ -87,7 +101,7 @@ impl<E: Env> Fetcher<E> {
             config.permits.fetches.withdraw(config.core());
         }
         let Some(shard) = replicas.borrow().repair_due(now) else { return };
-        let Some(permit) = self.take_permit(now) else { return };
+        let Some(permit) = self.take_permit(shard, now) else { return };
         let Some(offer) = replicas.borrow_mut().begin_repair(shard, now) else { return };
         self.start(shard, offer, permit);
     }
@@ -96,7 +110,7 @@ impl<E: Env> Fetcher<E> {
     pub(super) fn offered(self: &Rc<Self>, shard: ShardId, offer: SnapshotOffer, now: Instant) {
         self.resting.borrow_mut().retain(|_, until| now < *until);
         if !self.resting.borrow().contains_key(&shard)
-            && let Some(permit) = self.take_permit(now)
+            && let Some(permit) = self.take_permit(shard, now)
         {
             return self.start(shard, offer, permit);
         }
@@ -115,8 +129,9 @@ impl<E: Env> Fetcher<E> {
     }
 
     /// Takes a permit unless this core is fetching. If the node has none left, the core waits for one.
-    fn take_permit(&self, now: Instant) -> Option<Permit> {
-        if self.shared.fetching.get().is_some() {
+    fn take_permit(&self, shard: ShardId, now: Instant) -> Option<Permit> {
+        if let Some(fetching) = self.shared.fetching.get() {
+            self.is_awaited.set(self.is_awaited.get() || fetching != shard);
             return None;
         }
         let permit = self.shared.config.permits.fetches.take(self.shared.config.core());
@@ -126,11 +141,13 @@ impl<E: Env> Fetcher<E> {
 
     fn start(self: &Rc<Self>, shard: ShardId, offer: SnapshotOffer, permit: Permit) {
         let config = &self.shared.config;
-        let is_new = config.members.get().member(config.node()).is_some_and(|own| !own.state.may_vote())
+        let is_joining = config.members.get().member(config.node()).is_some_and(|own| !own.state.may_vote());
+        let is_new = (is_joining || self.is_arriving(shard))
             && self.shared.with(shard, |group| group.state.runs().is_empty());
         let rate = Some(config.snapshots.join_bytes_per_s).filter(|rate| is_new && *rate > 0);
         let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         self.shared.fetching.set(Some(shard));
+        self.is_awaited.set(false);
         self.progress.set(None);
         self.shared.with(shard, |group| group.storage.may_have_parts = true);
         let fetch = self.shared.with(shard, |group| Fetch {
@@ -148,10 +165,22 @@ impl<E: Env> Fetcher<E> {
         self.env.spawn(Rc::clone(self).run(fetch, permit));
     }
 
+    fn is_arriving(&self, shard: ShardId) -> bool {
+        self.shared.config.has_arrival(shard, |node| node == self.shared.config.node())
+    }
+
+    /// The time between two parts of a paced fetch. A slow move must not delay the repair of a voter.
+    fn part_time(&self, fetch: &Fetch<E>) -> Option<Duration> {
+        let pace = fetch.pace.get()?;
+        let is_awaited = self.is_awaited.get() || self.shared.config.permits.fetches.are_awaited();
+        if is_awaited && self.is_arriving(fetch.shard) { None } else { Some(pace.part_time()) }
+    }
+
     /// Fetches a snapshot and installs it, or reports the failure to the replica. The permit is released in
     /// both cases.
     async fn run(self: Rc<Self>, fetch: Fetch<E>, permit: Permit) {
         let shard = fetch.shard;
+        let _guard = self.shared.with(shard, |group| group.storage.guard.clone());
         let group = &fetch.group;
         let from = fetch.from;
         let began = self.env.now();
@@ -221,7 +250,7 @@ impl<E: Env> Fetcher<E> {
                 return receiver.finish().await.map(|()| receiver);
             }
             salt = part.named.salt();
-            self.env.sleep(fetch.pace.get().map_or(fetch.settings.part_rest, |pace| pace.part_time())).await;
+            self.env.sleep(self.part_time(fetch).unwrap_or(fetch.settings.part_rest)).await;
         }
     }
 
@@ -287,7 +316,7 @@ impl<E: Env> Fetcher<E> {
                 |offset| self.request_part(fetch, Requested::File { salt: named.generation }, offset);
             // With a limited rate, the parts are spread evenly: a burst would delay the calls of clients.
             let rest = fetch.settings.part_rest;
-            let part_time = fetch.pace.get().map(|pace| pace.part_time());
+            let part_time = self.part_time(fetch);
             let began = self.env.now();
             let parts = part_time
                 .map_or(PARTS_MAX, |time| (rest.div_duration_f32(time) as usize).clamp(1, PARTS_MAX));

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distribkv_base::ids::{LaneId, ShardId};
 use distribkv_env::metrics::{Metric, Totals};
@@ -57,6 +57,9 @@ pub(crate) struct GroupStorage<E: Env> {
     /// Whether a fetch may have left part files.
     pub(super) may_have_parts: bool,
     pub(super) is_deleted: bool,
+    pub(super) guard: TaskGuard,
+    /// Whether a move is copying the shard to a node.
+    pub(super) has_arrival: bool,
     /// Whether an entry has had to load a separate value.
     pub(super) uses_values: bool,
     /// Whether a task reads its heads, and whether the replay of its log waits for them.
@@ -77,6 +80,16 @@ pub(crate) struct GroupStorage<E: Env> {
     memtables: Rc<Cell<Memtables>>,
 }
 
+/// A task holds a clone to delay the deletion of its replica, so that its result cannot reach a later one.
+#[derive(Clone, Default)]
+pub(crate) struct TaskGuard(Rc<()>);
+
+impl TaskGuard {
+    pub(super) fn is_held(&self) -> bool {
+        Rc::strong_count(&self.0) > 1
+    }
+}
+
 /// The effect of an entry on disk and memory.
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
@@ -92,6 +105,25 @@ pub(crate) struct AnswerShare {
     /// The bytes that all shards of the node have above their shares.
     pub(crate) excess: Arc<AtomicUsize>,
     pub(crate) excess_max: usize,
+    /// The part of `excess` that this shard has.
+    pub(crate) own_excess: Cell<usize>,
+}
+
+impl AnswerShare {
+    /// Publishes the bytes that the shard uses.
+    pub(crate) fn publish(&self, used: usize) {
+        let excess = used.saturating_sub(self.bytes);
+        let before = self.own_excess.replace(excess);
+        if excess != before {
+            self.excess.fetch_add(excess.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for AnswerShare {
+    fn drop(&mut self) {
+        self.publish(0);
+    }
 }
 
 /// How much a group writes.
@@ -131,6 +163,8 @@ impl<E: Env> GroupStorage<E> {
             served: Served::default(),
             may_have_parts: true,
             is_deleted: false,
+            guard: TaskGuard::default(),
+            has_arrival: false,
             uses_values: false,
             reads_heads: false,
             waits_for_heads: false,

@@ -10,7 +10,7 @@ use distribkv_base::ids::Index;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::{Env, Instant};
 use distribkv_log::TableRef;
-use distribkv_raft::{Installed, Raft, Role};
+use distribkv_raft::{Installed, Peer, Raft, Role};
 use distribkv_state::engine::table::{INDEX_SHARE, TableMeta};
 use distribkv_state::engine::table::{TableError, TableId};
 use distribkv_state::engine::values::Marks;
@@ -378,9 +378,13 @@ impl<E: Env> GroupWork<'_, E> {
         }
     }
 
-    /// Whether an active peer is fetching a table or needs one.
+    /// Whether an active peer is fetching a table or needs one. The destination of a move counts until it
+    /// has the entries that were written during its paced copy, so that it needs no second one.
     pub(crate) fn is_sending_snapshot(&self) -> bool {
-        self.raft.peers().iter().any(|peer| peer.is_active && peer.snapshot.is_some())
+        let catches_up = |peer: &Peer| {
+            self.storage.has_arrival && !peer.is_voter && peer.matched < self.stored().table_end()
+        };
+        self.raft.peers().iter().any(|peer| peer.is_active && (peer.snapshot.is_some() || catches_up(peer)))
     }
 
     /// Frees the lane's oldest segment: releases the log that the table covers, or requests a new table.

@@ -106,13 +106,15 @@ impl HeadReader {
 /// The blocks of a group that are left to read, or 0 without room for their heads.
 fn pending_blocks<E: Env>(group: &GroupWork<'_, E>) -> u64 {
     let heads = &group.storage.cache.borrow().heads;
-    if group.kind != GroupKind::Hashed || group.is_damaged() || heads.room() == 0 {
+    if group.kind != GroupKind::Hashed || group.is_damaged() || group.storage.is_deleted || heads.room() == 0
+    {
         return 0;
     }
     group.stored().tables().map(|run| run.blocks().saturating_sub(heads.next_block(run.salt())) as u64).sum()
 }
 
 async fn run<E: Env>(shared: Rc<Shared<E>>, shard: ShardId) {
+    let _guard = shared.try_with(shard, |group| group.storage.guard.clone());
     let next_run = |group: &mut GroupWork<'_, E>| {
         let heads = &shared.cache.borrow().heads;
         let lacks_heads = |run: &SharedTable<E>| heads.next_block(run.index.salt()) < run.index.blocks();

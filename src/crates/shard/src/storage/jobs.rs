@@ -43,6 +43,7 @@ pub(super) enum JobInput {
 pub(super) async fn run<E: Env>(shared: Rc<Shared<E>>, job: Job<E>) {
     let Job { kind, write: job, input, permit } = job;
     let (shard, began) = (job.shard, shared.env.now());
+    let _guard = shared.with(shard, |group| group.storage.guard.clone());
     let (files, output) = match write(&shared, &job, kind, input).await {
         Ok(written) => written,
         Err(error) => return failed(&shared, &job, kind, error),

@@ -137,13 +137,16 @@ impl MemoryBudget {
         }
     }
 
-    fn answer_share(&self, shards: u32) -> AnswerShare {
-        let of_node = self.bytes / STORED_ANSWER_SHARE;
-        AnswerShare {
-            bytes: of_node / shards as usize,
+    /// Gives a shard its part of the memory for stored answers.
+    fn share_answers(&self, share: &mut Option<AnswerShare>, shards: u32) {
+        let excess_max = self.bytes / STORED_ANSWER_SHARE;
+        let new = || AnswerShare {
+            bytes: 0,
             excess: Arc::clone(&self.answer_excess),
-            excess_max: of_node,
-        }
+            excess_max,
+            own_excess: 0.into(),
+        };
+        share.get_or_insert_with(new).bytes = excess_max / shards as usize;
     }
 
     /// Publishes the use of a core. Returns the most that it may use.
@@ -210,9 +213,9 @@ impl CoreMemory {
         let of_node = groups.len() * config.cores_with_groups() as usize;
         let log_queue = budget.bytes / LOG_QUEUE_SHARE / config.cores_with_groups() as usize;
         let has_many =
-            config.layout.shards as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
+            config.held_shards() as usize + config.members.get().keyspaces().all().len() > FEW_GROUPS;
         let log_queue = if has_many { log_queue.max(LOG_QUEUE_BYTES_MIN) } else { usize::MAX };
-        if config.layout.shards as usize > FEW_GROUPS {
+        if config.held_shards() as usize > FEW_GROUPS {
             budget.unflushed.leave_to_logs(FULL_LOG_BYTES);
         }
         // No load may delay the revocation of a permission.
@@ -262,11 +265,12 @@ impl CoreMemory {
         } else {
             share_windows(groups, limits.windows_min, limits.windows_max, now);
         }
+        let shards = config.held_shards().max(1);
         let mut cache = cache.borrow_mut();
         for group in groups.iter_mut() {
             group.storage.small_index_bytes_max =
-                (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(config.layout.shards);
-            group.storage.answer_share.get_or_insert_with(|| budget.answer_share(config.layout.shards));
+                (budget.bytes / SMALL_INDEX_SHARE) as u64 / u64::from(shards);
+            budget.share_answers(&mut group.storage.answer_share, shards);
             for handle in group.state.take_released() {
                 cache.release(group.storage.shard, &handle);
             }

@@ -56,7 +56,7 @@ use crate::route::parcel::{Parcel, TableAsk, TablePart};
 use crate::runner_config::Config;
 use crate::storage::core_load::CoreLoad;
 use crate::storage::fetcher::Fetcher;
-use crate::storage::group::Resources;
+use crate::storage::group::{Resources, TaskGuard};
 use crate::storage::group_work::GroupWork;
 use crate::storage::head_reader::HeadReader;
 use crate::storage::jobs::Job;
@@ -91,12 +91,19 @@ pub(crate) struct StorageWork {
     pub(crate) is_memory_short: bool,
 }
 
+/// Blocks to read, with the files that have them.
+struct PendingLoad<E: Env> {
+    load: BlockLoad,
+    files: GroupFiles<E>,
+    guard: Option<TaskGuard>,
+}
+
 /// The owner of a core's storage work.
 pub(crate) struct Storage<E: Env> {
     shared: Rc<Shared<E>>,
     fetcher: Rc<Fetcher<E>>,
     memory: RefCell<CoreMemory>,
-    loads: RefCell<LoadQueue<(BlockLoad, GroupFiles<E>)>>,
+    loads: RefCell<LoadQueue<PendingLoad<E>>>,
     head_reader: RefCell<HeadReader>,
     load: RefCell<CoreLoad>,
     gauge: RefCell<Gauge>,
@@ -148,8 +155,10 @@ impl<E: Env> Storage<E> {
     pub(crate) fn start(&self) {
         self.shared.env.spawn(scrub::run(Rc::clone(&self.shared)));
         let catalog = self.shared.config.members.get();
-        if catalog.keyspaces().are_enabled() {
-            self.shared.env.spawn(deletion::remove_parts(Rc::clone(&self.shared), catalog.deleted_groups()));
+        if catalog.keyspaces().are_enabled() || catalog.placement().is_some() {
+            let (is_deleted, config) = (catalog.deleted_groups(), Rc::clone(&self.shared.config));
+            let is_gone = move |shard| is_deleted(shard) || !config.members.get().holds(shard, config.node());
+            self.shared.env.spawn(deletion::remove_parts(Rc::clone(&self.shared), is_gone));
         }
     }
 
@@ -167,7 +176,22 @@ impl<E: Env> Storage<E> {
     /// Releases everything of a group whose replica has stopped for good.
     pub(crate) fn delete(&self, shard: ShardId) {
         self.shared.with(shard, |group| group.storage.is_deleted = true);
-        self.shared.env.spawn(deletion::run(Rc::clone(&self.shared), shard));
+        self.shared.env.spawn(deletion::delete_keyspace(Rc::clone(&self.shared), shard));
+    }
+
+    /// Releases everything of a shard that has come or gone, and writes its mark. A replica must be stopped.
+    pub(crate) fn mark(&self, shard: ShardId, revision: u64) -> impl Future<Output = Option<()>> + use<E> {
+        self.shared.try_with(shard, |group| group.storage.is_deleted = true);
+        deletion::mark_shard(Rc::clone(&self.shared), shard, revision)
+    }
+
+    pub(crate) fn guard(&self, shard: ShardId) -> Option<TaskGuard> {
+        self.shared.try_with(shard, |group| group.storage.guard.clone())
+    }
+
+    /// See [`CheckedSpace::room_bytes`]. It is 0 before the first check of the disk.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        self.space().room_bytes()
     }
 
     /// Shortens the steps of jobs while a light keyspace is active.
@@ -329,27 +353,30 @@ impl<E: Env> Storage<E> {
             load.view.and_then(|view| storage.views.get(view)).unwrap_or(&storage.files).clone()
         });
         let bytes = load.handles.iter().map(|handle| handle.length as usize).sum();
-        if bytes >= LARGE_LOAD_BYTES && load.shard.0 < self.shared.config.layout.shards {
-            self.loads.borrow_mut().push((load, files), bytes);
+        let is_large = bytes >= LARGE_LOAD_BYTES && load.shard.0 < self.shared.config.layout.shards;
+        let pending = PendingLoad { guard: self.guard(load.shard), load, files };
+        if is_large {
+            self.loads.borrow_mut().push(pending, bytes);
             self.begin_large_loads();
         } else {
-            self.spawn_load(load, files, 0);
+            self.spawn_load(pending, 0);
         }
     }
 
     fn begin_large_loads(self: &Rc<Self>) {
         let begin = || self.loads.borrow_mut().begin();
-        while let Some(((load, files), bytes)) = begin() {
-            self.spawn_load(load, files, bytes);
+        while let Some((pending, bytes)) = begin() {
+            self.spawn_load(pending, bytes);
         }
     }
 
     /// Runs a load that counts with these bytes among the large ones.
-    fn spawn_load(self: &Rc<Self>, load: BlockLoad, files: GroupFiles<E>, bytes: usize) {
+    fn spawn_load(self: &Rc<Self>, PendingLoad { load, files, guard }: PendingLoad<E>, bytes: usize) {
         let storage = Rc::clone(self);
         self.shared.env.spawn(async move {
             let result = load::read_all(&storage.shared.env, &files, &load.handles).await;
             storage.shared.replicas.borrow_mut().blocks_read(load, result);
+            drop(guard);
             storage.loads.borrow_mut().end(bytes);
             storage.begin_large_loads();
         });
@@ -359,7 +386,13 @@ impl<E: Env> Storage<E> {
     fn serve(&self, ask: TableAsk, now: Instant) {
         let (shared, shard, to) = (Rc::clone(&self.shared), ask.shard, ask.node);
         let mut replicas = self.shared.replicas.borrow_mut();
-        let Some(mut group) = replicas.group(shard) else { return };
+        let Some(mut group) = replicas.group(shard) else {
+            // The shard has moved away. The peer need not wait for its timeouts.
+            if shard.0 < shared.config.layout.shards {
+                replicas.send(to, Parcel::TablePart(no_part(&ask)));
+            }
+            return;
+        };
         let Some(from) = group.serve(&ask, &shared.config, now) else {
             return replicas.send(to, Parcel::TablePart(no_part(&ask)));
         };

@@ -43,6 +43,7 @@ impl<'a, E: Env> Scheduler<'a, E> {
     pub(super) fn next_jobs(mut self, context: &JobContext<'_>) -> Vec<Job<E>> {
         self.set_pace();
         for group in &mut self.groups {
+            group.storage.has_arrival = context.config.has_arrival(group.storage.shard, |_| true);
             group.count_skipped_keys(self.now);
         }
         let mut jobs = self.begin_flushes(context);

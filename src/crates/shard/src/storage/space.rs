@@ -254,6 +254,12 @@ impl Gauge {
 }
 
 impl CheckedSpace {
+    /// The size of a further shard that leaves enough space. Its merges may raise the watermark by that size.
+    pub(crate) fn room_bytes(self) -> u64 {
+        let spare = self.free.saturating_sub(resume_bytes(self.watermark));
+        if self.level == Level::Enough { spare / (8 + resume_bytes(8)) * 8 } else { 0 }
+    }
+
     /// Logs a change of the level.
     pub(crate) fn log(self, core: CoreId, dir: &Path) {
         let (Self { level, free, watermark }, dir) = (self, dir.display().to_string());

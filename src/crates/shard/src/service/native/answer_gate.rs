@@ -47,8 +47,6 @@ pub(crate) struct AnswerGate {
     reserved: AnswerBytes,
     /// The reservation for the write that was admitted last, until it is proposed.
     admitted: Option<(RequestId, usize)>,
-    /// This shard's part of the node's excess.
-    excess: usize,
 }
 
 /// The id of a command whose stored answer can contain values.
@@ -96,7 +94,7 @@ impl AnswerGate {
         );
         if self.has_room(bound, unacknowledged, stored, share) || self.is_in_flight(id) {
             self.admitted = Some((id, bound.bytes));
-            self.publish(self.used(state.stored_answers()) + bound.bytes, share);
+            share.publish(self.used(state.stored_answers()) + bound.bytes);
             return true;
         }
         // If Raft refuses this too, the client's retry carries the acknowledgement again.
@@ -118,7 +116,7 @@ impl AnswerGate {
     /// Releases the reservations of applied entries, and publishes the excess. Followers do so too.
     pub(super) fn settle(&mut self, state: &KvState, cx: &Context<'_, '_>) {
         if self.term != cx.raft.term() {
-            *self = Self { term: cx.raft.term(), excess: self.excess, ..Self::default() };
+            *self = Self { term: cx.raft.term(), ..Self::default() };
         }
         self.values.applied(state.applied());
         while let Some(&(index, _, bytes)) = self.in_flight.front()
@@ -128,15 +126,7 @@ impl AnswerGate {
             self.reserved.remove(bytes);
         }
         if let Some(share) = cx.storage.answer_share() {
-            self.publish(self.used(state.stored_answers()), share);
-        }
-    }
-
-    fn publish(&mut self, used: usize, share: &AnswerShare) {
-        let excess = used.saturating_sub(share.bytes);
-        if excess != self.excess {
-            share.excess.fetch_add(excess.wrapping_sub(self.excess), Ordering::Relaxed);
-            self.excess = excess;
+            share.publish(self.used(state.stored_answers()));
         }
     }
 
@@ -159,7 +149,7 @@ impl AnswerGate {
         if bound.bytes <= SMALL_VALUES_BYTES_MAX && bound.value_bytes <= AnswerBytes::SHORT_MAX {
             return stored.medium + self.reserved.medium < share.bytes + second_share;
         }
-        let excess_of_others = share.excess.load(Ordering::Relaxed) - self.excess;
+        let excess_of_others = share.excess.load(Ordering::Relaxed) - share.own_excess.get();
         if bound.value_bytes <= AnswerBytes::SHORT_MAX {
             return self.used(stored) < share.bytes + share.bytes.max(LONG_BATCH_SHARE_MIN)
                 && excess_of_others <= 2 * share.excess_max;
@@ -184,15 +174,15 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn share(bytes: usize) -> AnswerShare {
-        AnswerShare { bytes, excess: Arc::default(), excess_max: 16 * MIB }
+        AnswerShare { bytes, excess: Arc::default(), excess_max: 16 * MIB, own_excess: 0.into() }
     }
 
     /// Stores answers until one is refused, and returns their number.
     fn fill(stored: &mut AnswerBytes, bound: AnswerBound, share: &AnswerShare) -> usize {
-        let (mut gate, mut count) = (AnswerGate::default(), 0);
+        let (gate, mut count) = (AnswerGate::default(), 0);
         while gate.has_room(bound, count as u64 + 1, *stored, share) {
             stored.add(bound.bytes);
-            gate.publish(gate.used(*stored), share);
+            share.publish(gate.used(*stored));
             count += 1;
         }
         count
@@ -234,6 +224,11 @@ mod tests {
     #[test]
     fn many_shards_do_not_each_exceed_their_share() {
         let (share, bound) = (share(64 << 10), AnswerBound { bytes: MIB, value_bytes: MIB });
-        assert_eq!((0..256).map(|_| fill(&mut AnswerBytes::default(), bound, &share)).sum::<usize>(), 18);
+        let shares: Vec<_> = (0..256)
+            .map(|_| AnswerShare { excess: Arc::clone(&share.excess), own_excess: 0.into(), ..share })
+            .collect();
+        assert_eq!(shares.iter().map(|it| fill(&mut AnswerBytes::default(), bound, it)).sum::<usize>(), 18);
+        drop(shares);
+        assert_eq!(share.excess.load(Ordering::Relaxed), 0, "deleted replicas return their excess");
     }
 }

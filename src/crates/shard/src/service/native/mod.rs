@@ -235,7 +235,7 @@ impl Native {
     }
 
     fn has_room(&self, bytes: usize, cx: &Context<'_, '_>) -> bool {
-        let bytes_max = LOADING_BYTES_MAX / cx.turn.config.layout.shards as usize;
+        let bytes_max = LOADING_BYTES_MAX / cx.turn.config.held_shards().max(1) as usize;
         self.loading.is_empty() || self.loading_bytes + bytes <= bytes_max.max(SHARD_LOADING_BYTES_MIN)
     }
 
