@@ -11,12 +11,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer scrapes."
-          description: Check the process and its log. The cluster serves while a majority of its nodes is up.
+          description: Check the process and its log. A group serves while a majority of its voters is up.
 
+      # With placement, a minority of the nodes may have all quorums, and a majority may lack one: see the next rule.
       - alert: DistribKVNoQuorum
         expr: |
           sum by (job) (up{job=~".*distribkv.*",job!~"distribkv-(keyspaces|archive).*"})
           <= count by (job) (up{job=~".*distribkv.*",job!~"distribkv-(keyspaces|archive).*"}) / 2
+          unless on (job) (min without (group) (distribkv_server_has_leader) == 1 and distribkv_placement_replicas > 0)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -44,10 +46,11 @@ groups:
           summary: "{{ $labels.instance }} has no link to node {{ $labels.peer }}."
           description: The status page and the log have the reason.
 
-      # Each creation of a keyspace counts as a change, so their sum is left out.
+      # Each creation of a keyspace counts as a change, so their sum is left out. Shards may have moved away.
       - alert: DistribKVFrequentLeaderChanges
         expr: |
-          increase(distribkv_server_leader_changes_seen_total{group!="keyspaces"}[15m]) / distribkv_server_groups > 5
+          increase(distribkv_server_leader_changes_seen_total{group!="keyspaces"}[15m])
+          / clamp_min(max_over_time(distribkv_server_groups[15m]), 1) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -65,9 +68,11 @@ groups:
           summary: "Node {{ $labels.peer }} is {{ $value | humanize }} entries behind {{ $labels.instance }}."
           description: Its disk or its network is slower than the rate of writes.
 
+      # A leader that hands over a moving shard refuses proposals, which then go to its successor.
       - alert: DistribKVProposalsFailing
         expr: |
           rate(distribkv_server_proposals_failed_total[5m]) > 1
+          unless ignoring (group) changes(distribkv_placement_revision[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -125,9 +130,11 @@ groups:
           summary: "A log write on {{ $labels.instance }} has been pending for more than 5 s."
           description: Check the disk and the kernel's log.
 
+      # The copy of a shard is no trend.
       - alert: DistribKVDiskFilling
         expr: |
-          predict_linear(distribkv_disk_free_bytes[1h], 4 * 3600) < distribkv_disk_watermark_bytes
+          (predict_linear(distribkv_disk_free_bytes[1h], 4 * 3600) < distribkv_disk_watermark_bytes
+            unless max_over_time(distribkv_replicas_arriving[1h]) > 0)
           or distribkv_disk_free_bytes / distribkv_disk_size_bytes < 0.1
         for: 15m
         labels: {severity: warning}
@@ -162,9 +169,12 @@ groups:
           summary: "{{ $labels.instance }} has been repairing replicas for 30 min."
           description: A repair needs the other nodes. See recovery/damaged-files.md.
 
+      # Moving the shards of a leaving member may take hours. The alerts for moves watch that.
       - alert: DistribKVMemberChangeStuck
         expr: |
           max by (job, state) (distribkv_cluster_members{state=~"unstarted|joining|promoting|leaving"}) > 0
+          unless on (job, state) (distribkv_cluster_members{state="leaving"}
+            and on (job) distribkv_placement_moves{state="running"} > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -222,6 +232,43 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} of {{ $labels.instance }} is valid for less than 2 days."
           description: Replace the file. New connections fail once it has expired.
+
+  - name: distribkv-placement
+    rules:
+      - alert: DistribKVShardsDegraded
+        expr: |
+          max by (job) (distribkv_placement_degraded_shards) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.job }} have a holder that is down."
+          description: Start that member, or replace it. `kvctl placement` names it.
+
+      - alert: DistribKVMoveBlocked
+        expr: |
+          max by (job) (distribkv_placement_moves{state="blocked"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} moves of {{ $labels.job }} are blocked."
+          description: "`kvctl placement` shows the reason for each. See placement.md."
+
+      # Moves are due, but none begins or ends, and no copy advances without failures.
+      - alert: DistribKVMoveStuck
+        expr: |
+          max by (job) (distribkv_placement_moves{state="running"} > 0
+            or (distribkv_placement_moves{state="waiting"} > 0
+              unless ignoring (state) distribkv_placement_moves{state="blocked"} > 0
+              unless ignoring (state) distribkv_placement_paused == 1))
+          unless on (job) changes(distribkv_placement_revision[10m]) > 0
+          unless on (job) (distribkv_replicas_arriving > 0
+            and ignoring (group) changes(distribkv_table_fetch_progress_bytes{group="hashed"}[10m]) > 0
+            unless increase(distribkv_table_fetch_failures_total[10m]) > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The moves of {{ $labels.job }} make no progress."
+          description: "`kvctl placement` shows the moves. Read the logs of their members."
 
   - name: distribkv-keyspaces
     rules:

@@ -65,6 +65,93 @@ tests:
           - {labels: '{alertname="DistribKVMemberChangeStuck",job="b"}', value: 1}
           - {labels: '{alertname="DistribKVTwoVoters",job="b"}', value: 1}
 
+  - name: with placement, the leaders decide whether a minority of the nodes is enough
+    interval: 1m
+    input_series:
+      - {series: 'up{job="distribkv-serves",instance="a"}', values: 1+0x5}
+      - {series: 'up{job="distribkv-serves",instance="b"}', values: 0+0x5}
+      - {series: 'distribkv_placement_replicas{job="distribkv-serves",instance="a"}', values: 3+0x5}
+      - {series: 'distribkv_server_has_leader{job="distribkv-serves",instance="a",group="hashed"}', values: 1+0x5}
+      - {series: 'up{job="distribkv-stops",instance="a"}', values: 1+0x5}
+      - {series: 'up{job="distribkv-stops",instance="b"}', values: 0+0x5}
+      - {series: 'distribkv_placement_replicas{job="distribkv-stops",instance="a"}', values: 3+0x5}
+      - {series: 'distribkv_server_has_leader{job="distribkv-stops",instance="a",group="hashed"}', values: 0+0x5}
+      - {series: 'distribkv_server_has_leader{job="distribkv-stops",instance="a",group="system"}', values: 1+0x5}
+      - {series: 'up{job="distribkv-unplaced",instance="a"}', values: 1+0x5}
+      - {series: 'up{job="distribkv-unplaced",instance="b"}', values: 0+0x5}
+      - {series: 'distribkv_placement_replicas{job="distribkv-unplaced",instance="a"}', values: 0+0x5}
+      - {series: 'distribkv_server_has_leader{job="distribkv-unplaced",instance="a",group="hashed"}', values: 1+0x5}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="DistribKVNoQuorum",job="distribkv-stops"}', value: 1}
+          - {labels: '{alertname="DistribKVNoLeader",job="distribkv-stops"}', value: 1}
+          - {labels: '{alertname="DistribKVNoQuorum",job="distribkv-unplaced"}', value: 1}
+
+  - name: a long drain is quiet, but its symptoms without moves are not
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_cluster_members{job="drain",instance="a",state="leaving"}', values: 1+0x40}
+      - {series: 'distribkv_placement_moves{job="drain",instance="b",state="running"}', values: 1+0x40}
+      - {series: 'distribkv_placement_revision{job="drain",instance="a"}', values: 9+1x40}
+      - {series: 'distribkv_server_proposals_failed_total{job="drain",instance="a",group="hashed"}', values: 0+600x40}
+      - {series: 'distribkv_server_groups{job="drain",instance="a",group="hashed"}', values: 32-1x32 0+0x7}
+      - {series: 'distribkv_server_leader_changes_seen_total{job="drain",instance="a",group="hashed"}', values: 0+1x32 32+0x7}
+      - {series: 'distribkv_replicas_arriving{job="drain",instance="b"}', values: 1+0x15 0+0x24}
+      - {series: 'distribkv_disk_free_bytes{job="drain",instance="b"}', values: 1000-30x15 550+0x24}
+      - {series: 'distribkv_disk_watermark_bytes{job="drain",instance="b"}', values: 100+0x40}
+      - {series: 'distribkv_cluster_members{job="idle",instance="a",state="leaving"}', values: 1+0x40}
+      - {series: 'distribkv_placement_moves{job="idle",instance="b",state="running"}', values: 0+0x40}
+      - {series: 'distribkv_placement_revision{job="idle",instance="a"}', values: 9+0x40}
+      - {series: 'distribkv_server_proposals_failed_total{job="idle",instance="a",group="hashed"}', values: 0+600x40}
+      - {series: 'distribkv_server_groups{job="idle",instance="a",group="hashed"}', values: 1+0x40}
+      - {series: 'distribkv_server_leader_changes_seen_total{job="idle",instance="a",group="hashed"}', values: 0+1x32 32+0x7}
+      - {series: 'distribkv_replicas_arriving{job="idle",instance="b"}', values: 0+0x40}
+      - {series: 'distribkv_disk_free_bytes{job="idle",instance="b"}', values: 1000-30x15 550+0x24}
+      - {series: 'distribkv_disk_watermark_bytes{job="idle",instance="b"}', values: 100+0x40}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 39m
+        exp_samples:
+          - {labels: '{alertname="DistribKVMemberChangeStuck",job="idle"}', value: 1}
+          - {labels: '{alertname="DistribKVProposalsFailing",job="idle"}', value: 1}
+          - {labels: '{alertname="DistribKVFrequentLeaderChanges",job="idle"}', value: 1}
+          - {labels: '{alertname="DistribKVDiskFilling",job="idle"}', value: 1}
+
+  - name: a long copy, a pause and a reboot raise no alert of placement
+    interval: 1m
+    input_series:
+      - {series: 'distribkv_placement_moves{job="copying",instance="a",state="running"}', values: 1+0x20}
+      - {series: 'distribkv_replicas_arriving{job="copying",instance="b"}', values: 1+0x20}
+      - {series: 'distribkv_table_fetch_progress_bytes{job="copying",instance="b",group="hashed"}', values: 5+9x20}
+      - {series: 'distribkv_table_fetch_failures_total{job="copying",instance="b"}', values: 0+0x20}
+      - {series: 'distribkv_placement_moves{job="stalled",instance="a",state="running"}', values: 1+0x20}
+      - {series: 'distribkv_replicas_arriving{job="stalled",instance="b"}', values: 1+0x20}
+      - {series: 'distribkv_table_fetch_progress_bytes{job="stalled",instance="b",group="hashed"}', values: 5+0x20}
+      - {series: 'distribkv_table_fetch_failures_total{job="stalled",instance="b"}', values: 0+0x20}
+      - {series: 'distribkv_placement_moves{job="failing",instance="a",state="running"}', values: 1+0x20}
+      - {series: 'distribkv_replicas_arriving{job="failing",instance="b"}', values: 1+0x20}
+      - {series: 'distribkv_table_fetch_progress_bytes{job="failing",instance="b",group="hashed"}', values: 5+9x20}
+      - {series: 'distribkv_table_fetch_failures_total{job="failing",instance="b"}', values: 0+1x20}
+      - {series: 'distribkv_placement_moves{job="forgotten",state="waiting"}', values: 2+0x20}
+      - {series: 'distribkv_placement_moves{job="paused",state="waiting"}', values: 2+0x20}
+      - {series: 'distribkv_placement_moves{job="blocked",state="waiting"}', values: 2+0x20}
+      - {series: 'distribkv_placement_paused{job="paused"}', values: 1+0x20}
+      - {series: 'distribkv_placement_moves{job="blocked",state="blocked"}', values: 1+0x20}
+      - {series: 'distribkv_placement_degraded_shards{job="down",instance="a"}', values: 4+0x9 0+0x10}
+      - {series: 'distribkv_placement_degraded_shards{job="down",instance="b"}', values: 0+0x9 4+0x10}
+      - {series: 'distribkv_placement_degraded_shards{job="reboot"}', values: 0+0x9 4+0x10}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="DistribKVMoveStuck",job="stalled"}', value: 1}
+          - {labels: '{alertname="DistribKVMoveStuck",job="failing"}', value: 1}
+          - {labels: '{alertname="DistribKVMoveStuck",job="forgotten"}', value: 1}
+          - {labels: '{alertname="DistribKVMoveBlocked",job="blocked"}', value: 1}
+          - {labels: '{alertname="DistribKVShardsDegraded",job="down"}', value: 1}
+
   - name: a keyspace raises one alert for all nodes, except for its port
     interval: 1m
     input_series:

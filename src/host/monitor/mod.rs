@@ -217,6 +217,7 @@ impl<E: Env> Inner<E> {
         let (mut readings, identity) = (Readings::default(), &self.node.identity);
         let (cluster, node) = (format!("{:016x}", identity.cluster.0), identity.node.to_string());
         readings.add(Metric::Info, &[&cluster, &node, env!("CARGO_PKG_VERSION")], 1);
+        readings.add(Metric::Zone, &[&self.config.settings.node.zone], 1);
         let version = distribkv_edge::ETCD_VERSION;
         readings.add(Metric::EtcdVersion, &[version], 1);
         readings.add(Metric::EtcdClusterVersion, &[version.rsplit_once('.').unwrap_or_default().0], 1);

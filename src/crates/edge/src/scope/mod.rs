@@ -7,6 +7,7 @@
 //! | `served_keyspace` | the state that all services share for one keyspace |
 //! | `selection`, `binding` | how a connection names its keyspace; how it loses it |
 //! | `freshness` | the read of the policy and the catalog that precedes a check |
+//! | `recent_plan` | the plan of the moves, for scrapes and the status page |
 //! | `counters`, `refusals` | the statistics of calls; the log of refused clients |
 //! | [`source`], `drain` | the interface to the other cores and nodes; the shutdown of a core |
 //!
@@ -19,6 +20,7 @@ mod freshness;
 pub(crate) mod memory;
 pub(crate) mod options;
 pub mod port;
+pub(crate) mod recent_plan;
 mod refusals;
 pub(crate) mod selection;
 pub(crate) mod served_keyspace;
@@ -52,6 +54,7 @@ use drain::Drain;
 pub(crate) use freshness::{PolicyWait, admit_late, first_freshness, read_with_check, wait_for_policy};
 use options::EdgeOptions;
 use port::KeyspacePorts;
+use recent_plan::{LazyPlan, RecentPlan};
 use refusals::Refusals;
 use selection::Doubt;
 use served_keyspace::{ServedKeyspace, Tenant};
@@ -79,6 +82,7 @@ struct Core<E, S> {
     audit: Rc<Limiter>,
     waiters: freshness::Waiters,
     gatherer: Gatherer,
+    recent_plan: RecentPlan,
 }
 
 impl<E: Env, S: Store> Scope<E, S> {
@@ -108,6 +112,7 @@ impl<E: Env, S: Store> Scope<E, S> {
             audit,
             waiters,
             gatherer,
+            recent_plan: RecentPlan::default(),
         };
         Self { core: Rc::new(core), served: Rc::new(served), binding: None }
     }
@@ -184,6 +189,11 @@ impl<E: Env, S: Store> Scope<E, S> {
 
     pub(crate) fn gatherer(&self) -> &Gatherer {
         &self.core.gatherer
+    }
+
+    /// `None` without placement.
+    pub(crate) fn recent_plan(&self) -> Option<Arc<LazyPlan>> {
+        self.core.recent_plan.get(self.store(), self.env().now())
     }
 
     pub(crate) fn served(&self) -> &ServedKeyspace<E, S> {

@@ -12,6 +12,7 @@ use distribkv_env::metrics::{Problem, Readings};
 use distribkv_shard::members::{Catalog, Keyspace};
 use serde_json::{Value, json};
 
+use super::placement::Placed;
 use super::response::{Code, Response};
 use crate::keyspace::Identity;
 use crate::scope::source::NodeView;
@@ -24,6 +25,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/numbers.js"),
     include_str!("page/rates.js"),
     include_str!("page/elements.js"),
+    include_str!("page/placement.js"),
     include_str!("page/health.js"),
     include_str!("page/keyspaces.js"),
     include_str!("page/created.js"),
@@ -75,6 +77,7 @@ pub(super) fn data(
     nodes: &[NodeView],
     keyspaces: Vec<Value>,
     archivers: &[ArchiverStatus],
+    placed: Option<&Placed>,
 ) -> Response {
     let Identity { cluster, node, shards } = identity;
     let cluster = format!("{:016x}", cluster.0);
@@ -89,5 +92,6 @@ pub(super) fn data(
     let mut data = json!({ "cluster": cluster, "node": node.0, "shards": shards, "nodes": nodes });
     data["keyspaces"] = keyspaces.into();
     data["archivers"] = archivers.iter().map(archiver).collect();
+    data["placement"] = placed.map(Placed::to_json).into();
     Response::json(Code::Ok, &data)
 }

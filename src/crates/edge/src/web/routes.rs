@@ -1,8 +1,11 @@
 //! Maps the path of a request to its response.
 
+use std::sync::Arc;
+
 use distribkv_env::Env;
 use distribkv_env::metrics::{keyspaces, text};
 
+use super::placement::{self, Placed};
 use super::probe_counters::ProbeCounters;
 use super::probes::{self, Check};
 use super::request::Request;
@@ -96,9 +99,10 @@ async fn status_page<E: Env, S: Store>(
     // The page must also work while the replica of the system group cannot be read.
     let viewer = Viewer { tenant: None, is_root: is_operator };
     let listed = Box::pin(archivers::list(scope.env(), scope.store(), viewer)).await.unwrap_or_default();
+    let placed = Placed::read(scope);
     let data = move || {
         let keyspaces = readings.map(|it| page::keyspaces(&catalog, &it)).unwrap_or_default();
-        page::data(identity, &nodes, keyspaces, &listed.archivers)
+        page::data(identity, &nodes, keyspaces, &listed.archivers, placed.as_ref())
     };
     Ok(scope.env().offload(data).await)
 }
@@ -111,7 +115,13 @@ async fn keyspace_metrics<E: Env, S: Store>(scope: &Scope<E, S>) -> Result<Respo
 
 async fn metrics<E: Env, S: Store>(scope: &Scope<E, S>) -> Result<Response, String> {
     let readings = scope.gatherer().source()?.readings().await?;
-    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, scope.env().offload(|| text::encode(readings)).await))
+    let placed = Placed::read(scope);
+    let encode = move || {
+        let mut readings = Arc::unwrap_or_clone(readings);
+        placement::measure(placed.as_ref(), &mut readings);
+        text::encode(Arc::new(readings))
+    };
+    Ok(Response::new(Code::Ok, text::CONTENT_TYPE, scope.env().offload(encode).await))
 }
 
 /// Clients of etcd choose their API by the first two fields.

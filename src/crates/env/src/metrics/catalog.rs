@@ -459,6 +459,26 @@ catalog! {
     MirrorLoads: Max distribkv_mirror_loads();
     /// 1 from the fence of its source until its promotion.
     MirrorSwitching: Max distribkv_mirror_switching();
+
+    // Placement
+    /// 1, with the zone of this node.
+    Zone: Max distribkv_server_zone(zone);
+    /// Live keys of the groups that this node leads.
+    LedKeys: Gauge distribkv_store_led_keys(group);
+    /// Size of their keys and values.
+    LedBytes: Gauge distribkv_store_led_size_bytes(group);
+    /// Replicas that a move is bringing to this node.
+    ReplicasArriving: Gauge distribkv_replicas_arriving();
+    /// The wanted number of holders of each shard; 0 without placement.
+    PlacementReplicas: Max distribkv_placement_replicas();
+    /// 1 while placement is paused.
+    PlacementPaused: Max distribkv_placement_paused();
+    /// Rises whenever a move begins or ends.
+    PlacementRevision: Max distribkv_placement_revision();
+    /// Running, waiting and blocked moves, if this node leads the system group.
+    PlacementMoves: Max distribkv_placement_moves(state);
+    /// Shards with a holder that is down, if this node leads the system group.
+    ShardsDegraded: Max distribkv_placement_degraded_shards();
 }
 
 #[cfg(test)]

@@ -20,6 +20,14 @@ pub const SHARDS_LISTED: usize = 64;
 const SERVER_ERRORS: [&str; 6] =
     ["Unknown", "DeadlineExceeded", "ResourceExhausted", "Internal", "Unavailable", "DataLoss"];
 
+/// The series that the page needs apart from their totals, with their label `group`.
+const SINGLE_SERIES: [(Metric, &str); 4] = [
+    (Metric::Keys, KEYSPACES),
+    (Metric::LiveBytes, KEYSPACES),
+    (Metric::LedKeys, "hashed"),
+    (Metric::LedBytes, "hashed"),
+];
+
 /// The state of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,7 +37,7 @@ pub struct NodeSummary {
     /// The age of the process when the values were read.
     pub uptime_ms: u64,
     /// Every counter and gauge by its name, combined over its labels. Times are in microseconds. Each
-    /// [`Problem`] has an entry too, as have the keys and the size of all created keyspaces.
+    /// [`Problem`] has an entry too, as have the keys and the size of the created keyspaces and led shards.
     pub totals: BTreeMap<String, u64>,
     /// The methods that were called, as `service/method`, and the operations of Pipelines.
     pub calls: BTreeMap<String, CallSummary>,
@@ -80,14 +88,14 @@ impl NodeSummary {
     pub fn of(readings: &Readings, replicas: Vec<ReplicaSummary>, uptime_ms: u64) -> Self {
         let total = |metric: &Metric| Some((metric.name().to_owned(), readings.total(*metric)?));
         let problems = Problem::ALL.map(|problem| (problem.series(), readings.problem_count(problem)));
-        let created = [Metric::Keys, Metric::LiveBytes].into_iter().filter_map(|metric| {
-            Some((format!("{}{{group=\"{KEYSPACES}\"}}", metric.name()), readings.get(metric, &[KEYSPACES])?))
+        let series = SINGLE_SERIES.into_iter().filter_map(|(metric, group)| {
+            Some((format!("{}{{group=\"{group}\"}}", metric.name()), readings.get(metric, &[group])?))
         });
         let fsync = readings.histograms(Metric::FsyncSeconds).next();
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms,
-            totals: Metric::ALL.iter().filter_map(total).chain(problems).chain(created).collect(),
+            totals: Metric::ALL.iter().filter_map(total).chain(problems).chain(series).collect(),
             calls: calls_of(readings),
             fsync: fsync.map(|(_, histogram)| histogram.clone()).unwrap_or_default(),
             replicas,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distribkv_base::ids::ShardId;
+use distribkv_base::ids::{DirectoryId, ShardId};
 use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KEYSPACES;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
@@ -10,7 +10,7 @@ use distribkv_env::metrics::{Metric, Problem, Readings, Totals};
 use distribkv_env::stages::{Stage, Stages};
 use distribkv_log::Lane;
 
-use crate::members::MemberState;
+use crate::members::placement::{Duty, Vote};
 use crate::route::place::GroupKind;
 use crate::runner::core::Core;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
@@ -55,6 +55,7 @@ pub(super) fn measure<E: Env>(
     measure_stages(status, readings);
     measure_problems(core, status, readings);
     measure_keyspaces(core, readings);
+    measure_remote_shards(core, readings);
     measure_replicas(core, status, readings)
 }
 
@@ -78,13 +79,31 @@ fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
     }
 }
 
+/// Returns the duty of this node in each group, by the catalog that is adopted now.
+pub(super) fn duties<E: Env>(core: &Core<E>) -> impl Fn(ShardId) -> Duty + use<E> {
+    let (catalog, node) = (core.config.members.get(), core.config.node());
+    let directory = core.identity.as_ref().map_or(DirectoryId(0), |identity| identity.directory);
+    move |group| catalog.duty(group, node, directory)
+}
+
 fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut Readings) {
-    let (directory, catalog) = (core.routes.directory(), core.config.members.get());
-    let should_vote = catalog
-        .member(core.config.node())
-        .is_some_and(|own| !own.is_learner && own.state != MemberState::Leaving);
+    let (directory, duty_in) = (core.routes.directory(), duties(core));
+    // A replica starts some time after the catalog that lists it.
+    let unstarted = (0..core.config.layout.shards).map(ShardId).filter(|shard| {
+        core.routes.core_of(*shard) == core.config.core()
+            && core.shards.get(*shard).is_none()
+            && matches!(duty_in(*shard).vote, Vote::Expected | Vote::UntilReplaced)
+    });
+    readings.add_problem(Problem::NoVote, GroupKind::Hashed.name(), unstarted.count() as u64);
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
-        let kind = replica.service.kind();
+        let (kind, duty) = (replica.service.kind(), duty_in(status.shard));
+        // A planned demotion is no loss, and a keyspace may be newer than the move.
+        let has_lost_vote =
+            duty.vote == Vote::UntilReplaced && kind != GroupKind::Etcd && !replica.was_voter();
+        if !duty.is_required && !has_lost_vote {
+            continue;
+        }
+        let should_vote = duty.vote == Vote::Expected || has_lost_vote;
         // A created keyspace that is leaderless, overloaded or full does not take the node from the others.
         let is_created = status.shard.0 >= core.config.layout.groups();
         if is_created && !directory.known(status.shard).is_serving {
@@ -127,31 +146,23 @@ fn measure_replicas<E: Env>(
     readings: &mut Readings,
 ) -> Vec<ReplicaSummary> {
     let (mut groups, mut peers) = (BTreeMap::<_, Totals>::new(), BTreeMap::<_, Totals>::new());
+    let (catalog, duty_in) = (core.config.members.get(), duties(core));
     let mut listed = Vec::new();
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
         let kind = replica.service.kind();
         let is_created = status.shard.0 >= core.config.layout.groups();
-        // Existing queries select the etcd keyspace by this value. The encoder adds its name.
-        let group = if kind == GroupKind::Etcd { "ordered" } else { kind.name() };
-        let group = if is_created { KEYSPACES } else { group };
-        let totals = groups.entry(group).or_default();
+        let totals = groups.entry(core.shards.label_of(status.shard)).or_default();
         let is_serving = core.routes.directory().known(status.shard).is_serving;
-        totals.add(Metric::Groups, 1u64);
-        totals.add(Metric::HasLeader, is_serving);
-        totals.add(Metric::GroupsLeaderless, !is_serving);
-        totals.add(Metric::ReplicasLagging, core.routes.directory().is_lagging(status.shard));
-        totals.add(Metric::Keys, status.keys);
-        totals.add(Metric::LiveBytes, status.bytes);
-        totals.add(Metric::ReplicasDamaged, status.is_state_damaged);
-        totals.add(Metric::ReplicasRecovering, !status.is_whole);
-        totals.add(Metric::ReplicasLearning, status.is_learner);
-        totals.add(Metric::FetchedBytes, status.fetch.map_or(0, |fetch| fetch.bytes_done));
+        measure_state(core, status, duty_in(status.shard), totals);
+        let is_placed = catalog.placement().is_some() && kind == GroupKind::Hashed;
+        let arrives = |node| is_placed && catalog.row(status.shard).arriving().any(|it| it == node);
+        totals.add(Metric::ReplicasArriving, arrives(core.config.node()));
         if let Some((sessions, _)) = replica.service.session_count() {
             totals.add(Metric::Sessions, sessions as u64);
             totals.add(Metric::ShardSessions, sessions as u64);
             totals.add(Metric::SessionAnswerBytes, replica.service.state().stored_answer_bytes() as u64);
         }
-        for follower in replica.measure(totals) {
+        for follower in replica.measure(totals).into_iter().filter(|it| !arrives(it.id)) {
             let lag = status.commit_index.0.saturating_sub(follower.matched.0);
             peers.entry(follower.id).or_default().add(Metric::FollowerLag, lag);
         }
@@ -174,11 +185,47 @@ fn measure_replicas<E: Env>(
     for (group, totals) in groups.iter() {
         readings.add_totals(group, totals);
     }
-    readings.add_totals(KEYSPACES, core.shards.deleted_counters());
+    for (group, totals) in core.shards.deleted_counters() {
+        readings.add_totals(group, totals);
+    }
     for (peer, totals) in peers.iter() {
         readings.add_totals(&peer.to_string(), totals);
     }
     listed
+}
+
+fn measure_state<E: Env>(core: &Core<E>, status: &ReplicaStatus, duty: Duty, totals: &mut Totals) {
+    let directory = core.routes.directory();
+    let is_serving = directory.known(status.shard).is_serving;
+    let leads = status.role == Role::Leader && is_serving;
+    totals.add(Metric::Groups, 1u64);
+    totals.add(Metric::HasLeader, is_serving);
+    totals.add(Metric::GroupsLeaderless, !is_serving);
+    totals.add(Metric::Keys, status.keys);
+    totals.add(Metric::LiveBytes, status.bytes);
+    totals.add(Metric::LedKeys, if leads { status.keys } else { 0 });
+    totals.add(Metric::LedBytes, if leads { status.bytes } else { 0 });
+    totals.add(Metric::FetchedBytes, status.fetch.map_or(0, |fetch| fetch.bytes_done));
+    totals.add(Metric::ReplicasDamaged, status.is_state_damaged);
+    // These states are no faults if placement causes them.
+    let is_counted = duty.is_required && matches!(duty.vote, Vote::Expected | Vote::Withheld);
+    totals.add(Metric::ReplicasLagging, duty.is_required && directory.is_lagging(status.shard));
+    totals.add(Metric::ReplicasRecovering, is_counted && !status.is_whole);
+    totals.add(Metric::ReplicasLearning, is_counted && status.is_learner);
+}
+
+/// A shard whose holders are all down has no replica that could report the lack of a leader.
+fn measure_remote_shards<E: Env>(core: &Core<E>, readings: &mut Readings) {
+    let mut totals = Totals::default();
+    totals.add(Metric::Groups, 0u64);
+    for shard in (0..core.config.layout.shards).map(ShardId) {
+        if core.routes.core_of(shard) == core.config.core() && core.shards.get(shard).is_none() {
+            let is_serving = core.routes.directory().known(shard).is_serving;
+            totals.add(Metric::HasLeader, is_serving);
+            totals.add(Metric::GroupsLeaderless, !is_serving);
+        }
+    }
+    readings.add_totals(GroupKind::Hashed.name(), &totals);
 }
 
 fn summary_of(status: &ReplicaStatus, is_serving: bool) -> ReplicaSummary {

@@ -19,17 +19,37 @@ function replicaState(node, replica, newest) {
   return lag >= LAG_ENTRIES_MIN ? behind(`${count(lag)} behind`) : { text: replica.role };
 }
 
+// With placement, a replica may be absent, moving or without a vote by design. A non-voter of a shared group
+// is listed only with a problem.
+function placedState(placement, node, group, newest) {
+  const row = rowOf(placement, group), replica = replicaOf(node, group);
+  const state = replicaState(node, replica, newest);
+  if (!isListed(row, node)) return row === placement.shared && replica && state.tone ? state : {};
+  const isNotable = ["leader", "down", "no quorum", "damaged"].includes(state.text);
+  return (!isNotable && movement(row, node, group)) || state;
+}
+
+const stateLabel = ({ tone, text }) => (tone ? badge(tone, text) : element("small", text));
+
+// One cell for all replicas, because a column for each of 16 nodes would be mostly empty.
+function replicaList(nodes, states) {
+  const label = ({ tone, text }, n) => (text ? stateLabel({ tone, text: `${nodes[n].id}: ${text}` }) : []);
+  return element("div.chips", states.flatMap(label));
+}
+
 function groupRow(status, nodes, group) {
   const replicas = nodes.map(node => replicaOf(node, group));
   const newest = maxBy(replicas.filter(Boolean), replica => replica.applied);
-  const states = nodes.map((node, n) => replicaState(node, replicas[n], newest));
+  const states = nodes.map((node, n) => (status.placement
+    ? placedState(status.placement, node, group, newest)
+    : replicaState(node, replicas[n], newest)));
   // A node that is down affects all groups alike, so it unfolds only those that it led.
   const hasProblem = isDown(nodes, newest.leader) ||
     states.some(({ tone }, n) => replicas[n] && ["warn", "bad"].includes(tone));
   const cells = [
     ["etcd", "system"][group - status.shards] ?? `shard ${group}`,
     count(newest.keys), bytes(newest.bytes), exact(newest.term), exact(newest.applied),
-    ...states.map(({ tone, text }) => (tone ? badge(tone, text) : element("small", text))),
+    ...(status.placement ? [replicaList(nodes, states)] : states.map(stateLabel)),
   ];
   return { cells, isFolded: newest.keys === 0 && newest.bytes === 0 && !hasProblem };
 }
@@ -43,6 +63,7 @@ function showGroups(status, nodes) {
   byId("groups-note").textContent =
     `The etcd keyspace, the system group, and ${plural(status.shards, "shard")} of the native API.` +
     (shards.length < status.shards ? omission : "");
-  const heads = ["Group", "Keys", "Size", "Term", "Applied", ...nodes.map(node => `Node ${node.id}`)];
+  const replicaHeads = status.placement ? ["Nodes"] : nodes.map(node => `Node ${node.id}`);
+  const heads = ["Group", "Keys", "Size", "Term", "Applied", ...replicaHeads];
   showFoldingTable("groups", { heads, rows, foldedNoun: "empty group", emptyText: "No data to list." });
 }

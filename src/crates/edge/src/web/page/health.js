@@ -58,18 +58,27 @@ function showVerdict(tone, title, lines) {
 }
 
 function showHealth(status, nodes) {
-  const lines = nodes.flatMap(node => problemsOf(node).map(problem => `Node ${node.id} ${problem.text}.`));
+  const { placement } = status;
+  const notesOf = node => problemsOf(node).map(it => ({ ...it, text: `Node ${node.id} ${it.text}.` }));
+  const ofNodes = nodes.flatMap(notesOf), notes = [...ofNodes, ...(placement ? moveNotes(placement) : [])];
+  const lines = notes.map(note => note.text);
   const own = nodes.find(node => node.id === status.node);
   const leaderless = metric(own, "server_groups_without_leader");
+  const remote = placement?.shards.filter(row => !isListed(row, own)) ?? [];
+  const groups = [...own.summary.replicas, ...status.keyspaces, ...remote];
   if (leaderless > 0) {
-    const isPartial = leaderless < metric(own, "server_groups");
+    const isPartial = leaderless < metric(own, "server_groups") + remote.length;
+    const lost = remote.filter(row => row.leader === null).length;
+    if (lost > 0) lines.push(`Node ${own.id} reaches no leader of ${plural(lost, "shard")} on other nodes.`);
     showVerdict("bad", isPartial ? "Partly unavailable" : "Unavailable", lines);
-  } else if ([...own.summary.replicas, ...status.keyspaces].some(group => isDown(nodes, group.leader))) {
+  } else if (groups.some(group => isDown(nodes, group.leader))) {
     // Followers keep their leader until the election timeout.
     showVerdict("bad", "Partly unavailable", [...lines, "Some Raft groups wait for a new leader."]);
   } else if (lines.length > 0) {
-    const isChange = nodes.flatMap(problemsOf).every(problem => problem.tone === "accent");
-    const [tone, title] = isChange ? ["accent", "Changing members"] : ["warn", "Degraded"];
+    const isChange = notes.every(note => note.tone === "accent");
+    const moving = placement?.is_paused ? "Placement paused" : "Moving shards";
+    const change = ofNodes.length > 0 ? "Changing members" : moving;
+    const [tone, title] = isChange ? ["accent", change] : ["warn", "Degraded"];
     showVerdict(tone, title, [...lines, "Every Raft group has a leader."]);
   } else {
     const line = `${plural(nodes.length, "node")} up. Every Raft group has a leader.`;

@@ -6,7 +6,6 @@ const QUOTA_BAD_SHARE = 0.95;
 const MIRROR_STAGES = [null, "loading", "following", "fencing", "sealed", "fenced"];
 const MIRROR_LAG_WARN_MICROS = 5e6;
 
-const replicaOf = (node, group) => node.summary?.replicas.find(replica => replica.shard === group);
 const revisionOf = node => metric(node, "mvcc_current_revision");
 
 // A node without a quota reports the size that its disk allows: see `Readings::add_etcd_names`.
@@ -99,13 +98,29 @@ function nativeUsage(status, node) {
   };
 }
 
+// With placement, no node has all keys. A listed shard counts with its newest replica, so that it needs no
+// leader. The others count in the totals of their leaders.
+function placedUsage(status, reporting) {
+  const listed = reporting.flatMap(node => node.summary.replicas).filter(it => it.shard < status.shards);
+  const led = listed.filter(replica => replica.role === "leader" && replica.is_serving);
+  const first = listed.filter(replica => replica.shard < status.placement.shards_listed);
+  const newest = new Map(first.sort((a, b) => a.applied - b.applied).map(it => [it.shard, it]));
+  const total = (name, of) => sum([...newest.values()], of) +
+    sumOf(reporting, `${name}{group="hashed"}`) - sum(led.filter(it => newest.has(it.shard)), of);
+  return {
+    keys: total("store_led_keys", replica => replica.keys),
+    size: total("store_led_size_bytes", replica => replica.bytes),
+  };
+}
+
 function nativeCard({ keys, size }, shards) {
   const facts = factList([["Keys", exact(keys)], ["Size", bytes(size)], ["Shards", exact(shards)]]);
   return element("article", element("header", element("h2", "Native API")), facts);
 }
 
 function showKeyspaces(status, reporting) {
-  const native = maxBy(reporting.map(node => nativeUsage(status, node)), usage => usage.keys);
+  const native = status.placement ? placedUsage(status, reporting)
+    : maxBy(reporting.map(node => nativeUsage(status, node)), usage => usage.keys);
   const all = etcdKeyspaces(status, reporting);
   const isUsed = it => it.revision > 1 || it.watchers > 0 || it.leases > 0 || it.mirror.stage > 0;
   const cards = all.filter(isUsed).map(keyspaceCard);

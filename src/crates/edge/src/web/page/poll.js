@@ -16,6 +16,7 @@ function showStatus(status) {
   showTiles(reporting);
   showArchivers(status.archivers);
   showCreated(status, nodes);
+  showPlacement(status, nodes);
   show("nodes", ...nodes.map(nodeCard));
   showCalls(reporting);
   showGroups(status, nodes);

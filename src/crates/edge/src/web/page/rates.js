@@ -8,6 +8,7 @@ const recent = new Map(); // by node: its summaries of the last WINDOW_MS
 const lastSeen = new Map(); // by node: the time of its last summary
 
 const metric = (node, name) => node.summary.totals["distribkv_" + name];
+const replicaOf = (node, group) => node.summary?.replicas.find(replica => replica.shard === group);
 const sumOf = (nodes, name) => sum(nodes, node => metric(node, name) ?? 0);
 // The increase of a metric per second, or NaN before the second summary.
 const rateOf = (node, name) => (metric(node, name) - metric(node.earlier, name)) / node.seconds;
