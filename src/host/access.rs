@@ -5,11 +5,14 @@
 //! | there never was a user or a role | this replica, at once and without messages to other nodes |
 //! | access control is off | this replica; writes and linearizable reads wait until the leader confirms it |
 //! | access control is on | the leader's policy, or this replica's while no leader answers |
-//! | damaged, wiped, a learner, or in the middle of `auth enable` | only the leader's policy |
+//! | damaged, wiped, not caught up, or in the middle of `auth enable` | only the leader's policy |
 //!
 //! The poll serves stale reads and open streams. Other requests read the policy themselves, unless access
 //! control is off. That exception is safe because `auth enable` takes two steps: from the first one on, a
 //! node reads the policy for each request, and the second one needs every node's confirmation of the first.
+//!
+//! A voter has caught up. With placement, most replicas never vote, so confirmations name their replica. One
+//! that has applied its own id also has every change from before it existed.
 //!
 //! Invariants:
 //! - The policy of a running node never goes back to an older one.
@@ -87,6 +90,7 @@ impl<E: Env> PolicyPoller<E> {
             return error;
         }
         let mut purged = None;
+        let mut recorded_id = None;
         loop {
             let read = self.refresh().await;
             // Requests update the node's policy too.
@@ -96,6 +100,14 @@ impl<E: Env> PolicyPoller<E> {
             }
             if current.written_at > confirmed.written_at && self.confirm(&confirmed, &current).await {
                 confirmed = current.clone();
+            }
+            // The second entry stores the commit index of the first, so that a restart applies that.
+            let id = self.placed_id();
+            if id != recorded_id
+                && self.confirm(&confirmed, &current).await
+                && self.confirm(&confirmed, &current).await
+            {
+                recorded_id = id;
             }
             let revisions = Some((current.written_at, self.runner.members().revision));
             let leads = self.runner.known(system_group(self.store.identity().shards)).leader
@@ -119,10 +131,7 @@ impl<E: Env> PolicyPoller<E> {
 
     /// Reads the first policy, as the table of this module describes.
     async fn load(&self) -> Result<(), AccessError> {
-        while self
-            .replica()
-            .is_some_and(|replica| replica.is_whole && !replica.is_state_damaged && !replica.is_learner)
-        {
+        while self.has_complete_replica().await {
             match self.policies().read_newer(Revision(0), Stale).await.map(Option::unwrap_or_default) {
                 Ok(mut own) if own.policy.mode != Mode::Enabling => {
                     if own.policy.is_enabled()
@@ -142,6 +151,27 @@ impl<E: Env> PolicyPoller<E> {
         let loaded = self.load_from_leader().await?;
         self.access.learn(&loaded, Linearizable);
         Ok(())
+    }
+
+    /// Whether the local replica has all changes of the policy that this node has confirmed.
+    async fn has_complete_replica(&self) -> bool {
+        while let Some(own) = self.replica().filter(|own| own.is_whole && !own.is_state_damaged) {
+            if !own.is_learner {
+                return true;
+            }
+            let Some(id) = self.placed_id() else { return false };
+            match self.policies().has_confirmation_of(id).await {
+                Err(AccessError::Failed(_)) => self.env.sleep(RETRY_INTERVAL).await,
+                found => return found == Ok(true),
+            }
+        }
+        false
+    }
+
+    /// The id of the local replica, in a cluster with placement.
+    fn placed_id(&self) -> Option<u64> {
+        self.runner.members().placement()?;
+        self.runner.replica_id(system_group(self.store.identity().shards))
     }
 
     async fn load_from_leader(&self) -> Result<Stored, AccessError> {
@@ -186,7 +216,7 @@ impl<E: Env> PolicyPoller<E> {
         let is_durable =
             |own: ReplicaStatus| own.revision >= current.written_at && own.durable_index >= own.applied_index;
         (!enables || self.replica().is_some_and(is_durable))
-            && self.policies().confirm(current.policy.revision).await.is_ok()
+            && self.policies().confirm_as(self.placed_id(), current.policy.revision).await.is_ok()
     }
 
     fn replica(&self) -> Option<ReplicaStatus> {

@@ -6,9 +6,8 @@
 //! ```
 //!
 //! A node is ready when each of its replicas has applied the entries that its log knew to be committed at the
-//! start, and when every shard has a known leader. The additional groups need one too, unless a peer was last
-//! seen with a version that lacks them. A server also waits until it has no problem that fails `/readyz`. The
-//! `ready` line is printed once.
+//! start, and when its shards and the additional groups have a known leader. A server also waits until it has
+//! no problem that fails `/readyz`. The `ready` line is printed once.
 //!
 //! Invariant: while the node is not ready, the reason is printed after `FIRST_REPORT_AFTER`, when it
 //! changes but at most once per `REPORT_INTERVAL_MIN`, and again after `REPEAT_AFTER` if it does not
@@ -159,7 +158,8 @@ fn unready_reasons<E: Env>(node: &NodeCore<E>, service: &AdmissionService<E>) ->
     let leaderless: Vec<_> = leaderless.flat_map(|id| GroupKind::find(id, shards)).collect();
     let without_leader = leaderless.iter().filter(|group| **group == GroupKind::Hashed).count();
     if without_leader > 0 {
-        reasons.push(format!("no leader of {without_leader} of {shards} shards"));
+        let held = runner.required_groups().filter(|group| group.0 < shards).count();
+        reasons.push(format!("no leader of {without_leader} of {held} shards"));
     } else if leaderless.contains(&GroupKind::Etcd) {
         reasons.push("no leader of the etcd keyspace".to_owned());
     } else if leaderless.contains(&GroupKind::System) {

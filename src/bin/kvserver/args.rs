@@ -337,9 +337,12 @@ fn segment_id(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Args)]
 pub struct LocalArgs {
-    /// Number of nodes, from 1 to 7.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
+    /// Number of nodes, from 1 to 7, or to 16 with --replicas.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub nodes: u16,
+    /// Number of nodes that hold each shard. The nodes take turns in the zones a, b and c [default: all].
+    #[arg(long, value_name = "3|5")]
+    pub replicas: Option<u16>,
     /// Port of the first node. The other nodes use the ports that follow.
     #[arg(long, default_value_t = 10_001, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub base_port: u16,

@@ -17,13 +17,16 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use distribkv::host::exit::code;
 use distribkv::host::start::{directory, replacement};
+use distribkv_client::wire::v1::change_members_request::Add;
 use distribkv_env::executor::{LOCKED_BYTES_PER_CORE, lockable_bytes};
 use distribkv_env::os::process;
 use distribkv_env::os::signal::is_ignored;
-use distribkv_shard::config::LogFormat;
+use distribkv_shard::config::{CLUSTER_NODES_MAX, LogFormat};
 
 use crate::args::LocalArgs;
+use crate::local_placement::LocalPlacement;
 use crate::local_tls::LocalTls;
 use crate::{event, output};
 
@@ -33,11 +36,16 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The default endpoint of `kvctl`.
 const KVCTL_DEFAULT_ENDPOINT: &str = "localhost:10001";
 
+/// With `--replicas`, the nodes take turns in these zones.
+const ZONES: [&str; 3] = ["a", "b", "c"];
+
 /// An event of a node, given by its id, or of this process.
 enum Event {
     Line(u16, String),
     Ready(u16),
     Exited(u16),
+    /// The placement has ended, or failed.
+    Placed,
     Signal,
 }
 
@@ -45,6 +53,10 @@ enum Event {
 pub fn run(args: &LocalArgs) -> i32 {
     let of_profile = || event::format_of_file(Path::new(&args.profile));
     event::set_format(args.log_format.or_else(of_profile).unwrap_or(LogFormat::Text));
+    if let Err(text) = check_counts(args) {
+        print_error(&text);
+        return code::USAGE;
+    }
     if let Err(refusal) = directory::refuse_etcd(&args.data_dir) {
         print_error(&refusal.text);
         return refusal.code;
@@ -61,7 +73,7 @@ pub fn run(args: &LocalArgs) -> i32 {
     let peers: Vec<String> = (0..args.nodes).map(|at| format!("localhost:{}", args.base_port + at)).collect();
     let mut children = Vec::new();
     for node in 1..=args.nodes {
-        match start(args, node, &peers.join(","), &sender) {
+        match start(args, node, &peers, &sender) {
             Ok(child) => children.push(child),
             Err(error) => {
                 print_error(&format!("cannot start node {node}: {error}"));
@@ -70,11 +82,54 @@ pub fn run(args: &LocalArgs) -> i32 {
             }
         }
     }
-    match watch(args, &peers, &events, &mut children) {
+    match watch(args, &peers, (&sender, &events), &mut children) {
         Some(code) => code,
         None if stop(&mut children) => 0,
         None => 1,
     }
+}
+
+fn check_counts(args: &LocalArgs) -> Result<(), String> {
+    match args.replicas {
+        None if usize::from(args.nodes) > CLUSTER_NODES_MAX => {
+            Err(format!("at most {CLUSTER_NODES_MAX} nodes can hold all shards: add --replicas 3"))
+        }
+        Some(replicas @ (3 | 5)) if replicas > args.nodes => {
+            Err(format!("--replicas {replicas} needs --nodes {replicas} or more"))
+        }
+        None | Some(3 | 5) => Ok(()),
+        Some(replicas) => Err(format!("--replicas is {replicas}: use 3 or 5")),
+    }
+}
+
+/// The addresses of the nodes that found the cluster. The others join it.
+fn founders(peers: &[String]) -> &[String] {
+    &peers[..peers.len().min(CLUSTER_NODES_MAX)]
+}
+
+/// The name of a member, and of its data directory.
+fn name_of(node: u16) -> String {
+    format!("node-{node}")
+}
+
+/// Places the shards in another thread. The nodes also serve if that fails.
+fn start_placement(args: &LocalArgs, replicas: u16, peers: &[String], events: mpsc::Sender<Event>) {
+    let endpoints = founders(peers).to_vec();
+    let further = (1..).map(name_of).zip(peers).skip(endpoints.len());
+    let joiners = further
+        .filter(|(name, _)| !directory::has_identity(&args.data_dir.join(name)))
+        .map(|(name, address)| Add { name, peer_urls: vec![address.clone()], ..Add::default() })
+        .collect();
+    let tls = tls_of(args).map(|tls| tls.files("client"));
+    let placement = LocalPlacement { replicas, endpoints, joiners, tls };
+    thread::spawn(move || {
+        match placement.run() {
+            Ok(()) => print_line(&format!("placement: {replicas} replicas of each shard")),
+            Err(error) => print_error(&format!("cannot complete --replicas: {error}; see `kvctl placement`")),
+        }
+        // Without a receiver this process is about to exit.
+        let _ = events.send(Event::Placed);
+    });
 }
 
 fn tls_of(args: &LocalArgs) -> Option<LocalTls> {
@@ -125,9 +180,19 @@ async fn hung_up(signals: &mut Option<tokio::signal::unix::Signal>) {
 /// The distance between the ports of a keyspace on two nodes.
 const KEYSPACE_PORT_STEP: u16 = 1000;
 
-fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>) -> io::Result<Child> {
+fn start(args: &LocalArgs, node: u16, peers: &[String], events: &mpsc::Sender<Event>) -> io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--profile", &args.profile, "--id", &node.to_string(), "--peers", peers]);
+    let (at, founders) = (usize::from(node) - 1, founders(peers));
+    command.args(["--profile", &args.profile]);
+    if at < founders.len() {
+        command.args(["--id", &node.to_string(), "--peers", &founders.join(",")]);
+    } else {
+        command.args(["--name", &name_of(node), "--join", &founders.join(",")]);
+        command.args(["--initial-advertise-peer-urls", &peers[at]]);
+    }
+    if args.replicas.is_some() {
+        command.args(["--zone", ZONES[at % ZONES.len()]]);
+    }
     if args.profile != "dev" {
         command.args(["--no-pin", "--cores", &cores_per_node(args.nodes).to_string()]);
     }
@@ -136,7 +201,7 @@ fn start(args: &LocalArgs, node: u16, peers: &str, events: &mpsc::Sender<Event>)
         .args(["--nodes-on-host", &args.nodes.to_string()])
         .args(["--keyspace-port-offset", &((node - 1) * KEYSPACE_PORT_STEP).to_string()])
         .args(["--log-level", &args.log_level, "--data-dir"])
-        .arg(args.data_dir.join(format!("node-{node}")));
+        .arg(args.data_dir.join(name_of(node)));
     if args.log_format.is_some() {
         command.args(["--log-format", if event::is_json() { "json" } else { "text" }]);
     }
@@ -194,21 +259,27 @@ fn forward_lines(node: u16, output: Box<dyn io::Read + Send>, is_stdout: bool, e
 fn watch(
     args: &LocalArgs,
     peers: &[String],
-    events: &mpsc::Receiver<Event>,
+    (sender, events): (&mpsc::Sender<Event>, &mpsc::Receiver<Event>),
     children: &mut [Child],
 ) -> Option<i32> {
     let mut ready = std::collections::BTreeSet::new();
     let mut running = children.len();
     let mut code = 0;
+    let mut unplaced = args.replicas;
+    // Each node reports once that it is ready, and so does the placement.
+    let mut awaited = peers.len() + usize::from(unplaced.is_some());
     for event in events {
+        let is_awaited = matches!(event, Event::Ready(_) | Event::Placed);
         match event {
             Event::Line(node, line) => output::stdout().line(event::of_node(node, &line)),
             Event::Ready(node) => {
                 ready.insert(node);
-                if ready.len() == usize::from(args.nodes) {
-                    print_next_steps(args, peers, children);
+                let is_founded = (1..).take(founders(peers).len()).all(|founder| ready.contains(&founder));
+                if is_founded && let Some(replicas) = unplaced.take() {
+                    start_placement(args, replicas, peers, sender.clone());
                 }
             }
+            Event::Placed => {}
             Event::Exited(node) => {
                 let status = children[usize::from(node) - 1].wait();
                 let reason = status.as_ref().map_or_else(ToString::to_string, ToString::to_string);
@@ -222,6 +293,12 @@ fn watch(
             Event::Signal => {
                 print_line(&format!("stopping {running} nodes"));
                 return None;
+            }
+        }
+        if is_awaited {
+            awaited -= 1;
+            if awaited == 0 {
+                print_next_steps(args, peers, children);
             }
         }
     }
@@ -251,6 +328,9 @@ fn print_next_steps(args: &LocalArgs, peers: &[String], nodes: &[Child]) {
     let [kvctl, loadgen] = client_commands();
     for command in ["--keyspace etcd put greeting hello", "--keyspace etcd get greeting", "status"] {
         print_line(&format!("  {kvctl} {endpoints_flag}{tls}{command}"));
+    }
+    if args.replicas.is_some() {
+        print_line(&format!("  {kvctl} {endpoints_flag}{tls}placement"));
     }
     print_line(&format!("  {loadgen} --endpoints {endpoints} {tls}--workload put --duration 10s"));
     if args.tls {

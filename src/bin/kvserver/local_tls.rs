@@ -23,15 +23,21 @@ impl LocalTls {
         Self { dir: data_dir.join("tls") }
     }
 
+    /// The files of `node` or `client`.
+    pub fn files(&self, name: &str) -> Files {
+        let file = |name: &str, extension| Some(self.dir.join(name).with_extension(extension));
+        Files { cert: file(name, "crt"), key: file(name, "key"), ca: file("ca", "crt") }
+    }
+
     /// Creates the files, unless an earlier start has left valid ones.
     pub fn create(&self) -> io::Result<()> {
-        let file = |name: &str, extension| Some(self.dir.join(name).with_extension(extension));
-        let files = |name| Files { cert: file(name, "crt"), key: file(name, "key"), ca: file("ca", "crt") };
-        if ["node", "client"].into_iter().all(|name| ClientTls::load(files(name)).is_ok()) {
+        if ["node", "client"].into_iter().all(|name| ClientTls::load(self.files(name)).is_ok()) {
             return Ok(());
         }
-        if let Some(foreign) =
-            ["ca", "node", "client"].into_iter().filter_map(|it| file(it, "crt")).find(|it| is_foreign(it))
+        if let Some(foreign) = ["ca", "node", "client"]
+            .into_iter()
+            .filter_map(|it| self.files(it).cert)
+            .find(|it| is_foreign(it))
         {
             let text = format!(
                 "{} is not from `kvserver local`: move it away, or use another --data-dir",

@@ -12,6 +12,7 @@ mod executor;
 mod heap;
 mod inspect;
 mod local;
+mod local_placement;
 mod local_tls;
 mod logging;
 mod output;

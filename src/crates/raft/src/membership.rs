@@ -122,6 +122,13 @@ impl Raft {
         &self.members.durable
     }
 
+    /// The id of this replica, also before a new one is durable.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replica_id(&self) -> ReplicaId {
+        self.members.latest.replica
+    }
+
     /// The configuration that is in effect.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {

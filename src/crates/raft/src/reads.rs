@@ -2,7 +2,7 @@
 //!
 //! A read must return everything that was acknowledged before the read began. The leader's commit index
 //! covers that, provided that it is still the leader. To confirm this, it begins a *round*: it sends a
-//! heartbeat with a new id to all followers. If a quorum answers this round or a later one, no other leader
+//! heartbeat with a new id to all voters. If a quorum answers this round or a later one, no other leader
 //! was elected before the round began. The replies do not have to wait for the followers' disks: a vote is
 //! sent only once it is durable, and a follower that has voted for another candidate is in a newer term and
 //! no longer confirms the old leader.
@@ -205,14 +205,14 @@ impl Raft {
         // The commit index only grows, so this one covers each waiting read, whenever that arrived.
         let round = self.round;
         let commit = self.commit;
-        self.send_heartbeats(|_| true);
+        self.send_heartbeats(|progress| progress.is_voter);
         if let RoleState::Leader(own) = &mut self.role {
             own.reads.begin(round, commit);
         }
         self.confirm_reads();
     }
 
-    /// Begins a heartbeat round. Its heartbeats go to all followers, so they replace the next regular one.
+    /// Begins a heartbeat round. The regular one at the next common tick still follows, and reaches learners.
     pub(super) fn begin_round(&mut self) {
         self.round += 1;
         let RoleState::Leader(own) = &mut self.role else { return };

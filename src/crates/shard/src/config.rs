@@ -88,7 +88,7 @@ pub fn built_in_profile(name: &str) -> Option<&'static str> {
     PROFILE_NAMES.iter().position(|known| *known == name).map(|at| texts[at])
 }
 
-/// The most founders of a cluster, and the most voters.
+/// The most founders of a cluster, and the most voters of a group.
 pub const CLUSTER_NODES_MAX: usize = 7;
 /// The upper limit of `max_request_bytes`.
 pub const REQUEST_BYTES_MAX: u64 = 10 << 20;
@@ -96,6 +96,13 @@ pub const REQUEST_BYTES_MAX: u64 = 10 << 20;
 pub const CLUSTER_SHARDS_MAX: u32 = 1024;
 /// The smallest full size of a segment file. The largest entry of any other node fits.
 const SEGMENT_FILE_BYTES_MIN: u64 = 12 << 20;
+pub const ZONE_BYTES_MAX: usize = 63;
+
+/// Whether a text has only the characters of a Kubernetes label, and at most [`ZONE_BYTES_MAX`] of them.
+#[must_use]
+pub fn is_valid_zone(zone: &str) -> bool {
+    zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
+}
 
 /// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -272,6 +279,10 @@ impl Node {
     fn validate(&self) -> Result<(), Invalid> {
         if let Some(listen) = &self.listen {
             check_address("--listen", listen)?;
+        }
+        if !is_valid_zone(&self.zone) {
+            let allowed = format!("at most {ZONE_BYTES_MAX} ASCII letters, digits, `-`, `_` and `.`");
+            return Err(invalid("--zone", format!("is {:?}: use {allowed}", self.zone)));
         }
         tls::validate(self)?;
         self.cores()?;

@@ -152,6 +152,8 @@ const FURTHER: &[Row] = &[
         this file. Needed for one start"),
     flag("listen", Text("HOST:PORT"), "Address to listen on for clients and peers [default: this node's \
         address in --peers]").sets("node.listen"),
+    flag("zone", Text("NAME"), "Rack or availability zone of this node. Placement spreads the replicas of \
+        each shard over the zones: see tuning/placement.md").sets("node.zone"),
     flag("no-pin", Switch(""), "Do not pin executor threads to CPUs").sets("node.pin"),
     flag("io", Text("auto|io_uring|epoll"), "Kernel interface for files and sockets").sets("node.io"),
     flag("segment-bytes", SIZE, "Size of a log segment").sets("node.segment_bytes"),

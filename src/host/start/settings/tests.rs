@@ -55,6 +55,18 @@ fn every_field_has_one_row() {
 }
 
 #[test]
+fn each_kind_of_node_takes_a_valid_zone_from_a_flag_or_a_file() {
+    for node in ["--id 1 --peers a:1", "--name a", "--name b --join a:1 --listen b:1"] {
+        assert_fields(&format!("{node} --config=FILE"), "[node]\nzone = 7", "zone=7");
+        assert_fields(&format!("{node} --profile=FILE --zone eu-1a"), "[node]\nzone = 'b'", "zone=eu-1a");
+        for zone in ["a/b", "é", &"a".repeat(64)] {
+            let error = resolve(&format!("{node} --zone {zone}"), "").expect_err(zone);
+            assert!(error.starts_with("--zone") && error.contains("at most 63"), "{error}");
+        }
+    }
+}
+
+#[test]
 fn values_have_units_and_lists_add_up() {
     let line = "--id 2 --peers a:1,http://b:2/, -peers c:3 --no-pin --election-timeout-ms 2s --heartbeat-ms \
                 50 --memory-bytes 2GiB --quota-backend-bytes=500MB --data-dir ~/kv --profile dev";

@@ -4,7 +4,8 @@
 //! auth/policy             the head of the policy; absent until its first change
 //! auth/accounts/<id>      its part for one keyspace
 //! auth/renewals           the expiry of tokens in use; see `token_exchange`
-//! auth/confirmed/<node>   u64: the revision of the policy that this node enforces
+//! auth/confirmed/<node>   u64: the revision of the policy that this node enforces;
+//!                         with placement, u64: the id of its replica of the system group
 //! ```
 
 use std::collections::BTreeSet;
@@ -188,8 +189,22 @@ impl<'a, E: Env, S: Store> PolicyStore<'a, E, S> {
 
     /// Records that this node enforces a revision of the policy.
     pub async fn confirm(&self, revision: u64) -> Result<(), AccessError> {
-        let key = confirmation_key(self.store.identity().node);
-        self.put(key, revision.to_le_bytes().into(), None).await.map(drop)
+        self.confirm_as(None, revision).await
+    }
+
+    /// Like [`Self::confirm`], and records the id of the node's replica.
+    #[doc(hidden)]
+    pub async fn confirm_as(&self, replica: Option<u64>, revision: u64) -> Result<(), AccessError> {
+        let value = [revision].into_iter().chain(replica).flat_map(u64::to_le_bytes).collect();
+        self.put(confirmation_key(self.store.identity().node), value, None).await.map(drop)
+    }
+
+    /// Whether the local replica has a confirmation of this node with this id.
+    #[doc(hidden)]
+    pub async fn has_confirmation_of(&self, replica: u64) -> Result<bool, AccessError> {
+        let txn = ReadTxn { then: vec![confirmation_key(self.store.identity().node)], ..Default::default() };
+        let found = self.query(txn, Consistency::Stale).await?.pop().flatten();
+        Ok(found.is_some_and(|found| found.value.get(size_of::<u64>()..) == Some(&replica.to_le_bytes())))
     }
 
     /// Waits until all nodes enforce a revision of the policy, or a later one. Returns those that did not

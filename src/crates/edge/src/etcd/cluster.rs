@@ -3,7 +3,8 @@
 //! - URLs are returned verbatim, because kubeadm compares them as strings.
 //! - MemberList is linearizable on request, because kubeadm lists the members only once, on any node.
 //! - MemberRemove answers only when no group needs the member. Tools stop it right after the answer, so an
-//!   early one would be fatal in a change from two voters to one.
+//!   early one would be fatal in a change from two voters to one. With placement, the drain may outlast the
+//!   call. It continues, and a repeated call waits again.
 
 use distribkv_base::ids::{NodeId, Revision};
 use distribkv_client::wire::etcdserverpb as pb;

@@ -23,7 +23,7 @@ use distribkv_env::Instant;
 use distribkv_env::stages::{Stages, Tallies};
 use distribkv_shard::config::Cluster;
 use distribkv_shard::fair_queue::Account;
-use distribkv_shard::members::placement::Announcements;
+use distribkv_shard::members::placement::{Announcements, Duty, Vote};
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
@@ -201,6 +201,12 @@ pub trait Store: Clone + 'static {
     /// The health of a service: "" for the whole node, the full name of a service, or `shard/<id>`. `None`:
     /// the service is unknown.
     fn health(&self, service: &str) -> Option<Serving>;
+    /// What the cluster expects of this node in a group.
+    #[doc(hidden)]
+    fn duty(&self, _group: ShardId) -> Duty {
+        Duty { is_required: true, vote: Vote::Expected }
+    }
+
     /// The number of local replicas that fail `health`, because they are too far behind to serve clients.
     #[doc(hidden)]
     fn lagging_replicas(&self) -> usize {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 use distribkv_env::metrics::{Problem, Readings};
+use distribkv_shard::members::placement::Vote;
 use distribkv_shard::route::call::{self, Consistency, FailureKind};
 use distribkv_state::kv::Query;
 use distribkv_state::mvcc::{self, Answer};
@@ -26,7 +27,7 @@ use crate::keyspace::{KeyspaceError, Served, Serving, Store};
 use crate::scope::Scope;
 
 /// The most shards that one check reads.
-const SHARDS_READ_MAX: u32 = 16;
+const SHARDS_READ_MAX: usize = 16;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The metrics of all cores, or the reason why one did not answer.
@@ -224,13 +225,14 @@ async fn node_state<E: Env, S: Store>(scope: &Scope<E, S>) -> NodeState {
     }
     let status = scope.store().group_status(scope.keyspace().group()).await;
     let replica = status.groups.first().ok_or("the keyspace is gone")?;
+    let needs_vote = matches!(scope.store().duty(replica.shard).vote, Vote::Expected | Vote::Withheld);
     let mut readings = Readings::default();
     for (problem, applies) in [
         (Problem::NoLeader, !scope.keyspace().leader().is_serving),
         (Problem::DiskFull, status.lanes.iter().any(|lane| lane.is_disk_full)),
         (Problem::Damaged, replica.is_state_damaged),
         (Problem::Recovering, !replica.is_whole),
-        (Problem::NoVote, replica.is_learner),
+        (Problem::NoVote, replica.is_learner && needs_vote),
         (Problem::Fetching, replica.fetch.is_some()),
     ] {
         readings.add_problem(problem, "keyspaces", applies.into());
@@ -275,19 +277,26 @@ async fn read_keyspace<E: Env, S: Store>(
     }
 }
 
-/// Reads a key from consecutive shards, beginning with a random one, and from the system group.
+/// Reads a key from the shards of this node, beginning with a random one, and from the system group.
 async fn read_shards<E: Env, S: Store>(scope: &Scope<E, S>, consistency: Consistency) -> Result<(), String> {
     if scope.tenant().is_some() {
         return Ok(());
     }
     let (shards, deadline) = (scope.store().identity().shards, scope.env().now() + READ_TIMEOUT);
     let first = scope.env().random() as u32 % shards;
-    let hashed = (0..shards.min(SHARDS_READ_MAX)).map(|offset| ShardId((first + offset) % shards));
+    let hashed = (0..shards).map(|offset| ShardId((first + offset) % shards));
+    let hashed = hashed.filter(|shard| scope.store().duty(*shard).is_required).take(SHARDS_READ_MAX);
     let system = scope.store().identity().system_group();
     let system = scope.store().leader(system).is_serving.then_some(system);
+    // A refused stale read of a placed shard goes to other nodes, on which liveness must not depend.
+    let asks_term = consistency == Consistency::Stale && scope.store().catalog().placement().is_some();
     let start = |shard: ShardId| {
         let query = Query::Get { key: Bytes::from_static(b"health") };
-        (shard, scope.store().call(shard, call::Request::Query { query, consistency }, deadline))
+        let request = match asks_term && shard.0 < shards {
+            true => call::Request::Witnessed(call::Witnessed::Term),
+            false => call::Request::Query { query, consistency },
+        };
+        (shard, scope.store().call(shard, request, deadline))
     };
     let reads: Vec<_> = hashed.chain(system).map(start).collect();
     for (shard, answer) in reads {

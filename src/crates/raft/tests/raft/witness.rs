@@ -86,6 +86,24 @@ fn neither_a_learner_nor_a_voter_during_a_change_counts() {
 }
 
 #[test]
+fn a_learner_gets_the_regular_heartbeats_and_none_for_reads() {
+    let mut cluster = led(3);
+    let target = Target { revision: 1, voters: cluster.ids(), learners: vec![NodeId(4)] };
+    cluster.join(NodeId(4));
+    for id in cluster.ids() {
+        cluster.act(id, |raft| raft.set_target(target.clone()));
+    }
+    run(&mut cluster, 12);
+    for token in 0..100 {
+        cluster.read(1, token);
+        assert_eq!(Vec::from_iter(cluster.wire.iter().map(|message| message.to.0)), [2, 3]);
+        cluster.tick(NodeId(4));
+        run(&mut cluster, 1);
+        assert_eq!(cluster.raft(4).leader(), Some(LEADER));
+    }
+}
+
+#[test]
 fn a_recovering_replica_is_no_witness() {
     let mut cluster = led(3);
     cluster.wipe(NodeId(2), 1);

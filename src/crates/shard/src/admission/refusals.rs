@@ -26,8 +26,9 @@
 //! with new settings is refused by the others and exits. Stop all nodes, then start all with the new
 //! settings.
 //!
-//! Once the members have changed, only voters count, and n is their number. The address of a learner may be
-//! mistyped, and belong to any process.
+//! Once the members have changed, only full members count, and n is their number. The address of a learner
+//! may be mistyped, and belong to any process. With placement, the voters of the shared groups have no
+//! greater weight: two of them with wrong settings must not end the holders of all shards.
 //!
 //! A refusal counts until its node sends another answer or becomes unreachable. Pure: no clock, no IO.
 

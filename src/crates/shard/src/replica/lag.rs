@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use distribkv_base::ids::Index;
 use distribkv_env::Instant;
-use distribkv_raft::{Body, Raft};
+use distribkv_raft::{Body, Raft, Standing};
 
 use super::throttle::LAG_MAX;
 
@@ -43,6 +43,8 @@ pub(crate) struct Lag {
     was_current: bool,
     /// Whether the replica has been without a vote since the start. A promotion needs only a complete log.
     was_learner: bool,
+    /// Whether it has been a whole voter at any time since the start.
+    pub(crate) was_voter: bool,
 }
 
 impl Lag {
@@ -63,6 +65,7 @@ impl Lag {
     /// Notes whether the replica has applied all entries that it knows of, and one of its leader's term.
     pub(crate) fn note_applied(&mut self, applied: Index, raft: &Raft) {
         self.was_learner |= !raft.is_voter();
+        self.was_voter = self.was_voter || (raft.is_voter() && raft.standing() == Standing::Whole);
         let is_of_leader = || raft.leader().is_some() && raft.term_at(applied) == Some(raft.term());
         self.was_current =
             self.was_current || (applied >= self.committed.max(self.offered) && is_of_leader());

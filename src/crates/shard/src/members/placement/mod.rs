@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `rows` | the holders of each group, in the catalog |
 //! | `announcement` | what each node tells the others about itself |
+//! | `duties` | the replicas and votes that a node needs to be ready |
 //! | `changes` | the requests of an operator, and their refusals |
 //! | `model`, `leaders` | the moves and the preferred leaders that even out the cluster |
 //! | `plan` | which of those moves may begin now |
@@ -25,6 +26,7 @@
 
 mod announcement;
 mod changes;
+mod duties;
 mod leaders;
 mod model;
 mod moves;
@@ -35,6 +37,7 @@ mod tests;
 
 pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
 pub use changes::{PlacementChange, PlacementRefusal};
+pub use duties::{Duty, Vote};
 pub use model::{Move, Purpose};
 pub use moves::Observed;
 pub use plan::{Obstacle, Plan, Survival};

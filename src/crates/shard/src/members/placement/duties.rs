@@ -1,0 +1,51 @@
+//! What the cluster expects of the replicas in one data directory. The health of a node follows from that.
+//!
+//! Invariant: a planned move makes no node unready. A node that has lost a vote is unready until its group
+//! has that vote again, on this node or on a successor. So a rollout may wipe one node after the other.
+
+use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
+
+use crate::members::catalog::{Catalog, MemberState};
+
+/// Whether a replica should vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Vote {
+    Expected,
+    /// It leaves, and its group relies on it until a successor has arrived.
+    UntilReplaced,
+    /// Its member is a learner, or leaves a cluster without placement.
+    Withheld,
+    /// Placement gives the votes to other members, or is still moving one to this member.
+    Elsewhere,
+}
+
+/// The part that a node has in one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Duty {
+    /// Whether the node needs a sound replica with a leader. Not for a remote, arriving or leaving shard.
+    pub is_required: bool,
+    pub vote: Vote,
+}
+
+impl Catalog {
+    /// The duty of a node that runs with this directory.
+    #[must_use]
+    pub fn duty(&self, group: ShardId, node: NodeId, directory: DirectoryId) -> Duty {
+        let state = self.member(node).filter(|own| !own.is_learner).map(|own| own.state);
+        if self.placement().is_none() {
+            let votes = state.is_some_and(|state| state != MemberState::Leaving);
+            return Duty { is_required: true, vote: if votes { Vote::Expected } else { Vote::Withheld } };
+        }
+        let (row, is_shared) = (self.row(group), group.0 >= self.founding.shards);
+        let vote = match state {
+            _ if row.arrives_at(node, directory) => Vote::Elsewhere,
+            _ if row.wants(node) => Vote::Expected,
+            None => Vote::Withheld,
+            // Clients must not use the member before its promotion.
+            Some(MemberState::Joining) if is_shared => Vote::Expected,
+            Some(_) if row.holder(node).is_some() && row.arriving().next().is_some() => Vote::UntilReplaced,
+            Some(_) => Vote::Elsewhere,
+        };
+        Duty { is_required: is_shared || vote == Vote::Expected, vote }
+    }
+}
