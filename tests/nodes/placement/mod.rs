@@ -8,6 +8,11 @@ use distribkv::wire::v1;
 use crate::processes::wait::{WAIT, observe, wait_until};
 use crate::processes::{Cluster, QUICK_FLAGS, SHARDS, WAIT_MAX};
 
+mod backup;
+mod commands;
+mod local;
+mod metrics;
+mod non_voters;
 mod plain_calls;
 
 /// Nodes 1 and 4 are in zone `a`, 2 and 5 in `b`, 3 and 6 in `c`.
