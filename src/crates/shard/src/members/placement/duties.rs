@@ -1,6 +1,6 @@
 //! What the cluster expects of the replicas in one data directory. The health of a node follows from that.
 //!
-//! Invariant: a planned move makes no node unready. A node that has lost a vote is unready until its group
+//! Invariant: a moving replica is no problem. But a node that has lost a vote is unready until its group
 //! has that vote again, on this node or on a successor. So a rollout may wipe one node after the other.
 
 use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
