@@ -12,11 +12,13 @@
 //! | `directory-5` | the same directory after a change of the members, of version 5 |
 //! | `directory-7` | a spread directory with four lanes for two shards, of version 7 |
 //! | `directory-16` | a finalized directory with a batch and its stored answer, of version 16 |
+//! | `manifest-2` | a manifest with the mark of a shard |
 //! | `backup-4` | a backup of the first shard of that directory |
 //! | `commands-expiry`, `table-expiry` | the entries of keys that expire, and the table with their result |
 //! | `link-1` | the first bytes of a link in both directions, and frames with a parcel of each kind |
 //! | `link-1.14` | a frame with the parcels that only a finalized node sends |
 //! | `link-1.15` | a frame with the hints of a finalization to level 2 |
+//! | `link-1.15-sign` | a frame with a sign of life and its announcement |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` are
 //! restored by the tests with processes. `events-1` is read by those of archives.)
@@ -34,17 +36,20 @@ use distribkv_base::level::Level;
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
 use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
+use distribkv_shard::members::placement::{Announcement, LedShard, Site};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
 use distribkv_shard::route::place::Layout;
+use distribkv_shard::route::sign::{Sign, Version};
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
     Directory, SHARDS, SPREAD_GROUPS, batch_commands, commands, directory_with_members, finalized_directory,
-    membership, new_directory, open_identity, open_lane, open_lane_of, open_table, spread_directory, table,
+    membership, new_directory, open_identity, open_lane, open_lane_of, open_table, placed_directory,
+    spread_directory, table,
 };
 use crate::kv_tables::{base_of, base_of_query};
 
@@ -105,6 +110,18 @@ fn a_directory_with_members_can_be_verified_and_opened() {
     assert!(open_identity(&env, 3).expect("the identity is intact").has_members());
     let (_, recovery) = open_lane(&env).expect("the lane is intact");
     assert_eq!(recovery.shards[&SHARDS[0]].membership, Some(membership()));
+}
+
+#[test]
+fn a_directory_with_a_mark_can_be_verified_dumped_and_opened() {
+    let directory = placed_directory();
+    matching_fixture("manifest-2", &directory.0["lane-0/manifest-a"]);
+    let report = verify(&directory).expect("the directory can be read");
+    assert!(report.code() == 0 && report.counts.keys == 0, "{report:?}");
+    assert_eq!(dumped(&directory).lines().filter(|line| line.starts_with("mark ")).count(), 1);
+    let (_, recovery) = open_lane(&directory.env()).expect("the lane is intact");
+    let returned = &recovery.shards[&SHARDS[0]];
+    assert_eq!((returned.last_index, returned.released, &returned.membership), (Index(1), None, &None));
 }
 
 #[test]
@@ -382,6 +399,22 @@ fn the_parcels_of_a_finalized_node_can_be_read_and_written() {
     frame::encode(&mut finalized_parcels().into_iter(), &mut written);
     let mut kept = BytesMut::from(&matching_fixture("link-1.14", &written)[..]);
     assert_eq!(frame::decode(&mut kept), Ok(Some(finalized_parcels())));
+}
+
+#[test]
+fn a_sign_of_life_can_be_read_and_written() {
+    let site = Site { zone: "a".into(), lanes: 7, is_spread: true };
+    let leads = vec![LedShard { shard: ShardId(10), term: Term(11), is_handed_over: true, bytes: 12 }];
+    let sign = Parcel::Sign(Sign {
+        from: NodeId(2),
+        version: Version { incarnation: 3, number: 4 },
+        received: Version { incarnation: 5, number: 6 },
+        announcement: Some(Announcement { site, adopted: 8, room_bytes: 9, leads }.into()),
+    });
+    let mut written = Vec::new();
+    frame::encode(&mut [sign.clone()].into_iter(), &mut written);
+    let mut kept = BytesMut::from(&matching_fixture("link-1.15-sign", &written)[..]);
+    assert_eq!(frame::decode(&mut kept), Ok(Some(vec![sign])));
 }
 
 #[test]

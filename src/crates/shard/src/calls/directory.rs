@@ -11,8 +11,7 @@ use distribkv_env::signal::{AnswerReceiver, AnswerSender, answer};
 
 use super::placed::PlacedShard;
 use super::term_end::TermEnd;
-use crate::members::Catalog;
-use crate::members::placement::{Announcements, Placement};
+use crate::members::placement::{Announcements, Row};
 
 /// The leader of a shard, as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,9 +91,9 @@ impl Directory {
         true
     }
 
-    /// Follows the rows of a catalog.
-    pub(crate) fn place(&mut self, catalog: &Catalog, own: NodeId) {
-        for (shard, row) in catalog.placement().into_iter().flat_map(Placement::shards) {
+    /// Follows the stored rows, in the order of their shards.
+    pub(crate) fn place<'a>(&mut self, rows: impl Iterator<Item = (ShardId, &'a Row)>, own: NodeId) {
+        for (shard, row) in rows {
             if self.placed(shard).is_none() {
                 self.placed.push(PlacedShard::new(self.known(shard)));
             }

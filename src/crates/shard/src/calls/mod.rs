@@ -409,7 +409,7 @@ impl Calls {
     /// it if it has handed over. If it was voted out, it gets T / 4, in case that only its disk is stalled.
     ///
     /// A node without a vote may not know of a handover. So with placement, an old leader that is present
-    /// gets 2 T, and one that has succeeded itself, as for an arriving replica, any time.
+    /// gets T, and one that has succeeded itself, as for an arriving replica, any time.
     pub(crate) fn term_ended(&mut self, end: &TermEnd, moment: &Moment<'_>, out: &mut Vec<Sending>) {
         let (own, election, directory) = (self.config.node(), self.config.times.election(), moment.directory);
         let announced = directory.placed(end.shard).map(|placed| placed.handed_over);
@@ -425,7 +425,7 @@ impl Calls {
             let is_present = directory.is_present(pending.to) && !pending.has_link_failed;
             let still_leads = is_present && directory.known(end.shard).leader == Some(pending.to);
             if !is_handed_over && !still_leads {
-                pending.lost_at = moment.now + if is_present { 2 * election } else { election / 4 };
+                pending.lost_at = moment.now + if is_present { election } else { election / 4 };
                 self.attention_at = self.attention_at.min(pending.lost_at);
             }
             self.sent.insert(number, pending);

@@ -1,5 +1,7 @@
 //! Every way in which an attempt to send a call can end.
 
+mod placed;
+
 use std::future::Future as _;
 use std::rc::Rc;
 use std::time::Duration;

@@ -36,6 +36,10 @@ impl<T> ByIndex<T> {
         self.places.remove(place).map(|(_, value)| value)
     }
 
+    pub(crate) fn first_index(&self) -> Option<Index> {
+        self.places.front().map(|(index, _)| *index)
+    }
+
     pub(crate) fn contains(&self, index: Index) -> bool {
         self.find(index).is_ok()
     }

@@ -154,6 +154,10 @@ impl Proposals {
         self.waiters.contains(index)
     }
 
+    pub(crate) fn has_caller_until(&self, last: Index) -> bool {
+        self.waiters.first_index().is_some_and(|first| first <= last)
+    }
+
     /// The callers that match, in the order of their entries.
     fn take_where(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
         let taken = self.waiters.take_where(|waiter| is_wanted(&waiter.caller));

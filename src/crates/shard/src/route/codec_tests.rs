@@ -15,11 +15,24 @@ use super::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
     TableName, TablePart,
 };
+use super::sign::{Sign, Version};
+use crate::members::placement::{Announcement, LedShard, Site};
 
 const ID: CallId = CallId { node: NodeId(3), incarnation: 1 << 40, core: CoreId(7), number: 259 };
 
 /// The offset of the first field after the kind and the id.
 const ID_END: usize = 1 + 24;
+
+fn sign(has_content: bool) -> Parcel {
+    let site = Site { zone: "eu-1a".into(), lanes: 4, is_spread: true };
+    let leads = vec![LedShard { shard: ShardId(3), term: Term(4), is_handed_over: true, bytes: 5 }; 2];
+    Parcel::Sign(Sign {
+        from: NodeId(2),
+        version: Version { incarnation: 6, number: 7 },
+        received: Version { incarnation: 8, number: 9 },
+        announcement: has_content.then(|| Announcement { site, adopted: 10, room_bytes: 11, leads }.into()),
+    })
+}
 
 fn call(request: Request) -> Call {
     let remaining = Duration::from_micros(1_500_000);
@@ -136,6 +149,8 @@ fn parcels() -> Vec<Parcel> {
             node: NodeId(2),
             digests: vec![Digest { index: Index(3), digest: 4 }; DIGESTS_MAX],
         }),
+        sign(false),
+        sign(true),
         Parcel::ApplyLag(super::parcel::ApplyLag {
             shard: ShardId(3),
             from: NodeId(2),

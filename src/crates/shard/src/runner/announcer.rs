@@ -150,3 +150,77 @@ impl Announcer {
         std::mem::take(&mut self.has_news)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::ids::CoreId;
+
+    use super::*;
+    use crate::route::place::{Layout, Place};
+
+    const NOW: Instant = Instant(0);
+    const LATER: Instant = Instant(2_000_000);
+
+    fn started(node: u32, incarnation: u64, adopted: u64) -> Announcer {
+        let place = Place { node: NodeId(node), core: CoreId(0) };
+        let mut announcer = Announcer::new(Rc::new(Config { place, incarnation, ..Config::for_tests(3) }));
+        adopt(&mut announcer, adopted);
+        announcer
+    }
+
+    fn adopt(announcer: &mut Announcer, adopted: u64) {
+        assert!(announcer.post(CorePart { adopted, leads: Vec::new() }) && announcer.compose());
+    }
+
+    /// Returns whether the sign has the announcement.
+    fn send(from: &Announcer, to: &mut Announcer) -> bool {
+        let sign = from.sign(to.config.node()).expect("it has composed one");
+        to.receive(sign.clone(), NOW);
+        sign.announcement.is_some()
+    }
+
+    fn adopted_by_first(at: &Announcer) -> Option<u64> {
+        at.board.lock().announced.get(&NodeId(1)).map(|it| it.adopted)
+    }
+
+    #[test]
+    fn an_announcement_is_repeated_until_the_receiving_process_has_it() {
+        let (mut one, mut other) = (started(1, 1, 5), started(2, 1, 5));
+        assert!(send(&one, &mut other) && send(&one, &mut other));
+        send(&other, &mut one);
+        other.expire(LATER);
+        assert_eq!(adopted_by_first(&other), None);
+        assert!(!send(&one, &mut other));
+        assert_eq!(adopted_by_first(&other), Some(5), "a short sign ends the absence");
+        other = started(2, 2, 5);
+        send(&other, &mut one);
+        assert!(send(&one, &mut other));
+    }
+
+    #[test]
+    fn an_older_announcement_counts_only_after_an_absence() {
+        let (mut one, mut other) = (started(1, 7, 5), started(2, 1, 5));
+        adopt(&mut one, 6);
+        send(&one, &mut other);
+        let (delayed, wiped) = (started(1, 7, 5), started(1, 1, 0));
+        send(&delayed, &mut other);
+        send(&wiped, &mut other);
+        assert_eq!(adopted_by_first(&other), Some(6));
+        other.expire(LATER);
+        send(&wiped, &mut other);
+        assert_eq!(adopted_by_first(&other), Some(0));
+    }
+
+    #[test]
+    fn a_catalog_is_announced_when_all_cores_have_it() {
+        let mut one =
+            Announcer::new(Rc::new(Config { layout: Layout::new(3, 1, 1, 2), ..Config::for_tests(3) }));
+        adopt(&mut one, 6);
+        assert_eq!(adopted_by_first(&one), Some(0));
+        for (adopted, announced) in [(5, 5), (7, 6)] {
+            one.board.lock().parts.insert(CoreId(1), CorePart { adopted, leads: Vec::new() });
+            one.compose();
+            assert_eq!(adopted_by_first(&one), Some(announced));
+        }
+    }
+}

@@ -66,6 +66,10 @@ pub(super) struct Core<E: Env> {
     pub(super) announcer: Announcer,
     /// Whether the next turn has to post this core's part of the announcement.
     pub(super) is_part_outdated: bool,
+    /// The revision of the catalog in that part.
+    adopted: u64,
+    /// The unlisted shards whose replicas still owe answers.
+    pub(super) lingering: Vec<ShardId>,
     pub(super) stalls: StallWatch,
     has_reported_stall: bool,
     /// The next check for calls that a sleeping group may have to wake for.
@@ -109,6 +113,8 @@ impl<E: Env> Core<E> {
             presence: has_system_group.then(|| Presence::new(&config.times)),
             announcer: Announcer::new(Rc::clone(&config)),
             is_part_outdated: true,
+            adopted: 0,
+            lingering: Vec::new(),
             stalls: StallWatch::new(config.core(), NextTurns::default()),
             has_reported_stall: false,
             suspect_at: env.now(),
@@ -311,7 +317,10 @@ impl<E: Env> Core<E> {
     fn post_part(&mut self) {
         let leads = self.shards.iter().filter_map(Replica::led_shard);
         let leads = leads.map(|led| LedShard { bytes: coarse(led.bytes), ..led }).collect();
-        let part = CorePart { adopted: self.config.members.get().revision, leads };
+        if self.lingering.is_empty() {
+            self.adopted = self.config.members.get().revision;
+        }
+        let part = CorePart { adopted: self.adopted, leads };
         if !self.announcer.post(part) || !self.routes.directory().has_placement() {
             return;
         }
@@ -383,6 +392,11 @@ impl<E: Env> Core<E> {
     /// Ends the calls of a shard's replica that is about to be deleted, and withdraws its reports.
     pub(super) fn dismiss(&mut self, shard: ShardId) {
         self.change(shard, Replica::dismiss);
+        self.is_part_outdated = true;
+    }
+
+    pub(super) fn owes_answers(&self, shard: ShardId) -> bool {
+        self.shards.get(shard).is_some_and(Replica::owes_answers)
     }
 
     /// Whether all groups sleep, and no call is in flight.

@@ -151,7 +151,9 @@ impl Routes {
     pub(super) fn note_members(&mut self, members: &Catalog) {
         self.links.retain(|node| members.node(node).is_some());
         self.directory.forget(members.deleted_groups());
-        self.directory.place(members, self.config.node());
+        if let Some(placement) = members.placement() {
+            self.directory.place(placement.shards(), self.config.node());
+        }
         self.calls.set_created(members.keyspaces().groups().map(|(_, group)| group.id()));
         self.directory.touch();
     }

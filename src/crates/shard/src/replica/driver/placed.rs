@@ -20,6 +20,12 @@ impl<E: Env> Replica<E> {
         })
     }
 
+    /// Whether a caller waits for an entry that this replica can apply without its group. That ends with the
+    /// caller's deadline.
+    pub(crate) fn owes_answers(&self) -> bool {
+        self.proposals.has_caller_until(self.raft.commit()) && !self.is_state_damaged()
+    }
+
     /// Ends all calls, and withdraws its reports to the cores. It must not be driven afterwards.
     pub(crate) fn dismiss(&mut self, turn: &mut Turn<'_>) {
         self.calls(turn).end_all();
