@@ -281,6 +281,33 @@ pub fn finalized_directory() -> Directory {
     Directory::of(&env)
 }
 
+/// [`directory_with_members`], after the first shard has returned. The second has left, but has no mark yet.
+pub fn placed_directory() -> Directory {
+    let env = directory_with_members().env();
+    let its = env.clone();
+    env.run(async move {
+        let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(3)).await;
+        let (mut store, _) = opened.expect("the directory is intact");
+        let mut json: serde_json::Value =
+            serde_json::from_slice(store.members().expect("it has members")).expect("they are JSON");
+        let row =
+            |node, since| serde_json::json!({ "revision": 5, "wanted": [{ "node": node, "since": since }] });
+        (json["format"], json["revision"]) = (3.into(), 5.into());
+        json["placement"] = serde_json::json!({
+            "replicas": "three", "is_paused": false, "awaits_members": false, "sites": {},
+            "rows": [row(1, 5), row(2, 0), row(1, 0)],
+        });
+        let catalog = Catalog::decode(json.to_string().as_bytes()).expect("it is valid");
+        store.set_members(catalog.encode(), &catalog.directories()).await.expect("the files are written");
+    });
+    let lane = begin(&env);
+    append(&env, &lane, Append { entries: entries(SHARDS[0], 7..=7), ..of(SHARDS[0], 5) });
+    assert_eq!(env.run(lane.mark_shard(SHARDS[0], 5)), Some(()));
+    append(&env, &lane, Append { entries: entries(SHARDS[0], 1..=1), ..of(SHARDS[0], 0) });
+    end(&env, &lane);
+    Directory::of(&env)
+}
+
 /// The membership of the first shard in [`directory_with_members`].
 pub fn membership() -> Membership {
     let mut configuration = Configuration::founding(&[1, 2, 3].map(NodeId));

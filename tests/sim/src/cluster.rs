@@ -10,6 +10,7 @@
 //!   once.
 //! - Nodes exchange state only through packets.
 
+mod backups;
 mod earlier_version;
 mod finalizing;
 pub mod heads;
@@ -17,6 +18,7 @@ mod instances;
 mod keyspaces;
 mod links;
 mod members;
+mod placement;
 mod site;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -53,9 +55,11 @@ use crate::executor::{World, WorldHandle};
 use crate::marks::{Mark, Marks};
 use crate::network::{Network, NetworkConfig};
 use crate::observer::{InvariantViolation, Observer};
+pub use backups::RunningBackup;
 pub use keyspaces::AdminStep;
 use links::{CoreLinks, OpenLinks};
 pub use members::Presence;
+pub use placement::Order;
 use site::Site;
 pub use site::first_address;
 
@@ -130,6 +134,7 @@ pub enum Ending {
 struct Node {
     machine: Machine,
     address: RefCell<String>,
+    zone: RefCell<String>,
     cores: RefCell<Vec<NodeCore<SimEnv>>>,
     ending: RefCell<Ending>,
     /// How many disks the node has had, and the number of the current one.
@@ -142,6 +147,7 @@ struct Node {
     links: RefCell<OpenLinks>,
     /// Overrides a setting that must be equal on all nodes.
     heartbeat_ms: Cell<Option<u64>>,
+    join_bytes_per_s: Cell<u64>,
     /// Whether its next start reports that its data directory was lost.
     is_directory_lost: Cell<bool>,
     /// Whether it imitates the version without the additional groups.
@@ -181,6 +187,8 @@ struct Inner {
     marks: Marks,
     /// The first instance that a node was seen with.
     instance: OnceCell<Instance>,
+    /// The rows that an [`Order::Move`] has tried to write, by their revisions.
+    forced: RefCell<Vec<(ShardId, u64)>>,
     is_dropped: RefCell<Option<links::ParcelFilter>>,
 }
 
@@ -205,6 +213,7 @@ impl Cluster {
             let node = Node {
                 machine,
                 address: RefCell::new(first_address(id)),
+                zone: RefCell::default(),
                 cores: RefCell::default(),
                 ending: RefCell::new(Ending::None),
                 disks: Cell::new(1),
@@ -213,6 +222,7 @@ impl Cluster {
                 has_old_copy: Cell::new(false),
                 links: RefCell::default(),
                 heartbeat_ms: Cell::new(None),
+                join_bytes_per_s: NodeSettings::default().join_bytes_per_s.into(),
                 is_directory_lost: Cell::new(false),
                 is_earlier_version: Cell::new(false),
                 lacks_instance: Cell::new(false),
@@ -240,6 +250,7 @@ impl Cluster {
                 observer,
                 marks,
                 instance: OnceCell::new(),
+                forced: RefCell::default(),
                 is_dropped: RefCell::default(),
             }),
         }
@@ -424,10 +435,15 @@ impl Cluster {
     #[must_use]
     pub fn is_whole(&self, node: NodeId) -> bool {
         let cores = self.node(node).cores.borrow();
-        let may_learn = cores.first().and_then(|core| core.runner.members().member(node).map(|it| it.state));
-        let may_learn = may_learn != Some(MemberState::Voter);
+        let Some(catalog) = self.catalog_of(node) else { return false };
+        let may_learn = |group| match catalog.placement() {
+            Some(_) => !catalog.row(group).wants(node),
+            None => catalog.member(node).is_none_or(|it| it.state != MemberState::Voter),
+        };
         let is_whole = |core: CoreStatus| {
-            core.replicas.iter().all(|it| it.role != Role::Recovering && (may_learn || !it.is_learner))
+            core.replicas
+                .iter()
+                .all(|it| it.role != Role::Recovering && (!it.is_learner || may_learn(it.shard)))
                 && core.lanes.iter().all(|lane| lane.oldest_pending.is_zero())
         };
         self.may_vote(node) && cores.iter().all(|core| is_whole(core.runner.report()))
@@ -487,8 +503,11 @@ impl Cluster {
     /// # Errors
     /// The first invariant that does not hold.
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
-        let reports = self.reports();
-        self.observer().check(&reports)?;
+        self.check_reports(&self.reports())
+    }
+
+    pub(crate) fn check_reports(&self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
+        self.observer().check(reports)?;
         self.check_instances()
     }
 
@@ -610,6 +629,7 @@ impl Cluster {
             },
             node: NodeSettings {
                 id: node.0,
+                zone: self.zone(node),
                 data_dir: Some(self.data_dir(node)),
                 segment_bytes: config.segment_bytes,
                 batch_bytes_max: 32 << 10,
@@ -619,6 +639,7 @@ impl Cluster {
                 snapshot_interval_s: 1,
                 snapshot_keep_entries: config.snapshot_keep_entries,
                 log_segments_max: 3,
+                join_bytes_per_s: self.node(node).join_bytes_per_s.get(),
                 memory_bytes: config.memory_bytes,
                 block_cache_bytes: config.block_cache_bytes,
                 snapshots_at_once_max: config.snapshots_at_once_max,

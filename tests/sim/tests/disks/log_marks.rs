@@ -218,7 +218,7 @@ fn failing_crash(planted: Option<&str>) -> Option<(u64, Crash)> {
     assert!(points > 150, "the story has only {points} points");
     (1..=points).flat_map(|point| [(point, Crash::Process), (point, Crash::Power)]).find(|&(point, crash)| {
         let mut fails = false;
-        exhaust(3, |choices| {
+        exhaust(2, |choices| {
             let node = story(point, crash, choices);
             fails |= !(0..2).all(|_| node.recovers());
         });

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use distribkv_base::ids::{Index, NodeId, ShardId, Term};
+use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_log as log;
@@ -14,6 +14,10 @@ use crate::members::Catalog;
 use crate::route::groups::Group;
 use crate::runner_config::Config;
 use crate::storage::files::{GroupFiles, OpenSnapshot, OpenTable, TableReadError};
+
+/// Stands for the predecessor of a replica that a move brings. It is no founder's id, so Raft draws a new one
+/// at once, and the replica never takes itself for one of the first voters.
+const UNKNOWN_REPLICA: raft::ReplicaId = raft::ReplicaId(u64::MAX);
 
 /// The input for starting a replica.
 pub struct ReplicaStart<E: Env> {
@@ -134,7 +138,10 @@ fn recover<E: Env>(
     recovered.table = at;
     let members = config.members.get();
     if members.is_activated() && matches!(recovered.standing, raft::Standing::Forgetful { .. }) {
-        recovered.membership.get_or_insert_default();
+        let replica = if group.since > 0 { UNKNOWN_REPLICA } else { raft::ReplicaId::default() };
+        recovered
+            .membership
+            .get_or_insert_with(|| raft::Membership { replica, ..raft::Membership::default() });
     }
     let mut raft =
         Raft::new(raft_config(config, group), recovered, low_word(random)).map_err(StartError::Log)?;
@@ -187,18 +194,6 @@ fn has_moved_in(group: &Group, planted: Planted) -> bool {
     group.since > 0
 }
 
-/// The first voters of a group. A replica that a move brings back to a founder is none of them. It only needs
-/// to know that, and so never counts itself as a voter before its promotion.
-fn founders(config: &Config, group: &Group) -> Vec<NodeId> {
-    let mut founders =
-        group.created.as_ref().map_or_else(|| config.layout.voters(), |it| it.entry.founders());
-    // The only founder draws a new id in any case.
-    if has_moved_in(group, config.planted) && founders.len() > 1 {
-        founders.retain(|node| *node != config.node());
-    }
-    founders
-}
-
 /// Whether a shard's replica has to ignore a configuration that lists it as a learner, until the node has the
 /// catalog behind it. That catalog may replace the replica, which must not have got a vote by then. The
 /// controller waits for a destination's catalog, but a wipe can take the node back to an older one.
@@ -213,7 +208,7 @@ pub(super) fn awaits_catalog(raft: &Raft, offered: &raft::Configuration, config:
 fn raft_config(config: &Config, group: &Group) -> raft::Config {
     raft::Config {
         id: config.node(),
-        voters: founders(config, group),
+        voters: group.created.as_ref().map_or_else(|| config.layout.voters(), |it| it.entry.founders()),
         election_ticks: config.times.election_ticks,
         heartbeat_ticks: config.times.heartbeat_ticks,
         append_bytes_max: config.limits.append_bytes_max,
@@ -230,4 +225,25 @@ fn raft_config(config: &Config, group: &Group) -> raft::Config {
 /// Returns the low half of a random number, which Raft uses as jitter.
 pub(crate) fn low_word(random: u64) -> u32 {
     u32::try_from(random & u64::from(u32::MAX)).expect("masked to 32 bits")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::route::groups::Groups;
+
+    #[test]
+    fn only_a_learner_waits_for_the_catalog_of_a_configuration() {
+        let config = Config::for_tests(3);
+        let group = Groups::of(&config.layout).get(ShardId(0)).expect("it exists").clone();
+        let standing = raft::Standing::Forgetful { episode: 7, told: None };
+        let membership = Some(raft::Membership { replica: UNKNOWN_REPLICA, ..raft::Membership::default() });
+        let recovered = raft::Recovered { standing, membership, ..raft::Recovered::default() };
+        let raft = Raft::new(raft_config(&config, &group), recovered, 0).expect("it is empty");
+        let mut offered = raft::Configuration::founding(&config.layout.voters());
+        for (revision, is_voter, waits) in [(0, false, false), (1, false, true), (1, true, false)] {
+            (offered.revision, offered.members[0].is_voter) = (revision, is_voter);
+            assert_eq!(awaits_catalog(&raft, &offered, &config), waits);
+        }
+    }
 }
