@@ -23,7 +23,7 @@ async fn start_and_stop(command: Command) {
 }
 
 /// The hash of each file below a directory.
-fn files(dir: &Path) -> BTreeMap<PathBuf, u32> {
+pub fn files(dir: &Path) -> BTreeMap<PathBuf, u32> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path()) {
         if path.is_dir() {

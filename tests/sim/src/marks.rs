@@ -133,6 +133,39 @@ pub enum Mark {
     /// A healing replica sends a message with the stamp of a changed configuration.
     HealingReplicaHasStamp,
 
+    // --placement
+    /// A move with a new holder ends.
+    ShardMoved,
+    /// A node is listed for a shard that it has held before.
+    ShardReturned,
+    /// The same, because all members are to hold it.
+    AllAfterMoves,
+    SevenHoldersToThree,
+    /// A leaving holder is wanted again.
+    MoveCancelled,
+    ZoneChanged,
+    /// All members of a zone lose power during a move.
+    ZoneLost,
+    /// A holder crashes at a crash point of its disk, just after this step.
+    CrashAtArrival,
+    CrashDuringCopy,
+    CrashAtChangeOfVoters,
+    CrashAtDeletion,
+    ControllerLostInMove,
+    LeaderLostInMove,
+    DestinationFilled,
+    /// A running node skips several catalogs.
+    CatalogsMissed,
+    /// A second holder is wiped as soon as the first one is ready again.
+    TwoWipesInARow,
+    /// A node does not start with a catalog from before its mark.
+    OlderCatalogRefused,
+    /// An outage damages the batch that a mark names, or the next one.
+    HoleAtMark,
+    StaleReadForwarded,
+    /// A backup succeeds that began during a move, on a node that lacked a shard.
+    BackupDuringMove,
+
     // --mistakes
     /// A node refuses the hello of a stray.
     StrayRefused,

@@ -120,7 +120,28 @@ impl Observer {
 
     /// Records an adopted catalog.
     pub fn follow(&mut self, catalog: Arc<Catalog>) {
-        self.catalog = self.catalog.take().filter(|it| it.revision >= catalog.revision).or(Some(catalog));
+        if let Some(old) = &self.catalog {
+            if old.revision >= catalog.revision {
+                return;
+            }
+            // A replica that returns to a node starts empty.
+            self.commit_indexes
+                .retain(|&(node, shard), _| old.held_since(shard, node) == catalog.held_since(shard, node));
+        }
+        self.catalog = Some(catalog);
+    }
+
+    pub(crate) fn newest_catalog(&self) -> Option<Arc<Catalog>> {
+        self.catalog.clone()
+    }
+
+    pub(crate) fn newest_voters(&self, shard: ShardId) -> Vec<NodeId> {
+        let newest = self.members.get(&shard).and_then(MemberChecks::newest);
+        newest.iter().flat_map(|it| it.voters()).map(|voter| voter.node).collect()
+    }
+
+    pub(crate) fn newest_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.leaders.range((shard, Term(0))..=(shard, Term(u64::MAX))).next_back().map(|(_, node)| *node)
     }
 
     /// The last writes of a deleted replica are in no report, so the quorums of its group cannot be checked.
@@ -262,6 +283,11 @@ impl Observer {
             return Err(InvariantViolation::CommittedWithoutQuorum { node, shard, index, durable });
         }
         Ok(())
+    }
+
+    /// The digest and the revision that a replica has reported at an index.
+    pub(crate) fn state_at(&self, shard: ShardId, index: Index) -> Option<(u64, Revision)> {
+        self.states.get(&shard)?.get(&index).copied()
     }
 
     fn check_state(&mut self, node: NodeId, replica: &ReplicaStatus) -> Result<(), InvariantViolation> {

@@ -4,28 +4,20 @@
 //! `instance` is deleted at the upgrade. It announces the current version, so as a stray it is not refused
 //! for its version alone.
 
-use std::io;
 use std::time::Duration;
 
-use distribkv::host::restore::{BackupFile, restore};
+use distribkv::host::restore::restore;
 use distribkv_base::ids::{CoreId, Instance, NodeId};
 use distribkv_log::metadata::two_copy_file::TwoCopyKind;
 
 use super::Cluster;
+use super::backups::InMemory;
 use crate::disk::Crash;
 use crate::executor::World;
 use crate::observer::InvariantViolation;
 
 /// The time limit of a restore.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(20);
-
-struct Backup(Vec<u8>);
-
-impl BackupFile for Backup {
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        Ok(self.0.iter().skip(offset as usize).take(length).copied().collect())
-    }
-}
 
 impl Cluster {
     /// The instance of a node that is up and knows it.
@@ -73,7 +65,7 @@ impl Cluster {
         self.machine(node).disk().prepare_dir(&self.data_dir(node));
         let process = self.machine(node).boot();
         let env = self.machine(node).env(CoreId(0));
-        let (settings, cores, file) = (self.settings(node), self.config().cores, Backup(backup.to_vec()));
+        let (settings, cores, file) = (self.settings(node), self.config().cores, InMemory(backup.to_vec()));
         let restoring = async move { restore(&env, &settings, cores, &file, 1).await };
         world.run(process, RESTORE_TIME_MAX, restoring).expect("it ends").expect("the backup is intact");
         self.machine(node).crash(Crash::Power);

@@ -21,6 +21,10 @@ mod mistakes;
 #[cfg(debug_assertions)]
 mod old_copies;
 #[cfg(debug_assertions)]
+mod placed_backup;
+#[cfg(debug_assertions)]
+mod placement;
+#[cfg(debug_assertions)]
 mod planted;
 #[cfg(debug_assertions)]
 mod repairs;
