@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use distribkv_base::ids::{Index, ShardId, Term};
 use distribkv_env::BLOCK_BYTES;
+use distribkv_log::ShardMarks;
 use distribkv_log::format::batch::{Batch, BatchSequence};
 use distribkv_log::format::record::{Record, RecordError};
 use distribkv_log::format::segment::segment_name;
@@ -39,20 +40,25 @@ pub struct BatchImage {
 pub struct LaneImage {
     dir: PathBuf,
     manifest: Manifest,
+    pub marks: ShardMarks,
     /// The contents of the files, by name.
     pub files: BTreeMap<String, Vec<u8>>,
+}
+
+/// The newest manifest of a lane, cached writes included.
+pub(crate) fn stored_manifest(disk: &Disk, dir: &Path) -> Option<(Manifest, ShardMarks)> {
+    let kind = TwoCopyKind::Manifest;
+    let files = kind.names().map(|name| disk.contents(&dir.join(name)));
+    let copies = files.iter().flatten().filter_map(|bytes| two_copy_file::decode(bytes, kind));
+    Manifest::decode_with_marks(copies.max_by_key(|copy| copy.generation)?.payload)
 }
 
 impl LaneImage {
     /// Copies a lane; `None` if it has no manifest.
     #[must_use]
     pub fn read(disk: &Disk, dir: &Path) -> Option<Self> {
-        let files: BTreeMap<_, _> = disk.files(dir).into_iter().collect();
-        let kind = TwoCopyKind::Manifest;
-        let copies =
-            kind.names().into_iter().filter_map(|name| two_copy_file::decode(files.get(name)?, kind));
-        let manifest = Manifest::decode(copies.max_by_key(|copy| copy.generation)?.payload)?;
-        Some(Self { dir: dir.to_path_buf(), manifest, files })
+        let (manifest, marks) = stored_manifest(disk, dir)?;
+        Some(Self { dir: dir.to_path_buf(), manifest, marks, files: disk.files(dir).into_iter().collect() })
     }
 
     /// Writes the changed bytes back to a disk whose power was cut.

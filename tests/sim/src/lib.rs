@@ -25,6 +25,7 @@
 //! | [`access`] | changes of the access policy, and calls through the product's edge that must obey them |
 //! | [`nemesis`], [`corruption`], [`old_copy`] | fault injection |
 //! | [`operator`] | changes of the members, and the checks of their answers |
+//! | `placement` | moves of shards, faults in each of their steps, and their invariants |
 //! | [`mistakes`], [`strays`] | changed addresses, copied directories, and nodes of other clusters |
 //! | [`strangers`] | such nodes at the addresses that a client has discovered |
 //! | [`observer`], [`member_checks`] | invariants across nodes, checked during the run |
@@ -65,6 +66,7 @@ pub mod lane_image;
 pub mod network;
 pub mod observer;
 pub mod old_copy;
+mod placement;
 pub mod random;
 pub mod run;
 pub mod scenario;

@@ -24,6 +24,12 @@ impl MemberChecks {
         message.envelope.stamp > self.stored_by(message.from).0
     }
 
+    /// The configuration with the highest stamp so far.
+    #[must_use]
+    pub fn newest(&self) -> Option<&Configuration> {
+        self.configurations.values().next_back().map(|(configuration, _)| configuration)
+    }
+
     /// Records the reports of all running replicas.
     ///
     /// # Errors

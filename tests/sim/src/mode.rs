@@ -47,6 +47,9 @@ pub struct Mode {
     /// Add, promote, replace and remove members.
     #[arg(long)]
     members: bool,
+    /// Place the shards on some of the members, and move them. Some seeds add expiry, access and full disks.
+    #[arg(long, conflicts_with_all = ["crowd", "mirrors", "storage"])]
+    placement: bool,
     /// Start stray nodes; with --members, also change addresses and copy directories [default: as --members].
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "storage")]
     mistakes: Option<bool>,
@@ -81,6 +84,7 @@ impl Mode {
             has_mirrors: self.mirrors,
             changes_policy: self.access,
             changes_members: self.members,
+            has_placement: self.placement,
             has_mistakes: self.mistakes.unwrap_or(self.members),
             ..Options::default()
         };
@@ -133,6 +137,7 @@ impl fmt::Display for Mode {
             (self.mirrors, "mirrors"),
             (self.access, "access"),
             (self.members, "members"),
+            (self.placement, "placement"),
             (self.storage, "storage"),
         ];
         for (is_on, flag) in flags {

@@ -175,10 +175,7 @@ impl Nemesis {
                     self.crash_and_restart(node, Crash::Power, duration);
                 }
             }
-            FaultKind::Outage => {
-                self.outage = (self.may_lose_data(node) && self.allowed == Loss::Outage)
-                    .then(|| Outage::begin(&self.cluster, &mut self.random));
-            }
+            FaultKind::Outage => self.begin_outage(node),
             FaultKind::Partition => self.partition(duration),
             FaultKind::CutOneWay => self.set_random_link(LinkState::Cut, duration),
             FaultKind::HoldLink => self.set_random_link(LinkState::Held, duration),
@@ -187,12 +184,7 @@ impl Nemesis {
             FaultKind::StallDisk => self.stall_disk(node, duration),
             FaultKind::FailWrite => self.fail_disk(node, Kind::Write),
             FaultKind::FailRead => self.fail_disk(node, Kind::Read),
-            FaultKind::JumpClock => {
-                if self.cluster.is_running(node) && self.clocks_may_drift {
-                    self.world.jump_clock(node, duration);
-                    self.has_clock_jumped = true;
-                }
-            }
+            FaultKind::JumpClock => self.jump_clock(node, duration),
             FaultKind::DriftClock => {
                 let ppm = i32::try_from(self.random.below(20_000)).expect("below 20,000") - 10_000;
                 if self.cluster.is_running(node) && self.clocks_may_drift {
@@ -208,6 +200,43 @@ impl Nemesis {
             FaultKind::CorruptAtRest => self.corrupt_at_rest(node),
             FaultKind::FillDisk => self.fill_disk(node, duration),
         }
+    }
+
+    /// Begins an outage, if this node may lose data and no shard moves. The next fault completes it.
+    pub(crate) fn begin_outage(&mut self, node: NodeId) {
+        let is_placed = self.cluster.catalog().is_some_and(|it| it.placement().is_some());
+        if self.may_lose_data(node)
+            && self.allowed == Loss::Outage
+            && (!is_placed || self.cluster.unsettled().is_none())
+        {
+            self.outage = Some(Outage::begin(&self.cluster, &mut self.random));
+        }
+    }
+
+    pub(crate) fn jump_clock(&mut self, node: NodeId, by: Duration) {
+        if self.cluster.is_running(node) && self.clocks_may_drift {
+            self.world.jump_clock(node, by);
+            self.has_clock_jumped = true;
+        }
+    }
+
+    /// Wipes a member as a rollout does, which knows only the readiness of all. Returns whether it did.
+    pub(crate) fn wipe_if_ready(&mut self, node: NodeId) -> bool {
+        let nodes = self.cluster.nodes();
+        // The last victim comes first, because readiness is slow to measure.
+        let mut probed = self.victim.iter().filter(|it| nodes.contains(it)).chain(&nodes);
+        let is_allowed = self.allowed >= Loss::OneNode
+            && !self.has_corruption
+            && nodes.contains(&node)
+            && nodes.iter().all(|it| self.cluster.is_healthy(*it))
+            && probed.all(|it| self.cluster.is_ready(*it));
+        if is_allowed {
+            self.world.record("wipe", &[node.0.into()]);
+            self.set_victim(node, false);
+            self.cluster.crash(node, Crash::Process);
+            self.replace_disk(node);
+        }
+        is_allowed
     }
 
     /// Ends all faults: every node runs, every link is open, every disk works. A node with a corrupted disk
@@ -395,7 +424,7 @@ impl Nemesis {
         nodes[self.random.index(nodes.len())]
     }
 
-    fn crash_and_restart(&mut self, node: NodeId, crash: Crash, duration: Duration) {
+    pub(crate) fn crash_and_restart(&mut self, node: NodeId, crash: Crash, duration: Duration) {
         if !self.cluster.is_running(node) && crash == Crash::Process {
             return;
         }
@@ -424,7 +453,7 @@ impl Nemesis {
         self.heal_network_after(duration);
     }
 
-    fn heal_network_after(&mut self, duration: Duration) {
+    pub(crate) fn heal_network_after(&mut self, duration: Duration) {
         self.network_heals_at = self.network_heals_at.max(self.world.time() + duration);
         let cluster = self.cluster.clone();
         self.world.after(duration, move || cluster.heal_network());
@@ -441,20 +470,20 @@ impl Nemesis {
         });
     }
 
-    fn stall_core(&self, node: NodeId, duration: Duration) {
+    pub(crate) fn stall_core(&self, node: NodeId, duration: Duration) {
         let machine = self.cluster.machine(node).clone();
         machine.stall_core(CoreId(duration.subsec_millis() / 2 % self.cluster.config().cores));
         self.world.after(duration, move || machine.resume_cores());
     }
 
-    fn stall_disk(&self, node: NodeId, duration: Duration) {
+    pub(crate) fn stall_disk(&self, node: NodeId, duration: Duration) {
         let disk = self.cluster.machine(node).disk().clone();
         disk.stall(Stall::Writes);
         self.world.after(duration, move || disk.stall(Stall::Nothing));
     }
 
     /// Limits a disk to its used bytes plus less than 256 KiB, and removes the limit after `duration`.
-    fn fill_disk(&mut self, node: NodeId, duration: Duration) {
+    pub(crate) fn fill_disk(&mut self, node: NodeId, duration: Duration) {
         const LEFT_BYTES_MAX: u64 = 256 << 10;
         let left = self.random.below(LEFT_BYTES_MAX) * self.random.below(2);
         let disk = self.cluster.machine(node).disk().clone();

@@ -24,7 +24,7 @@ use crate::random::Random;
 
 /// The nodes that a run may add.
 pub const SPARES: u32 = 6;
-/// The most members at a time.
+/// The most members at a time, without placement.
 const MEMBERS_MAX: usize = 6;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -55,6 +55,7 @@ pub struct Operator {
     /// Whether the cluster has not recovered from an outage yet.
     awaits_recovery: bool,
     mistakes: Option<Mistakes>,
+    has_placement: bool,
     /// The earliest time of its first request.
     begins_at: WorldTime,
 }
@@ -73,6 +74,7 @@ impl Operator {
             is_finishing: false,
             awaits_recovery: false,
             mistakes: None,
+            has_placement: false,
             begins_at: world.time(),
             random,
         }
@@ -82,6 +84,13 @@ impl Operator {
     pub fn make_mistakes(&mut self, delay: Duration) {
         self.mistakes = Some(Mistakes::new(&self.world, &self.cluster));
         self.begins_at = self.world.time() + delay;
+    }
+
+    /// Makes fewer changes, because each one moves shards, and keeps enough members for three replicas.
+    pub(crate) fn expect_placement(&mut self) {
+        self.has_placement = true;
+        self.left = self.random.below(4);
+        self.begins_at = self.world.time() + Duration::from_millis(self.random.below(3000));
     }
 
     /// Whether it has requests left.
@@ -108,12 +117,14 @@ impl Operator {
         let is_done = |it: &Member| {
             matches!(it.state, MemberState::Voter | MemberState::Learner) && catalog.has_started(it)
         };
-        let (voters, nodes) = (catalog.voters().collect::<BTreeSet<_>>(), self.cluster.nodes());
+        let voters = |group| catalog.target_of(group).voters.into_iter().collect::<BTreeSet<_>>();
+        let nodes = self.cluster.nodes();
         let mut reports = self.cluster.reports();
         reports.retain(|(node, _)| nodes.contains(node));
         let mut replicas = reports.iter().flat_map(|(_, core)| &core.replicas);
-        let has_voters = replicas
-            .all(|it| it.configuration.voters().map(|voter| voter.node).collect::<BTreeSet<_>>() == voters);
+        let has_voters = replicas.all(|it| {
+            it.configuration.voters().map(|voter| voter.node).collect::<BTreeSet<_>>() == voters(it.shard)
+        });
         let change = self.request.as_ref().map(|request| &request.change);
         (change.is_some() || !catalog.listed().all(is_done) || !has_voters)
             .then(|| format!("request {change:?}, {:?}", catalog.members))
@@ -237,6 +248,9 @@ impl Operator {
         let dead =
             catalog.listed().filter(is_left).find(|it| self.cluster.presence(it.id) == Presence::Dead)?;
         let replacement = self.add(catalog, false, Some(dead.id)).filter(|_| self.random.index(3) > 0);
+        if self.has_placement && catalog.full_members().count() <= 3 && dead.state.may_vote() {
+            return self.add(catalog, false, Some(dead.id));
+        }
         Some(replacement.unwrap_or(Change::Remove(dead.id)))
     }
 
@@ -250,7 +264,8 @@ impl Operator {
         let members: Vec<&Member> = catalog.listed().collect();
         let member = members[self.random.index(members.len())];
         let others = members.iter().filter(|it| it.state == MemberState::Voter && it.id != member.id).count();
-        let may_leave = !member.state.may_vote() || others >= 3 || nemesis.is_intact();
+        let may_leave =
+            !member.state.may_vote() || others >= 3 || (!self.has_placement && nemesis.is_intact());
         let is_learner = self.random.index(3) == 0;
         let change = match self.random.index(8) {
             0 | 1 => self.add(catalog, is_learner, None),
@@ -271,7 +286,7 @@ impl Operator {
         let is_unused = |id: &NodeId| catalog.member(*id).is_none() && !catalog.has_removed(*id);
         let id = self.cluster.machines().into_iter().find(is_unused)?;
         let add = Add { name: String::new(), peer_urls: vec![first_address(id)], is_learner, replaces };
-        (catalog.listed().count() < MEMBERS_MAX).then_some(Change::Add(add))
+        (self.has_placement || catalog.listed().count() < MEMBERS_MAX).then_some(Change::Add(add))
     }
 
     fn loss_allowed(&self, catalog: &Catalog) -> Loss {

@@ -162,10 +162,19 @@ fn copy_bytes(from: &[u8], to: &mut [u8]) {
 /// Damages batches of several nodes, but not the last copy of an entry.
 fn damage_batches(cluster: &Cluster, nodes: &[NodeId], random: &mut Random) {
     let mut holders: BTreeMap<EntryId, BTreeSet<NodeId>> = BTreeMap::new();
+    let placed = cluster.newest_catalog().filter(|catalog| catalog.placement().is_some());
+    // With placement, only the current replica of a voter is a copy.
+    let copies = |node, lane: &LaneImage, batch: &BatchImage| {
+        let votes = |shard| placed.as_ref().is_none_or(|catalog| catalog.row(shard).wants(node));
+        let mut entries = batch.entries.clone();
+        entries.retain(|(shard, ..)| votes(*shard) && !lane.marks.hides(*shard, batch.sequence));
+        entries
+    };
     for node in cluster.nodes() {
-        for entry in lanes(cluster, node).iter().flat_map(LaneImage::batches).flat_map(|batch| batch.entries)
-        {
-            holders.entry(entry).or_default().insert(node);
+        for lane in lanes(cluster, node) {
+            for entry in lane.batches().iter().flat_map(|batch| copies(node, &lane, batch)) {
+                holders.entry(entry).or_default().insert(node);
+            }
         }
     }
     let mut damaged = BTreeSet::new();
@@ -176,11 +185,15 @@ fn damage_batches(cluster: &Cluster, nodes: &[NodeId], random: &mut Random) {
             let sealed = batches.iter().rposition(|batch| batch.is_seal).unwrap_or(0);
             // Older batches mostly hold entries that a table has replaced.
             for (at, batch) in batches[..sealed].iter().enumerate().rev().take(40) {
+                let entries = copies(*node, &lane, batch);
                 let is_elsewhere = |entry| holders[entry].iter().any(|holder| holder != node);
-                if random.index(6) > 0 || !batch.entries.iter().all(is_elsewhere) {
+                if random.index(6) > 0 || !entries.iter().all(is_elsewhere) {
                     continue;
                 }
-                for entry in &batch.entries {
+                let is_at_mark =
+                    lane.marks.iter().any(|(_, it)| batch.sequence.0.wrapping_sub(it.last_batch.0) <= 1);
+                cluster.marks().set_if(Mark::HoleAtMark, is_at_mark);
+                for entry in &entries {
                     holders.entry(*entry).or_default().remove(node);
                 }
                 damaged.insert(*node);

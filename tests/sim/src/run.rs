@@ -30,6 +30,7 @@ use crate::network::{LinkConfig, NetworkConfig};
 use crate::observer::InvariantViolation;
 use crate::operator::{Operator, SPARES};
 use crate::outage::lanes;
+use crate::placement::{self, Placing};
 use crate::random::{Chance, Random};
 use crate::strays::{Past, Strays};
 use crate::tenants::TenantWorkload;
@@ -63,6 +64,8 @@ pub struct Options {
     pub changes_policy: bool,
     /// Whether an operator changes the members.
     pub changes_members: bool,
+    /// Whether shards are placed on some of the members, and move.
+    pub has_placement: bool,
     /// Whether stray nodes appear, versions are mixed, and the operator also changes addresses and copies
     /// directories.
     pub has_mistakes: bool,
@@ -106,6 +109,8 @@ pub enum Failure {
     Access(String),
     /// A change of members had a wrong answer.
     Members(String),
+    /// An invariant of placement does not hold.
+    Placement(String),
     /// A created keyspace had a wrong answer.
     Tenants(String),
     /// A cluster was affected by the nodes of another.
@@ -126,6 +131,7 @@ impl fmt::Display for Failure {
             Self::Expiry(what) => write!(f, "an expiring key or a counter is wrong: {what}"),
             Self::Access(what) => write!(f, "the access policy is violated: {what}"),
             Self::Members(what) => write!(f, "a change of members is wrong: {what}"),
+            Self::Placement(what) => write!(f, "the placement is wrong: {what}"),
             Self::Tenants(what) => write!(f, "a created keyspace is wrong: {what}"),
             Self::Strays(what) => write!(f, "two clusters were mixed up: {what}"),
             Self::Stuck(what) => write!(f, "the cluster did not converge after healing: {what}"),
@@ -139,7 +145,7 @@ impl fmt::Display for Failure {
 
 /// Simulated time between two checks of the invariants across nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest time of fault injection. Runs with created keyspaces get a quarter.
+/// The longest time of fault injection. Runs with created keyspaces or placement get a quarter.
 const FAULTS_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time within which a healed cluster must serve every shard and finish every client.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -158,27 +164,14 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
     let world = World::new(config);
     let mut random = world.random(0x7275_6e00);
 
+    let options = &placement::draw_options(&world, options);
     let cluster = new_cluster(&world, &mut random, options);
     let mut of_cores = world.random(0x736c_6963_6500);
     if of_cores.index(2) == 0 {
         cluster.set_short_slice(Duration::from_micros(of_cores.between(1, 8)));
     }
     let workload_config = draw_workload(&mut random, options);
-    let mut run = Run {
-        nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
-        operator: options.changes_members.then(|| Operator::new(&world, &cluster)),
-        world,
-        cluster,
-        keyspace: None,
-        tenants: None,
-        access: None,
-        expiry: None,
-        strays: None,
-        is_healed: false,
-    };
-    if options.has_mistakes {
-        run.prepare_mistakes();
-    }
+    let mut run = Run::new(world, cluster, options);
     run.boot(&mut random);
     let workload = Workload::start(&run.world, &run.cluster, &workload_config);
     run.keyspace = start_keyspace(&run, options);
@@ -223,10 +216,14 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
 fn new_cluster(world: &World, random: &mut Random, options: &Options) -> Cluster {
     // Only a cluster with a spare has a controller.
     let spares = if options.changes_members { SPARES } else { options.creates_keyspaces().into() };
-    let cluster = Cluster::with_spares(world, draw_cluster(random, options), spares);
+    let mut config = draw_cluster(random, options);
+    if options.has_placement {
+        placement::enlarge(&mut config, random);
+    }
+    let cluster = Cluster::with_spares(world, config, spares);
     cluster.set_earlier_layouts(draw_earlier_layouts(world, options));
     cluster.set_head_room(if options.has_heads { HeadRoom::Varying } else { HeadRoom::Nothing });
-    if options.has_expiry {
+    if options.has_expiry || options.has_placement {
         cluster.finalize_at_founding();
     } else if options.has_batches || options.changes_policy {
         cluster.draw_finalization(world.random(0x6669_6e61_6c00));
@@ -307,6 +304,9 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         pause_us_max: random.between(1000, 300_000),
         planted: options.planted,
     };
+    if options.has_placement && !options.has_batches {
+        return WorkloadConfig { clients: 2, operations: 24, pause_us_max: 300_000, ..drawn };
+    }
     if options.has_batches {
         return WorkloadConfig { clients: 1, streams: 0, combining: 2, keys: 2 * drawn.keys, ..drawn };
     }
@@ -349,11 +349,36 @@ struct Run {
     access: Option<AccessWorkload>,
     expiry: Option<ExpiryWorkload>,
     operator: Option<Operator>,
+    placing: Option<Placing>,
     strays: Option<Strays>,
     is_healed: bool,
 }
 
 impl Run {
+    fn new(world: World, cluster: Cluster, options: &Options) -> Self {
+        let mut run = Self {
+            nemesis: Nemesis::new(&world, &cluster).with_full_disks(options.disks_fill),
+            operator: options.changes_members.then(|| Operator::new(&world, &cluster)),
+            placing: None,
+            world,
+            cluster,
+            keyspace: None,
+            tenants: None,
+            access: None,
+            expiry: None,
+            strays: None,
+            is_healed: false,
+        };
+        if options.has_mistakes {
+            run.prepare_mistakes();
+        }
+        if options.has_placement {
+            run.placing = Some(Placing::start(&run.world, &run.cluster));
+            run.operator.iter_mut().for_each(Operator::expect_placement);
+        }
+        run
+    }
+
     fn prepare_mistakes(&mut self) {
         let mut random = self.world.random(0x7061_7374);
         let past = Past {
@@ -382,9 +407,12 @@ impl Run {
     }
 
     fn inject_faults(&mut self, workload: &Workload, options: &Options) -> Result<(), Failure> {
-        let mut left = if options.creates_keyspaces() { FAULTS_TIME_MAX / 4 } else { FAULTS_TIME_MAX };
+        let is_short = options.creates_keyspaces() || options.has_placement;
+        let mut left = if is_short { FAULTS_TIME_MAX / 4 } else { FAULTS_TIME_MAX };
         while (!workload.is_done() || self.operator.iter().any(Operator::is_busy)) && !left.is_zero() {
-            let pause = self.nemesis.pause().min(left);
+            // Moves get further faults of their own, and need time without any.
+            let factor = if options.has_placement && !self.nemesis.has_outage() { 2 } else { 1 };
+            let pause = (self.nemesis.pause() * factor).min(left);
             self.run_checked(pause)?;
             left -= pause;
             // This copies the logs, which would slow the other modes.
@@ -412,6 +440,7 @@ impl Run {
         self.access.iter().for_each(AccessWorkload::stop);
         self.expiry.iter().for_each(ExpiryWorkload::stop);
         self.operator.iter_mut().for_each(Operator::finish);
+        self.placing.iter_mut().for_each(Placing::finish);
     }
 
     /// Waits until every client has finished and all replicas are whole and equal.
@@ -423,6 +452,7 @@ impl Run {
             && self.expiry.iter().all(|expiry| expiry.unfinished().is_none())
             && self.replicas_agree()
             && self.operator.iter().all(|operator| operator.unfinished().is_none())
+            && self.placing.iter().all(|placing| placing.unfinished().is_none())
             && self.unfinished_keyspace().is_none())
         {
             if left.is_zero() {
@@ -466,9 +496,11 @@ impl Run {
         let until = WorldTime(self.world.time().0 + u64::try_from(duration.as_micros()).expect("short"));
         while self.world.time() < until {
             let next = (self.world.time() + CHECK_INTERVAL).min(until);
-            let stop = self.world.run_until(next, || false);
+            let stop =
+                self.world.run_until(next, || self.placing.as_ref().is_some_and(|it| it.ambush.is_due()));
             assert!(stop != Stop::Livelock, "livelock at {:?}: no time passes", self.world.time());
-            self.cluster.check_invariants().map_err(Failure::Invariant)?;
+            let reports = self.cluster.reports();
+            self.cluster.check_reports(&reports).map_err(Failure::Invariant)?;
             self.keyspace.iter().try_for_each(KeyspaceWorkload::check_answers).map_err(Failure::History)?;
             self.access.iter().try_for_each(AccessWorkload::check).map_err(Failure::Access)?;
             self.expiry.iter().try_for_each(ExpiryWorkload::check).map_err(Failure::Expiry)?;
@@ -482,6 +514,9 @@ impl Run {
                 .iter_mut()
                 .try_for_each(|operator| operator.step(nemesis))
                 .map_err(Failure::Members)?;
+            if let Some(placing) = &mut self.placing {
+                placing.step(&reports, nemesis).map_err(Failure::Placement)?;
+            }
             if stop == Stop::Quiescent {
                 break;
             }
@@ -536,6 +571,7 @@ impl Run {
         text.extend(self.access.iter().map(|access| format!("administrator done: {}\n", access.is_done())));
         text.extend(self.expiry.iter().filter_map(|it| Some(format!("expiry: {}\n", it.unfinished()?))));
         text.extend(self.operator.iter().filter_map(|it| Some(format!("members: {}\n", it.unfinished()?))));
+        text.extend(self.placing.iter().filter_map(|it| Some(format!("placement: {}\n", it.unfinished()?))));
         for node in self.cluster.nodes() {
             text +=
                 &format!("node {node}: up {} {:?}\n", self.cluster.is_up(node), self.cluster.ending(node));

@@ -1,9 +1,12 @@
 //! Small clusters for tests that script each step of a scenario.
 
+mod placed;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_env::signal::AnswerReceiver;
 use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, Request};
 use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
@@ -138,7 +141,11 @@ impl Scenario {
 
     /// Makes a call at a node and waits for its result, `at_most` this long.
     pub fn call(&self, node: NodeId, request: Request, at_most: Duration) -> Outcome {
-        let answer = self.cluster.call(node.into(), SHARD, request, at_most);
+        self.finish(self.cluster.call(node.into(), SHARD, request, at_most), at_most)
+    }
+
+    /// Waits for the answer of a request whose timeout is `at_most`.
+    pub fn finish<T: 'static>(&self, answer: AnswerReceiver<T>, at_most: Duration) -> Option<T> {
         let process = self.world.start(NodeId(2000));
         let ended = self.world.run(process, at_most * 2, answer);
         self.world.crash(NodeId(2000));

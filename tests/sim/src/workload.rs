@@ -314,7 +314,7 @@ fn policy_of(config: &WorkloadConfig) -> Config {
     }
 }
 
-fn is_never_executed(kind: FailureKind) -> bool {
+pub(crate) fn is_never_executed(kind: FailureKind) -> bool {
     !matches!(kind, FailureKind::OutcomeUnknown | FailureKind::DeadlineExceeded)
 }
 

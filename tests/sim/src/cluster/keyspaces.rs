@@ -61,6 +61,14 @@ impl Cluster {
         (0..=system_group(self.config().shards).0).map(ShardId).chain(created).collect()
     }
 
+    /// Those of them that a node holds.
+    #[must_use]
+    pub fn groups_of(&self, node: NodeId) -> BTreeSet<ShardId> {
+        let (mut groups, catalog) = (self.groups(), self.catalog());
+        groups.retain(|group| catalog.as_ref().is_none_or(|it| it.holds(*group, node)));
+        groups
+    }
+
     /// Whether the catalog of a node has a group for this name.
     #[must_use]
     pub fn serves_keyspace(&self, node: NodeId, name: &str) -> bool {
@@ -68,16 +76,20 @@ impl Cluster {
             .is_some_and(|it| it.keyspaces().named(name).and_then(Keyspace::served_group).is_some())
     }
 
-    /// Whether every member has exactly these groups, and the catalog names its data directory. It always
-    /// holds before the first keyspace.
+    /// Whether every member has exactly its groups, and the catalog names its data directory. It always
+    /// holds before the first keyspace or placement.
     #[must_use]
     pub fn follows_catalog(&self) -> bool {
-        let Some(catalog) = self.catalog().filter(|it| it.keyspaces().are_enabled()) else { return true };
-        let (groups, directories) = (self.groups(), catalog.directories());
+        let Some(catalog) =
+            self.catalog().filter(|it| it.keyspaces().are_enabled() || it.placement().is_some())
+        else {
+            return true;
+        };
+        let directories = catalog.directories();
         self.nodes().into_iter().all(|node| {
             let cores = self.node(node).cores.borrow();
             let replicas = cores.iter().flat_map(|core| core.runner.report().replicas);
-            replicas.map(|replica| replica.shard).collect::<BTreeSet<_>>() == groups
+            replicas.map(|replica| replica.shard).collect::<BTreeSet<_>>() == self.groups_of(node)
                 && directories.get(&node) == Some(&cores.first().map(|core| core.hello().peer_directory()))
         })
     }
@@ -86,7 +98,7 @@ impl Cluster {
     /// warning, if the copies of the manifest differ. Such a file is not listed.
     #[must_use]
     pub fn files_of_deleted_groups(&self, node: NodeId) -> Vec<String> {
-        let (groups, notes) = (self.groups(), self.node(node).notes.borrow());
+        let (groups, notes) = (self.groups_of(node), self.node(node).notes.borrow());
         let is_left = |name: &String| {
             table_of_name(name.trim_end_matches(".part")).is_some_and(|(group, _)| !groups.contains(&group))
                 && !notes.iter().any(|note| note.contains(name))

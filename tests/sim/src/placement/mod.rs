@@ -60,8 +60,8 @@ pub(crate) fn draw_options(world: &WorldHandle, given: &Options) -> Options {
     let (mut options, mut random) = (given.clone(), world.random(0x706c_6163_6500));
     if given.has_placement {
         options.changes_members = true;
-        options.has_expiry |= random.index(5) == 0;
-        options.changes_policy |= random.index(8) == 0 && !given.uses_keyspace;
+        options.has_expiry |= random.index(8) == 0;
+        options.changes_policy |= random.index(10) == 0 && !given.uses_keyspace;
         options.disks_fill |= random.index(8) == 0;
     }
     options
@@ -69,8 +69,10 @@ pub(crate) fn draw_options(world: &WorldHandle, given: &Options) -> Options {
 
 /// Gives a cluster enough founders and shards for moves.
 pub(crate) fn enlarge(config: &mut ClusterConfig, random: &mut Random) {
-    config.nodes = [3, 4, 4, 4, 4, 5, 5, 5, 6, 7][random.index(10)];
+    config.nodes = [4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 6, 7][random.index(12)];
     config.shards = config.shards.max(2);
+    // Otherwise each catalog would cause a flush.
+    config.snapshot_bytes_max = config.snapshot_bytes_max.max(4000);
 }
 
 impl Placing {

@@ -59,6 +59,22 @@ impl Catalog {
         (new != *old).then(|| self.edited(|next| next.set_placement(new))).filter(Self::is_valid)
     }
 
+    /// The next catalog, with a move that the simulator has chosen. `None`: it is impossible, or has another
+    /// obstacle than a pause.
+    #[must_use]
+    pub fn with_move(&self, step: Move, announced: &Announcements, planted: Planted) -> Option<Self> {
+        let mut new = self.placement()?.clone();
+        let row = &new.rows[new.row_of(&step)];
+        let may_arrive = |node: &NodeId| !row.wants(*node) && self.full_members().any(|it| it == *node);
+        if row.is_moving() || !step.from.iter().all(|it| row.wants(*it)) || !step.to.iter().all(may_arrive) {
+            return None;
+        }
+        let resumed = Placement { is_paused: false, ..new.clone() };
+        let (step, obstacle) = schedule(self, &resumed, announced, vec![step], planted).pop()?;
+        new.begin(&step, self);
+        obstacle.is_none().then(|| self.edited(|next| next.set_placement(new)))
+    }
+
     /// Ends the move of the shared groups, as part of the next revision. They have all settled.
     pub(in crate::members) fn end_shared_move(&mut self) {
         if let Some(mut placement) = self.placement().filter(|it| it.shared().is_moving()).cloned() {

@@ -1,0 +1,145 @@
+//! Appends without a session, and stale reads, at random nodes. No call waits for another, so some are in
+//! flight during each step of a move.
+//!
+//! Checks: a read has each append at most once, none that was refused, and exactly those acknowledged ones
+//! that its revision includes. At the end, every member answers a stale read of every shard with all of them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use distribkv_base::ids::{NodeId, Revision, ShardId};
+use distribkv_base::slot::{shard_of, slot_of};
+use distribkv_shard::route::call::{Answered, Body, Consistency, Request};
+use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
+
+use crate::cluster::{Cluster, EdgeCore};
+use crate::executor::{Process, WorldHandle};
+use crate::marks::Mark;
+use crate::workload::is_never_executed;
+
+const CLIENT: NodeId = NodeId(3500);
+const TIMEOUT: Duration = Duration::from_secs(3);
+const PAUSE_MS_MAX: u64 = 60;
+/// The revision of an append that was refused.
+const NEVER: Revision = Revision(u64::MAX);
+
+pub(super) struct Probes(Rc<Shared>);
+
+struct Shared {
+    world: WorldHandle,
+    process: Process,
+    cluster: Cluster,
+    /// The revision of each append with a definite outcome.
+    appends: RefCell<BTreeMap<(ShardId, u16), Revision>>,
+    violation: RefCell<Option<String>>,
+    is_stopped: Cell<bool>,
+    /// The final read that has no current answer yet.
+    awaited: Cell<Option<(NodeId, ShardId)>>,
+}
+
+impl Probes {
+    pub(super) fn start(world: &WorldHandle, cluster: &Cluster) -> Self {
+        let shared = Rc::new(Shared {
+            world: world.clone(),
+            process: world.start(CLIENT),
+            cluster: cluster.clone(),
+            appends: RefCell::default(),
+            violation: RefCell::default(),
+            is_stopped: Cell::new(false),
+            awaited: Cell::new(Some((NodeId(1), ShardId(0)))),
+        });
+        world.spawn(shared.process, Rc::clone(&shared).run());
+        Self(shared)
+    }
+
+    pub(super) fn stop(&self) {
+        self.0.is_stopped.set(true);
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        self.0.violation.take().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn unfinished(&self) -> Option<String> {
+        self.0
+            .awaited
+            .get()
+            .map(|(node, shard)| format!("node {node} answers no current stale read of shard {shard}"))
+    }
+}
+
+impl Shared {
+    async fn run(self: Rc<Self>) {
+        let (mut random, shards) = (self.world.random(0x7072_6f62_6500), self.cluster.config().shards);
+        let pause = |ms| self.world.sleep(self.process, Duration::from_millis(ms));
+        for number in (0..u16::MAX).take_while(|_| !self.is_stopped.get()) {
+            let (nodes, shard) = (self.cluster.nodes(), ShardId(random.below(shards.into()) as u32));
+            let at = EdgeCore { node: nodes[random.index(nodes.len())], core: random.index(2) };
+            let shared = Rc::clone(&self);
+            self.world.spawn(self.process, async move {
+                if number % 3 == 0 {
+                    shared.read(at, shard).await;
+                } else {
+                    shared.append(at, shard, number).await;
+                }
+            });
+            pause(random.below(PAUSE_MS_MAX)).await;
+        }
+        for node in self.cluster.machines() {
+            for shard in (0..shards).map(ShardId) {
+                self.awaited.set(Some((node, shard)));
+                while self.cluster.nodes().contains(&node) && !self.read(node.into(), shard).await {
+                    pause(PAUSE_MS_MAX).await;
+                }
+            }
+        }
+        self.awaited.set(None);
+    }
+
+    fn key(&self, shard: ShardId) -> Bytes {
+        let mut keys = (0..u16::MAX).map(|number| Bytes::from(format!("probe-{number}")));
+        keys.find(|key| shard_of(slot_of(key), self.cluster.config().shards) == shard)
+            .expect("each shard has a key")
+    }
+
+    async fn append(&self, at: EdgeCore, shard: ShardId, number: u16) {
+        let value = Bytes::copy_from_slice(&number.to_le_bytes());
+        let write = Write::Append { key: self.key(shard), value, if_mod_revision: None };
+        let request = Request::Command(Command::Write { id: None, write });
+        let revision = match self.cluster.call(at, shard, request, TIMEOUT).await {
+            Some(Ok(answered)) => answered.revision,
+            Some(Err(failure)) if is_never_executed(failure.kind) => NEVER,
+            _ => return,
+        };
+        self.appends.borrow_mut().insert((shard, number), revision);
+    }
+
+    /// Returns whether the answer has all acknowledged appends.
+    async fn read(&self, at: EdgeCore, shard: ShardId) -> bool {
+        let request =
+            Request::Query { query: Query::Get { key: self.key(shard) }, consistency: Consistency::Stale };
+        let Some(Ok(Answered { node, revision, body: Body::Query(QueryAnswer::Get(found)), .. })) =
+            self.cluster.call(at, shard, request, TIMEOUT).await
+        else {
+            return false;
+        };
+        self.cluster.marks().set_if(Mark::StaleReadForwarded, node != at.node);
+        let value = found.map(|found| found.value).unwrap_or_default();
+        let numbers: BTreeSet<_> = value.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect();
+        let appends = self.appends.borrow();
+        let mut known = appends.range((shard, 0)..=(shard, u16::MAX));
+        if 2 * numbers.len() != value.len() {
+            self.violation.replace(Some(format!("shard {shard} has executed an append twice")));
+        } else if let Some(wrong) =
+            known.clone().find(|((_, number), made)| numbers.contains(number) != (**made <= revision))
+        {
+            self.violation.replace(Some(format!(
+                "revision {revision} on node {node} contradicts the append {wrong:?}"
+            )));
+        }
+        known.all(|(_, made)| *made <= revision || *made == NEVER)
+    }
+}
