@@ -52,7 +52,13 @@ impl Leader {
         let config = Config::for_tests(1);
         let start =
             ReplicaStart::<RingEnv> { shard: SHARD, recovered: <_>::default(), table: StartTable::None };
-        let group = Group { kind: GroupKind::Etcd, name: "etcd".into(), lane: <_>::default(), created: None };
+        let group = Group {
+            since: 0,
+            kind: GroupKind::Etcd,
+            name: "etcd".into(),
+            lane: <_>::default(),
+            created: None,
+        };
         let Recovered { raft, .. } = start.recover(&config, &group, 0).expect("an empty log is valid");
         let etcd = Etcd::new(mvcc::MvccState::new(config.machine(SHARD)), SHARD, &config, NOW);
         let (streams, cache) = (Streams::new(1), BlockCache::new(1 << 20));
