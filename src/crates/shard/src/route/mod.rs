@@ -4,7 +4,8 @@
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
 //!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
-//!   format. [`hint`] has the parcels that save wake-ups, and [`sign`] the signs of life, and [`export`] those of backups.
+//!   format. [`hint`] has the parcels that save wake-ups, [`sign`] the signs of life, and [`export`]
+//!   those of backups.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
 //! - [`window`] detects duplicate calls.
 //!
