@@ -262,10 +262,8 @@ pub(super) async fn recover<E: Env>(
     files.append(&mut unreferenced.files);
     let NewSegment { segment: current, offset } = current;
     let ScannedLog { index, last, ends, damaged, .. } = scan;
-    Ok((
-        RecoveredLog { manifest: file, reach, index, last, is_sealed, ends, damaged, current, offset },
-        recovery,
-    ))
+    let log = RecoveredLog { manifest: file, reach, index, last, is_sealed, ends, damaged, current, offset };
+    Ok((log, recovery))
 }
 
 /// Refuses a catalog that is older than a mark. It would delete a replica that may vote.
