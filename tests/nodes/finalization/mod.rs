@@ -28,7 +28,7 @@ async fn features(node: &Node) -> v1::FeaturesResponse {
 pub async fn assert_level(cluster: &Cluster, level: Level) {
     for node in cluster.nodes.iter().filter(|node| node.process.is_some()) {
         let v1::FeaturesResponse { enabled, pending, .. } = features(node).await;
-        let (expected, others) = FEATURES.split_at(level.number().into());
+        let (expected, others) = FEATURES.split_at(level.enabled().iter().map(|it| it.features.len()).sum());
         assert!(enabled == expected && pending == others, "node {}: {enabled:?}, {pending:?}", node.id);
         let code = if expected.is_empty() { Code::Unimplemented } else { Code::Ok };
         assert_eq!(code_of(node, "", SHARD_BATCH, &()).await, code, "node {}", node.id);

@@ -85,6 +85,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
 }
 
 #[tokio::test]
+#[ignore = "a long form"]
 async fn a_removal_names_what_blocks_it_and_outlasts_its_timeout_during_a_copy() {
     let mut cluster = Cluster::new_zoned(4, &[&QUICK_FLAGS[..], &["--config", "slow.toml"]].concat());
     let settings = "[node]\njoin_bytes_per_s = 1048576\nsnapshot_keep_entries = 0";

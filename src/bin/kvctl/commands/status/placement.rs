@@ -1,7 +1,7 @@
 //! The placement in `kvctl status`. A node's own problems omit the shards that it does not hold.
 
 use distribkv_client::NodeStatus;
-use distribkv_client::wire::v1::{PlacementRequest, PlacementResponse};
+use distribkv_client::wire::v1::PlacementResponse;
 use serde_json::{Value, json};
 
 use crate::shared::context::Context;
@@ -20,9 +20,7 @@ impl Placement {
     pub async fn read(context: &Context, nodes: &[NodeStatus]) -> Option<Self> {
         let first = nodes.iter().find(|node| node.status.is_ok())?;
         let clerk = context.clerk.with_timeout(context.timeout * 2 / 5);
-        // The next call then goes to this node.
-        clerk.keyspaces().members_at(&first.address).await.ok()?;
-        let view = clerk.members().placement(PlacementRequest::default()).await.ok()?;
+        let view = clerk.members().placement_at(&first.address).await.ok()?;
         view.placed.then(|| Self { view, native_keys: sum_over_shards(nodes, |replica| replica.keys) })
     }
 

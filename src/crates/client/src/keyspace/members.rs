@@ -1,5 +1,7 @@
 //! Lists and changes the members of a cluster, and the placement of shards on them.
 
+use tonic::{Code, Status};
+
 use super::caller::{Access, Caller};
 use crate::clerk::Clerk;
 use crate::error::Error;
@@ -18,6 +20,11 @@ impl Clerk {
     pub fn members(&self) -> Members {
         Members(Caller::new(self.clone()))
     }
+}
+
+/// Ends the retries of a call about placement at a node of an earlier version. Its cluster has no placement.
+fn refuse_unknown(status: Status) -> Status {
+    if status.code() == Code::Unimplemented { Status::failed_precondition("unknown method") } else { status }
 }
 
 impl Members {
@@ -57,8 +64,9 @@ impl Members {
     /// # Errors
     /// [`Error::ChangeRequest`] has the reason for which the change would be refused.
     pub async fn preview(&self, change: Change, zone: &str) -> Result<v1::ChangePlacementResponse, Error> {
-        let send =
-            |channel, request| async move { MaintenanceClient::new(channel).preview_members(request).await };
+        let send = |channel, request| async move {
+            MaintenanceClient::new(channel).preview_members(request).await.map_err(refuse_unknown)
+        };
         let change = Some(v1::ChangeMembersRequest { change: Some(change) });
         self.0.call(Access::Read, v1::PreviewMembersRequest { change, zone: zone.into() }, send).await
     }
@@ -68,8 +76,20 @@ impl Members {
     /// # Errors
     /// No node answered in time, or its version is before 0.6.0. A linearizable request needs a quorum.
     pub async fn placement(&self, request: v1::PlacementRequest) -> Result<v1::PlacementResponse, Error> {
-        let send = |channel, request| async move { ClusterClient::new(channel).placement(request).await };
+        let send = |channel, request| async move {
+            ClusterClient::new(channel).placement(request).await.map_err(refuse_unknown)
+        };
         self.0.call(if request.linearizable { Access::Read } else { Access::StaleRead }, request, send).await
+    }
+
+    /// Returns the placement as one node knows it, without retries.
+    ///
+    /// # Errors
+    /// The node could not be reached, refused, or has a version before 0.6.0.
+    pub async fn placement_at(&self, address: &str) -> Result<v1::PlacementResponse, Error> {
+        let request = v1::PlacementRequest::default();
+        let send = |channel| async move { ClusterClient::new(channel).placement(request).await };
+        self.0.call_at(address, send).await
     }
 
     /// Sets the number of replicas, or pauses or resumes the moves. Needs the role root.
@@ -80,8 +100,9 @@ impl Members {
         &self,
         request: v1::ChangePlacementRequest,
     ) -> Result<v1::ChangePlacementResponse, Error> {
-        let send =
-            |channel, request| async move { MaintenanceClient::new(channel).change_placement(request).await };
+        let send = |channel, request| async move {
+            MaintenanceClient::new(channel).change_placement(request).await.map_err(refuse_unknown)
+        };
         self.0.call(if request.dry_run { Access::Read } else { Access::Idempotent }, request, send).await
     }
 }
