@@ -10,6 +10,7 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -35,9 +36,12 @@ type cluster struct {
 	tls       *tls.Config // of clients; nil without TLS
 	caFile    string
 	isReady   func(*node) bool
+	// newMember returns a node that will join, but does not add it.
+	newMember func(name string) (*node, error)
 }
 
 type node struct {
+	name    string
 	path    string
 	args    []string
 	peerURL string
@@ -52,47 +56,72 @@ func newCluster(s server, dir string, shape scenario) (*cluster, error) {
 	}
 	c := &cluster{}
 	c.isReady = func(n *node) bool { return c.answers(n.url + "/health") }
+	flags, err := c.configure(s, dir, shape)
+	if err != nil {
+		return nil, err
+	}
+	newNode := func(name, url, peerURL string) *node {
+		n := &node{name: name, path: s.path, url: url, peerURL: peerURL, dataDir: filepath.Join(dir, name)}
+		if shape.isSecure {
+			n.url = strings.Replace(url, "http", "https", 1)
+			n.peerURL = strings.Replace(peerURL, "http", "https", 1)
+		}
+		n.args = append([]string{
+			"--name", name, "--data-dir", n.dataDir,
+			"--listen-client-urls", n.url, "--advertise-client-urls", n.url,
+			"--listen-peer-urls", n.peerURL, "--initial-advertise-peer-urls", n.peerURL,
+		}, flags...)
+		if shape.keyspaces && s.name != etcdName {
+			n.args = append(n.args, "--keyspace-port-offset", fmt.Sprint(len(c.nodes)*keyspacesMax))
+		}
+		if shape.hasZones {
+			n.args = append(n.args, "--zone", fmt.Sprint("zone-", len(c.nodes)%zones))
+		}
+		return n
+	}
+	c.newMember = func(name string) (*node, error) {
+		urls, err := freeURLs(2)
+		if err != nil {
+			return nil, err
+		}
+		n := newNode(name, urls[0], urls[1])
+		n.args = append(n.args, "--join", c.nodes[0].peerURL)
+		return n, nil
+	}
 	nodes := 1 + shape.followers
 	urls, err := freeURLs(2 * nodes)
 	if err != nil {
 		return nil, err
 	}
+	var members []string
+	for i := range nodes {
+		n := newNode(fmt.Sprint("node-", i), urls[i], urls[nodes+i])
+		c.nodes, members = append(c.nodes, n), append(members, n.name+"="+n.peerURL)
+	}
+	for _, n := range c.nodes {
+		n.args = append(n.args, "--initial-cluster", strings.Join(members, ","))
+	}
+	return c, nil
+}
+
+// configure writes the files that all nodes share, and returns their common flags.
+func (c *cluster) configure(s server, dir string, shape scenario) (flags []string, err error) {
 	if shape.isSecure {
-		var flags []string
 		if c.tls, flags, err = createCertificates(dir); err != nil {
 			return nil, err
 		}
 		c.caFile = filepath.Join(dir, caName)
-		s.args = slices.Concat(s.args, flags)
-		for i := range urls {
-			urls[i] = strings.Replace(urls[i], "http", "https", 1)
-		}
 	}
-	peerURLs := urls[nodes:]
-	var members []string
-	for i, url := range peerURLs {
-		members = append(members, fmt.Sprintf("node-%d=%s", i, url))
-	}
-	if s.name != etcdName {
+	if s.name != etcdName && shape.memoryMiB > 0 {
 		c.memoryMax = int64(shape.memoryMiB) << 20
+		flags = append(flags, "--memory-bytes", fmt.Sprint(c.memoryMax))
 	}
-	for i := range nodes {
-		name := fmt.Sprint("node-", i)
-		n := &node{path: s.path, url: urls[i], peerURL: peerURLs[i], dataDir: filepath.Join(dir, name)}
-		n.args = append([]string{
-			"--name", name, "--data-dir", n.dataDir, "--initial-cluster", strings.Join(members, ","),
-			"--listen-client-urls", n.url, "--advertise-client-urls", n.url,
-			"--listen-peer-urls", peerURLs[i], "--initial-advertise-peer-urls", peerURLs[i],
-		}, s.args...)
-		if c.memoryMax > 0 {
-			n.args = append(n.args, "--memory-bytes", fmt.Sprint(c.memoryMax))
-		}
-		if shape.keyspaces && s.name != etcdName {
-			n.args = append(n.args, "--keyspace-port-offset", fmt.Sprint(i*keyspacesMax))
-		}
-		c.nodes = append(c.nodes, n)
+	if shape.settings != "" {
+		file := filepath.Join(dir, "settings.toml")
+		flags = append(flags, "--config", file)
+		err = os.WriteFile(file, []byte("[node]\n"+shape.settings), 0o644)
 	}
-	return c, nil
+	return slices.Concat(s.args, flags), err
 }
 
 func freeURLs(count int) ([]string, error) {

@@ -84,7 +84,8 @@ func parseOptions() (*options, error) {
 		"a row runs for a fixed multiple of this time (default 1s, and 2.5s with --chart)")
 	flag.DurationVar(&o.idle, "idle", 5*time.Second, "idle time before disk-left measures")
 	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute,
-		"time limit of a row, 15 times it in large, beyond, archive, mirror, expiry; a load gets 5 times that")
+		"time limit of a row, 15 times it in large, beyond, archive, mirror, expiry, placement; "+
+			"a load gets 5 times that")
 	o.addDataSetFlags()
 	o.addCheckoutFlags()
 	flag.StringVar(&o.archiveDir, "archive-dir", "", "parent `directory` of archives (default $TMPDIR)")

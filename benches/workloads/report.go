@@ -33,6 +33,9 @@ func compare(scenarios []scenario, all results, sizeChoice string) []comparison 
 						lines = append(lines, comparison{r, size, against, ours, other})
 					}
 				}
+				if other := all.find(r.against, size, oursName); len(other) > 0 {
+					lines = append(lines, comparison{r, size, r.against, ours, other})
+				}
 				if len(lines) == before && len(ours) > 0 {
 					lines = append(lines, comparison{row: r, size: size, ours: ours})
 				}
@@ -154,7 +157,7 @@ func (c cost) format(figure float64) string {
 		return formatNumber(100*figure) + " %"
 	case costRate:
 		return formatCount(int(math.Round(figure))) + "/s"
-	case costReads:
+	case costReads, costPeer:
 		return formatNumber(figure)
 	case costLanes:
 		return fmt.Sprint(figure)

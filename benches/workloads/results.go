@@ -26,6 +26,7 @@ type sample struct {
 	ClientCPU time.Duration `json:"client_cpu_ns,omitempty"` // for one call
 	Restart   time.Duration `json:"restart_ns,omitempty"`
 	Reads     float64       `json:"disk_reads,omitempty"` // of all nodes for one call
+	PeerBytes float64       `json:"peer_bytes,omitempty"` // that one node sends and receives for one call
 	Series    []float64     `json:"series,omitempty"`     // the calls in each second
 }
 
@@ -47,6 +48,7 @@ const (
 	costPeak    cost = "peak RSS"
 	costRestart cost = "restart"
 	costReads   cost = "disk reads"
+	costPeer    cost = "peer bytes"
 )
 
 // of returns times in nanoseconds, and sizes in bytes.
@@ -74,6 +76,8 @@ func (c cost) of(s sample) float64 {
 		return float64(s.Restart)
 	case costReads:
 		return s.Reads
+	case costPeer:
+		return s.PeerBytes
 	default:
 		return float64(s.CPU)
 	}

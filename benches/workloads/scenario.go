@@ -23,6 +23,8 @@ type scenario struct {
 	followers int
 	memoryMiB int    // memory_bytes of kvserver; etcd has no such setting
 	args      string // more flags for kvserver
+	settings  string // lines for the table [node] of kvserver
+	hasZones  bool   // the nodes take turns in three zones
 	isSecure  bool   // TLS for clients and peers, and access control
 	keyspaces bool   // the load creates some, so it needs their ports
 	hasPeers  bool   // Valkey and ZooKeeper run it too
@@ -44,6 +46,7 @@ type row struct {
 	title     string // # stands for the size
 	cost      cost
 	moreCosts []cost             // each gets a further line in the table
+	against   string             // another row of distribKV to compare with
 	oursOnly  bool               // etcd cannot run it
 	prepare   func(*trial) error // not measured
 	run       func(*trial) (sample, error)
@@ -68,7 +71,7 @@ func (s scenario) sizes(choice string) []int {
 }
 
 func (s scenario) timeout(opts *options) time.Duration {
-	if slices.Contains([]string{"large", "beyond", "archive", "mirror", "expiry"}, s.set) {
+	if slices.Contains([]string{"large", "beyond", "archive", "mirror", "expiry", "placement"}, s.set) {
 		return 15 * opts.timeout
 	}
 	return opts.timeout
@@ -116,6 +119,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("beyond", beyondScenarios())
 	add("archive", archiveScenarios)
 	add("mirror", mirrorScenarios)
+	add("placement", placementScenarios)
 	return all
 }
 

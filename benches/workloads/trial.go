@@ -28,9 +28,10 @@ type trial struct {
 
 	ctx       context.Context // ends with the load or the current row
 	dir       string
-	leftovers []string // files outside dir
+	leftovers []string // files outside dir, and cgroups
 	cluster   *cluster
 	clusters  []*cluster // the first one and any further ones
+	others    keptTrials // those of the rows with their own servers, by the name of the row
 	mutex     sync.Mutex // guards programs
 	programs  []*process
 	user      string // of new clients; empty without access control
@@ -102,6 +103,23 @@ func runScenario(ctx context.Context, s scenario, t *trial) results {
 		done = append(done, res)
 	}
 	return done
+}
+
+// runOnOwnServers runs the only row of another scenario. Its servers last as long as this trial.
+func (t *trial) runOnOwnServers(s scenario) (sample, error) {
+	if t.others == nil {
+		t.others = keptTrials{}
+	}
+	other := t.others[s.rows[0].name]
+	if other == nil {
+		other = &trial{opts: t.opts, server: t.server, size: t.size}
+		t.others[s.rows[0].name] = other
+		other.loadErr = other.load(t.ctx, s)
+	}
+	if other.loadErr != nil {
+		return sample{}, fmt.Errorf("setup: %w", other.loadErr)
+	}
+	return other.runRow(t.ctx, s, s.rows[0])
 }
 
 func (t *trial) load(ctx context.Context, s scenario) (err error) {
@@ -195,6 +213,7 @@ func (t *trial) runRow(ctx context.Context, s scenario, r row) (sample, error) {
 }
 
 func (t *trial) close() {
+	t.others.close()
 	closeClients(t.pool)
 	for _, p := range t.programs {
 		p.kill()
