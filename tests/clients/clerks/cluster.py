@@ -27,9 +27,9 @@ class Cluster:
     def __init__(self, kvserver: Path, directory: Path) -> None:
         self.directory = directory
         flags = ["--profile=dev", "--cores=1", "--no-pin"]
-        fleet = Fleet(Store(kvserver, flags, [str(kvserver), "restore", *flags, "--from"]), directory)
-        fleet.settings["shards"] = 3
-        self.nodes = fleet.three()
+        self.fleet = Fleet(Store(kvserver, flags, [str(kvserver), "restore", *flags, "--from"]), directory)
+        self.fleet.settings["shards"] = 3
+        self.nodes = self.fleet.three()
         set_initial_cluster(self.nodes)
         self.relays = [Relay([node.client_port]) for node in self.nodes]
         self.clerk_settings = {

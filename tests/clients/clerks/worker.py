@@ -60,7 +60,7 @@ class Worker(Process):
     def __init__(self, name: str, directory: Path, command: list[str], settings: dict[str, str]) -> None:
         super().__init__(name, directory)
         self.command = command
-        self.environment = os.environ | settings | {"PYTHONPATH": str(PACKAGE)}
+        self.environment = os.environ | {"PYTHONPATH": str(PACKAGE)} | settings
         self.calls: list[Call] = []
         self._changed = Condition()
         self._has_exited = False

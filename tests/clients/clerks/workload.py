@@ -36,15 +36,17 @@ REPORTED_MAX = 10
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, commands: Clerks) -> None:
+    def __init__(self, cluster: Cluster, commands: Clerks, writers: list[tuple[str, str]] = WRITERS) -> None:
         self.cluster = cluster
         self.workers = [
             Worker(name, cluster.directory, command, cluster.clerk_settings)
             for name, command in commands.items()
         ]
         self.timeout = LONG_TIMEOUT
-        self._threads = ThreadPoolExecutor(len(self.workers) * len(WRITERS))
-        self._writers: list[Future[None]] = []
+        self.writers = writers
+        self.tick_seconds = TICK_SECONDS
+        self._threads = ThreadPoolExecutor(len(self.workers) * len(writers))
+        self._futures: list[Future[None]] = []
         self._stopping = Event()
 
     @property
@@ -72,14 +74,14 @@ class Workload:
 
     def start(self) -> None:
         self._stopping.clear()
-        self._writers = [
-            self._threads.submit(self._write, worker, *it) for worker in self.workers for it in WRITERS
+        self._futures = [
+            self._threads.submit(self._write, worker, *it) for worker in self.workers for it in self.writers
         ]
 
     def stop(self) -> None:
         """Returns when all calls have ended."""
         self._stopping.set()
-        for writer in self._writers:
+        for writer in self._futures:
             writer.result()
         for worker in self.workers:
             for call in worker.calls:
@@ -87,14 +89,14 @@ class Workload:
 
     def _write(self, worker: Worker, key: str, operation: str) -> None:
         # All writers wake at the same time, so that their calls are concurrent even at a low rate.
-        while not self._stopping.wait(TICK_SECONDS - time.monotonic() % TICK_SECONDS):
+        while not self._stopping.wait(self.tick_seconds - time.monotonic() % self.tick_seconds):
             worker.call(operation, key, self.timeout)
             worker.call("get", key, self.timeout)
 
     def wait_for_all(self, *outcomes: str) -> None:
         """Waits until all earlier calls have ended, and each Clerk has such outcomes of all operations."""
         since = time.monotonic()
-        operations = ["get", *(operation for _, operation in WRITERS)]
+        operations = ["get", *(operation for _, operation in self.writers)]
         wanted = {(worker.name, it) for worker in self.workers for it in operations}
 
         def missing() -> list[object]:
@@ -121,7 +123,7 @@ class Workload:
         for worker in self.workers:
             worker.call("append", LOG, LONG_TIMEOUT)
         self.cluster.set_muted(True)
-        calls = [worker.submit(it, key, self.timeout) for worker in self.workers for key, it in WRITERS]
+        calls = [worker.submit(it, key, self.timeout) for worker in self.workers for key, it in self.writers]
         for _ in range(LOSS_POLLS_MAX):
             time.sleep(PAUSE)
             applied = marks_of(self.cluster.read(LOG))
@@ -186,7 +188,7 @@ def check(cluster: Cluster, calls: list[Call]) -> None:
         return value
 
     wait_for("the expiry", lambda: not read(EXPIRING), pause=PAUSE)
-    for key in dict(WRITERS):
+    for key in sorted({*dict(WRITERS), *(call.key for call in calls)}):
         read(key)
     first_of_rule: dict[str, str] = {}
     for violation in violations(history):
