@@ -15,7 +15,7 @@ fn random_runs_detect_faults_in_changes_of_members() {
         (68, PlantedBug::PendingStampIgnored),
         (0, PlantedBug::StampAcknowledgedEarly),
         (14, PlantedBug::ChangeBeforeStampQuorum),
-        (2, PlantedBug::ReplicaIdUnchecked),
+        (31, PlantedBug::ReplicaIdUnchecked),
         (2, PlantedBug::ForgetfulKeepsId),
         (0, PlantedBug::LearnerCounted),
         (0, PlantedBug::VoterDroppedAtOnce),
