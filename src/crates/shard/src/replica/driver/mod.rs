@@ -777,15 +777,6 @@ impl<E: Env> Replica<E> {
         self.reporter.lag.is_filling(&self.raft)
     }
 
-    /// Whether it has had a vote since the start.
-    pub(crate) fn was_voter(&self) -> bool {
-        self.reporter.lag.was_voter
-    }
-
-    pub(crate) fn id(&self) -> distribkv_raft::ReplicaId {
-        self.raft.replica_id()
-    }
-
     /// Whether a peer has offered it a table that it needs.
     pub(crate) fn awaits_table(&self) -> bool {
         self.raft.awaits_table()

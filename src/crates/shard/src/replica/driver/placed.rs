@@ -9,6 +9,15 @@ use crate::route::place::GroupKind;
 use crate::turn::{Notice, Turn};
 
 impl<E: Env> Replica<E> {
+    /// Whether it has had a vote since the start.
+    pub(crate) fn was_voter(&self) -> bool {
+        self.reporter.lag.was_voter
+    }
+
+    pub(crate) fn id(&self) -> distribkv_raft::ReplicaId {
+        self.raft.replica_id()
+    }
+
     /// Its announcement, if it leads a native shard with a quorum.
     pub(crate) fn led_shard(&self) -> Option<LedShard> {
         let term = self.led_term?;
