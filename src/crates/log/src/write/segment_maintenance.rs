@@ -131,13 +131,6 @@ impl<E: Env> Maintenance<E> {
                 Err(failure) => self.shared.fail(failure),
             }
         }
-        // A drained member never starts again, so no start would remove the tables of its last shard.
-        let has_marks = self.file.marks.iter().next().is_some();
-        while has_marks && !self.replaced.is_empty() && !self.shared.has_failed() && !self.keeps_files() {
-            if self.remove_tables().await.is_err() {
-                break;
-            }
-        }
         if let Some((preallocation, _)) = self.preallocation {
             preallocation.abandon().await;
         }

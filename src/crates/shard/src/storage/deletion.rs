@@ -3,12 +3,15 @@
 //! The stored catalog has dropped the replica before. So after a crash at any point, the next start ignores
 //! its records and removes its files.
 
+use std::io;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
+use distribkv_log::table_of_name;
 
 use crate::storage::shared::{DeadValues, LOG_TARGET, Shared};
 use crate::storage::snapshot_requests::WriteFault;
@@ -38,7 +41,27 @@ pub(super) async fn mark_shard<E: Env>(shared: Rc<Shared<E>>, shard: ShardId, re
         release(&shared, shard).await;
         tracing::info!(target: LOG_TARGET, %shard, "replica of a shard deleted");
     }
-    shared.lanes[&shared.config.layout.lane_of(shard)].mark_shard(shard, revision).await
+    let lane = &shared.lanes[&shared.config.layout.lane_of(shard)];
+    lane.mark_shard(shard, revision).await?;
+    if let Err(source) = remove_tables(&shared.env, lane.dir(), shard).await {
+        tracing::warn!(target: LOG_TARGET, %source, "cannot remove a table, retrying at the next start");
+    }
+    Some(())
+}
+
+/// Removes all tables of a shard that the manifest has dropped. The lane knows only those that it named, and
+/// a start may have kept others.
+async fn remove_tables<E: Env>(env: &E, dir: &Path, shard: ShardId) -> io::Result<()> {
+    for name in env.list(dir).await? {
+        if table_of_name(&name).is_some_and(|(of, _)| of == shard)
+            && !env.is_being_copied()
+            && let Err(error) = env.remove(&dir.join(name)).await
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// Waits until no task uses the replica, and fails the requests for its tables. `None`: the node stops.

@@ -191,6 +191,9 @@ fn a_drained_member_exits_without_a_table_of_its_shard() {
         names.expect("the lane exists").iter().any(|name| name.starts_with("table-00000-"))
     };
     assert!(has_table());
+    let unreferenced =
+        story.cluster.data_dir(holder).join("lane-0").join(distribkv_log::table_name(SHARD, 1));
+    story.cluster.machine(holder).disk().prepare_file(&unreferenced, &[0; 4096]);
     story.order(&Order::Members(Change::Remove(holder))).expect("three members stay");
     story.wait(|it| it.exit_code(holder.0).is_some());
     assert!(!has_table());
