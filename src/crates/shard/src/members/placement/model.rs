@@ -86,6 +86,8 @@ pub(super) struct Model {
     /// The leaving members whose successors still catch up.
     replaced: Set,
     replicas: u32,
+    /// Every eligible member holds every shard, whatever its zone.
+    is_all: bool,
 }
 
 impl Model {
@@ -124,6 +126,7 @@ impl Model {
             nodes: catalog.members.iter().map(node).collect(),
             rows: vec![0; placement.rows.len()],
             eligible,
+            is_all: placement.replicas.count().is_none(),
             available: set_of(&|it| announced.get(&it.id).is_some_and(|it| it.room_bytes > 0)),
             replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()),
             replicas: placement.replicas.count().map_or(eligible.count_ones().max(1), |count| count as u32),
@@ -179,10 +182,13 @@ impl Model {
     fn drain(&mut self, row: usize, moves: &mut Vec<Move>) {
         for from in each(self.rows[row] & !self.eligible) {
             let rest = self.rows[row] & !(1 << from);
-            let allowed = if has(self.replaced, from) { 0 } else { self.destinations(row, from) };
+            let may_take = |to: &usize| match self.is_all {
+                true => !has(rest, *to),
+                false => !has(self.replaced, from) && self.may_pass(row, from, *to),
+            };
             let order =
                 |to: &usize| (!has(self.available, *to), self.neighbours(rest, *to), self.cost(row, *to));
-            match each(allowed).min_by_key(order) {
+            match each(self.eligible).filter(may_take).min_by_key(order) {
                 Some(to) => moves.push(self.make(row, rest | 1 << to, Purpose::Drain)),
                 None if rest.count_ones() >= self.replicas => {}
                 None => moves.push(self.describe(row, rest, Purpose::Drain)),
@@ -234,10 +240,6 @@ impl Model {
     fn may_pass(&self, row: usize, from: usize, to: usize) -> bool {
         let rest = self.rows[row] & !(1 << from);
         !has(self.rows[row], to) && self.neighbours(rest, to) <= self.neighbours(rest, from)
-    }
-
-    fn destinations(&self, row: usize, from: usize) -> Set {
-        each(self.eligible).map(|to| Set::from(self.may_pass(row, from, to)) << to).sum()
     }
 
     /// Orders the nodes for a row: the lowest should get it, and the highest should lose it.
