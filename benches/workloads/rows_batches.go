@@ -68,21 +68,28 @@ func putsAndGets(name, title string, run func(t *trial, verb string) (sample, er
 	return rows
 }
 
-// loadNative writes the keys of loadgen. With access control, it first gives them to the user.
+// loadNative writes the keys of loadgen.
 func loadNative(t *trial) error {
-	if t.user != "" {
-		root, err := t.connectAs("root", t.cluster.urls())
-		if err != nil {
-			return err
-		}
-		defer root.Close()
-		end := clientv3.GetPrefixRangeEnd(loadgenPrefix)
-		readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
-		if _, err := root.RoleGrantPermission(t.ctx, t.user, loadgenPrefix, end, readWrite); err != nil {
-			return err
-		}
+	if err := t.grantNativeKeys(); err != nil {
+		return err
 	}
 	return preload("--keys # --target pipeline --in-flight 1024")(t)
+}
+
+// grantNativeKeys gives the keys of loadgen to the user, if there is one.
+func (t *trial) grantNativeKeys() error {
+	if t.user == "" {
+		return nil
+	}
+	root, err := t.connectAs("root", t.cluster.urls())
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	end := clientv3.GetPrefixRangeEnd(loadgenPrefix)
+	readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
+	_, err = root.RoleGrantPermission(t.ctx, t.user, loadgenPrefix, end, readWrite)
+	return err
 }
 
 // runNative gives each run its own seed, so that a short run does not repeat the keys of the previous one.

@@ -17,7 +17,7 @@ const (
 	inFlightPerNode = 340
 	placedKeys      = 100_000
 	// The keys of three shards of 256 MiB.
-	movedKeys  = 2_800_000
+	movedKeys  = 2_530_000
 	noMoveName = "no move"
 	// A node turns busy polling off if it starts under a quota. These nodes get theirs later.
 	quotaSettings = "cores = \"1\"\npin = false\nspin_us = 0\n"
@@ -62,7 +62,8 @@ func loadPlaced(nodes int) func(*trial) error {
 		if err != nil {
 			return err
 		}
-		err = cmp.Or(t.command("placement resume"), t.awaitPlacement(), loadNative(t))
+		err = cmp.Or(t.command("placement resume"), t.awaitPlacement(), t.grantNativeKeys())
+		err = cmp.Or(err, preload("--keys # "+deepClerk)(t))
 		err = cmp.Or(err, t.retry(func() error { return t.command("snapshot") }))
 		t.cluster.settle(t.ctx)
 		for _, n := range t.cluster.nodes {
