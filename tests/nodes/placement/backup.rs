@@ -12,8 +12,8 @@ use crate::start_plans::files;
 use crate::upgrade::earlier_kvserver;
 
 const KEYS: usize = 6 * SHARDS as usize;
-/// A shard is longer than the pieces that a backup requests ahead.
-const VALUE_BYTES: usize = 250_000;
+/// A shard takes more than one piece of a backup.
+const VALUE_BYTES: usize = 50_000;
 
 fn pairs() -> impl Iterator<Item = (String, String)> {
     (0..KEYS)

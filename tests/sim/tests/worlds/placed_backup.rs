@@ -16,14 +16,14 @@ use sim::random::Random;
 use sim::scenario::{LONG, SHARD, Scenario};
 
 /// Their values are more than a reader requests ahead.
-const KEYS: u64 = 64;
+const KEYS: u64 = 44;
 const VALUE_BYTES: usize = 32 << 10;
 /// An offset in the first piece of [`SHARD`].
 const IN_SHARD: usize = 1000;
 
 /// Four nodes with one shard. A new replica needs its tables.
-fn filled(planted: Option<&str>) -> Scenario {
-    let story = Scenario::placed(&[""; 4], planted, |config| config.snapshot_keep_entries = 0);
+fn filled() -> Scenario {
+    let story = Scenario::placed(&[""; 4], None, |config| config.snapshot_keep_entries = 0);
     for number in 0..KEYS {
         add_key(&story, SHARD, number);
     }
@@ -114,12 +114,12 @@ fn an_omitted_remote_part_is_found() {
 
 #[test]
 fn a_slow_reader_outlasts_the_departure_and_the_return_of_its_source() {
-    let story = filled(None);
+    let story = filled();
     let (source, other) = (leader(&story), story.non_holder(SHARD));
     let backups = [source, other].map(|node| paused(&story, node));
     add_key(&story, SHARD, KEYS);
     story.move_shard(SHARD, source, other);
-    story.pass(Duration::from_secs(70));
+    story.pass(Duration::from_secs(40));
     story.move_shard(SHARD, other, source);
     assert_eq!(backups.map(|backup| finish(&story, &backup)), [Ok(KEYS), Ok(KEYS)]);
     assert_eq!(back_up(&story, source), Ok(KEYS + 1));
@@ -147,7 +147,7 @@ fn backups_succeed_in_every_step_of_a_move() {
 
 #[test]
 fn a_holder_that_is_behind_or_silent_is_skipped() {
-    let story = filled(None);
+    let story = filled();
     let (silent, behind) = (leader(&story), follower(&story));
     story.cluster.drop_parcels(move |to, parcel| match parcel {
         Parcel::Raft { shard: SHARD, message } => {
@@ -169,7 +169,7 @@ fn a_holder_that_is_behind_or_silent_is_skipped() {
 
 #[test]
 fn lost_messages_are_repeated() {
-    let (story, random) = (filled(None), RefCell::new(Random::new(1)));
+    let (story, random) = (filled(), RefCell::new(Random::new(1)));
     story
         .cluster
         .drop_parcels(move |_, it| matches!(it, Parcel::Export(_)) && random.borrow_mut().index(4) == 0);
@@ -180,7 +180,7 @@ fn lost_messages_are_repeated() {
 
 #[test]
 fn a_source_that_stops_fails_only_that_backup() {
-    let story = filled(None);
+    let story = filled();
     let (source, other) = (leader(&story), story.non_holder(SHARD));
     let backup = paused(&story, other);
     story.cluster.crash(source, Crash::Power);
@@ -195,7 +195,7 @@ fn a_source_that_stops_fails_only_that_backup() {
 
 #[test]
 fn exports_are_limited_and_end_with_their_readers() {
-    let story = filled(None);
+    let story = filled();
     let (other, pieces) = (story.non_holder(SHARD), Rc::new(Cell::new(0)));
     for is_close_lost in [false, true] {
         let counted = Rc::clone(&pieces);
@@ -219,7 +219,7 @@ fn exports_are_limited_and_end_with_their_readers() {
 
 #[test]
 fn a_survivor_needs_a_wanted_and_complete_copy() {
-    let story = filled(None);
+    let story = filled();
     let (from, to) = (follower(&story), story.non_holder(SHARD));
     let check = |node, expected: Result<u64, &str>| {
         match expected {

@@ -223,7 +223,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn any_bytes_are_rejected_or_preserved(kind in 0..10_u8, rest in prop::collection::vec(0..3_u8, 0..60)) {
+        fn bytes_are_rejected_or_preserved(kind in 0..10_u8, rest in prop::collection::vec(0..3_u8, 0..60)) {
             let (bytes, mut again) = ([&[1; 20][..], &[kind], &rest].concat(), Vec::new());
             if let Ok(export) = Export::decode(Reader::new(bytes.clone().into())) {
                 export.encode(&mut again);
