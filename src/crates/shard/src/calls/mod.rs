@@ -23,6 +23,7 @@
 
 pub(crate) mod outgoing_streams;
 pub(crate) mod directory;
+mod outages;
 mod pending;
 mod placed;
 pub(crate) mod term_end;
@@ -40,6 +41,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_env::signal::{AnswerReceiver, AnswerSender};
 
+use self::outages::Outages;
 use self::outgoing_streams::{Member, OutgoingStreams};
 use self::pending::{Pending, no_leader_at};
 use self::term_end::TermEnd;
@@ -132,6 +134,7 @@ pub(crate) struct Calls {
     attention_at: Instant,
     parked: BTreeMap<ShardId, VecDeque<Held>>,
     parked_count: usize,
+    outages: Outages,
     streams: OutgoingStreams<Held>,
 }
 
@@ -156,6 +159,7 @@ impl Calls {
             attention_at: Instant::MAX,
             parked: BTreeMap::new(),
             parked_count: 0,
+            outages: Outages::default(),
             streams: OutgoingStreams::default(),
         }
     }
@@ -388,6 +392,7 @@ impl Calls {
         if known.leader.is_none() {
             return;
         }
+        self.outages.end(shard);
         let is_deposed = |pending: &Pending| {
             pending.shard == shard
                 && pending.term < known.term
@@ -447,6 +452,27 @@ impl Calls {
         }
         self.streams.resume(None);
         self.pump_all(moment, out);
+        if moment.directory.has_placement() && self.count > self.sent.len() {
+            self.refuse_excess(moment);
+        }
+    }
+
+    /// Refuses the unsent calls beyond the limits of [`Outages`].
+    fn refuse_excess(&mut self, moment: &Moment<'_>) {
+        let mut refused;
+        {
+            let mut is_excess = self.outages.excess(moment, self.config.times.election());
+            refused = self.streams.take_expired(&mut is_excess);
+            for queue in self.parked.values_mut() {
+                let excess: VecDeque<_>;
+                (excess, *queue) = std::mem::take(queue).into_iter().partition(&mut is_excess);
+                self.parked_count -= excess.len();
+                refused.extend(excess);
+            }
+        }
+        for pending in refused {
+            self.finish(pending, Err(Failure::of(FailureKind::Overloaded)));
+        }
     }
 
     /// Fails every unsent call, because the node shuts down.

@@ -156,7 +156,7 @@ impl<C> OutgoingStreams<C> {
     }
 
     /// Removes the expired calls from the queues.
-    pub(crate) fn take_expired(&mut self, is_expired: impl Fn(&C) -> bool) -> Vec<C> {
+    pub(crate) fn take_expired(&mut self, mut is_expired: impl FnMut(&C) -> bool) -> Vec<C> {
         let mut expired = Vec::new();
         for place in self.places.values() {
             let line = &mut self.lines[*place];

@@ -159,7 +159,8 @@ impl<E: Env> Core<E> {
         if std::mem::take(&mut self.is_part_outdated) || !out.news.is_empty() {
             self.post_part();
         }
-        if self.announcer.take_news() && self.routes.directory().has_placement() {
+        // News is kept without placement, because another core may adopt the first placement earlier.
+        if self.routes.directory().has_placement() && self.announcer.take_news() {
             out.notices.push(Notice::Announced);
         }
         self.routes.route(&mut out, now);

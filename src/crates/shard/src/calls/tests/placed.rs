@@ -93,3 +93,29 @@ fn a_silent_shard_leaves_places_and_parking_to_the_others() {
         assert!(bench.calls.has_parking(Some(3)));
     }
 }
+
+#[test]
+fn few_calls_wait_for_a_shard_that_stays_without_a_leader() {
+    for (bytes, is_stream, kept) in [(1, false, 256), (1, true, 256), (300 << 10, false, 3)] {
+        let mut bench = Bench::remote();
+        bench.calls = Calls::new(Rc::new(Config::for_tests(3)));
+        let stream = is_stream.then(|| bench.calls.open_stream());
+        let write = Write::Append { key: "k".into(), value: vec![0; bytes].into(), if_mod_revision: None };
+        let request = Request::Command(Command::Write { id: None, write });
+        for term in [1, 2] {
+            bench.announce(&[], term, false);
+            bench.leader(None, term);
+            let mut answers = Vec::from_iter((0..300).map(|_| bench.start(request.clone(), stream)));
+            for (time, held) in [(T / 10, 300), (3 * T, 300), (T, kept)] {
+                bench.pass(time);
+                assert_eq!(bench.calls.len(), held);
+            }
+            assert_eq!(ended(&mut answers[kept]), Some(Err(FailureKind::Overloaded)));
+            bench.leader(Some(OTHER), term + 1);
+            for (_, call) in std::mem::take(&mut bench.out) {
+                bench.reply(&call, done(&call));
+            }
+            assert_eq!(bench.calls.len(), 0);
+        }
+    }
+}
