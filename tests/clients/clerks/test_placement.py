@@ -152,7 +152,7 @@ def check_holders(cluster: ZonedCluster) -> None:
 def check_released_kvctl(cluster: ZonedCluster, fixed: dict[str, str]) -> None:
     kvctl = partial(cluster.kvctl, kvserver=EARLIER)
     backup = cluster.directory / f"of-{len(cluster.nodes)}.kvbackup"
-    for line in ["put greeting hello", "health", "shards", "member list", "snapshot", f"backup {backup}"]:
+    for line in ["put greeting hello", "health", "shards", "member list", "snapshot 0", f"backup {backup}"]:
         kvctl(line)
     assert kvctl("get greeting") == "hello"
     assert dict(line.split("\t") for line in kvctl("scan --prefix fixed/").splitlines()) == fixed
