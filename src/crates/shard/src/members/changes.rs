@@ -107,8 +107,11 @@ impl Catalog {
     #[must_use]
     pub fn needs_reports(&self, change: &Change) -> bool {
         let may_vote = |id: &NodeId| self.member(*id).is_some_and(|member| member.state.is_wanted_voter());
+        let holds = |id| self.placement().is_some_and(|placement| placement.lists(id));
         match change {
-            Change::Add(add) => self.inherited(add).or(add.replaces).as_ref().is_some_and(may_vote),
+            Change::Add(add) => {
+                self.inherited(add).or(add.replaces).is_some_and(|it| may_vote(&it) || holds(it))
+            }
             Change::Remove(id) => may_vote(id),
             Change::Promote(_) => true,
             Change::Update(..) => false,
@@ -189,7 +192,10 @@ impl Catalog {
         // Two nodes cannot share an address, and a learner needs no successor before it goes.
         let leaves_now = |old: &&Member| !old.state.may_vote() || used_by(old).is_some();
         let mut base = match old.filter(leaves_now) {
-            Some(old) => self.remove(old.id, reports)?,
+            Some(old) => {
+                self.check_rows_without(old, reports)?;
+                self.remove(old.id, reports)?
+            }
             None => self.clone(),
         };
         (base.revision, base.target_revision) = (self.revision, self.target_revision);
@@ -281,15 +287,19 @@ impl Catalog {
         // A holder keeps its vote until another one has taken its place.
         let remaining: Vec<_> =
             if self.has_replica_count() { self.voters().collect() } else { self.full_members().collect() };
-        let voters = remaining.len();
-        if voters == 0 {
-            return Err(ChangeError::LastVoter);
-        }
-        let quorum = voters / 2 + 1;
-        let missing_in =
-            |it: &GroupReport| remaining.iter().copied().filter(|id| !it.ready.contains(id)).collect();
-        let worst = reports.iter().map(missing_in).find(|missing: &Vec<_>| voters - missing.len() < quorum);
-        worst.map_or(Ok(()), |missing| Err(ChangeError::NoQuorum { quorum, missing }))
+        check_ready(&remaining, |_| true, reports)
+    }
+
+    /// A member whose address passes to its successor stops before its replicas can move. So each of its rows
+    /// needs a quorum of other holders that stay, and have their copy.
+    fn check_rows_without(&self, old: &Member, reports: &[GroupReport]) -> Result<(), ChangeError> {
+        let Some(placement) = self.placement().filter(|_| old.state.may_vote()) else { return Ok(()) };
+        let rows = placement.shards().map(|(_, row)| row).chain([placement.shared()]);
+        rows.filter(|row| row.holder(old.id).is_some()).try_for_each(|row| {
+            let others: Vec<_> = row.wanted.iter().map(|it| it.node).filter(|it| *it != old.id).collect();
+            let counts = |id| self.full_members().any(|it| it == id) && row.arriving().all(|it| it != id);
+            check_ready(&others, counts, reports)
+        })
     }
 
     fn has_replica_count(&self) -> bool {
@@ -338,6 +348,23 @@ impl Catalog {
         };
         urls.iter().map(check).collect()
     }
+}
+
+/// Refuses a change unless, in each report, a quorum of these voters is ready and counts.
+fn check_ready(
+    voters: &[NodeId],
+    counts: impl Fn(NodeId) -> bool,
+    reports: &[GroupReport],
+) -> Result<(), ChangeError> {
+    if voters.is_empty() {
+        return Err(ChangeError::LastVoter);
+    }
+    let quorum = voters.len() / 2 + 1;
+    let missing_in = |it: &GroupReport| {
+        voters.iter().copied().filter(|id| !it.ready.contains(id) || !counts(*id)).collect()
+    };
+    let worst = reports.iter().map(missing_in).find(|missing: &Vec<_>| voters.len() - missing.len() < quorum);
+    worst.map_or(Ok(()), |missing| Err(ChangeError::NoQuorum { quorum, missing }))
 }
 
 /// The first URLs, as many as the limit allows.

@@ -62,7 +62,6 @@ fn has(set: Set, node: usize) -> bool {
     set >> node & 1 == 1
 }
 
-#[derive(Clone)]
 pub(super) struct Node {
     pub(super) id: NodeId,
     /// The members in its zone, including itself.
@@ -74,7 +73,6 @@ pub(super) struct Node {
     in_lane: Vec<i32>,
 }
 
-#[derive(Clone)]
 pub(super) struct Model {
     pub(super) nodes: Vec<Node>,
     /// The wanted holders of each shard, and then the voters of the shared groups.
@@ -83,6 +81,8 @@ pub(super) struct Model {
     pub(super) eligible: Set,
     /// The members that are present, and have room.
     available: Set,
+    /// Those with room for the largest shard.
+    spacious: Set,
     /// The leaving members whose successors still catch up.
     replaced: Set,
     replicas: u32,
@@ -122,12 +122,16 @@ impl Model {
             }
         };
         let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some());
+        let largest = announced.values().flat_map(|it| &it.leads).map(|led| led.bytes).max().unwrap_or(0);
+        let with_room =
+            |bytes: u64| set_of(&|it| announced.get(&it.id).is_some_and(|it| it.room_bytes > bytes));
         let mut model = Self {
             nodes: catalog.members.iter().map(node).collect(),
             rows: vec![0; placement.rows.len()],
             eligible,
             is_all: placement.replicas.count().is_none(),
-            available: set_of(&|it| announced.get(&it.id).is_some_and(|it| it.room_bytes > 0)),
+            available: with_room(0),
+            spacious: with_room(largest),
             replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()),
             replicas: placement.replicas.count().map_or(eligible.count_ones().max(1), |count| count as u32),
         };
@@ -186,8 +190,8 @@ impl Model {
                 true => !has(rest, *to),
                 false => !has(self.replaced, from) && self.may_pass(row, from, *to),
             };
-            let order =
-                |to: &usize| (!has(self.available, *to), self.neighbours(rest, *to), self.cost(row, *to));
+            let lacks = |to: usize| (!has(self.available, to), !has(self.spacious, to));
+            let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), self.cost(row, *to));
             match each(self.eligible).filter(may_take).min_by_key(order) {
                 Some(to) => moves.push(self.make(row, rest | 1 << to, Purpose::Drain)),
                 None if rest.count_ones() >= self.replicas => {}

@@ -256,6 +256,38 @@ fn a_replacement_gets_the_holdings() {
     assert_eq!((held(&cluster, 7), cluster.copies, cluster.catalog.node(NodeId(2))), (before, 4, None));
 }
 
+#[test]
+fn a_replacement_at_the_same_address_needs_a_quorum_of_the_other_holders() {
+    let replace = |cluster: &Cluster, node: u32| {
+        let peer_urls = vec![format!("host:{node}")];
+        let change = Change::Add(Add { peer_urls, replaces: Some(NodeId(node)), ..Add::default() });
+        let ready = cluster.observed().announced.into_keys().collect();
+        cluster.catalog.changed(&change, &[GroupReport { settled: 0, ready }])
+    };
+    let lacks = |node| Err(ChangeError::NoQuorum { quorum: 2, missing: vec![NodeId(node)] });
+    let mut cluster = Cluster::placed("abc", 1);
+    cluster.down.insert(NodeId(1));
+    assert_eq!(replace(&cluster, 2), lacks(1));
+    cluster.catalog = replace(&cluster, 1).expect("the others are up");
+    cluster.zones.push('a');
+    cluster.start(4);
+    cluster.begin_copy();
+    assert_eq!(replace(&cluster, 2), lacks(4), "the successor has no copy yet");
+    cluster.settle();
+    assert!(replace(&cluster, 2).is_ok());
+}
+
+#[test]
+fn a_drain_avoids_a_member_with_too_little_room() {
+    let mut cluster = Cluster::placed("abcaa", 9);
+    cluster.remove(1).expect("its zone has other members");
+    let mut announced = cluster.observed().announced;
+    announced.entry(NodeId(4)).and_modify(|it| Arc::make_mut(it).room_bytes = 5);
+    let moves = cluster.catalog.plan(&announced).expect("it is placed").moves;
+    let drains = moves.into_iter().filter(|(step, _)| step.purpose == Purpose::Drain);
+    assert_eq!(drains.flat_map(|(step, _)| step.to).collect::<BTreeSet<_>>(), [NodeId(5)].into());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 200, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default()
