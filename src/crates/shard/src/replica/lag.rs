@@ -76,6 +76,12 @@ impl Lag {
         !self.was_current && (self.was_learner || !raft.is_voter())
     }
 
+    /// Whether a former learner still applies the entries that it got after its copy. As a leader, it would
+    /// answer nothing meanwhile.
+    pub(crate) fn has_first_backlog(&self) -> bool {
+        self.was_learner && self.was_voter && !self.was_current && self.delay > LAG_MAX
+    }
+
     /// Whether the replica needs a table or applies entries late. After a late entry, this holds until one is
     /// applied in time or none is left.
     pub(crate) fn check(&mut self, applied: Index, now: Instant) -> bool {
@@ -120,6 +126,18 @@ impl Lag {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_voter_has_a_backlog_until_it_has_applied_its_log() {
+        let mut lag = Lag { was_learner: true, committed: Index(1000), ..Lag::default() };
+        lag.check(Index(0), Instant(0));
+        lag.check(Index(100), Instant(500_000));
+        assert!(!lag.has_first_backlog(), "a slow learner has to get its vote");
+        lag.was_voter = true;
+        assert!(lag.has_first_backlog());
+        lag.check(Index(1000), Instant(600_000));
+        assert!(!lag.has_first_backlog());
+    }
 
     #[test]
     fn a_replica_catches_up_after_an_outage_as_long_as_its_backlog_shrinks() {

@@ -1,6 +1,6 @@
 //! Balances leadership over the nodes, and transfers it before a node shuts down.
 //!
-//! The number of a shard determines its preferred leader. Only the current leader acts. It transfers
+//! The catalog determines the preferred leader of a group. Only the current leader acts. It transfers
 //! leadership if the preferred node is active, caught up and willing (its disk is healthy, and it is not
 //! draining), but not within `spread_rest` (30 s by default) after the last transfer, so that two nodes do
 //! not pass it back and forth. A leader whose disk is short of space transfers leadership at once to any node
@@ -158,7 +158,8 @@ impl LeadershipBalance {
             let has_rested = |at| now.since(at) >= 2 * config.times.election();
             self.tried.is_none_or(|(term, at)| term != raft.term() || has_rested(at))
         } else {
-            self.is_time(now, config.times.spread_rest)
+            // A leaving leader keeps its work during the copy. Raft replaces it afterwards.
+            self.is_time(now, config.times.spread_rest) && !config.members.get().is_moving(shard)
         };
         if !is_due {
             return;

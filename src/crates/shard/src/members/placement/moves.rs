@@ -46,15 +46,15 @@ impl Catalog {
         }
         // A destination has to adopt these changes before a move can follow them.
         if new == *old {
-            let model = Model::new(self, old, &observed.announced, planted);
-            let moves = model.clone().even_out(BALANCING_MAX);
+            let moves = Model::new(self, old, &observed.announced, planted).even_out(BALANCING_MAX);
             let plan = schedule(self, old, &observed.announced, moves, planted);
             for (step, _) in plan.iter().filter(|(_, obstacle)| obstacle.is_none()) {
                 new.begin(step, self);
             }
-            if new == *old && !old.is_paused && old.shards().all(|(_, row)| !row.is_moving()) {
-                leaders::even_out(&model, &mut new.rows);
-            }
+        }
+        // In the same revision, so that a shard changes its leader only once after its move.
+        if !new.is_paused {
+            leaders::even_out(&Model::new(self, &new, &observed.announced, planted), &mut new.rows);
         }
         (new != *old).then(|| self.edited(|next| next.set_placement(new))).filter(Self::is_valid)
     }

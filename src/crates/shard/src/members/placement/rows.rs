@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::announcement::Site;
 use crate::members::catalog::{Catalog, Member, is_default, node_id};
-use crate::members::keyspaces::keyspace_number;
-use crate::route::place::additional_groups;
+use crate::members::keyspaces::{first_group, keyspace_number};
 
 /// The number of holders of each shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,7 +231,14 @@ impl Catalog {
     pub fn groups_on_all_nodes(&self) -> impl Iterator<Item = ShardId> {
         let shards = (0..self.founding.shards).map(ShardId).filter(|it| self.placed_row(*it).is_none());
         let created = self.keyspaces().groups().map(|(_, group)| group.id());
-        shards.chain(additional_groups(self.founding.shards)).chain(created)
+        let additional = (self.founding.shards..first_group(self.founding.shards)).map(ShardId);
+        shards.chain(additional).chain(created)
+    }
+
+    /// Whether a move of this shard has begun, and not ended.
+    #[must_use]
+    pub fn is_moving(&self, group: ShardId) -> bool {
+        self.placed_row(group).is_some_and(Row::is_moving)
     }
 
     /// The voter that should lead a group, so that the leaders are spread evenly.

@@ -427,8 +427,8 @@ impl<E: Env> Replica<E> {
     /// stalled, it could serve only some, so it campaigns only when no other node has won for some time.
     fn update_willingness(&mut self) {
         let is_able = !self.is_replaying() && !self.repair.is_state_damaged();
-        let gives_way =
-            self.balance.is_draining() || (self.balance.is_node_stalled && !self.leaderless.is_long());
+        let is_slow = self.balance.is_node_stalled || self.reporter.lag.has_first_backlog();
+        let gives_way = self.balance.is_draining() || (is_slow && !self.leaderless.is_long());
         let is_willing = !gives_way && !self.raft.disk_stalled() && is_able;
         self.raft.set_willing(match self.storage.disk.willingness(self.log.lane().is_exhausted()) {
             willing if is_willing => willing,
