@@ -96,6 +96,13 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
+/// Pure data types that one module may use, although its layer may not use theirs.
+const DATA_TYPES: &[(&str, &str)] = &[
+    ("shard::members::placement::model", "shard::route::place::Layout"),
+    ("shard::route::export", "state::engine::backup::BackupPart"),
+    ("shard::route::groups", "log::Holdings"),
+];
+
 /// The layers inside `edge`, from the top. A module may use only those of later rows.
 const EDGE_LAYERS: &[&[&str]] = &[
     &["connection"],
@@ -167,6 +174,9 @@ fn layer_violations(source: &Source, found: &mut Found) {
         // Only a whole path says which layer it names: `use other::{kv, mvcc}` is checked in its expanded
         // form.
         let Some(item) = absolute(&module, &path).filter(|item| item.len() > 1) else { continue };
+        if DATA_TYPES.contains(&(&module.join("::"), &item.join("::"))) {
+            continue;
+        }
         if !layer_of(&item).is_some_and(|(used, _)| may_use(used)) {
             found.push((number, format!("{layer} must not use {path}")));
         } else if breaks_edge_layers(&module, &item) {

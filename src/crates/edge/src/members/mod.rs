@@ -6,7 +6,6 @@
 //! | `client_ids` | the cluster ids in etcd's headers |
 //! | `controller` | the task of each node that completes the changes |
 //! | `mover` | its part that moves shards |
-//! | `placement_view` | holders and moves, for operators |
 //! | `keyspace_admin` | creates, restores and deletes keyspaces |
 //! | `archivers` | their last reports, for `kvctl status` and the status page |
 
@@ -16,7 +15,6 @@ mod controller;
 mod keyspace_admin;
 mod mover;
 pub(crate) mod archivers;
-pub(crate) mod placement_view;
 
 use std::sync::Arc;
 

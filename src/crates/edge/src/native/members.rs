@@ -14,8 +14,8 @@ use super::UnaryCall;
 use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
-use crate::members::placement_view::shard_bytes;
 use crate::members::{MemberError, described, urls_of};
+use crate::scope::placement_view::shard_bytes;
 use crate::scope::source::NodeView;
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {

@@ -20,7 +20,7 @@ use super::members::{change_of, status_of};
 use crate::grpc::{RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::described;
-use crate::members::placement_view::PlacementView;
+use crate::scope::placement_view::PlacementView;
 
 /// The time for which a plan is shown again, unless the catalog changes.
 const PLAN_AGE_MAX: Duration = Duration::from_millis(500);

@@ -8,6 +8,7 @@
 //! | `selection`, `binding` | how a connection names its keyspace; how it loses it |
 //! | `freshness` | the read of the policy and the catalog that precedes a check |
 //! | `recent_plan` | the plan of the moves, for scrapes and the status page |
+//! | `placement_view` | holders and moves, for operators |
 //! | `counters`, `refusals` | the statistics of calls; the log of refused clients |
 //! | [`source`], `drain` | the interface to the other cores and nodes; the shutdown of a core |
 //!
@@ -19,6 +20,7 @@ pub(crate) mod drain;
 mod freshness;
 pub(crate) mod memory;
 pub(crate) mod options;
+pub(crate) mod placement_view;
 pub mod port;
 pub(crate) mod recent_plan;
 mod refusals;

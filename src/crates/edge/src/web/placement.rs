@@ -12,8 +12,8 @@ use distribkv_shard::members::placement::{Obstacle, Placement, Row};
 use serde_json::{Value, json};
 
 use crate::keyspace::{Identity, Store};
-use crate::members::placement_view::PlacementView;
 use crate::scope::Scope;
+use crate::scope::placement_view::PlacementView;
 use crate::scope::recent_plan::LazyPlan;
 
 /// What this node knows about a placed cluster. Using it may compute the plan, so that must be offloaded.

@@ -41,7 +41,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::codec::{self, FormatError};
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
 use distribkv_base::level::Level;
 use distribkv_raft as raft;
@@ -52,6 +51,8 @@ use crate::members::{Catalog, GroupReport};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, LeaseTime, Question};
 use crate::route::export::Export;
+pub use crate::route::fields::DecodeError;
+use crate::route::fields::{Reader, put_fields};
 use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
@@ -59,44 +60,6 @@ use crate::route::parcel::{
     TablePart,
 };
 use crate::route::sign::Sign;
-
-/// Why a parcel cannot be decoded. The sender does not use this format, so the link is closed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    #[error("truncated parcel")]
-    Short,
-    #[error("{bytes} trailing bytes after the parcel")]
-    Long { bytes: usize },
-    #[error("unknown value {value} of the parcel's {field}")]
-    Unknown { field: &'static str, value: u64 },
-    #[error("invalid raft message in parcel: {0}")]
-    Raft(raft::DecodeError),
-    #[error("invalid content in parcel: {0}")]
-    Kv(kv::DecodeError),
-}
-
-impl From<raft::DecodeError> for DecodeError {
-    fn from(source: raft::DecodeError) -> Self {
-        Self::Raft(source)
-    }
-}
-
-impl From<kv::DecodeError> for DecodeError {
-    fn from(source: kv::DecodeError) -> Self {
-        Self::Kv(source)
-    }
-}
-
-impl FormatError for DecodeError {
-    fn from_reader(error: codec::DecodeError) -> Self {
-        match error {
-            codec::DecodeError::Trailing { bytes } => Self::Long { bytes: bytes as usize },
-            _ => Self::Short,
-        }
-    }
-}
-
-type Reader = codec::Reader<Bytes, DecodeError>;
 
 /// A shorter Raft message is copied. A quiet group caches its entries for days, and as slices each of them
 /// would keep a whole input buffer of the link, which no budget counts.
@@ -550,13 +513,6 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
             reader.end().map(|()| Body::Members(GroupReport { settled, ready }))
         }
         kind => Ok(Body::Ordered(Box::new(decode_etcd_body(kind, reader)?))),
-    }
-}
-
-pub(super) fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
-    out.push(kind);
-    for field in fields.iter() {
-        out.extend_from_slice(&field.to_le_bytes());
     }
 }
 

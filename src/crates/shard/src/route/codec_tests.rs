@@ -112,18 +112,9 @@ fn etcd_parcels() -> impl Iterator<Item = Parcel> {
 
 /// One parcel of each kind and detail.
 fn parcels() -> Vec<Parcel> {
-    let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
-    let message = raft::Message {
-        from: NodeId(1),
-        to: NodeId(2),
-        term: Term(5),
-        voice: raft::QuorumStatus::Whole,
-        envelope: <_>::default(),
-        body,
-    };
     let order = Some(Order { stream: 11, epoch: 2, position: 0 });
     let mut parcels = vec![
-        Parcel::Raft { shard: ShardId(6), message },
+        heartbeat(),
         Parcel::Call(call(put())),
         Parcel::Call(Call { order, ..call(put()) }),
         Parcel::Call(call(get(Consistency::Linearizable))),
@@ -183,6 +174,19 @@ fn parcels() -> Vec<Parcel> {
     parcels.extend(super::export::tests::parcels());
     parcels.extend(hints().into_iter().chain(finalized_parcels()));
     parcels
+}
+
+fn heartbeat() -> Parcel {
+    let body = raft::Body::Heartbeat { commit: Index(3), commit_term: Term(2), round: 77 };
+    let message = raft::Message {
+        from: NodeId(1),
+        to: NodeId(2),
+        term: Term(5),
+        voice: raft::QuorumStatus::Whole,
+        envelope: <_>::default(),
+        body,
+    };
+    Parcel::Raft { shard: ShardId(6), message }
 }
 
 /// The calls and replies that only a finalized node sends.

@@ -11,12 +11,12 @@
 //! ```
 
 use bytes::Bytes;
-use distribkv_base::codec::{Reader, Sink};
+use distribkv_base::codec::Sink;
 use distribkv_base::ids::{CoreId, Index, NodeId, Revision, ShardId, Term};
 use distribkv_state::engine::backup::BackupPart;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::route::codec::{DecodeError, put_fields};
+use crate::route::fields::{DecodeError, Reader, put_fields};
 
 /// The length of each piece of a part, except the last.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -108,11 +108,7 @@ impl ExportAnswer {
         }
     }
 
-    fn decode(
-        kind: u8,
-        shard: ShardId,
-        reader: &mut Reader<Bytes, DecodeError>,
-    ) -> Result<Self, DecodeError> {
+    fn decode(kind: u8, shard: ShardId, reader: &mut Reader) -> Result<Self, DecodeError> {
         match kind {
             5 => Ok(Self::Alive),
             6 => {
@@ -164,7 +160,7 @@ impl Export {
         }
     }
 
-    pub(super) fn decode(mut reader: Reader<Bytes, DecodeError>) -> Result<Self, DecodeError> {
+    pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
         let from = NodeId(reader.u32()?);
         let id =
             ExportId { core: CoreId(reader.u32()?), shard: ShardId(reader.u32()?), number: reader.u64()? };
@@ -180,7 +176,7 @@ impl Export {
     }
 }
 
-fn decode_blob(reader: &mut Reader<Bytes, DecodeError>, bytes_max: usize) -> Result<Bytes, DecodeError> {
+fn decode_blob(reader: &mut Reader, bytes_max: usize) -> Result<Bytes, DecodeError> {
     let bytes = reader.blob()?;
     if bytes.len() > bytes_max {
         return Err(DecodeError::Long { bytes: bytes.len() - bytes_max });

@@ -25,6 +25,7 @@ pub mod etcd;
 /// The released path of [`etcd`].
 pub use etcd as ordered;
 pub mod parcel;
+mod fields;
 pub mod codec;
 pub mod outbox;
 pub mod window;

@@ -9,14 +9,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use distribkv_base::codec::{self, Sink as _};
+use distribkv_base::codec::Sink as _;
 use distribkv_base::ids::{NodeId, ShardId, Term};
 
 use crate::members::placement::{Announcement, LedShard, Site};
-use crate::route::codec::DecodeError;
-
-type Reader = codec::Reader<Bytes, DecodeError>;
+use crate::route::fields::{DecodeError, Reader};
 
 /// A message to the core of the system group: the node runs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distribkv_base::ids::{DirectoryId, ShardId};
+use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 use distribkv_env::metrics::keyspaces::KEYSPACES;
 use distribkv_env::metrics::summary::{ReplicaSummary, SHARDS_LISTED};
@@ -13,6 +13,7 @@ use distribkv_log::Lane;
 use crate::members::placement::{Duty, Vote};
 use crate::route::place::GroupKind;
 use crate::runner::core::Core;
+use crate::runner::peers::duties;
 use crate::status::{CoreStages, CoreStatus, LaneStatus, ReplicaStatus, Role};
 use crate::storage::Storage;
 
@@ -77,13 +78,6 @@ fn measure_keyspaces<E: Env>(core: &Core<E>, readings: &mut Readings) {
         readings.add_problem(Problem::Unavailable, KEYSPACES, is_unavailable.into());
         readings.add_problem(Problem::Alarm, KEYSPACES, (replica.service.has_alarm() == Some(true)).into());
     }
-}
-
-/// Returns the duty of this node in each group, by the catalog that is adopted now.
-pub(super) fn duties<E: Env>(core: &Core<E>) -> impl Fn(ShardId) -> Duty + use<E> {
-    let (catalog, node) = (core.config.members.get(), core.config.node());
-    let directory = core.identity.as_ref().map_or(DirectoryId(0), |identity| identity.directory);
-    move |group| catalog.duty(group, node, directory)
 }
 
 fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut Readings) {

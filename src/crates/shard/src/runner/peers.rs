@@ -3,21 +3,19 @@
 
 use std::sync::Arc;
 
-use distribkv_base::ids::{Instance, NodeId, ShardId};
+use distribkv_base::ids::{DirectoryId, Instance, NodeId, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 
 use super::Runner;
-use super::core::LOG_TARGET;
+use super::core::{Core, LOG_TARGET};
 use super::event::Event;
-use super::monitoring::duties;
 use crate::admission::{
     Finalization, Greeting, Hello, Introduction, NodeInstance, RecordedStarts, Rejection,
 };
-use crate::members::placement::Announcements;
-use crate::members::placement::Duty;
+use crate::members::placement::{Announcements, Duty};
 use crate::members::{Binding, Catalog, Member};
 use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
@@ -45,6 +43,13 @@ impl Offers {
             self.arrived.raise();
         }
     }
+}
+
+/// Returns the duty of this node in each group, by the catalog that is adopted now.
+pub(super) fn duties<E: Env>(core: &Core<E>) -> impl Fn(ShardId) -> Duty + use<E> {
+    let (catalog, node) = (core.config.members.get(), core.config.node());
+    let directory = core.identity.as_ref().map_or(DirectoryId(0), |identity| identity.directory);
+    move |group| catalog.duty(group, node, directory)
 }
 
 #[doc(hidden)]

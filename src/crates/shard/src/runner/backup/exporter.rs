@@ -14,13 +14,13 @@ use distribkv_base::ids::{NodeId, Revision};
 use distribkv_env::signal::Signal;
 use distribkv_env::{Env, Instant};
 
+use super::LOG_TARGET;
 use super::failure::TableFailure;
 use super::local::{LocalPart, TableWait};
 use crate::route::export::{
     ExportAnswer, ExportId, ExportKind, ExportRequest, PIECE_BYTES, PIECES_AHEAD_MAX, piece_checksum,
 };
 use crate::runner::Runner;
-use crate::runner::core::LOG_TARGET;
 use crate::storage::snapshot_requests::Wanted;
 
 /// The most exports of one core.

@@ -60,6 +60,8 @@ pub use failure::TableFailure;
 use local::{KEYSPACE_RETRY_AFTER, TABLE_WAIT};
 use source::{Reading, Search};
 
+const LOG_TARGET: &str = "distribkv::shard::runner";
+
 /// The timeout of the read of a shard's revision.
 const READ_WAIT_MAX: Duration = Duration::from_secs(10);
 

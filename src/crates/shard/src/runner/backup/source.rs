@@ -13,12 +13,12 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::Env;
 use distribkv_state::engine::backup::BackupPart;
 
+use super::LOG_TARGET;
 use super::failure::TableFailure;
 use super::local::{LocalPart, TableWait};
 use super::remote::RemotePart;
 use crate::route::export::PIECE_BYTES;
 use crate::runner::Runner;
-use crate::runner::core::LOG_TARGET;
 use crate::storage::snapshot_requests::Wanted;
 
 /// The search for a part.
