@@ -201,7 +201,12 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         if !catalog.needs_reports(change) {
             return Ok(next);
         }
-        catalog.changed(change, &self.reports(catalog).await?).map_err(MemberError::Refused)
+        let mut reports = self.reports(catalog).await?;
+        let shards = next.shards_losing_a_holder(change);
+        for (shard, report) in shards.iter().zip(self.reports_of(catalog, &shards).await?) {
+            reports.push(catalog.about_all_members(*shard, report));
+        }
+        catalog.changed(change, &reports).map_err(MemberError::Refused)
     }
 
     /// The catalog that a change is applied to. Before the first one, it gets what the founders have
@@ -277,7 +282,14 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
 
     /// The reports of the leaders of the groups that are on all nodes.
     pub(super) async fn reports(&self, catalog: &Catalog) -> Result<Vec<GroupReport>, MemberError> {
-        let groups: Vec<_> = catalog.groups_on_all_nodes().collect();
+        self.reports_of(catalog, &catalog.groups_on_all_nodes().collect::<Vec<_>>()).await
+    }
+
+    async fn reports_of(
+        &self,
+        catalog: &Catalog,
+        groups: &[ShardId],
+    ) -> Result<Vec<GroupReport>, MemberError> {
         let mut reports = Vec::new();
         for some in groups.chunks(REPORTS_AT_ONCE) {
             let ask = |group: &ShardId| self.store.call(*group, Request::Members, self.deadline);

@@ -3,13 +3,13 @@
 //! The checks of a quorum only spare the operator a change that cannot finish. Safety does not depend on
 //! them: a leader never changes voters without a quorum that is ready.
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::input::address::are_same;
 use distribkv_log::PeerDirectory;
 
 use super::catalog::{Catalog, Member, MemberState, address_of, is_unspecified};
 use super::controller::GroupReport;
-use super::placement::PlacementRefusal;
+use super::placement::{Placement, PlacementRefusal};
 
 /// The most voters, once all changes are done.
 const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
@@ -116,6 +116,25 @@ impl Catalog {
             Change::Promote(_) => true,
             Change::Update(..) => false,
         }
+    }
+
+    /// The placed shards of a member that the change to this catalog has replaced at its own address. Their
+    /// reports count too: a wiped holder may be ready in the shared groups long before it has its shards.
+    #[must_use]
+    pub fn shards_losing_a_holder(&self, change: &Change) -> Vec<ShardId> {
+        let added = self.members.last().filter(|_| matches!(change, Change::Add(_)));
+        let old = added.and_then(|added| self.member(NodeId(added.replaces?)));
+        let Some(old) = old.filter(|old| old.state == MemberState::Leaving) else { return Vec::new() };
+        let rows = self.placement().into_iter().flat_map(Placement::shards);
+        rows.filter(|(_, row)| row.holder(old.id).is_some()).map(|(shard, _)| shard).collect()
+    }
+
+    /// The report of a placed shard for [`Self::changed`]: a member that it does not want counts as ready.
+    #[must_use]
+    pub fn about_all_members(&self, shard: ShardId, mut report: GroupReport) -> GroupReport {
+        let row = self.row(shard);
+        report.ready.extend(self.listed().map(|member| member.id).filter(|id| !row.wants(*id)));
+        report
     }
 
     /// The catalog after a change. A promotion or removal that is in progress changes nothing.

@@ -278,6 +278,24 @@ fn a_replacement_at_the_same_address_needs_a_quorum_of_the_other_holders() {
 }
 
 #[test]
+fn a_replacement_at_the_same_address_waits_for_a_holder_that_refills_its_shard() {
+    let catalog = Cluster::placed("abcabc", 2).catalog;
+    let holders = catalog.target_of(ShardId(1)).voters;
+    let peer_urls = vec![format!("host:{}", holders[0])];
+    let change = Change::Add(Add { peer_urls, replaces: Some(holders[0]), ..Add::default() });
+    assert_eq!(catalog.changed(&change, &[]).expect("valid").shards_losing_a_holder(&change), [ShardId(1)]);
+    let with_ready = |ready: &[NodeId]| {
+        let report = catalog.about_all_members(ShardId(1), GroupReport { settled: 0, ready: ready.into() });
+        catalog.changed(&change, &[report]).err()
+    };
+    assert_eq!(with_ready(&holders[1..]), None);
+    assert_eq!(
+        with_ready(&holders[..2]),
+        Some(ChangeError::NoQuorum { quorum: 2, missing: vec![holders[2]] })
+    );
+}
+
+#[test]
 fn a_drain_avoids_a_member_with_too_little_room() {
     let mut cluster = Cluster::placed("abcaa", 9);
     cluster.remove(1).expect("its zone has other members");
