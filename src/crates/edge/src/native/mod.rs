@@ -26,7 +26,6 @@ use crate::members::{CatalogStore, wait_for_client_ids};
 use crate::scope::{Scope, read_with_check, wait_for_policy};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
-use placement::PlanCache;
 use reflection::Reflection;
 
 mod archivers;
@@ -53,7 +52,6 @@ const ANSWER_BYTES_SHORT: usize = 16 << 10;
 /// The state of the native API for one keyspace on one core.
 pub(crate) struct Service {
     reflection: Rc<Reflection>,
-    plans: Rc<PlanCache>,
     /// The running backups. Only the keyspace `etcd` has backups.
     backups: Occupancy,
     /// One report of an archiver is stored at a time.
@@ -62,21 +60,16 @@ pub(crate) struct Service {
 
 impl Service {
     pub(crate) fn new(services: Services) -> Self {
-        Self::with(Rc::new(Reflection::new(services)), Rc::default())
+        Self::with(Rc::new(Reflection::new(services)))
     }
 
     /// The service of a created keyspace on the same core.
     pub(crate) fn sibling(&self) -> Self {
-        Self::with(Rc::clone(&self.reflection), Rc::clone(&self.plans))
+        Self::with(Rc::clone(&self.reflection))
     }
 
-    fn with(reflection: Rc<Reflection>, plans: Rc<PlanCache>) -> Self {
-        Self {
-            reflection,
-            plans,
-            backups: Occupancy::default(),
-            archiver_turn: tokio::sync::Mutex::default(),
-        }
+    fn with(reflection: Rc<Reflection>) -> Self {
+        Self { reflection, backups: Occupancy::default(), archiver_turn: tokio::sync::Mutex::default() }
     }
 }
 

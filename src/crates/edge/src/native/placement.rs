@@ -1,17 +1,14 @@
 //! `Cluster/Placement`, `Maintenance/ChangePlacement` and `Maintenance/PreviewMembers`.
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_base::level::Level;
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::change_placement_request::Change as Requested;
-use distribkv_env::{Env, Instant};
+use distribkv_env::Env;
 use distribkv_shard::members::placement::{
-    Announcements, Placement, PlacementChange, Plan, Replicas, ZONE_BYTES_MAX, is_valid_zone,
+    Placement, PlacementChange, Replicas, ZONE_BYTES_MAX, is_valid_zone,
 };
 use distribkv_shard::members::{Catalog, Change};
 
@@ -21,29 +18,7 @@ use crate::grpc::{RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::described;
 use crate::scope::placement_view::PlacementView;
-
-/// The time for which a plan is shown again, unless the catalog changes.
-const PLAN_AGE_MAX: Duration = Duration::from_millis(500);
-
-/// The last plan of a core, with the revision of its catalog and its time. Any user may ask for the plan, and
-/// one for 1,024 shards takes tens of milliseconds.
-#[derive(Default)]
-pub(super) struct PlanCache(RefCell<Option<(u64, Instant, Rc<Plan>)>>);
-
-impl PlanCache {
-    /// The plan of a committed catalog.
-    fn get(&self, catalog: &Catalog, announced: &Announcements, now: Instant) -> Option<Rc<Plan>> {
-        if let Some((revision, at, plan)) = &*self.0.borrow()
-            && *revision == catalog.revision
-            && now.since(*at) < PLAN_AGE_MAX
-        {
-            return Some(Rc::clone(plan));
-        }
-        let plan = Rc::new(catalog.plan(announced)?);
-        self.0.replace(Some((catalog.revision, now, Rc::clone(&plan))));
-        Some(plan)
-    }
-}
+use crate::scope::recent_plan::LazyPlan;
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn placement(&self, message: RawMessage) -> Result<Bytes, Status> {
@@ -55,10 +30,10 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             true => self.catalogs().current().await.map_err(status_of)?,
             false => store.catalog(),
         };
-        let catalog = described(store, catalog);
+        let recent = self.scope.plan_of(described(store, catalog)).await;
         let describe =
             |view: PlacementView<'_>| PlacementView { nodes: &nodes, ..view }.describe(store.identity().node);
-        self.encode(&self.with_view(&catalog, describe))
+        self.encode(&self.with_view(&recent, describe))
     }
 
     pub(super) async fn change_placement(&self, message: RawMessage) -> Result<Bytes, Status> {
@@ -75,12 +50,12 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             Requested::Paused(false) => PlacementChange::Resume,
         };
         let catalogs = self.catalogs();
-        let before = catalogs.current().await.map_err(status_of)?;
+        let before = self.scope.plan_of(catalogs.current().await.map_err(status_of)?).await;
         let after = catalogs.change_placement(change, dry_run).await.map_err(status_of)?;
         if !dry_run {
             catalogs.wait_until_adopted(&after).await;
         }
-        self.answer_change(&before, &after, None)
+        self.answer_change(&before, &after, None).await
     }
 
     pub(super) async fn preview_members(&self, message: RawMessage) -> Result<Bytes, Status> {
@@ -92,29 +67,32 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             return Err(Status::invalid(rule));
         }
         let catalogs = self.catalogs();
-        let before = catalogs.current().await.map_err(status_of)?;
-        let after = catalogs.preview(&change).await.map_err(status_of)?;
+        let before = self.scope.plan_of(catalogs.current().await.map_err(status_of)?).await;
+        let after = Arc::new(catalogs.preview(&change).await.map_err(status_of)?);
         let added = after.members.last().filter(|_| matches!(change, Change::Add(_)));
         if zone.is_empty()
             && let Some(replaced) = added.and_then(|member| member.replaces)
         {
             zone = self.with_view(&before, |view| view.zone(NodeId(replaced)).to_owned());
         }
-        self.answer_change(&before, &after, added.map(|member| (member.id, zone.as_str())))
+        self.answer_change(&before, &after, added.map(|member| (member.id, zone.as_str()))).await
     }
 
     /// `after` need not be committed.
-    fn answer_change(
+    async fn answer_change(
         &self,
-        before: &Catalog,
-        after: &Catalog,
+        before: &LazyPlan,
+        after: &Arc<Catalog>,
         added: Option<(NodeId, &str)>,
     ) -> Result<Bytes, Status> {
+        let (catalog, announced) = (Arc::clone(after), self.scope.store().announced());
+        let member = added.map(|(id, zone)| (id, zone.to_owned()));
+        let plan = move || match member {
+            Some((id, zone)) => catalog.plan_with(id, &zone, &announced),
+            None => catalog.plan(&announced),
+        };
+        let plan = self.scope.env().offload(plan).await;
         self.with_view(before, |view| {
-            let plan = match added {
-                Some((id, zone)) => after.plan_with(id, zone, view.announced),
-                None => after.plan(view.announced),
-            };
             let changed = PlacementView { catalog: after, plan: plan.as_ref(), added, ..view };
             self.encode(&v1::ChangePlacementResponse {
                 placement: Some(changed.describe(self.scope.store().identity().node)),
@@ -124,12 +102,10 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     }
 
     /// Lends the view of a committed catalog.
-    fn with_view<T>(&self, catalog: &Catalog, read: impl FnOnce(PlacementView<'_>) -> T) -> T {
+    fn with_view<T>(&self, recent: &LazyPlan, read: impl FnOnce(PlacementView<'_>) -> T) -> T {
         let store = self.scope.store();
-        let announced =
-            &if store.level() >= Level::PLACEMENT { store.announced() } else { Announcements::new() };
-        let plan = self.service.plans.get(catalog, announced, self.scope.env().now());
+        let LazyPlan { catalog, announced, .. } = recent;
         let leader_of = &|group: ShardId| Some(store.leader(group)).filter(|it| it.is_serving)?.leader;
-        read(PlacementView { catalog, plan: plan.as_deref(), announced, leader_of, nodes: &[], added: None })
+        read(PlacementView { catalog, plan: recent.plan(), announced, leader_of, nodes: &[], added: None })
     }
 }

@@ -195,7 +195,19 @@ impl<E: Env, S: Store> Scope<E, S> {
 
     /// `None` without placement.
     pub(crate) fn recent_plan(&self) -> Option<Arc<LazyPlan>> {
-        self.core.recent_plan.get(self.store(), self.env().now())
+        let catalog = self.store().catalog();
+        catalog.placement()?;
+        Some(self.core.recent_plan.get(catalog, self.store(), self.env().now()))
+    }
+
+    /// The computed plan of a committed catalog.
+    pub(crate) async fn plan_of(&self, catalog: Arc<distribkv_shard::members::Catalog>) -> Arc<LazyPlan> {
+        let recent = self.core.recent_plan.get(catalog, self.store(), self.env().now());
+        if recent.is_pending() {
+            let shared = Arc::clone(&recent);
+            self.env().offload(move || _ = shared.plan()).await;
+        }
+        recent
     }
 
     pub(crate) fn served(&self) -> &ServedKeyspace<E, S> {
