@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_shard::members::Catalog;
+use distribkv_shard::route::parcel::Parcel;
 use distribkv_shard::route::place::system_group;
 
+use super::probes::Probes;
 use crate::cluster::Cluster;
 use crate::disk::Crash;
 use crate::executor::{WorldHandle, WorldTime};
@@ -41,6 +43,7 @@ pub(super) struct Event {
 pub(crate) struct Ambush {
     world: WorldHandle,
     cluster: Cluster,
+    probes: Probes,
     random: Random,
     /// One in this number of events gets a fault.
     rarity: usize,
@@ -53,12 +56,13 @@ pub(crate) struct Ambush {
 }
 
 impl Ambush {
-    pub(super) fn new(world: &WorldHandle, cluster: &Cluster) -> Self {
+    pub(super) fn new(world: &WorldHandle, cluster: &Cluster, probes: Probes) -> Self {
         let mut random = world.random(0x616d_6275_7368);
         let rarity = [4, 8, 16][random.index(3)];
         Self {
             world: world.clone(),
             cluster: cluster.clone(),
+            probes,
             random,
             rarity,
             trap: None,
@@ -149,6 +153,9 @@ impl Ambush {
                 }
                 self.stalls_at = Some(self.world.time() + Duration::from_millis(400));
             }
+            10.. if step == Step::Dismissed && self.cluster.newest_leader(shard) == Some(node) => {
+                self.strand_proposal(node, shard)
+            }
             // It still sends, so it stays present and its proposals commit. But it misses the catalogs.
             7..16 if kind == 7 || step == Step::Dismissed => {
                 for other in self.cluster.nodes().into_iter().filter(|other| *other != node) {
@@ -161,6 +168,17 @@ impl Ambush {
                 self.trap = Some((event, self.cluster.machine(node).disk().points() + points));
             }
         }
+    }
+
+    /// Lets a leaving leader propose an append, and lose all messages of its group until it is deleted.
+    fn strand_proposal(&self, leader: NodeId, group: ShardId) {
+        let (world, until) = (self.world.clone(), self.world.time() + Duration::from_millis(1500));
+        self.cluster.drop_parcels(move |to, parcel| {
+            to == leader
+                && matches!(parcel, Parcel::Raft { shard, .. } if *shard == group)
+                && world.time() < until
+        });
+        self.probes.append(leader, group);
     }
 
     fn controller(&self) -> Option<NodeId> {

@@ -82,14 +82,15 @@ impl Placing {
         for (node, zone) in cluster.machines().into_iter().zip(zones.iter().cycle()) {
             cluster.set_zone(node, zone);
         }
+        let probes = Probes::start(world, cluster);
         Self {
             world: world.clone(),
             cluster: cluster.clone(),
             diary: Diary::default(),
             orders: Orders::new(world, cluster),
-            ambush: Ambush::new(world, cluster),
+            ambush: Ambush::new(world, cluster, probes.clone()),
             older_catalog: OlderCatalog::new(world, cluster),
-            probes: Probes::start(world, cluster),
+            probes,
             backups: Backups::new(world, cluster),
             rows: RowChecks::new(cluster),
             replicas: ReplicaChecks::new(cluster),

@@ -26,6 +26,7 @@ const PAUSE_MS_MAX: u64 = 60;
 /// The revision of an append that was refused.
 const NEVER: Revision = Revision(u64::MAX);
 
+#[derive(Clone)]
 pub(super) struct Probes(Rc<Shared>);
 
 struct Shared {
@@ -34,6 +35,7 @@ struct Shared {
     cluster: Cluster,
     /// The revision of each append with a definite outcome.
     appends: RefCell<BTreeMap<(ShardId, u16), Revision>>,
+    begun: Cell<u16>,
     violation: RefCell<Option<String>>,
     is_stopped: Cell<bool>,
     /// The final read that has no current answer yet.
@@ -47,12 +49,19 @@ impl Probes {
             process: world.start(CLIENT),
             cluster: cluster.clone(),
             appends: RefCell::default(),
+            begun: Cell::new(0),
             violation: RefCell::default(),
             is_stopped: Cell::new(false),
             awaited: Cell::new(Some((NodeId(1), ShardId(0)))),
         });
         world.spawn(shared.process, Rc::clone(&shared).run());
         Self(shared)
+    }
+
+    /// Makes a further append now.
+    pub(super) fn append(&self, node: NodeId, shard: ShardId) {
+        let shared = Rc::clone(&self.0);
+        self.0.world.spawn(self.0.process, async move { shared.append(node.into(), shard).await });
     }
 
     pub(super) fn stop(&self) {
@@ -83,7 +92,7 @@ impl Shared {
                 if number % 3 == 0 {
                     shared.read(at, shard).await;
                 } else {
-                    shared.append(at, shard, number).await;
+                    shared.append(at, shard).await;
                 }
             });
             pause(random.below(PAUSE_MS_MAX)).await;
@@ -105,7 +114,8 @@ impl Shared {
             .expect("each shard has a key")
     }
 
-    async fn append(&self, at: EdgeCore, shard: ShardId, number: u16) {
+    async fn append(&self, at: EdgeCore, shard: ShardId) {
+        let number = self.begun.replace(self.begun.get() + 1);
         let value = Bytes::copy_from_slice(&number.to_le_bytes());
         let write = Write::Append { key: self.key(shard), value, if_mod_revision: None };
         let request = Request::Command(Command::Write { id: None, write });

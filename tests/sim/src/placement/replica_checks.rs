@@ -30,7 +30,7 @@ struct Seen {
     remote_terms: BTreeMap<ShardId, Term>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct SeenReplica {
     since: u64,
     is_fetching: bool,
@@ -94,6 +94,10 @@ impl ReplicaChecks {
             {
                 return Err(format!("follows catalog {} before it has stored it", adopted.revision));
             }
+            let is_listed_again = newest.held_since(shard, node).is_some_and(|since| held != Some(since));
+            if replica.is_some() && is_listed_again && cluster.has_intact_disk(node) {
+                return Err(format!("is listed for shard {shard} again, and still has its old replica"));
+            }
             match (replica, held) {
                 (Some(replica), Some(since)) => {
                     let is_fetching = replica.fetch.is_some();
@@ -103,16 +107,15 @@ impl ReplicaChecks {
                     } else if since > 0 && is_fetching && before.is_some_and(|it| !it.is_fetching) {
                         events.push(Event { step: Step::Copying, shard, node });
                     }
-                    if cluster.has_intact_disk(node)
-                        && newest.held_since(shard, node).is_some_and(|it| it != since)
-                    {
-                        return Err(format!(
-                            "is listed for shard {shard} again, and still has its old replica"
-                        ));
-                    }
                     seen.replicas.insert(shard, SeenReplica { since, is_fetching });
                 }
-                (Some(_), None) => return Err(format!("has shard {shard}, which its catalog does not list")),
+                // It may linger while it owes answers.
+                (Some(_), None) if before.is_none() && seen.adopted == adopted.revision => {
+                    return Err(format!("has started shard {shard}, which its catalog does not list"));
+                }
+                (Some(_), None) => {
+                    seen.replicas.insert(shard, before.unwrap_or_default());
+                }
                 (None, Some(since)) if before.is_some_and(|it| it.since == since) => {
                     return Err(format!("has deleted shard {shard}, which its catalog lists"));
                 }

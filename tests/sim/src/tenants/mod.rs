@@ -90,7 +90,7 @@ impl TenantWorkload {
         if self.ended.borrow().len() < NAMES.len() || !cluster.follows_catalog() {
             return Some(format!("{} operators have ended, {catalog:?}", self.ended.borrow().len()));
         }
-        let (nodes, voters) = (cluster.nodes(), catalog.voters().collect::<BTreeSet<_>>());
+        let nodes = cluster.nodes();
         for (node, core) in cluster.reports().into_iter().filter(|(node, _)| nodes.contains(node)) {
             let (files, mut accounts) =
                 (cluster.files_of_deleted_groups(node), edges.keyspaces_with_accounts(node));
@@ -99,6 +99,7 @@ impl TenantWorkload {
                 return Some(format!("node {node} keeps the files {files:?}, and the users of {accounts:?}"));
             }
             for replica in core.replicas {
+                let voters: BTreeSet<_> = catalog.target_of(replica.shard).voters.into_iter().collect();
                 if voters != replica.configuration.voters().map(|voter| voter.node).collect() {
                     return Some(format!("group {} lacks its target on node {node}", replica.shard));
                 }

@@ -109,6 +109,21 @@ const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
     ("MirrorForcedWithoutJump", 8),
 ];
 
+/// The faults of placement.
+const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
+    ("UnlistedBeforeSettled", 0),
+    ("ReportOfOtherRowAccepted", 8),
+    ("ReturningFounderWhole", 0),
+    ("RecordsBeforeMarkRecovered", 0),
+    ("StartedBeforeMarkDurable", 0),
+    ("OlderCatalogDeletesShard", 2),
+    ("DestinationWithOldCatalog", 9),
+    ("DeletedReplicaDeniesProposal", 19),
+    ("OlderAnnouncementWins", 0),
+    ("ZoneIgnored", 1),
+    ("RemotePartOmitted", 0),
+];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -179,6 +194,11 @@ fn deliberate_faults_with_tenants_are_detected() {
 #[test]
 fn deliberate_faults_of_mirrors_are_detected() {
     find_all(OF_MIRRORS.iter(), &Options { has_mirrors: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_placement_are_detected() {
+    find_all(OF_PLACEMENT.iter(), &Options { has_placement: true, ..Options::default() });
 }
 
 #[test]

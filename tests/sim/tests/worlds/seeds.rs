@@ -158,6 +158,32 @@ fn runs_with_changes_of_members_are_correct() {
 }
 
 #[test]
+fn runs_with_placement_are_correct() {
+    let marks = [
+        ShardReturned,
+        SevenHoldersToThree,
+        ZoneChanged,
+        ZoneLost,
+        CrashAtArrival,
+        CrashDuringCopy,
+        CrashAtChangeOfVoters,
+        CrashAtDeletion,
+        ControllerLostInMove,
+        LeaderLostInMove,
+        CatalogsMissed,
+        TwoWipesInARow,
+        OlderCatalogRefused,
+        StaleReadForwarded,
+        BackupDuringMove,
+        JoinerPromoted,
+        MemberRemoved,
+        ExpiredKeyCreated,
+        CallPermitted,
+    ];
+    run_seeds("--placement", 0..12, &marks);
+}
+
+#[test]
 fn runs_with_strays_are_correct() {
     run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode]);
 }
@@ -217,12 +243,13 @@ fn a_missed_mark_is_reported_with_the_command_that_searches_it() {
 
 #[test]
 fn a_seed_determines_the_trace() {
-    for seed in 2..13 {
+    for seed in 2..14 {
         let options = Options {
             uses_keyspace: (6..9).contains(&seed),
             has_tenants: seed == 10,
             has_mirrors: seed == 11,
             has_expiry: seed == 12,
+            has_placement: seed == 13,
             changes_policy: (9..11).contains(&seed),
             changes_members: seed == 2,
             has_mistakes: seed == 2,
