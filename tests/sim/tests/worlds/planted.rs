@@ -63,7 +63,7 @@ const OF_KEYSPACE: [(&str, u64); 8] = [
 
 /// The faults that the changes of the access policy detect.
 const OF_ACCESS: [(&str, u64); 3] =
-    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 121), ("EnablingTakenForOff", 10)];
+    [("PolicyNotConfirmed", 1), ("PolicyReadJoinedLate", 167), ("EnablingTakenForOff", 11)];
 
 /// The faults that Clerks with combined calls detect.
 const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 22)];
@@ -112,14 +112,14 @@ const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
 /// The faults of placement.
 const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("UnlistedBeforeSettled", 0),
-    ("ReportOfOtherRowAccepted", 8),
+    ("ReportOfOtherRowAccepted", 11),
     ("ReturningFounderWhole", 0),
     ("RecordsBeforeMarkRecovered", 0),
     ("StartedBeforeMarkDurable", 0),
     ("OlderCatalogDeletesShard", 2),
-    ("DestinationWithOldCatalog", 9),
+    ("DestinationWithOldCatalog", 10),
     ("DeletedReplicaDeniesProposal", 19),
-    ("OlderAnnouncementWins", 0),
+    ("OlderAnnouncementWins", 5),
     ("ZoneIgnored", 1),
     ("RemotePartOmitted", 0),
 ];

@@ -16,8 +16,8 @@ const SEEDS: u64 = 1400;
 /// reaches the mark. If a change alters the run of a seed, replace the seed.
 const REGRESSIONS: [(Mark, &str, u64); 5] = [
     (FounderWithoutWitnesses, "--members --mistakes=false", 1_798_315_488_989),
-    (EnablingBesideRemovedNode, "--members --access", 0),
-    (DamageBeforeNewGroup, "--tenants", 9_311_427),
+    (EnablingBesideRemovedNode, "--members --access", 5),
+    (DamageBeforeNewGroup, "--tenants", 22),
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
     (LoadingMirrorKeptLostPuts, "--mirrors", 78),
 ];
@@ -177,10 +177,10 @@ fn runs_with_placement_are_correct() {
         BackupDuringMove,
         JoinerPromoted,
         MemberRemoved,
-        ExpiredKeyCreated,
         CallPermitted,
     ];
     run_seeds("--placement", 0..12, &marks);
+    run_seeds("--placement --expiry", 0..2, &[ExpiredKeyCreated]);
 }
 
 #[test]
