@@ -13,6 +13,7 @@ use distribkv_shard::{ReplicaStatus, Role};
 use distribkv_state::kv::Query;
 use sim::cluster::{ClusterConfig, Presence};
 use sim::disk::{Crash, Stall};
+use sim::marks::Mark;
 use sim::scenario::{LONG, SHARD, Scenario, append, replica, zero_last_batch_and_seal};
 
 pub(crate) const A: NodeId = NodeId(1);
@@ -109,6 +110,26 @@ fn a_learner_that_has_died_is_not_promoted() {
         change(story, Change::Promote(B)) == Err(MemberError::Refused(ChangeError::NotInSync))
             && serves(story, A)
     });
+}
+
+#[test]
+fn a_founder_whose_witnesses_were_removed_exits_and_is_recovered() {
+    let (story, late) = (Scenario::with_spares(5, 1, None, |_| {}), NodeId(5));
+    for node in [A, B, C, D] {
+        story.cluster.boot(node);
+    }
+    story.wait(|story| story.leader() == Some(A));
+    for node in [D, C] {
+        assert_eq!(change(&story, Change::Remove(node)), Ok(()));
+        story.cluster.set_presence(node, Presence::Gone);
+        crash(&story, &[node]);
+    }
+    story.boot(late.0);
+    assert!(story.cluster.marks().count(Mark::FounderWithoutWitnesses) > 0);
+    story.cluster.boot_to_recover(late);
+    story.pass(3 * SECOND);
+    assert!(serves(&story, late));
+    assert_eq!(story.cluster.check_invariants(), Ok(()));
 }
 
 #[test]

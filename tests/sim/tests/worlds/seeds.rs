@@ -14,8 +14,7 @@ const SEEDS: u64 = 1400;
 
 /// Cases that have revealed faults of the product or of the simulator: the mark, the mode, and a seed that
 /// reaches the mark. If a change alters the run of a seed, replace the seed.
-const REGRESSIONS: [(Mark, &str, u64); 5] = [
-    (FounderWithoutWitnesses, "--members --mistakes=false", 1_798_315_488_989),
+const REGRESSIONS: [(Mark, &str, u64); 4] = [
     (EnablingBesideRemovedNode, "--members --access", 5),
     (DamageBeforeNewGroup, "--tenants", 22),
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
