@@ -61,6 +61,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     let replaced = json_of(&cluster, "member replace 3 n6 --peer-urls 127.0.0.6:1 --dry-run").await;
     assert_eq!(column(&replaced["members"], "planned_replicas"), [4, 4, 0, 4, 4, 8]);
     assert_eq!(replaced["members"][5]["zone"], "c");
+    assert_refused(&cluster, "member replace 3 n6 --peer-urls 127.0.0.6:1 --zone a", "share a zone").await;
     assert_eq!(cluster.members("--wait").await, ["1 voter", "2 voter", "3 voter", "4 voter", "5 voter"]);
 
     let local = cluster.local_shards(1).await;
@@ -82,6 +83,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     cluster.kvctl_flags = "--timeout 2s".into();
     wait_for(&cluster, "status", 1, "warning: shards without a leader: 0,1,2,3,4,5,6,7").await;
     wait_for(&cluster, "placement", 0, "this is the view of node 1").await;
+    wait_for(&cluster, "placement", 0, "already down: 2,3,4,5.").await;
 }
 
 #[tokio::test]

@@ -73,8 +73,9 @@ async fn read(context: &Context) -> Result<PlacementResponse, Error> {
     let client = context.clerk.with_timeout(context.timeout / 2).members();
     match client.placement(PlacementRequest { linearizable: true, progress: true }).await {
         Err(Error::TryAgain { .. }) => {
-            let placement =
-                client.placement(PlacementRequest { linearizable: false, progress: true }).await?;
+            // A login takes longer without a quorum, so this call gets the whole timeout.
+            let request = PlacementRequest { linearizable: false, progress: true };
+            let placement = context.clerk.members().placement(request).await?;
             let node = placement.node_id;
             note(format_args!("no quorum answers: this is the view of node {node}, and may be outdated"));
             Ok(placement)

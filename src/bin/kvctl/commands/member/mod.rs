@@ -115,6 +115,9 @@ impl Run<'_> {
         if new.dry_run {
             return self.preview(Change::Add(add), &self.zone_for(new.zone, replaces).await).await;
         }
+        if let Some(zone) = new.zone.as_ref().filter(|_| replaces != 0) {
+            self.check_successor(&add, zone).await?;
+        }
         let (member, all) = self.change(Change::Add(add)).await?;
         let zone = self.zone_for(new.zone, replaces).await;
         self.report("added", &member, Some(output::start_command(&member, &given_urls, &zone, &all)))?;
@@ -130,6 +133,19 @@ impl Run<'_> {
             };
             self.follow(is_pending).await?;
             self.report("joined", &self.find(&format!("id={}", member.node_id)).await?, None)?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a zone that cannot take the shards of the replaced member. The cluster learns it too late.
+    async fn check_successor(&self, add: &Add, zone: &str) -> Result<(), Failure> {
+        // The change itself reports any error.
+        let preview = self.members.preview(Change::Add(add.clone()), zone).await.unwrap_or_default();
+        let plan = preview.placement.unwrap_or_default();
+        if plan.placed && plan.shards.iter().any(|row| row.planned.contains(&add.replaces)) {
+            let reason =
+                "more replicas of a shard would share a zone; use the old member's zone, or a new one";
+            return Err(Failure::refused(reason));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::shared::context::Context;
 use crate::shared::groups::sum_over_shards;
-use crate::shared::placement::output::{obstacles_of, summary_of};
+use crate::shared::placement::output::{missing_zones_of, obstacles_of, summary_of};
 use crate::shared::table::list_of;
 
 pub struct Placement {
@@ -34,6 +34,7 @@ impl Placement {
         if !leaderless.is_empty() {
             warnings.push(format!("shards without a leader: {}", list_of(&leaderless)));
         }
+        warnings.extend(missing_zones_of(&self.view));
         warnings
     }
 

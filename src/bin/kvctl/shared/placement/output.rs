@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use distribkv_base::size::Size;
 use distribkv_client::wire::v1::placement_move::State;
-use distribkv_client::wire::v1::{PlacementMove, PlacementResponse, PlacementRow, Survival};
+use distribkv_client::wire::v1::{PlacementMember, PlacementMove, PlacementResponse, PlacementRow, Survival};
 use serde_json::{Value, json};
 
 use crate::shared::escape::escape;
@@ -39,6 +39,7 @@ pub fn text_of(placement: &PlacementResponse) -> String {
     let tables = [table_of_members(placement), table_of_rows(placement)];
     let mut parts: Vec<_> = tables.into_iter().chain(table_of_moves(placement)).collect();
     parts.extend([summary_of(placement), survival_of(placement, None)]);
+    parts.extend(missing_zones_of(placement).map(|text| format!("warning: {text}")));
     parts.extend(pending_of(placement).iter().map(|text| format!("Pending: {text}.")));
     parts.join("\n") + "\n"
 }
@@ -67,16 +68,33 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     let after = placement.survival.unwrap_or_default();
     let is_later = before.is_some() || !placement.moves.is_empty();
     let subject = if is_later { "Afterwards the cluster" } else { "The cluster" };
-    let text = match losses_of(after) {
+    let mut text = match losses_of(after) {
         Some(losses) => format!("{subject} survives the loss {losses}."),
         None => format!("{subject} needs all its voters."),
     };
+    let is_needed =
+        |id| placement.shards.iter().chain(&placement.shared).any(|row| row.planned.contains(&id));
+    let down = ids_of(placement, |member| member.down && is_needed(member.node_id));
+    if !down.is_empty() {
+        text = format!("{text} That includes the members that are already down: {}.", list_of(&down));
+    }
     let before = before.unwrap_or_default();
     let members = if before.members > after.members { before.members } else { 0 };
     match losses_of(Survival { members, zone: before.zone && !after.zone }) {
         Some(losses) => format!("{text}\nIt is no longer certain to survive the loss {losses}."),
         None => text,
     }
+}
+
+/// A warning if only some members have a zone, for example after a restart without the flag.
+pub fn missing_zones_of(placement: &PlacementResponse) -> Option<String> {
+    let without = ids_of(placement, |member| member.zone.is_empty() && !member.down);
+    let is_mixed = !without.is_empty() && placement.members.iter().any(|member| !member.zone.is_empty());
+    is_mixed.then(|| format!("members without a zone: {}; restart them with --zone", list_of(&without)))
+}
+
+fn ids_of(placement: &PlacementResponse, test: impl Fn(&PlacementMember) -> bool) -> Vec<u32> {
+    placement.members.iter().filter(|member| test(member)).map(|member| member.node_id).collect()
 }
 
 fn losses_of(survival: Survival) -> Option<String> {
