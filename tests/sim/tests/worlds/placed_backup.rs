@@ -222,6 +222,8 @@ fn a_survivor_needs_a_wanted_and_complete_copy() {
     let story = filled();
     let (from, to) = (follower(&story), story.non_holder(SHARD));
     let check = |node, expected: Result<u64, &str>| {
+        // The quorum of the last writes may lack this node.
+        story.pass(Duration::from_millis(200));
         match expected {
             Ok(keys) => assert_eq!(restore_survivor(&story, node, false), Ok(keys)),
             Err(text) => {
