@@ -143,7 +143,9 @@ if os.fork() == 0:
 os.wait()
 clerk.ping()
 """
-    assert "first call after the fork" in python(source, address)
+    # grpcio aborts the child if its new thread starts to poll only after the files are closed.
+    outputs = (python(source, address) for _ in range(10))
+    assert "first call after the fork" in next(it for it in outputs if "epoll_wait error" not in it)
 
 
 def test_a_finalizer_on_the_clerks_thread_does_not_block_it(address):
