@@ -27,7 +27,8 @@ const EXCLUSIVE: [&str; 4] = [
     // They need a stable leader, or act before a short timeout.
     "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
      failure_calls:: keyspace_clerk:: kvctl_keyspace:: mirror:: monitoring:: survivor:: suspend:: \
-     tenants::commands batch_faults:: placement::",
+     tenants::commands batch_faults:: placement::backup placement::commands placement::local \
+     placement::non_voters placement::plain_calls",
     // They use the default ports.
     "etcd_settings::",
 ];
