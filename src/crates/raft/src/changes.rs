@@ -71,6 +71,15 @@ impl Raft {
         self.set_target(target);
     }
 
+    /// Like [`Self::set_target`], but a group that grows promotes a learner only when a second can follow.
+    /// Three or five voters survive the loss of one of three zones, and four do not. The caller has to
+    /// replace the target if a learner never catches up.
+    #[doc(hidden)]
+    pub fn set_paired_target(&mut self, target: Target) {
+        self.members.paired_revision = Some(target.revision);
+        self.set_target(target);
+    }
+
     /// The revision of the target, if this replica leads a settled configuration that meets it. From then on,
     /// the group needs no node outside the target.
     #[must_use]
@@ -248,7 +257,16 @@ impl Planner<'_> {
 
     /// A learner that can be promoted.
     fn due_learner(&self) -> Option<Member> {
-        self.current.members.iter().copied().find(|member| !member.is_voter && self.is_fit_to_vote(member))
+        let mut fit = self.current.members.iter().filter(|it| !it.is_voter && self.is_fit_to_vote(it));
+        let first = *fit.next()?;
+        (!self.needs_pair() || fit.next().is_some()).then_some(first)
+    }
+
+    /// See [`Raft::set_paired_target`].
+    fn needs_pair(&self) -> bool {
+        let voters = self.current.voters().count();
+        let is_paired = self.raft.members.paired_revision == Some(self.target.revision);
+        is_paired && voters % 2 == 1 && voters + 2 <= self.target.voters.len()
     }
 
     /// Whether the group has more voters than its target, or no room for a promotion.

@@ -44,6 +44,8 @@ pub(super) struct Members {
     pub(super) target: Option<Target>,
     /// The revision of a target that is no reason to leave version 0.
     pub(super) founding_revision: Option<u64>,
+    /// The revision of a target whose further voters are promoted in pairs.
+    pub(super) paired_revision: Option<u64>,
     /// The sender of the message that is being handled, to which replies go.
     pub(super) asker: Option<(NodeId, ReplicaId)>,
 }
@@ -62,6 +64,7 @@ impl Members {
             is_activated,
             target: None,
             founding_revision: None,
+            paired_revision: None,
             asker: None,
         }
     }

@@ -3,6 +3,7 @@
 mod exhaustive;
 mod fuzz;
 mod harness;
+mod moves;
 #[cfg(debug_assertions)]
 mod planted;
 mod scripts;

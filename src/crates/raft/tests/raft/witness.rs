@@ -5,10 +5,10 @@ use distribkv_raft::{Role, Target};
 
 use crate::harness::{Cluster, config};
 
-const LEADER: NodeId = NodeId(1);
+pub const LEADER: NodeId = NodeId(1);
 
 /// A cluster whose leader has committed its no-op.
-fn led(voters: u32) -> Cluster {
+pub fn led(voters: u32) -> Cluster {
     let mut cluster = Cluster::new(config(voters));
     cluster.act(LEADER, |raft| raft.campaign());
     cluster.stabilize();
@@ -16,7 +16,7 @@ fn led(voters: u32) -> Cluster {
     cluster
 }
 
-fn run(cluster: &mut Cluster, ticks: u32) {
+pub fn run(cluster: &mut Cluster, ticks: u32) {
     for _ in 0..ticks {
         cluster.tick(LEADER);
         cluster.stabilize();

@@ -157,6 +157,8 @@ fn recover<E: Env>(
 pub(crate) fn set_target(raft: &mut Raft, group: ShardId, members: &Catalog) {
     if members.is_founding_pair() {
         raft.set_founding_target(members.target_of(group));
+    } else if members.is_moving(group) && members.row(group).arriving().count() > 1 {
+        raft.set_paired_target(members.target_of(group));
     } else {
         raft.set_target(members.target_of(group));
     }
