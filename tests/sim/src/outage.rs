@@ -183,15 +183,16 @@ fn damage_batches(cluster: &Cluster, nodes: &[NodeId], random: &mut Random) {
         for mut lane in lanes(cluster, *node) {
             let batches = lane.batches();
             let sealed = batches.iter().rposition(|batch| batch.is_seal).unwrap_or(0);
-            // Older batches mostly hold entries that a table has replaced.
-            for (at, batch) in batches[..sealed].iter().enumerate().rev().take(40) {
-                let entries = copies(*node, &lane, batch);
-                let is_elsewhere = |entry| holders[entry].iter().any(|holder| holder != node);
-                if random.index(6) > 0 || !entries.iter().all(is_elsewhere) {
-                    continue;
-                }
+            for (at, batch) in batches[..sealed].iter().enumerate().rev() {
                 let is_at_mark =
                     lane.marks.iter().any(|(_, it)| batch.sequence.0.wrapping_sub(it.last_batch.0) <= 1);
+                // Older batches mostly hold entries that a table has replaced.
+                let is_drawn = sealed - at <= 40 && random.index(6) == 0;
+                let entries = copies(*node, &lane, batch);
+                let is_elsewhere = |entry| holders[entry].iter().any(|holder| holder != node);
+                if !(is_drawn || is_at_mark) || !entries.iter().all(is_elsewhere) {
+                    continue;
+                }
                 cluster.marks().set_if(Mark::HoleAtMark, is_at_mark);
                 for entry in &entries {
                     holders.entry(*entry).or_default().remove(node);
