@@ -14,11 +14,12 @@ const SEEDS: u64 = 1400;
 
 /// Cases that have revealed faults of the product or of the simulator: the mark, the mode, and a seed that
 /// reaches the mark. If a change alters the run of a seed, replace the seed.
-const REGRESSIONS: [(Mark, &str, u64); 4] = [
+const REGRESSIONS: [(Mark, &str, u64); 5] = [
     (EnablingBesideRemovedNode, "--members --access", 5),
     (DamageBeforeNewGroup, "--tenants", 22),
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
     (LoadingMirrorKeptLostPuts, "--mirrors", 78),
+    (NodeRecovered, "--placement", 7_200_018),
 ];
 
 /// What each half of the fixed range must reach.
@@ -172,6 +173,7 @@ fn runs_with_placement_are_correct() {
         CatalogsMissed,
         TwoWipesInARow,
         OlderCatalogRefused,
+        HoleAtMark,
         StaleReadForwarded,
         BackupDuringMove,
         JoinerPromoted,

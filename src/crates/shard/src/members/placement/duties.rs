@@ -1,7 +1,7 @@
 //! What the cluster expects of the replicas in one data directory. The health of a node follows from that.
 //!
 //! Invariant: a moving replica is no problem. But a node that has lost a vote is unready until its group
-//! has that vote again, on this node or on a successor. So a rollout may wipe one node after the other.
+//! has that vote again, or has settled without it. So a rollout may wipe one node after the other.
 
 use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
 
@@ -11,7 +11,7 @@ use crate::members::catalog::{Catalog, MemberState};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vote {
     Expected,
-    /// It leaves, and its group relies on it until a successor has arrived.
+    /// It leaves, and its group may rely on it until the move ends.
     UntilReplaced,
     /// Its member is a learner, or leaves a cluster without placement.
     Withheld,
@@ -43,7 +43,7 @@ impl Catalog {
             None => Vote::Withheld,
             // Clients must not use the member before its promotion.
             Some(MemberState::Joining) if is_shared => Vote::Expected,
-            Some(_) if row.holder(node).is_some() && row.arriving().next().is_some() => Vote::UntilReplaced,
+            Some(_) if row.holder(node).is_some() => Vote::UntilReplaced,
             Some(_) => Vote::Elsewhere,
         };
         Duty { is_required: is_shared || vote == Vote::Expected, vote }

@@ -139,7 +139,7 @@ impl Row {
         for _ in 0..self.arriving().count() {
             let may_vote = |it: &Holder| catalog.member(it.node).is_some_and(|it| it.state.may_vote());
             if let Some(at) = self.leaving.iter().rposition(may_vote) {
-                self.wanted.push(self.leaving.remove(at));
+                self.wanted.push(Holder { arrives_in: None, ..self.leaving.remove(at) });
             }
         }
         self.dismiss(|holder| holder.arrives_in.is_some());
@@ -147,7 +147,6 @@ impl Row {
 
     /// Makes wanted holders leave.
     fn dismiss(&mut self, is_dismissed: impl Fn(&Holder) -> bool) {
-        let dismissed = self.wanted.extract_if(.., |holder| is_dismissed(holder));
-        self.leaving.extend(dismissed.map(|holder| Holder { arrives_in: None, ..holder }));
+        self.leaving.extend(self.wanted.extract_if(.., |holder| is_dismissed(holder)));
     }
 }

@@ -55,7 +55,7 @@ pub struct Holder {
     /// The revision of the catalog that listed it. 0: it has held the shard since before placement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub since: u64,
-    /// While a move brings the replica: the data directory that the member had at its beginning.
+    /// Until the move that brings it has ended: the data directory that the member had at its beginning.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) arrives_in: Option<u64>,
 }
@@ -111,11 +111,11 @@ impl Row {
         self.wanted.iter().filter(|holder| holder.arrives_in.is_some()).map(|holder| holder.node)
     }
 
-    /// Whether a move is bringing the replica to this directory of a node. A later directory does not count,
-    /// because the group may have relied on the vote of the lost one.
+    /// Whether a move, also a cancelled one, is bringing the replica to this directory of a node. A later
+    /// directory does not count, because the group may have relied on the vote of the lost one.
     #[must_use]
     pub fn arrives_at(&self, node: NodeId, directory: DirectoryId) -> bool {
-        self.wanted.iter().any(|holder| holder.node == node && holder.arrives_in == Some(directory.0))
+        self.listed().any(|holder| holder.node == node && holder.arrives_in == Some(directory.0))
     }
 
     /// Whether a stored row waits for its group to settle.

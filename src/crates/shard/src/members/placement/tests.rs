@@ -387,3 +387,27 @@ fn a_move_is_excused_only_in_the_directory_in_which_it_began() {
     assert_eq!(duty(&cluster, shard, 4, 4), (true, Vote::Expected));
     assert_eq!(duty(&cluster, shard, 1, 1), (false, Vote::Elsewhere));
 }
+
+#[test]
+fn a_holder_that_leaves_without_a_successor_owes_its_vote() {
+    let mut cluster = Cluster::founded("abca", 1);
+    cluster.place(THREE).expect("enough members");
+    while !cluster.rows()[0].is_moving() {
+        assert!(cluster.step());
+    }
+    let leaving = cluster.rows()[0].leaving[0].node;
+    assert_eq!(cluster.catalog.duty(ShardId(0), leaving, DirectoryId(44)).vote, Vote::UntilReplaced);
+}
+
+#[test]
+fn the_destination_of_a_cancelled_move_owes_a_vote_only_after_a_wipe() {
+    let mut cluster = Cluster::placed("abc", 8);
+    cluster.grow("a");
+    let shard = cluster.begin_copy();
+    cluster.down.insert(NodeId(4));
+    while cluster.catalog.row(shard).wants(NodeId(4)) {
+        assert!(cluster.step());
+    }
+    let vote_in = |directory| cluster.catalog.duty(shard, NodeId(4), DirectoryId(directory)).vote;
+    assert_eq!([vote_in(4), vote_in(44)], [Vote::Elsewhere, Vote::UntilReplaced]);
+}
