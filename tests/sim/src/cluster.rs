@@ -507,6 +507,12 @@ impl Cluster {
     }
 
     pub(crate) fn check_reports(&self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
+        for (node, core) in reports {
+            let adopted = self.runner_at(*node, core.stages.core.0 as usize).map(|it| it.0.members());
+            if let Some(adopted) = adopted.filter(|it| it.placement().is_some()) {
+                self.inner.observer.borrow_mut().follow_arrivals(*node, core, &adopted);
+            }
+        }
         self.observer().check(reports)?;
         self.check_instances()
     }

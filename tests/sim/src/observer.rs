@@ -106,6 +106,7 @@ pub struct Observer {
     leaders: BTreeMap<(ShardId, Term), NodeId>,
     committed: BTreeMap<ShardId, BTreeMap<Index, Term>>,
     commit_indexes: BTreeMap<(NodeId, ShardId), Index>,
+    held_since: BTreeMap<(NodeId, ShardId), Option<u64>>,
     durable: BTreeMap<(ShardId, NodeId), Index>,
     states: BTreeMap<ShardId, BTreeMap<Index, (u64, Revision)>>,
     reported: Option<InvariantViolation>,
@@ -120,15 +121,19 @@ impl Observer {
 
     /// Records an adopted catalog.
     pub fn follow(&mut self, catalog: Arc<Catalog>) {
-        if let Some(old) = &self.catalog {
-            if old.revision >= catalog.revision {
-                return;
-            }
-            // A replica that returns to a node starts empty.
-            self.commit_indexes
-                .retain(|&(node, shard), _| old.held_since(shard, node) == catalog.held_since(shard, node));
+        if self.catalog.as_ref().is_none_or(|old| old.revision < catalog.revision) {
+            self.catalog = Some(catalog);
         }
-        self.catalog = Some(catalog);
+    }
+
+    /// Records the catalog that a core itself has adopted. A replica with another `since` has started empty.
+    pub(crate) fn follow_arrivals(&mut self, node: NodeId, core: &CoreStatus, adopted: &Catalog) {
+        for replica in &core.replicas {
+            let since = adopted.held_since(replica.shard, node);
+            if self.held_since.insert((node, replica.shard), since) != Some(since) {
+                self.commit_indexes.remove(&(node, replica.shard));
+            }
+        }
     }
 
     pub(crate) fn newest_catalog(&self) -> Option<Arc<Catalog>> {

@@ -112,7 +112,7 @@ const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
 /// The faults of placement.
 const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("UnlistedBeforeSettled", 0),
-    ("ReportOfOtherRowAccepted", 11),
+    ("ReportOfOtherRowAccepted", 2),
     ("ReturningFounderWhole", 0),
     ("RecordsBeforeMarkRecovered", 0),
     ("StartedBeforeMarkDurable", 0),
