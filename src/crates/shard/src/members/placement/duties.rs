@@ -5,13 +5,14 @@
 
 use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
 
+use super::rows::Row;
 use crate::members::catalog::{Catalog, MemberState};
 
 /// Whether a replica should vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vote {
     Expected,
-    /// It leaves, and its group may rely on it until the move ends.
+    /// It leaves, or its predecessor at this address does. The group may rely on that vote meanwhile.
     UntilReplaced,
     /// Its member is a learner, or leaves a cluster without placement.
     Withheld,
@@ -38,8 +39,11 @@ impl Catalog {
         }
         let (row, is_shared) = (self.row(group), group.0 >= self.founding.shards);
         let vote = match state {
+            _ if self.lists_predecessor(&row, node) => Vote::UntilReplaced,
             _ if row.arrives_at(node, directory) => Vote::Elsewhere,
             _ if row.wants(node) => Vote::Expected,
+            // A learner may get a shard before its promotion has ended.
+            None if row.holder(node).is_some_and(|it| it.since > 0) => Vote::UntilReplaced,
             None => Vote::Withheld,
             // Clients must not use the member before its promotion.
             Some(MemberState::Joining) if is_shared => Vote::Expected,
@@ -47,5 +51,12 @@ impl Catalog {
             Some(_) => Vote::Elsewhere,
         };
         Duty { is_required: is_shared || vote == Vote::Expected, vote }
+    }
+
+    /// Whether a row lists a leaving member whose address the node has taken. No probe reaches that member.
+    fn lists_predecessor(&self, row: &Row, node: NodeId) -> bool {
+        self.listed()
+            .filter(|old| old.state == MemberState::Leaving && old.id != node && row.holder(old.id).is_some())
+            .any(|old| self.member_at(&old.address()).is_some_and(|new| new.id == node))
     }
 }

@@ -103,12 +103,14 @@ impl Placement {
         let row = &mut self.rows[at];
         row.revision = catalog.revision + 1;
         for node in step.to.iter().copied() {
-            // A leaving holder keeps its replica, with which it may still vote.
-            let since = row.holder(node).map_or(row.revision, |leaving| leaving.since);
             let binding = catalog.member(node).and_then(|member| member.binding);
-            let arrives_in = Some(binding.map_or(0, |it| PeerDirectory::from(it).directory.0));
+            let (since, directory) = match row.holder(node) {
+                // A leaving holder keeps its replica. The move does not excuse a vote that it has lost.
+                Some(leaving) => (leaving.since, leaving.arrives_in),
+                None => (row.revision, binding.map(|it| PeerDirectory::from(it).directory.0)),
+            };
             row.leaving.retain(|holder| holder.node != node);
-            row.wanted.push(Holder { node, since, arrives_in });
+            row.wanted.push(Holder { node, since, arrives_in: directory.or(Some(0)) });
         }
         row.dismiss(|holder| step.from.contains(&holder.node));
     }
@@ -138,7 +140,8 @@ impl Row {
         self.revision = catalog.revision + 1;
         for _ in 0..self.arriving().count() {
             let may_vote = |it: &Holder| catalog.member(it.node).is_some_and(|it| it.state.may_vote());
-            if let Some(at) = self.leaving.iter().rposition(may_vote) {
+            let with_copy = self.leaving.iter().rposition(|it| may_vote(it) && it.arrives_in.is_none());
+            if let Some(at) = with_copy.or_else(|| self.leaving.iter().rposition(may_vote)) {
                 self.wanted.push(Holder { arrives_in: None, ..self.leaving.remove(at) });
             }
         }

@@ -273,6 +273,7 @@ fn a_replacement_at_the_same_address_needs_a_quorum_of_the_other_holders() {
     cluster.start(4);
     cluster.begin_copy();
     assert_eq!(replace(&cluster, 2), lacks(4), "the successor has no copy yet");
+    assert_eq!(cluster.catalog.duty(ShardId(0), NodeId(4), DirectoryId(4)).vote, Vote::UntilReplaced);
     cluster.settle();
     assert!(replace(&cluster, 2).is_ok());
 }
@@ -410,4 +411,17 @@ fn the_destination_of_a_cancelled_move_owes_a_vote_only_after_a_wipe() {
     }
     let vote_in = |directory| cluster.catalog.duty(shard, NodeId(4), DirectoryId(directory)).vote;
     assert_eq!([vote_in(4), vote_in(44)], [Vote::Elsewhere, Vote::UntilReplaced]);
+}
+
+#[test]
+fn a_leaving_holder_that_is_wanted_again_owes_its_vote() {
+    let mut cluster = Cluster::placed("abc", 8);
+    cluster.grow("a");
+    let shard = cluster.begin_copy();
+    cluster.remove(4).expect("node 1 can take its shards");
+    cluster.down.insert(NodeId(4));
+    let observed = Observed { stalled: BTreeSet::new(), ..cluster.observed() };
+    let rescued = cluster.catalog.moved(&observed, Planted::NONE).expect("the shard returns");
+    assert_eq!(Vec::from_iter(rescued.row(shard).arriving()), [NodeId(1)]);
+    assert_eq!(rescued.duty(shard, NodeId(1), DirectoryId(1)).vote, Vote::Expected);
 }
