@@ -42,7 +42,7 @@ fn a_leaving_leader_hands_over_only_after_its_last_commit() {
     }
     set_voters(&mut cluster, &[2, 3, 4, 5], Raft::set_target);
     cluster.propose(1, "stored by two of five");
-    cluster.act(LEADER, |raft| raft.transfer(Some(NodeId(2))).unwrap());
+    cluster.act(LEADER, |raft| raft.transfer(Some(NodeId(2))).expect("node 1 leads"));
     cluster.stabilize();
     assert_eq!(cluster.raft(2).leader(), Some(LEADER));
     cluster.cut.clear();
