@@ -92,8 +92,10 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
     for (status, replica) in report.replicas.iter().zip(core.shards.iter()) {
         let (kind, duty) = (replica.service.kind(), duty_in(status.shard));
         // A planned demotion is no loss, and a keyspace may be newer than the move.
-        let has_lost_vote =
-            duty.vote == Vote::UntilReplaced && kind != GroupKind::Etcd && !replica.was_voter();
+        let has_forgotten = kind != GroupKind::Etcd && !replica.was_voter();
+        // A holder that was down is demoted before its successor votes. Two voters survive no loss.
+        let is_missed = status.is_learner && status.configuration.voters().count() < 3;
+        let has_lost_vote = duty.vote == Vote::UntilReplaced && (has_forgotten || is_missed);
         if !duty.is_required && !has_lost_vote {
             continue;
         }
