@@ -507,10 +507,10 @@ impl Cluster {
     }
 
     pub(crate) fn check_reports(&self, reports: &[(NodeId, CoreStatus)]) -> Result<(), InvariantViolation> {
+        let is_placed = self.newest_catalog().is_some_and(|it| it.placement().is_some());
         for (node, core) in reports {
-            let adopted = self.runner_at(*node, core.stages.core.0 as usize).map(|it| it.0.members());
-            if let Some(adopted) = adopted.filter(|it| it.placement().is_some()) {
-                self.inner.observer.borrow_mut().follow_arrivals(*node, core, &adopted);
+            if is_placed && let Some((runner, ..)) = self.runner_at(*node, core.stages.core.0 as usize) {
+                self.inner.observer.borrow_mut().follow_arrivals(*node, core, &runner.members());
             }
         }
         self.observer().check(reports)?;
