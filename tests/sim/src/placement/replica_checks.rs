@@ -157,8 +157,8 @@ fn check_start(cluster: &Cluster, node: NodeId, replica: &ReplicaStatus, since: 
     }
     // An empty replica reports the founders as voters, but is none of them.
     let is_empty = replica.configuration.stamp.version == 0 && replica.is_learner;
-    // A peer answers its reply to a late message with the configuration that lacks it.
-    let is_unlisted = replica.last_index.0 == 0 && replica.configuration.member(node).is_none();
+    // A lagging peer may send a configuration that lacks it, or lists its predecessor.
+    let is_unlisted = replica.last_index.0 == 0 && replica.is_learner;
     if !is_empty && !is_unlisted && replica.configuration.revision < since {
         return Err(format!("has a configuration from before its arrival in {since}: {replica:?}"));
     }
