@@ -409,7 +409,7 @@ fn a_sign_of_life_can_be_read_and_written() {
         from: NodeId(2),
         version: Version { incarnation: 3, number: 4 },
         received: Version { incarnation: 5, number: 6 },
-        announcement: Some(Announcement { site, adopted: 8, room_bytes: 9, leads }.into()),
+        announcement: Some(Announcement::new(site, 8, 9, leads).into()),
     });
     let mut written = Vec::new();
     frame::encode(&mut [sign.clone()].into_iter(), &mut written);

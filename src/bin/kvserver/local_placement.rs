@@ -40,7 +40,7 @@ impl LocalPlacement {
     }
 
     async fn place(&self, members: &Members) -> Result<(), Error> {
-        let settings = PlacementSettings { replicas: Some(self.replicas.into()) };
+        let settings = PlacementSettings { replicas: Some(self.replicas.into()), dead_after_ms: None };
         let set = ChangePlacementRequest { change: Some(Change::Set(settings)), dry_run: false };
         let known = members.change_placement(set).await?.placement.unwrap_or_default().members;
         for joiner in self.joiners.iter().filter(|joiner| known.iter().all(|it| it.name != joiner.name)) {

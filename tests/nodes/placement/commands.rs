@@ -35,10 +35,10 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     let mut cluster = Cluster::new_zoned(5, &QUICK_FLAGS);
     cluster.start_all().await;
     wait_for(&cluster, "placement", 0, "The cluster survives the loss of 2 members, or of a zone.").await;
-    assert_refused(&cluster, "placement pause", "run `kvctl placement set` first").await;
+    assert_refused(&cluster, "placement pause", "run `kvctl placement set --replicas 3` first").await;
     assert_refused(&cluster, "placement set --replicas 4", "3, 5, all").await;
-    for replicas in [None, Some(4)] {
-        let change = Some(Change::Set(v1::PlacementSettings { replicas }));
+    for (replicas, dead_after_ms) in [(None, None), (Some(4), None), (Some(3), Some(1999))] {
+        let change = Some(Change::Set(v1::PlacementSettings { replicas, dead_after_ms }));
         let request = v1::ChangePlacementRequest { change, dry_run: false };
         let answer = cluster.node(1).maintenance().change_placement(request).await;
         assert_eq!(answer.expect_err("the number is invalid").code(), Code::InvalidArgument);

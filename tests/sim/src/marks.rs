@@ -143,6 +143,12 @@ pub enum Mark {
     SevenHoldersToThree,
     /// A leaving holder is wanted again.
     MoveCancelled,
+    /// No row lists a dead member.
+    DeadHolderReplaced,
+    /// Such a member is listed again.
+    DeadHolderReturned,
+    /// A member has made no progress, and gets no replica for some time.
+    DestinationStalled,
     ZoneChanged,
     /// All members of a zone lose power during a move.
     ZoneLost,

@@ -1,5 +1,7 @@
 //! `kvctl placement`.
 
+use std::time::Duration;
+
 use clap::{Subcommand, ValueEnum};
 use distribkv_client::Error;
 use distribkv_client::wire::v1::change_placement_request::Change;
@@ -11,6 +13,7 @@ use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::placement::{failure_of, follow, output, print_dry_run};
 use crate::shared::print::note;
+use crate::shared::values;
 
 /// Prints which members hold each shard, and the moves between them; sets the number of replicas
 ///
@@ -33,8 +36,11 @@ enum ChangeCommand {
     /// (`kvserver --zone`). The cluster must be finalized at version 0.6.0 or later.
     Set {
         /// The number of holders of each shard
-        #[arg(long)]
-        replicas: Replicas,
+        #[arg(long, required_unless_present = "dead_after")]
+        replicas: Option<Replicas>,
+        /// The silence after which the replicas of a member move to others; 15m until it is first set
+        #[arg(long, value_parser = values::duration, value_name = "TIME")]
+        dead_after: Option<Duration>,
         /// Prints the plan, and changes nothing
         #[arg(long)]
         dry_run: bool,
@@ -86,8 +92,12 @@ async fn read(context: &Context) -> Result<PlacementResponse, Error> {
 
 async fn change(context: &Context, command: ChangeCommand) -> Result<(), Failure> {
     let (change, dry_run) = match command {
-        ChangeCommand::Set { replicas, dry_run } => {
-            (Change::Set(PlacementSettings { replicas: Some(replicas as u32) }), dry_run)
+        ChangeCommand::Set { replicas, dead_after, dry_run } => {
+            let dead_after_ms = dead_after.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX));
+            (
+                Change::Set(PlacementSettings { replicas: replicas.map(|it| it as u32), dead_after_ms }),
+                dry_run,
+            )
         }
         ChangeCommand::Pause => (Change::Paused(true), false),
         ChangeCommand::Resume => (Change::Paused(false), false),

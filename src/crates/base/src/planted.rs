@@ -412,6 +412,8 @@ planted_bugs! {
         ZoneIgnored,
         /// A backup omits a shard that its node does not hold.
         RemotePartOmitted,
+        /// A holder that only the controller does not hear is replaced.
+        LiveHolderReplaced,
     }
     /// Bugs of the storage engine.
     STORAGE {

@@ -8,6 +8,7 @@
 //! | `probes` | writes without a session, and stale reads, at any node |
 //! | `backups` | backups at any node, and the check of their contents |
 //! | `row_checks`, `replica_checks` | the invariants of the catalogs, and of each node's replicas |
+//! | `verdicts` | the invariant of dead members |
 //! | `diary` | their changes, for `--trace` |
 //!
 //! The [operator](crate::operator) adds, replaces and removes the members, as in other runs.
@@ -20,6 +21,7 @@ mod orders;
 mod probes;
 mod replica_checks;
 mod row_checks;
+mod verdicts;
 
 use distribkv_base::ids::NodeId;
 use distribkv_shard::CoreStatus;
@@ -37,6 +39,7 @@ use orders::Orders;
 use probes::Probes;
 use replica_checks::ReplicaChecks;
 use row_checks::RowChecks;
+use verdicts::Verdicts;
 
 const ZONES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -51,6 +54,7 @@ pub(crate) struct Placing {
     probes: Probes,
     backups: Backups,
     rows: RowChecks,
+    verdicts: Verdicts,
     replicas: ReplicaChecks,
     is_finishing: bool,
 }
@@ -93,6 +97,7 @@ impl Placing {
             probes,
             backups: Backups::new(world, cluster),
             rows: RowChecks::new(cluster),
+            verdicts: Verdicts::default(),
             replicas: ReplicaChecks::new(cluster),
             is_finishing: false,
         }
@@ -108,6 +113,7 @@ impl Placing {
         self.older_catalog.check()?;
         let Some(catalog) = self.cluster.newest_catalog() else { return Ok(()) };
         self.diary.write(&self.world, &catalog, reports);
+        self.verdicts.check(&self.cluster, &catalog)?;
         let mut events = self.rows.check(&catalog)?;
         events.extend(self.replicas.check(reports, &catalog)?);
         self.backups.step(&catalog, self.is_finishing)?;

@@ -13,13 +13,16 @@ use futures_lite::FutureExt as _;
 
 use super::ZONES;
 use super::row_checks::zone_sizes;
+use super::verdicts::controllers;
 use crate::cluster::{Cluster, EdgeCore, Order};
 use crate::executor::{WorldHandle, WorldTime};
 use crate::marks::Mark;
 use crate::nemesis::{Loss, Nemesis};
+use crate::network::LinkState;
 use crate::random::Random;
 
 const TIMEOUT: Duration = Duration::from_millis(600);
+const LONG_SILENCE: Duration = Duration::from_secs(60);
 
 pub(super) struct Orders {
     world: WorldHandle,
@@ -62,7 +65,12 @@ impl Orders {
         if self.answering.is_none() && self.due <= self.world.time() && !self.awaits_recovery {
             self.due = self.world.time() + Duration::from_millis(self.random.between(10, 300));
             match catalog.placement() {
-                None => self.send(Order::Placement(PlacementChange::Set(Replicas::Three))),
+                None => {
+                    // In half of the runs, ordinary crashes and partitions are long enough for healing.
+                    let dead_after_ms = (self.random.index(2) == 0).then(|| self.random.between(50, 300));
+                    let replicas = Some(Replicas::Three);
+                    self.send(Order::Placement(PlacementChange::Set { replicas, dead_after_ms }));
+                }
                 Some(placement) if is_finishing => self.clear_obstacles(catalog, placement),
                 Some(placement) => self.choose(catalog, placement, nemesis),
             }
@@ -78,8 +86,8 @@ impl Orders {
             return self.force(placement, shard, from, to);
         }
         let change = match self.random.index(24) {
-            0 => PlacementChange::Set(Replicas::Five),
-            1 => PlacementChange::Set(Replicas::All),
+            0 => PlacementChange::to(Replicas::Five),
+            1 => PlacementChange::to(Replicas::All),
             2 => PlacementChange::Pause,
             3..6 => PlacementChange::Resume,
             6 => {
@@ -87,12 +95,27 @@ impl Orders {
                 return self.change_zone(|_| zone.into());
             }
             7..10 => return nemesis.begin_outage(self.any_node()),
+            10..14 if placement.dead_after() < LONG_SILENCE => return self.mute_any(nemesis),
             _ if placement.replicas != Replicas::Three && self.random.index(2) == 0 => {
-                PlacementChange::Set(Replicas::Three)
+                PlacementChange::to(Replicas::Three)
             }
             _ => return self.force_any(catalog, placement),
         };
         self.send(Order::Placement(change));
+    }
+
+    /// Drops the messages of a member to the controller, or to all.
+    fn mute_any(&mut self, nemesis: &mut Nemesis) {
+        let node = self.any_node();
+        let deaf = if self.random.index(2) == 0 {
+            self.cluster.nodes()
+        } else {
+            controllers(&self.cluster).collect()
+        };
+        for other in deaf.into_iter().filter(|other| *other != node) {
+            self.cluster.set_link(node, other, LinkState::Cut);
+        }
+        nemesis.heal_network_after(Duration::from_millis(self.random.between(500, 2000)));
     }
 
     fn force_any(&mut self, catalog: &Catalog, placement: &Placement) {
@@ -117,6 +140,11 @@ impl Orders {
 
     /// Does what the plan asks an operator for.
     fn clear_obstacles(&mut self, catalog: &Catalog, placement: &Placement) {
+        // Otherwise every copy to a slow disk might be cancelled.
+        if placement.dead_after() < LONG_SILENCE {
+            let dead_after_ms = Some(LONG_SILENCE.as_millis() as u64);
+            return self.send(Order::Placement(PlacementChange::Set { replicas: None, dead_after_ms }));
+        }
         if placement.is_paused || placement.awaits_members {
             return self.send(Order::Placement(PlacementChange::Resume));
         }

@@ -22,20 +22,25 @@ impl Scenario {
     #[must_use]
     pub fn zoned(zones: &[&str], planted: Option<&str>, change: impl FnOnce(&mut ClusterConfig)) -> Self {
         let scenario = Self::with_spares(zones.len() as u32, SPARES, planted, change);
-        scenario.cluster.finalize_at_founding();
-        for (node, zone) in (1..).map(NodeId).zip(zones) {
-            scenario.cluster.set_zone(node, zone);
-            scenario.cluster.boot(node);
-        }
-        scenario.wait(|it| it.cluster.nodes().into_iter().all(|node| it.cluster.is_healthy(node)));
+        scenario.found_in(zones);
         scenario
+    }
+
+    /// Starts the founders of a finalized cluster.
+    pub fn found_in(&self, zones: &[&str]) {
+        self.cluster.finalize_at_founding();
+        for (node, zone) in (1..).map(NodeId).zip(zones) {
+            self.cluster.set_zone(node, zone);
+            self.cluster.boot(node);
+        }
+        self.wait(|it| it.cluster.nodes().into_iter().all(|node| it.cluster.is_healthy(node)));
     }
 
     /// Like [`Self::zoned`], settled with three replicas.
     #[must_use]
     pub fn placed(zones: &[&str], planted: Option<&str>, change: impl FnOnce(&mut ClusterConfig)) -> Self {
         let scenario = Self::zoned(zones, planted, change);
-        scenario.place(PlacementChange::Set(Replicas::Three));
+        scenario.place(PlacementChange::to(Replicas::Three));
         scenario.settle();
         scenario
     }

@@ -112,16 +112,17 @@ const OF_MIRRORS: [(&str, u64); PlantedBug::MIRROR.len()] = [
 /// The faults of placement.
 const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("UnlistedBeforeSettled", 0),
-    ("ReportOfOtherRowAccepted", 2),
+    ("ReportOfOtherRowAccepted", 7),
     ("ReturningFounderWhole", 0),
     ("RecordsBeforeMarkRecovered", 0),
     ("StartedBeforeMarkDurable", 0),
     ("OlderCatalogDeletesShard", 2),
-    ("DestinationWithOldCatalog", 10),
-    ("DeletedReplicaDeniesProposal", 19),
-    ("OlderAnnouncementWins", 5),
+    ("DestinationWithOldCatalog", 26),
+    ("DeletedReplicaDeniesProposal", 78),
+    ("OlderAnnouncementWins", 37),
     ("ZoneIgnored", 1),
     ("RemotePartOmitted", 0),
+    ("LiveHolderReplaced", 8),
 ];
 
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.

@@ -164,6 +164,8 @@ fn runs_with_placement_are_correct() {
         SevenHoldersToThree,
         ZoneChanged,
         ZoneLost,
+        DeadHolderReturned,
+        DestinationStalled,
         CrashAtArrival,
         CrashDuringCopy,
         CrashAtChangeOfVoters,
@@ -180,7 +182,7 @@ fn runs_with_placement_are_correct() {
         MemberRemoved,
         CallPermitted,
     ];
-    run_seeds("--placement", 0..12, &marks);
+    run_seeds("--placement", (0..12).chain([41]), &marks);
     run_seeds("--placement --expiry", 0..2, &[ExpiredKeyCreated]);
 }
 

@@ -1,12 +1,14 @@
 //! The placement in `kvctl status`. A node's own problems omit the shards that it does not hold.
 
+use distribkv_base::ids::ShardId;
+use distribkv_base::slot::slots_of;
 use distribkv_client::NodeStatus;
 use distribkv_client::wire::v1::PlacementResponse;
 use serde_json::{Value, json};
 
 use crate::shared::context::Context;
 use crate::shared::groups::sum_over_shards;
-use crate::shared::placement::output::{missing_zones_of, obstacles_of, summary_of};
+use crate::shared::placement::output::{obstacles_of, summary_of, warnings_of};
 use crate::shared::table::list_of;
 
 pub struct Placement {
@@ -33,8 +35,15 @@ impl Placement {
         let (mut warnings, leaderless) = (obstacles_of(&self.view), self.leaderless());
         if !leaderless.is_empty() {
             warnings.push(format!("shards without a leader: {}", list_of(&leaderless)));
+            let slots = leaderless.iter().map(|it| slots_of(ShardId(*it), self.view.shards.len() as u32));
+            let slots: Vec<_> = slots.map(|it| format!("{}-{}", it.start().0, it.end().0)).collect();
+            warnings.push(format!(
+                "the keys of slots {} are unavailable; if most of their holders are lost for good, see \
+                 tuning/recovery/lost-majority.md",
+                slots.join(",")
+            ));
         }
-        warnings.extend(missing_zones_of(&self.view));
+        warnings.extend(warnings_of(&self.view));
         warnings
     }
 

@@ -39,7 +39,10 @@ pub fn text_of(placement: &PlacementResponse) -> String {
     let tables = [table_of_members(placement), table_of_rows(placement)];
     let mut parts: Vec<_> = tables.into_iter().chain(table_of_moves(placement)).collect();
     parts.extend([summary_of(placement), survival_of(placement, None)]);
-    parts.extend(missing_zones_of(placement).map(|text| format!("warning: {text}")));
+    if let Some(ms) = dead_after_ms(placement) {
+        parts.push(format!("A holder is replaced after {} s of silence.", ms as f64 / 1000.0));
+    }
+    parts.extend(warnings_of(placement).map(|text| format!("warning: {text}")));
     parts.extend(pending_of(placement).iter().map(|text| format!("Pending: {text}.")));
     parts.join("\n") + "\n"
 }
@@ -55,6 +58,11 @@ pub fn text_of_dry_run(placement: &PlacementResponse, before: Option<Survival>) 
 /// `None` for all members.
 fn replicas_of(placement: &PlacementResponse) -> Option<u32> {
     placement.settings?.replicas.filter(|count| *count > 0)
+}
+
+/// `None` if all members hold all shards.
+fn dead_after_ms(placement: &PlacementResponse) -> Option<u64> {
+    replicas_of(placement).and(placement.settings?.dead_after_ms)
 }
 
 pub fn summary_of(placement: &PlacementResponse) -> String {
@@ -86,8 +94,13 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     }
 }
 
+/// The warnings that concern no move.
+pub fn warnings_of(placement: &PlacementResponse) -> impl Iterator<Item = String> {
+    placement.warnings.iter().map(|text| cell(text)).chain(missing_zones_of(placement))
+}
+
 /// A warning if only some members have a zone, for example after a restart without the flag.
-pub fn missing_zones_of(placement: &PlacementResponse) -> Option<String> {
+fn missing_zones_of(placement: &PlacementResponse) -> Option<String> {
     let without = ids_of(placement, |member| member.zone.is_empty() && !member.down);
     let is_mixed = !without.is_empty() && placement.members.iter().any(|member| !member.zone.is_empty());
     is_mixed.then(|| format!("members without a zone: {}; restart them with --zone", list_of(&without)))
@@ -168,7 +181,8 @@ fn copy_of(step: &PlacementMove) -> String {
 fn table_of_members(placement: &PlacementResponse) -> String {
     let mut table = Table::new(&["ID", "NAME", "ZONE", "STATE", "REPLICAS", "PLANNED", "LEADS"]);
     for member in &placement.members {
-        let state = cell(&member.state) + if member.down { ",down" } else { "" };
+        let absence = if member.down { ",down" } else { "" };
+        let state = cell(&member.state) + if member.dead { ",dead" } else { absence };
         let mut cells = vec![member.node_id.to_string(), cell(&member.name), cell(&member.zone), state];
         let Counts { replicas, planned, leads } = Counts::of(placement, member.node_id);
         cells.extend([replicas, planned, leads].map(|count| count.to_string()));
@@ -207,7 +221,8 @@ pub fn json_of(placement: &PlacementResponse) -> Value {
         let Counts { replicas, planned, leads } = Counts::of(placement, it.node_id);
         json!({
             "node": it.node_id, "name": it.name, "zone": unless_empty(&it.zone), "state": it.state,
-            "down": it.down, "replicas": replicas, "planned_replicas": planned, "leads": leads,
+            "down": it.down, "dead": it.dead, "replicas": replicas, "planned_replicas": planned,
+            "leads": leads,
         })
     });
     let row = |(shard, it): (Option<u32>, &PlacementRow)| {
@@ -230,6 +245,7 @@ pub fn json_of(placement: &PlacementResponse) -> Value {
         "shards": (0..).map(Some).zip(&placement.shards).map(row).collect::<Value>(),
         "shared": placement.shared.as_ref().map(|shared| row((None, shared))),
         "moves": moves.collect::<Value>(), "pending": placement.pending,
+        "dead_after_ms": dead_after_ms(placement), "warnings": warnings_of(placement).collect::<Value>(),
     })
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distribkv_base::ids::{NodeId, ShardId};
+use distribkv_base::ids::ShardId;
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
-use distribkv_shard::members::placement::{Holder, Observed, Placement};
+use distribkv_shard::members::placement::{Holder, Observed, Placement, Timers};
 use distribkv_shard::route::call::{Body, Consistency, Request};
 
 use super::catalog_store::{CatalogStore, MemberError, REPORTS_AT_ONCE};
@@ -15,16 +15,14 @@ use crate::keyspace::Store;
 
 /// The time after a change of members for which balancing waits.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
-/// The time for which a destination may be absent or full, before its move is cancelled.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// The wait for the report of a shard. One without a quorum must not stop the moves of the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timers of a leader of the system group. A new leader starts them again.
 #[derive(Default)]
 pub(super) struct Mover {
-    /// The members that are absent or full, and since when.
-    unfit: BTreeMap<NodeId, Instant>,
+    timers: Timers,
+    observed_at: Option<Instant>,
 }
 
 impl Mover {
@@ -38,20 +36,18 @@ impl Mover {
         let (adopted, identity) = (store.catalog(), store.identity());
         let leads = store.leader(identity.system_group()).leader == Some(identity.node);
         let (Some(placement), true) = (adopted.placement(), leads) else {
-            self.unfit.clear();
+            *self = Self::default();
             return Ok(false);
         };
         let are_members_steady = env.now().since(since) >= STEADY_AFTER;
         let settled = settled_revisions(env, store, placement).await;
         let (announced, now) = (store.announced(), env.now());
-        let unfit = adopted.listed().filter(|it| announced.get(&it.id).is_none_or(|it| it.room_bytes == 0));
-        self.unfit = unfit.map(|it| (it.id, self.unfit.get(&it.id).copied().unwrap_or(now))).collect();
-        let stalled = self.unfit.iter().filter(|(_, at)| now.since(**at) >= STALLED_AFTER);
-        let stalled = stalled.map(|(node, _)| *node).collect();
-        let observed = Observed { announced, settled, stalled, are_members_steady };
+        let passed = now.since(self.observed_at.replace(now).unwrap_or(now));
+        let overdue = self.timers.observe(&adopted, &announced, passed, store.planted());
+        let observed = Observed { announced, settled, overdue, are_members_steady };
         let Some(next) = adopted.moved(&observed, store.planted()) else {
             let is_behind = observed.announced.values().any(|it| it.adopted < adopted.revision);
-            return Ok(placement.is_moving() || is_behind);
+            return Ok(placement.is_moving() || is_behind || self.timers.is_death_near(placement));
         };
         let catalogs = CatalogStore::new(env, store, env.now() + STEP_TIMEOUT);
         let stored = catalogs.read(Consistency::Linearizable).await?;
@@ -65,6 +61,7 @@ impl Mover {
         if let Some(next) = next
             && let Some(written) = catalogs.write(&stored, next).await?
         {
+            log_verdicts(&stored.catalog, &written);
             log_rows(&written);
         }
         Ok(true)
@@ -89,6 +86,21 @@ async fn settled_revisions(
         }
     }
     settled
+}
+
+fn log_verdicts(stored: &Catalog, written: &Catalog) {
+    let (Some(old), Some(new)) = (stored.placement(), written.placement()) else { return };
+    for member in written.full_members() {
+        if new.is_dead(member) && !old.is_dead(member) {
+            let silence = new.dead_after();
+            tracing::warn!(target: LOG_TARGET, %member, ?silence, "a member is dead; replacing its replicas");
+        } else if old.is_dead(member) && !new.is_dead(member) {
+            tracing::info!(target: LOG_TARGET, %member, "a dead member has returned, and gets its share");
+        }
+        if new.has_stalled(member) && !old.has_stalled(member) {
+            tracing::warn!(target: LOG_TARGET, %member, "a member makes no progress; cancelling moves to it");
+        }
+    }
 }
 
 fn log_rows(written: &Catalog) {

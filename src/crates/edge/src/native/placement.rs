@@ -1,5 +1,6 @@
 //! `Cluster/Placement`, `Maintenance/ChangePlacement` and `Maintenance/PreviewMembers`.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +20,25 @@ use crate::keyspace::Store;
 use crate::members::described;
 use crate::scope::placement_view::PlacementView;
 use crate::scope::recent_plan::LazyPlan;
+
+/// From 2 s to 365 days.
+const DEAD_AFTER_MS: RangeInclusive<u64> = 2000..=365 * 86_400_000;
+
+fn change_to(
+    v1::PlacementSettings { replicas, dead_after_ms }: v1::PlacementSettings,
+) -> Result<PlacementChange, Status> {
+    let replicas = match replicas {
+        None if dead_after_ms.is_some() => None,
+        Some(0) => Some(Replicas::All),
+        Some(3) => Some(Replicas::Three),
+        Some(5) => Some(Replicas::Five),
+        _ => return Err(Status::invalid("the number of replicas is 3, 5, or 0 for all members")),
+    };
+    if dead_after_ms.is_some_and(|ms| !DEAD_AFTER_MS.contains(&ms)) {
+        return Err(Status::invalid("dead-after is at least 2 s, and at most 365 days"));
+    }
+    Ok(PlacementChange::Set { replicas, dead_after_ms })
+}
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn placement(&self, message: RawMessage) -> Result<Bytes, Status> {
@@ -40,12 +60,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         let (v1::ChangePlacementRequest { change, dry_run }, _reserved) = message.decode()?;
         self.require_operator().await?;
         let change = match change.ok_or_else(|| Status::invalid("the request names no change"))? {
-            Requested::Set(settings) => PlacementChange::Set(match settings.replicas {
-                Some(0) => Replicas::All,
-                Some(3) => Replicas::Three,
-                Some(5) => Replicas::Five,
-                _ => return Err(Status::invalid("the number of replicas is 3, 5, or 0 for all members")),
-            }),
+            Requested::Set(settings) => change_to(settings)?,
             Requested::Paused(true) => PlacementChange::Pause,
             Requested::Paused(false) => PlacementChange::Resume,
         };

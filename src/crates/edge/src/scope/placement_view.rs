@@ -1,6 +1,6 @@
 //! The placement as an operator sees it: holders, moves, and what each move waits for. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
@@ -72,7 +72,10 @@ impl PlacementView<'_> {
             node_id: own.0,
             revision: self.catalog.revision,
             placed: placement.is_some(),
-            settings: Some(v1::PlacementSettings { replicas: Some(replicas) }),
+            settings: Some(v1::PlacementSettings {
+                replicas: Some(replicas),
+                dead_after_ms: placement.map(|it| it.dead_after().as_millis() as u64),
+            }),
             paused: placement.is_some_and(|it| it.is_paused),
             members: self.catalog.listed().map(|it| self.member(it)).collect(),
             survival: Some(self.survival()),
@@ -81,7 +84,31 @@ impl PlacementView<'_> {
             shared,
             moves,
             pending,
+            warnings: self.warnings(),
         }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let (Some(placement), Some(plan)) = (self.catalog.placement(), self.plan) else { return Vec::new() };
+        let mut warnings = Vec::new();
+        for id in self.catalog.full_members().filter(|it| placement.is_dead(*it)) {
+            warnings.push(match placement.lists(id) {
+                true => format!("member {id} is dead, and not all of its replicas are replaced yet"),
+                false => {
+                    format!("member {id} is dead and replaced; start it, or run `kvctl member remove {id}`")
+                }
+            });
+        }
+        let mut named = BTreeSet::new();
+        for id in plan.irreplaceable.iter().filter(|it| !self.is_down(**it)) {
+            let zone = self.zone(*id);
+            if named.insert(zone) {
+                let others = if zone.is_empty() { "the others".to_owned() } else { format!("zone {zone}") };
+                let advice = "add a member or disk space";
+                warnings.push(format!("{others} could not take over the replicas of member {id}; {advice}"));
+            }
+        }
+        warnings
     }
 
     /// What the cluster survives after all moves.
@@ -133,6 +160,7 @@ impl PlacementView<'_> {
             zone: self.zone(member.id).into(),
             state: self.catalog.state_name(member).into(),
             down: self.catalog.has_started(member) && self.is_down(member.id),
+            dead: self.catalog.placement().is_some_and(|it| it.is_dead(member.id)),
         }
     }
 

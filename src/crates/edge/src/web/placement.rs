@@ -101,6 +101,11 @@ pub(super) fn measure(placed: Option<&Placed>, readings: &mut Readings) {
     // Only the controller's view counts. A node that is cut off takes all others for down.
     let controller = placed.filter(|it| it.leader_of(it.identity.system_group()) == Some(it.identity.node));
     readings.add(Metric::ShardsDegraded, &[], controller.map_or(0, Placed::degraded_shards) as u64);
+    let irreplaceable = controller.and_then(|it| it.recent.plan()).map_or(0, |plan| plan.irreplaceable.len());
+    readings.add(Metric::MembersIrreplaceable, &[], irreplaceable as u64);
+    let dead =
+        |it: &Placed| it.recent.catalog.full_members().filter(|id| it.placement().is_dead(*id)).count();
+    readings.add(Metric::MembersDead, &[], controller.map_or(0, dead) as u64);
     let moves = controller.map(|it| it.describe().moves).unwrap_or_default();
     let count = |state| moves.iter().filter(|it| state_name(it) == state).count() as u64;
     readings.add(Metric::PlacementMoves, &["running"], count("running"));

@@ -479,6 +479,10 @@ catalog! {
     PlacementMoves: Max distribkv_placement_moves(state);
     /// Shards with a holder that is down, if this node leads the system group.
     ShardsDegraded: Max distribkv_placement_degraded_shards();
+    /// Members that were silent for `dead-after`, if this node leads the system group.
+    MembersDead: Max distribkv_placement_dead_members();
+    /// Members whose replicas the others could not take over, if this node leads the system group.
+    MembersIrreplaceable: Max distribkv_placement_irreplaceable_members();
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ pub(crate) struct Posted {
 pub(crate) struct CorePart {
     pub(crate) adopted: u64,
     pub(crate) leads: Vec<LedShard>,
+    pub(crate) arrival: Option<u64>,
 }
 
 impl Board {

@@ -30,7 +30,14 @@ fn sign(has_content: bool) -> Parcel {
         from: NodeId(2),
         version: Version { incarnation: 6, number: 7 },
         received: Version { incarnation: 8, number: 9 },
-        announcement: has_content.then(|| Announcement { site, adopted: 10, room_bytes: 11, leads }.into()),
+        announcement: has_content.then(|| {
+            Announcement {
+                unheard: vec![NodeId(4)],
+                arrival: Some(12),
+                ..Announcement::new(site, 10, 11, leads)
+            }
+            .into()
+        }),
     })
 }
 

@@ -1,10 +1,11 @@
 //! The sign of life from level 2 on. It has the sender's announcement until the receiver acknowledges that.
 //!
 //! ```text
-//! sign      from u32 | version | received: version | present u8 (0, 1) [ content ]
+//! sign      from u32 | version | received: version | parts u8 (0 to 2) [ content [ faults ] ]
 //! version   incarnation u64 | number u64
 //! content   length u32 | zone | lanes u32 | is_spread u8 | adopted u64 | room_bytes u64
 //!           | count u32 | count × { shard u32 | term u64 | is_handed_over u8 | bytes u64 }
+//! faults    count u32 | count × { unheard u32 } | present u8 (0, 1) [ arrival u64 ]
 //! ```
 
 use std::sync::Arc;
@@ -40,7 +41,14 @@ impl Sign {
             out.u64(version.incarnation);
             out.u64(version.number);
         }
-        out.option(self.announcement.as_deref(), encode_announcement);
+        let Some(announcement) = &self.announcement else { return out.u8(0) };
+        let has_faults = has_faults(announcement);
+        out.u8(1 + u8::from(has_faults));
+        encode_content(out, announcement);
+        if has_faults {
+            out.list(&announcement.unheard, |out, node| out.u32(node.0));
+            out.option(announcement.arrival.as_ref(), |out, arrival| out.u64(*arrival));
+        }
     }
 
     pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
@@ -48,14 +56,18 @@ impl Sign {
             from: NodeId(reader.u32()?),
             version: Version { incarnation: reader.u64()?, number: reader.u64()? },
             received: Version { incarnation: reader.u64()?, number: reader.u64()? },
-            announcement: reader.option(decode_announcement)?.map(Arc::new),
+            announcement: decode_announcement(&mut reader)?.map(Arc::new),
         };
         reader.end()?;
         Ok(sign)
     }
 }
 
-fn encode_announcement(out: &mut Vec<u8>, Announcement { site, adopted, room_bytes, leads }: &Announcement) {
+fn has_faults(announcement: &Announcement) -> bool {
+    !announcement.unheard.is_empty() || announcement.arrival.is_some()
+}
+
+fn encode_content(out: &mut Vec<u8>, Announcement { site, adopted, room_bytes, leads, .. }: &Announcement) {
     out.blob(site.zone.as_bytes());
     out.u32(site.lanes);
     out.flag(site.is_spread);
@@ -69,18 +81,25 @@ fn encode_announcement(out: &mut Vec<u8>, Announcement { site, adopted, room_byt
     });
 }
 
-fn decode_announcement(reader: &mut Reader) -> Result<Announcement, DecodeError> {
+fn decode_announcement(reader: &mut Reader) -> Result<Option<Announcement>, DecodeError> {
+    let parts = reader.u8()?;
+    if parts == 0 {
+        return Ok(None);
+    }
     let zone = String::from_utf8_lossy(&reader.blob()?).into_owned();
     let site = Site { zone, lanes: reader.u32()?, is_spread: reader.flag()? };
     if !site.is_valid() {
         return Err(DecodeError::Unknown { field: "zone or lanes", value: site.lanes.into() });
     }
-    Ok(Announcement {
-        site,
-        adopted: reader.u64()?,
-        room_bytes: reader.u64()?,
-        leads: reader.list(decode_led)?,
-    })
+    let mut announcement = Announcement::new(site, reader.u64()?, reader.u64()?, reader.list(decode_led)?);
+    if parts == 2 {
+        announcement.unheard = reader.list(|reader| reader.u32().map(NodeId))?;
+        announcement.arrival = reader.option(Reader::u64)?;
+    }
+    if parts != 1 + u8::from(has_faults(&announcement)) {
+        return Err(DecodeError::Unknown { field: "parts of a sign", value: parts.into() });
+    }
+    Ok(Some(announcement))
 }
 
 fn decode_led(reader: &mut Reader) -> Result<LedShard, DecodeError> {

@@ -42,6 +42,8 @@ pub(super) struct Announcer {
     pub(super) board: Board,
     pub(super) zone: String,
     pub(super) room_bytes: u64,
+    /// The progress of this core's last fetch.
+    pub(super) fetched_bytes: u64,
     own: Option<Arc<Announcement>>,
     version: Version,
     peers: BTreeMap<NodeId, Peer>,
@@ -61,6 +63,7 @@ impl Announcer {
             board: Board::default(),
             zone: String::new(),
             room_bytes: 0,
+            fetched_bytes: 0,
             own: None,
             version: Version { incarnation: config.incarnation, number: 0 },
             peers: BTreeMap::new(),
@@ -82,11 +85,18 @@ impl Announcer {
         let (mut posted, layout) = (self.board.lock(), self.config.layout);
         let is_complete = posted.parts.len() == layout.cores as usize;
         let oldest = posted.parts.values().map(|part| part.adopted).min().unwrap_or(0);
+        let catalog = self.config.members.get();
+        let is_unheard = |node: &NodeId| {
+            *node != self.config.node() && self.peers.get(node).is_none_or(|peer| peer.expires_at.is_none())
+        };
+        let members = catalog.placement().into_iter().flat_map(|_| catalog.listed()).map(|member| member.id);
         let own = Announcement {
             site: Site { zone: self.zone.clone(), lanes: layout.lanes, is_spread: layout.is_spread },
             adopted: if is_complete { oldest } else { 0 },
             room_bytes: coarse(self.room_bytes),
             leads: posted.parts.values().flat_map(|part| &part.leads).copied().collect(),
+            unheard: members.filter(is_unheard).collect(),
+            arrival: posted.parts.values().filter_map(|part| part.arrival).reduce(u64::wrapping_add),
         };
         let has_changed = self.own.as_deref() != Some(&own);
         if has_changed {
@@ -169,7 +179,9 @@ mod tests {
     }
 
     fn adopt(announcer: &mut Announcer, adopted: u64) {
-        assert!(announcer.post(CorePart { adopted, leads: Vec::new() }) && announcer.compose());
+        assert!(
+            announcer.post(CorePart { adopted, leads: Vec::new(), arrival: None }) && announcer.compose()
+        );
     }
 
     /// Returns whether the sign has the announcement.
@@ -218,7 +230,7 @@ mod tests {
         adopt(&mut one, 6);
         assert_eq!(adopted_by_first(&one), Some(0));
         for (adopted, announced) in [(5, 5), (7, 6)] {
-            one.board.lock().parts.insert(CoreId(1), CorePart { adopted, leads: Vec::new() });
+            one.board.lock().parts.insert(CoreId(1), CorePart { adopted, leads: Vec::new(), arrival: None });
             one.compose();
             assert_eq!(adopted_by_first(&one), Some(announced));
         }

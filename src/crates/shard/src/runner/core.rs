@@ -321,7 +321,10 @@ impl<E: Env> Core<E> {
         if self.lingering.is_empty() {
             self.adopted = self.config.members.get().revision;
         }
-        let part = CorePart { adopted: self.adopted, leads };
+        let applied =
+            self.shards.iter().filter_map(|it| it.lagging_arrival(&self.config)).reduce(u64::wrapping_add);
+        let arrival = applied.map(|applied| applied.wrapping_add(self.announcer.fetched_bytes));
+        let part = CorePart { adopted: self.adopted, leads, arrival };
         if !self.announcer.post(part) || !self.routes.directory().has_placement() {
             return;
         }

@@ -28,6 +28,7 @@ use crate::runner_config::Permit;
 use crate::storage::files::group_files::GroupFiles;
 use crate::storage::group_work::Reservation;
 use crate::storage::shared::{DeadValues, LOG_TARGET, Shared};
+use crate::storage::space::resume_bytes;
 use crate::storage::transfer::join_pace::JoinPace;
 use crate::storage::transfer::listing;
 use crate::storage::transfer::progress::{FetchProgress, SharedProgress};
@@ -62,6 +63,11 @@ pub(super) struct Fetcher<E: Env> {
     /// The requested parts, by the numbers of their requests. Dropping one ends the wait for it.
     parts: RefCell<BTreeMap<u64, PartRequested>>,
     last_number: Cell<u64>,
+    /// The node's disk reserve at the last check.
+    watermark: Cell<u64>,
+    /// The shard of the last fetch, the `since` of its replica, and the source, unless it has succeeded.
+    attempted: Cell<Option<(ShardId, Option<u64>, NodeId)>>,
+    failed_at_bytes: Cell<u64>,
 }
 
 /// The requested part of a table.
@@ -83,11 +89,31 @@ impl<E: Env> Fetcher<E> {
             is_awaited,
             parts,
             last_number,
+            watermark: Cell::new(0),
+            attempted: Cell::new(None),
+            failed_at_bytes: Cell::new(0),
         })
     }
 
     pub(super) fn progress_of(&self, shard: ShardId) -> Option<FetchProgress> {
         if self.shared.fetching.get() == Some(shard) { self.progress.get() } else { None }
+    }
+
+    /// The progress of the last fetch. An attempt that repeats a failed one makes none until it gets further.
+    pub(super) fn bytes_done(&self) -> u64 {
+        self.progress.get().map_or(0, |progress| progress.bytes_done).max(self.failed_at_bytes.get())
+    }
+
+    pub(super) fn set_watermark(&self, bytes: u64) {
+        self.watermark.set(bytes);
+    }
+
+    /// Fails if the rest of a move's copy would use the disk reserve. The repair of a holder may use it.
+    async fn keep_reserve(&self, fetch: &Fetch<E>, receiver: &Receiver<'_, E>) -> Result<(), FetchError> {
+        if !self.is_arriving(fetch.shard) || self.shared.with(fetch.shard, |group| group.raft.is_voter()) {
+            return Ok(());
+        }
+        receiver.check_room(resume_bytes(self.watermark.get())).await
     }
 
     /// Ends overdue requests, and starts a repair if one is due.
@@ -148,6 +174,9 @@ impl<E: Env> Fetcher<E> {
         let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         self.shared.fetching.set(Some(shard));
         self.is_awaited.set(false);
+        let attempt = Some((shard, config.members.get().held_since(shard, config.node()), offer.from));
+        let is_repeated = self.attempted.replace(attempt) == attempt;
+        self.failed_at_bytes.set(if is_repeated { self.bytes_done() } else { 0 });
         self.progress.set(None);
         self.shared.with(shard, |group| group.storage.may_have_parts = true);
         let fetch = self.shared.with(shard, |group| Fetch {
@@ -192,6 +221,7 @@ impl<E: Env> Fetcher<E> {
         match outcome {
             Ok((files, retired, replaced)) => {
                 drop(permit);
+                self.attempted.set(None);
                 let index = files.runs[0].index;
                 let bytes = files.bytes();
                 let ms = self.env.now().since(began).as_millis();
@@ -244,6 +274,7 @@ impl<E: Env> Fetcher<E> {
                 let files = TableSet::of_run(named);
                 receiver.begin(files.clone(), self.own_files(fetch.shard, &files)).await?;
             }
+            self.keep_reserve(fetch, &receiver).await?;
             receiver.accept(&named, &part).await?;
             offset = receiver.received(named.generation).ok_or(FetchError::Unwanted)?;
             if offset == named.bytes {
@@ -312,6 +343,7 @@ impl<E: Env> Fetcher<E> {
     ) -> Result<(), FetchError> {
         let mut timeouts = 0;
         while let Some(first) = receiver.received(named.generation).filter(|first| *first < named.bytes) {
+            self.keep_reserve(fetch, receiver).await?;
             let request =
                 |offset| self.request_part(fetch, Requested::File { salt: named.generation }, offset);
             // With a limited rate, the parts are spread evenly: a burst would delay the calls of clients.

@@ -289,6 +289,10 @@ impl<E: Env> Storage<E> {
         self.gauge.borrow().watermark(alike.filter(|core| *core != config.core()), config.disk_reserve_bytes)
     }
 
+    pub(crate) fn fetched_bytes(&self) -> u64 {
+        self.fetcher.bytes_done()
+    }
+
     pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {
         self.fetcher.progress_of(shard)
     }
@@ -424,6 +428,7 @@ impl<E: Env> Storage<E> {
             replicas.borrow_mut().publish_reserve(own);
         }
         let check = DiskCheck { free: free.ok(), watermark: self.watermark(), lanes: self.level_of_lanes() };
+        self.fetcher.set_watermark(check.watermark);
         let before = self.gauge.borrow_mut().note(check, env.now());
         let space = self.space();
         for mut group in replicas.borrow_mut().groups() {

@@ -159,8 +159,12 @@ fn of_native_member(request: v1::ChangeMembersRequest) -> Option<Request> {
 fn of_placement(request: v1::ChangePlacementRequest) -> Option<Request> {
     use v1::change_placement_request::Change;
     let change = match request.change? {
-        Change::Set(v1::PlacementSettings { replicas: Some(0) }) => "replicas all".to_owned(),
-        Change::Set(settings) => format!("replicas {}", settings.replicas?),
+        Change::Set(v1::PlacementSettings { replicas, dead_after_ms }) => {
+            let replicas =
+                replicas.map(|it| if it == 0 { "replicas all".into() } else { format!("replicas {it}") });
+            let dead_after = dead_after_ms.map(|ms| format!("dead after {ms} ms"));
+            replicas.into_iter().chain(dead_after).collect::<Vec<_>>().join(", ")
+        }
         Change::Paused(true) => "pause".to_owned(),
         Change::Paused(false) => "resume".to_owned(),
     };

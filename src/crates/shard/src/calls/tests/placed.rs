@@ -23,7 +23,7 @@ impl Bench {
         let mut announced = Announcements::new();
         for node in present {
             let site = Site { zone: String::new(), lanes: 1, is_spread: true };
-            let own = Announcement { site, adopted: 0, room_bytes: 0, leads: std::mem::take(&mut leads) };
+            let own = Announcement::new(site, 0, 0, std::mem::take(&mut leads));
             announced.insert(NodeId(*node), own.into());
         }
         for end in self.directory.follow(&announced, Planted::NONE).1 {

@@ -21,6 +21,18 @@ pub struct Announcement {
     pub room_bytes: u64,
     /// The native shards that it leads.
     pub leads: Vec<LedShard>,
+    /// With placement: the members from which it gets no signs of life.
+    pub unheard: Vec<NodeId>,
+    /// While an arriving replica lags: a number that changes with its progress.
+    pub arrival: Option<u64>,
+}
+
+impl Announcement {
+    /// That of a node that hears all members, and has no arrival.
+    #[must_use]
+    pub fn new(site: Site, adopted: u64, room_bytes: u64, leads: Vec<LedShard>) -> Self {
+        Self { site, adopted, room_bytes, leads, unheard: Vec::new(), arrival: None }
+    }
 }
 
 /// A shard, as its leader announces it.

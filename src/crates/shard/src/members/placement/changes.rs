@@ -16,10 +16,22 @@ use crate::members::catalog::{Catalog, MemberState};
 /// A request of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementChange {
-    Set(Replicas),
+    /// `None` keeps a value.
+    Set {
+        replicas: Option<Replicas>,
+        dead_after_ms: Option<u64>,
+    },
     Pause,
     /// Also ends the wait for further members.
     Resume,
+}
+
+impl PlacementChange {
+    /// Sets only the number of replicas.
+    #[must_use]
+    pub const fn to(replicas: Replicas) -> Self {
+        Self::Set { replicas: Some(replicas), dead_after_ms: None }
+    }
 }
 
 /// Why a change of the placement, or the removal of a member, is refused.
@@ -27,7 +39,7 @@ pub enum PlacementChange {
 pub enum PlacementRefusal {
     #[error("placement needs a cluster that is finalized at 0.6.0; see tuning/upgrade.md")]
     Unfinalized,
-    #[error("every node holds every shard; run `kvctl placement set` first")]
+    #[error("every node holds every shard; run `kvctl placement set --replicas 3` first")]
     NotPlaced,
     #[error("{replicas} replicas need {replicas} members that have caught up, and there would be {members}")]
     TooFewMembers { replicas: usize, members: usize },
@@ -50,17 +62,25 @@ impl Catalog {
     ) -> Result<Self, PlacementRefusal> {
         let mut placement = match (self.placement(), change) {
             (Some(placement), _) => placement.clone(),
-            (None, PlacementChange::Set(Replicas::All)) => return Ok(self.clone()),
-            (None, PlacementChange::Set(_)) => self.first_placement(),
+            (None, PlacementChange::Set { replicas: Some(Replicas::All), dead_after_ms: None }) => {
+                return Ok(self.clone());
+            }
+            (None, PlacementChange::Set { replicas: Some(Replicas::Three | Replicas::Five), .. }) => {
+                self.first_placement()
+            }
             (None, _) => return Err(PlacementRefusal::NotPlaced),
         };
         match change {
             PlacementChange::Pause => placement.is_paused = true,
             PlacementChange::Resume => (placement.is_paused, placement.awaits_members) = (false, false),
-            PlacementChange::Set(replicas) => {
-                (placement.replicas, placement.awaits_members) = (replicas, false);
-                placement.record_sites(self, announced);
-                self.check_replicas(&placement)?;
+            PlacementChange::Set { replicas, dead_after_ms } => {
+                placement.dead_after_ms = dead_after_ms.or(placement.dead_after_ms);
+                if let Some(replicas) = replicas {
+                    (placement.replicas, placement.awaits_members) = (replicas, false);
+                    placement.dead.retain(|_| replicas != Replicas::All);
+                    placement.record_sites(self, announced);
+                    self.check_replicas(&placement)?;
+                }
             }
         }
         if self.placement() == Some(&placement) {
@@ -74,7 +94,7 @@ impl Catalog {
     pub fn plan_with(&self, added: NodeId, zone: &str, announced: &Announcements) -> Option<Plan> {
         let (mut placement, mut announced) = (self.placement()?.clone(), announced.clone());
         let site = Site { zone: zone.into(), ..placement.sites.values().last()?.clone() };
-        let own = Announcement { site, adopted: self.revision, room_bytes: u64::MAX, leads: Vec::new() };
+        let own = Announcement::new(site, self.revision, u64::MAX, Vec::new());
         announced.insert(added, Arc::new(own));
         placement.record_sites(self, &announced);
         let mut later = self.clone();
@@ -93,14 +113,18 @@ impl Catalog {
     ) -> Result<(), PlacementRefusal> {
         let Some(placement) = self.placement() else { return Ok(()) };
         let Some(replicas) = placement.replicas.count() else { return Ok(()) };
-        let members = self.full_members().count();
-        if members == before.full_members().count() {
+        if self.full_members().count() == before.full_members().count() {
             return Ok(());
         }
+        // A dead member takes no replica.
+        let members =
+            self.full_members().filter(|it| !placement.is_dead(*it) || !placement.lists(node)).count();
         if members < replicas {
             return Err(PlacementRefusal::TooFewMembers { replicas, members });
         }
-        let pairs = |catalog| Model::new(catalog, placement, &BTreeMap::new(), Planted::NONE).fewest_pairs();
+        let mut revived = placement.clone();
+        revived.dead.remove(&node.0);
+        let pairs = |catalog| Model::new(catalog, &revived, &BTreeMap::new(), Planted::NONE).fewest_pairs();
         // The zones lose nothing with a member that has not got a replica yet.
         if placement.lists(node) && pairs(self) > pairs(before) {
             let zone = placement.site(node).map(|site| site.zone.clone()).unwrap_or_default();
@@ -112,8 +136,7 @@ impl Catalog {
     /// The derived rows, to store them in the next revision.
     fn first_placement(&self) -> Placement {
         let row = |group| Row { revision: self.revision + 1, ..self.row(ShardId(group)).into_owned() };
-        let (rows, sites) = ((0..=self.founding.shards).map(row).collect(), BTreeMap::new());
-        Placement { replicas: Replicas::All, is_paused: false, awaits_members: false, sites, rows }
+        Placement::new(Replicas::All, BTreeMap::new(), (0..=self.founding.shards).map(row).collect())
     }
 
     fn check_replicas(&self, placement: &Placement) -> Result<(), PlacementRefusal> {
@@ -125,7 +148,8 @@ impl Catalog {
                 Err(PlacementRefusal::TooManyForAll(members))
             };
         };
-        let members = self.full_members().count();
+        let is_growing = self.placement().is_some_and(|old| old.replicas.count() < Some(replicas));
+        let members = self.full_members().filter(|it| !(is_growing && placement.is_dead(*it))).count();
         if members < replicas {
             return Err(PlacementRefusal::TooFewMembers { replicas, members });
         }

@@ -8,6 +8,7 @@
 //! | `changes` | the requests of an operator, and their refusals |
 //! | `model`, `leaders` | the moves and the preferred leaders that even out the cluster |
 //! | `plan` | which of those moves may begin now |
+//! | `healing` | the controller's timers for dead members and stalled destinations |
 //! | `moves` | the controller's steps: begin, end and cancel a move |
 //!
 //! Each shard has a [`Row`]. The *shared groups*, system and etcd keyspaces, have a replica on every member,
@@ -27,6 +28,7 @@
 mod announcement;
 mod changes;
 mod duties;
+mod healing;
 mod leaders;
 mod model;
 mod moves;
@@ -38,6 +40,7 @@ mod tests;
 pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
 pub use changes::{PlacementChange, PlacementRefusal};
 pub use duties::{Duty, Vote};
+pub use healing::{Overdue, Timers};
 pub use model::{Move, Purpose};
 pub use moves::Observed;
 pub use plan::{Obstacle, Plan, Survival};

@@ -1,6 +1,6 @@
 //! The moves that even out a cluster, found on a model of its wanted holders. In this order:
 //!
-//! 1. Drain the members that leave.
+//! 1. Replace the dead holders, and then drain the members that leave.
 //! 2. Reach the number of replicas.
 //! 3. Spread each row over the zones.
 //! 4. Move a replica between two members that differ by at least two. The shard evens out their lanes.
@@ -30,6 +30,7 @@ pub struct Move {
 /// The goal of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
+    Heal,
     Drain,
     Resize,
     Spread,
@@ -41,6 +42,7 @@ impl Purpose {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Heal => "heal",
             Self::Drain => "drain",
             Self::Resize => "resize",
             Self::Spread => "spread",
@@ -62,6 +64,7 @@ fn has(set: Set, node: usize) -> bool {
     set >> node & 1 == 1
 }
 
+#[derive(Clone)]
 pub(super) struct Node {
     pub(super) id: NodeId,
     /// The members in its zone, including itself.
@@ -71,18 +74,22 @@ pub(super) struct Node {
     /// The number of its replicas, and that in each lane.
     load: i32,
     in_lane: Vec<i32>,
+    /// The size of a further shard that it can take, after the moves so far.
+    room_bytes: u64,
 }
 
+#[derive(Clone)]
 pub(super) struct Model {
     pub(super) nodes: Vec<Node>,
     /// The wanted holders of each shard, and then the voters of the shared groups.
     pub(super) rows: Vec<Set>,
     /// The members that may hold shards.
     pub(super) eligible: Set,
-    /// The members that are present, and have room.
+    /// The members that are present, have room, and have not stalled.
     available: Set,
-    /// Those with room for the largest shard.
-    spacious: Set,
+    dead: Set,
+    /// The size of each row; 0 if it is unknown.
+    bytes: Vec<u64>,
     /// The leaving members whose successors still catch up.
     replaced: Set,
     replicas: u32,
@@ -107,6 +114,7 @@ impl Model {
             placement.site(member.id).map(|site| &site.zone).filter(|zone| !zone.is_empty())
         };
         let (founders, shards) = (catalog.founding.peers.len() as u32, catalog.founding.shards);
+        let room_of = |member: &Member| announced.get(&member.id).map_or(0, |it| it.room_bytes);
         let node = |member: &Member| {
             let (lanes, is_spread) =
                 placement.site(member.id).map_or((1, true), |it| (it.lanes, it.is_spread));
@@ -119,20 +127,24 @@ impl Model {
                 lanes: (0..shards).map(|shard| layout.lane_of(ShardId(shard)).0 as usize).collect(),
                 load: 0,
                 in_lane: vec![0; shards as usize],
+                room_bytes: room_of(member),
             }
         };
-        let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some());
-        let largest = announced.values().flat_map(|it| &it.leads).map(|led| led.bytes).max().unwrap_or(0);
-        let with_room =
-            |bytes: u64| set_of(&|it| announced.get(&it.id).is_some_and(|it| it.room_bytes > bytes));
+        let dead = set_of(&|it| placement.is_dead(it.id));
+        let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some()) & !dead;
+        let mut bytes = vec![0; placement.rows.len()];
+        for led in announced.values().flat_map(|it| &it.leads).filter(|led| led.shard.0 < shards) {
+            bytes[led.shard.0 as usize] = led.bytes;
+        }
         let mut model = Self {
             nodes: catalog.members.iter().map(node).collect(),
             rows: vec![0; placement.rows.len()],
             eligible,
             is_all: placement.replicas.count().is_none(),
-            available: with_room(0),
-            spacious: with_room(largest),
-            replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()),
+            available: set_of(&|it| room_of(it) > 0 && !placement.has_stalled(it.id)),
+            dead,
+            bytes,
+            replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()) & !dead,
             replicas: placement.replicas.count().map_or(eligible.count_ones().max(1), |count| count as u32),
         };
         for (at, row) in placement.rows.iter().enumerate() {
@@ -149,8 +161,11 @@ impl Model {
     /// returned, but not made.
     pub(super) fn even_out(&mut self, balancing_max: usize) -> Vec<Move> {
         let mut moves = Vec::new();
-        for row in 0..self.rows.len() {
-            self.drain(row, &mut moves);
+        for (leaving, purpose) in [(self.dead, Purpose::Heal), (!self.eligible & !self.dead, Purpose::Drain)]
+        {
+            for row in 0..self.rows.len() {
+                self.drain(row, leaving, purpose, &mut moves);
+            }
         }
         for row in 0..self.rows.len() {
             moves.extend(self.resize(row));
@@ -183,19 +198,53 @@ impl Model {
         (holders & self.nodes[node].zone & !(1 << node)).count_ones()
     }
 
-    fn drain(&mut self, row: usize, moves: &mut Vec<Move>) {
-        for from in each(self.rows[row] & !self.eligible) {
+    /// The members whose replicas the others could not take over, the largest first. It is empty if every
+    /// member holds every shard.
+    pub(super) fn irreplaceable(&self) -> Vec<NodeId> {
+        let held = |node| (0..self.shards()).filter(move |row| has(self.rows[*row], node));
+        let is_replaceable = |from: usize| {
+            let mut later = Self { eligible: self.eligible & !(1 << from), replaced: 0, ..self.clone() };
+            for row in held(from) {
+                let Some(to) = later.successor(row, from).filter(|to| later.fits(row, *to)) else {
+                    return false;
+                };
+                later.make(row, later.rows[row] & !(1 << from) | 1 << to, Purpose::Heal);
+            }
+            true
+        };
+        let has_spares = self.eligible.count_ones() > self.replicas;
+        let mut nodes: Vec<_> = each(self.eligible).filter(|it| has_spares && !is_replaceable(*it)).collect();
+        nodes.sort_by_key(|it| Reverse(held(*it).map(|row| self.bytes[row]).fold(0, u64::saturating_add)));
+        nodes.into_iter().map(|it| self.nodes[it].id).collect()
+    }
+
+    /// The best member for the replica of one that is not eligible.
+    fn successor(&self, row: usize, from: usize) -> Option<usize> {
+        let rest = self.rows[row] & !(1 << from);
+        let may_take = |to: &usize| match self.is_all {
+            true => !has(rest, *to),
+            false => !has(self.replaced, from) && self.may_pass(row, from, *to),
+        };
+        let lacks = |to: usize| (!has(self.available, to), !self.fits(row, to));
+        let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), self.cost(row, *to));
+        each(self.eligible).filter(may_take).min_by_key(order)
+    }
+
+    fn fits(&self, row: usize, node: usize) -> bool {
+        self.nodes[node].room_bytes > self.bytes[row]
+    }
+
+    fn drain(&mut self, row: usize, leaving: Set, purpose: Purpose, moves: &mut Vec<Move>) {
+        let mut leaving: Vec<_> = each(self.rows[row] & leaving).collect();
+        // A blocked move delays the later ones of its row.
+        let is_fit = |to| has(self.available, to) && self.fits(row, to);
+        leaving.sort_by_key(|from| !self.successor(row, *from).is_some_and(is_fit));
+        for from in leaving {
             let rest = self.rows[row] & !(1 << from);
-            let may_take = |to: &usize| match self.is_all {
-                true => !has(rest, *to),
-                false => !has(self.replaced, from) && self.may_pass(row, from, *to),
-            };
-            let lacks = |to: usize| (!has(self.available, to), !has(self.spacious, to));
-            let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), self.cost(row, *to));
-            match each(self.eligible).filter(may_take).min_by_key(order) {
-                Some(to) => moves.push(self.make(row, rest | 1 << to, Purpose::Drain)),
+            match self.successor(row, from) {
+                Some(to) => moves.push(self.make(row, rest | 1 << to, purpose)),
                 None if rest.count_ones() >= self.replicas => {}
-                None => moves.push(self.describe(row, rest, Purpose::Drain)),
+                None => moves.push(self.describe(row, rest, purpose)),
             }
         }
     }
@@ -208,7 +257,7 @@ impl Model {
             holders &= !(1 << each(holders).max_by_key(|it| order(holders, *it))?);
         }
         while holders.count_ones() < self.replicas {
-            holders |= 1 << each(self.eligible & !holders).min_by_key(|it| order(holders, *it))?;
+            holders |= 1 << self.best_beside(row, holders, self.eligible & !holders)?;
         }
         (holders != self.rows[row]).then(|| self.make(row, holders, Purpose::Resize))
     }
@@ -217,10 +266,15 @@ impl Model {
         let holders = self.rows[row];
         let from = each(holders).max_by_key(|it| (self.neighbours(holders, *it), self.cost(row, *it)))?;
         let rest = holders & !(1 << from);
-        let order = |to: &usize| (self.neighbours(rest, *to), self.cost(row, *to));
-        let to = each(self.eligible & !holders).min_by_key(order)?;
+        let to = self.best_beside(row, rest, self.eligible & !holders)?;
         (self.neighbours(rest, to) < self.neighbours(rest, from))
             .then(|| self.make(row, rest | 1 << to, Purpose::Spread))
+    }
+
+    /// The best further holder.
+    fn best_beside(&self, row: usize, holders: Set, among: Set) -> Option<usize> {
+        each(among)
+            .min_by_key(|it| (self.neighbours(holders, *it), !self.fits(row, *it), self.cost(row, *it)))
     }
 
     fn balance(&mut self, among: Set) -> Option<Move> {
@@ -234,7 +288,9 @@ impl Model {
                 (0..self.shards()).filter(|row| has(self.rows[*row], from) && self.may_pass(*row, from, to));
             // A shard with loaded holders has not moved yet, so the moves can run side by side.
             let loads = |row: usize| each(self.rows[row]).map(|it| self.nodes[it].load).sum::<i32>();
-            let order = |row: &usize| (self.in_lane(*row, to) - self.in_lane(*row, from), -loads(*row));
+            let order = |row: &usize| {
+                (!self.fits(*row, to), self.in_lane(*row, to) - self.in_lane(*row, from), -loads(*row))
+            };
             Some((rows.min_by_key(order)?, from, to))
         })?;
         Some(self.make(row, self.rows[row] & !(1 << from) | 1 << to, Purpose::Balance))
@@ -264,6 +320,11 @@ impl Model {
 
     fn make(&mut self, row: usize, holders: Set, purpose: Purpose) -> Move {
         let made = self.describe(row, holders, purpose);
+        for to in each(holders & !self.rows[row]) {
+            // The announced room leaves as much again for merges. The shards of a lane share that part.
+            let taken = if self.in_lane(row, to) == 0 { self.bytes[row] } else { self.bytes[row] / 2 };
+            self.nodes[to].room_bytes = self.nodes[to].room_bytes.saturating_sub(taken);
+        }
         self.set(row, holders);
         made
     }

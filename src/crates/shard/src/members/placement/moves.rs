@@ -1,12 +1,13 @@
 //! The controller's steps. Each is one write of the catalog, so any leader of the system group continues.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 use distribkv_log::PeerDirectory;
 
 use super::announcement::Announcements;
+use super::healing::Overdue;
 use super::leaders;
 use super::model::{Model, Move};
 use super::plan::schedule;
@@ -22,8 +23,7 @@ pub struct Observed {
     pub announced: Announcements,
     /// The [settled revisions](crate::members::GroupReport::settled) of the moving shards that have answered.
     pub settled: BTreeMap<ShardId, u64>,
-    /// The members that have long been absent, or without room. Moves to them are cancelled.
-    pub stalled: BTreeSet<NodeId>,
+    pub overdue: Overdue,
     /// Whether the members have not changed for some time.
     pub are_members_steady: bool,
 }
@@ -35,12 +35,14 @@ impl Catalog {
         let (old, revision) = (self.placement()?, self.revision + 1);
         let mut new = old.clone();
         new.record_sites(self, &observed.announced);
+        new.record_overdue(self, &observed.overdue, &observed.announced, planted);
+        let Overdue { unfit, stalled, .. } = &observed.overdue;
         new.awaits_members &= !observed.are_members_steady;
         for (shard, row) in (0..).map(ShardId).zip(&mut new.rows).filter(|(_, row)| row.is_moving()) {
             let settled = observed.settled.get(&shard).filter(|_| shard.0 < self.founding.shards);
             if settled.is_some_and(|settled| row.has_settled(*settled, planted)) {
                 row.end_move(revision);
-            } else if row.arriving().any(|node| observed.stalled.contains(&node)) {
+            } else if row.arriving().any(|node| unfit.contains(&node) || stalled.contains(&node)) {
                 row.cancel_move(self);
             }
         }

@@ -22,6 +22,8 @@ pub struct Plan {
     pub outcome: Placement,
     /// What the outcome survives.
     pub survival: Survival,
+    /// The members whose replicas the others could not take over afterwards, the largest first.
+    pub irreplaceable: Vec<NodeId>,
 }
 
 /// The failures after which every group keeps its quorum.
@@ -48,6 +50,8 @@ pub enum Obstacle {
     Absent(NodeId),
     #[error("member {0} has no room on its disk")]
     NoRoom(NodeId),
+    #[error("member {0} has made no progress, and is tried again later; read its log")]
+    Stalled(NodeId),
     #[error("the shard has no leader")]
     Leaderless,
     #[error("member {0} has no zone, but others have one; restart it with --zone")]
@@ -104,7 +108,7 @@ impl Catalog {
             members: model.rows.iter().map(spare).min().unwrap_or(0),
             zone: has_zones && model.rows.iter().all(is_spread),
         };
-        Some(Plan { moves, outcome, survival })
+        Some(Plan { moves, outcome, survival, irreplaceable: model.irreplaceable() })
     }
 
     /// The member that will take the holdings of this one, when it has caught up.
@@ -116,7 +120,7 @@ impl Catalog {
 
 impl Move {
     fn lacks_destination(&self) -> bool {
-        self.purpose == Purpose::Drain && self.to.is_empty()
+        matches!(self.purpose, Purpose::Heal | Purpose::Drain) && self.to.is_empty()
     }
 }
 
@@ -141,18 +145,22 @@ pub(super) fn schedule(
     moves: Vec<Move>,
     planted: Planted,
 ) -> Vec<(Move, Option<Obstacle>)> {
-    let copying = || placement.shards().map(|(_, row)| row).filter(|row| row.arriving().next().is_some());
+    let bytes: BTreeMap<_, _> =
+        announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect();
+    // A shard without a quorum must not stop the healing of the others.
+    let led = || placement.shards().filter(|(shard, _)| bytes.contains_key(shard)).map(|(_, row)| row);
+    let copying = || led().filter(|row| row.arriving().next().is_some());
     let load = |node| placement.shards().filter(|(_, row)| row.wants(node)).count() as i32;
     let mut schedule = Schedule {
         catalog,
         placement,
         announced,
         planted,
-        bytes: announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect(),
         loads: catalog.members.iter().map(|member| (member.id, load(member.id))).collect(),
         planned: BTreeSet::new(),
         arrivals: copying().flat_map(Row::arriving).collect(),
         departures: copying().flat_map(|row| &row.leaving).map(|holder| holder.node).collect(),
+        bytes,
     };
     let mut plan = Vec::new();
     for step in moves {
@@ -184,7 +192,9 @@ impl Schedule<'_> {
             return Err(Obstacle::Paused);
         }
         // A removal cannot wait. Any other move would only weaken a group that already lacks a holder.
-        let is_removal = step.from.iter().any(|it| self.catalog.full_members().all(|full| full != *it));
+        let is_gone =
+            |it: &NodeId| self.placement.is_dead(*it) || self.catalog.full_members().all(|full| full != *it);
+        let is_removal = step.from.iter().any(is_gone);
         let staying = self.row(step).wanted.iter().map(|it| it.node).filter(|it| !step.from.contains(it));
         let mut needed = step.to.iter().copied().chain(staying.filter(|_| !is_removal));
         if let Some(absent) = needed.find(|it| !self.is_present(*it)) {
@@ -194,6 +204,9 @@ impl Schedule<'_> {
             step.shard.map_or(Some(&0), |shard| self.bytes.get(&shard)).ok_or(Obstacle::Leaderless)?;
         if let Some(full) = step.to.iter().find(|it| self.announced[*it].room_bytes <= *bytes) {
             return Err(Obstacle::NoRoom(*full));
+        }
+        if let Some(stalled) = step.to.iter().find(|it| self.placement.has_stalled(**it)) {
+            return Err(Obstacle::Stalled(*stalled));
         }
         match self.placement.missing_zone(self.catalog) {
             Some(node) if !is_removal && self.placement.replicas.count().is_some() => {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use distribkv_base::ids::{DirectoryId, NodeId, ShardId};
 use distribkv_raft::{Target, VOTERS_MAX};
@@ -11,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::announcement::Site;
 use crate::members::catalog::{Catalog, Member, is_default, node_id};
 use crate::members::keyspaces::{first_group, keyspace_number};
+
+/// The default of [`Placement::dead_after`]. It outlasts the reboot of a host.
+const DEAD_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// The number of holders of each shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +33,14 @@ pub struct Placement {
     pub is_paused: bool,
     /// A member has just joined. Balancing waits, because others may follow.
     pub awaits_members: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) dead_after_ms: Option<u64>,
+    /// The ids of the members that were silent for that time, and have not been heard since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) dead: BTreeSet<u32>,
+    /// The ids of the members that get no replica for some time, because they have made no progress.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) stalled: BTreeSet<u32>,
     /// By the id of a member, as it has last announced it.
     pub(super) sites: BTreeMap<u32, Site>,
     /// One for each shard, and the last one for the shared groups.
@@ -135,6 +147,27 @@ impl Row {
 }
 
 impl Placement {
+    pub(super) fn new(replicas: Replicas, sites: BTreeMap<u32, Site>, rows: Vec<Row>) -> Self {
+        let (is_paused, awaits_members, dead_after_ms, dead, stalled) = Default::default();
+        Self { replicas, is_paused, awaits_members, dead_after_ms, dead, stalled, sites, rows }
+    }
+
+    /// The silence after which a holder is replaced.
+    #[must_use]
+    pub fn dead_after(&self) -> Duration {
+        self.dead_after_ms.map_or(DEAD_AFTER, Duration::from_millis)
+    }
+
+    #[must_use]
+    pub fn is_dead(&self, node: NodeId) -> bool {
+        self.dead.contains(&node.0)
+    }
+
+    #[must_use]
+    pub fn has_stalled(&self, node: NodeId) -> bool {
+        self.stalled.contains(&node.0)
+    }
+
     #[must_use]
     pub fn site(&self, node: NodeId) -> Option<&Site> {
         self.sites.get(&node.0)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribkv_base::ids::{ClusterId, DirectoryId, NodeId, ShardId};
 use distribkv_base::planted::Planted;
@@ -16,7 +17,7 @@ use crate::members::{Add, Catalog, Change, ChangeError, GroupReport, Start};
 use crate::route::place::Layout;
 
 const LANES: u32 = 4;
-const THREE: PlacementChange = PlacementChange::Set(Replicas::Three);
+const THREE: PlacementChange = PlacementChange::to(Replicas::Three);
 
 struct Cluster {
     catalog: Catalog,
@@ -64,7 +65,14 @@ impl Cluster {
         let announce = |node| {
             let site = Site { zone: self.zone(node).into(), lanes: LANES, is_spread: true };
             let leads = (0..self.catalog.founding.shards).map(led).collect();
-            (node, Arc::new(Announcement { site, adopted: self.catalog.revision, room_bytes: 100, leads }))
+            let unheard = self.down.iter().copied().collect();
+            (
+                node,
+                Arc::new(Announcement {
+                    unheard,
+                    ..Announcement::new(site, self.catalog.revision, 100, leads)
+                }),
+            )
         };
         let up = self.catalog.listed().map(|it| it.id).filter(|it| !self.down.contains(it));
         let rows = (0..).map(ShardId).zip(self.rows());
@@ -72,7 +80,7 @@ impl Cluster {
         Observed {
             announced: up.map(announce).collect(),
             settled: settled.map(|(shard, row)| (shard, row.revision)).collect(),
-            stalled: self.down.clone(),
+            overdue: Overdue { unfit: self.down.clone(), ..Overdue::default() },
             are_members_steady: true,
         }
     }
@@ -207,7 +215,7 @@ fn impossible_changes_are_refused() {
     assert_eq!(cluster.remove(3), Err(PlacementRefusal::ZoneNeeded("c".into()).into()));
     cluster.grow(&"abc".repeat(4));
     assert_eq!(cluster.add('a', None), Err(ChangeError::TooMany));
-    assert_eq!(cluster.place(PlacementChange::Set(Replicas::All)), Err(PlacementRefusal::TooManyForAll(16)));
+    assert_eq!(cluster.place(PlacementChange::to(Replicas::All)), Err(PlacementRefusal::TooManyForAll(16)));
 }
 
 #[test]
@@ -327,7 +335,7 @@ proptest! {
                 0 | 1 => _ = cluster.add((*pick.get(zones.as_bytes())).into(), None),
                 2 => _ = cluster.add(own_zone, Some(node)),
                 3 => _ = cluster.remove(node.0),
-                4 => _ = cluster.place(PlacementChange::Set(replicas)),
+                4 => _ = cluster.place(PlacementChange::to(replicas)),
                 5 => _ = cluster.down.insert(node),
                 _ => cluster.down.clear(),
             }
@@ -420,8 +428,57 @@ fn a_leaving_holder_that_is_wanted_again_owes_its_vote() {
     let shard = cluster.begin_copy();
     cluster.remove(4).expect("node 1 can take its shards");
     cluster.down.insert(NodeId(4));
-    let observed = Observed { stalled: BTreeSet::new(), ..cluster.observed() };
+    let observed = Observed { overdue: Overdue::default(), ..cluster.observed() };
     let rescued = cluster.catalog.moved(&observed, Planted::NONE).expect("the shard returns");
     assert_eq!(Vec::from_iter(rescued.row(shard).arriving()), [NodeId(1)]);
     assert_eq!(rescued.duty(shard, NodeId(1), DirectoryId(1)).vote, Vote::Expected);
+}
+
+impl Cluster {
+    /// Lets the timers of a new controller run, and takes all steps.
+    fn wait(&mut self, seconds: u32) {
+        let (mut timers, mut observed) = (Timers::default(), self.observed());
+        for _ in 0..=seconds {
+            observed.overdue =
+                timers.observe(&self.catalog, &observed.announced, Duration::from_secs(1), Planted::NONE);
+        }
+        self.catalog = self.catalog.moved(&observed, Planted::NONE).unwrap_or_else(|| self.catalog.clone());
+        self.settle();
+    }
+}
+
+#[test]
+fn a_holder_is_replaced_after_15_minutes_and_can_then_be_removed() {
+    for zones in ["abcabc", "abcd", "    "] {
+        let mut cluster = Cluster::placed(zones, 8);
+        cluster.down.insert(NodeId(1));
+        cluster.wait(899);
+        assert_eq!(cluster.copies, 0);
+        cluster.wait(900);
+        assert!(cluster.rows().iter().all(|row| row.holder(NodeId(1)).is_none() && cluster.pairs(row) == 0));
+        assert!(cluster.plan().moves.is_empty());
+        assert!(cluster.remove(4).is_err(), "the dead member cannot take its replicas");
+        assert_eq!(cluster.remove(1), Ok(()));
+    }
+}
+
+#[test]
+fn the_loss_of_one_of_three_zones_moves_none_of_five_replicas() {
+    let mut cluster = Cluster::placed("abcabc", 8);
+    cluster.place(PlacementChange::to(Replicas::Five)).expect("enough members");
+    cluster.settle();
+    let before = cluster.catalog.revision;
+    cluster.down.extend([NodeId(1), NodeId(4)]);
+    cluster.wait(2000);
+    assert_eq!(cluster.catalog.revision, before);
+}
+
+#[test]
+fn the_plan_names_the_members_whose_zone_lacks_room_for_their_replicas() {
+    let cluster = Cluster::placed("abcab", 8);
+    assert_eq!(cluster.plan().irreplaceable, [NodeId(3)]);
+    let mut announced = cluster.observed().announced;
+    announced.entry(NodeId(4)).and_modify(|it| Arc::make_mut(it).room_bytes = 20);
+    assert_eq!(cluster.catalog.plan(&announced).expect("it is placed").irreplaceable, [NodeId(3), NodeId(1)]);
+    assert_eq!(Cluster::placed("abc", 8).plan().irreplaceable, []);
 }

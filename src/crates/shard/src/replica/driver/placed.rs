@@ -6,6 +6,7 @@ use super::Replica;
 use crate::calls::directory::{LeaderUpdate, ShardLeader};
 use crate::members::placement::LedShard;
 use crate::route::place::GroupKind;
+use crate::runner_config::Config;
 use crate::turn::{Notice, Turn};
 
 impl<E: Env> Replica<E> {
@@ -27,6 +28,16 @@ impl<E: Env> Replica<E> {
             is_handed_over: self.reporter.handed_over().next() == term,
             bytes: self.storage.with(self.service.state()).table_bytes(),
         })
+    }
+
+    /// Its applied index, if a move is bringing it here and it has not caught up.
+    pub(crate) fn lagging_arrival(&self, config: &Config) -> Option<u64> {
+        if self.raft.is_voter() || !config.has_arrival(self.shard, |node| node == config.node()) {
+            return None;
+        }
+        let applied = self.service.state().applied().min(self.raft.persisted_index());
+        let lags = applied.0 == 0 || applied < self.raft.last_index() || self.raft.awaits_table();
+        (lags || self.raft.leader().is_none()).then_some(applied.0)
     }
 
     /// Whether a caller waits for an entry that this replica can apply without its group. That ends with the

@@ -97,6 +97,8 @@ pub(crate) enum FetchError {
          recover this node with an empty directory (tuning/recovery/lost-node.md)"
     )]
     DiskFull { needed: u64, free: u64 },
+    #[error("no room for the shard: {free} bytes are free, its rest and the disk reserve need {needed}")]
+    NoRoom { needed: u64, free: u64 },
     /// The received file is not a valid table.
     #[error("{0}")]
     Damaged(TableReadError),
@@ -113,7 +115,7 @@ impl FetchError {
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             Self::Disk { source, .. } => is_disk_full(source),
-            Self::DiskFull { .. } => true,
+            Self::DiskFull { .. } | Self::NoRoom { .. } => true,
             Self::Timeout(_)
             | Self::NoTable(_)
             | Self::InvalidPart(_)
@@ -274,6 +276,14 @@ impl<'a, E: Env> Receiver<'a, E> {
         self.milestones = Milestones::new(self.progress(), env.now());
         fetch.progress.set(Some(self.progress()));
         Ok(())
+    }
+
+    /// Fails unless the rest of the snapshot leaves this much space.
+    pub(crate) async fn check_room(&self, reserve_bytes: u64) -> Result<(), FetchError> {
+        let dir = self.fetch.lane.dir();
+        let free = self.env.free_bytes(dir).await.map_err(failed(dir))?;
+        let needed = self.bytes_total.saturating_sub(self.received).saturating_add(reserve_bytes);
+        if free < needed { Err(FetchError::NoRoom { needed, free }) } else { Ok(()) }
     }
 
     /// Writes a part of a file of the snapshot. A part that does not continue the file is ignored.
