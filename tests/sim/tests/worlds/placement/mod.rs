@@ -1,5 +1,6 @@
 //! Scenarios with shards on some of the members.
 
 mod calls;
+mod healing;
 mod moves;
 mod replicas;
