@@ -244,6 +244,7 @@ impl CoreLinks {
                     self.mark_parcel(&parcel);
                     let mut bytes = Vec::new();
                     parcel.encode(&mut bytes);
+                    self.cluster.inner.site.count_parcel([self.node, to], bytes.len());
                     self.send(self.cluster.inner.site.host(to), Body::Parcel(bytes.into()));
                 } else if let Parcel::Call(call) = parcel {
                     let outcome = Err(Failure::of(FailureKind::NotProposed));

@@ -30,12 +30,23 @@ pub(super) struct Site {
     /// The host that had each address last.
     listeners: Rc<RefCell<BTreeMap<String, NodeId>>>,
     host_offset: u32,
+    /// The parcels that each host has sent and been sent, and their bytes.
+    pub(super) traffic: Rc<RefCell<BTreeMap<NodeId, (u64, u64)>>>,
 }
 
 impl Site {
     pub(super) fn new(network: Network<Packet>) -> Self {
         let cluster_name = ClusterSettings::default().name;
-        Self { network, cluster_name, listeners: Rc::default(), host_offset: 0 }
+        Self { network, cluster_name, listeners: Rc::default(), host_offset: 0, traffic: Rc::default() }
+    }
+
+    pub(super) fn count_parcel(&self, ends: [NodeId; 2], length: usize) {
+        let mut traffic = self.traffic.borrow_mut();
+        for node in ends {
+            let (parcels, bytes) = traffic.entry(self.host(node)).or_default();
+            *parcels += 1;
+            *bytes += length as u64;
+        }
     }
 
     pub(super) fn host(&self, node: NodeId) -> NodeId {
@@ -69,6 +80,11 @@ pub fn first_address(node: NodeId) -> String {
 }
 
 impl Cluster {
+    /// The parcels from and to each host since the last call, and their bytes.
+    pub fn take_traffic(&self) -> BTreeMap<NodeId, (u64, u64)> {
+        self.inner.site.traffic.take()
+    }
+
     /// Creates a second cluster with the same settings and addresses, and one spare. Without a `name`
     /// it has the same cluster id. No node of this cluster may run yet.
     #[must_use]

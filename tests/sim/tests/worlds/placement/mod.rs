@@ -4,3 +4,4 @@ mod calls;
 mod healing;
 mod moves;
 mod replicas;
+mod traffic;
