@@ -19,6 +19,7 @@ mod archive_times;
 mod client_identity;
 mod client_policy;
 mod etcd_requests;
+mod first_rows;
 mod formats;
 mod fuzz_corpus;
 mod http2_connections;

@@ -88,8 +88,10 @@ pub fn built_in_profile(name: &str) -> Option<&'static str> {
     PROFILE_NAMES.iter().position(|known| *known == name).map(|at| texts[at])
 }
 
-/// The most founders of a cluster, and the most voters of a group.
+/// The most voters of a group, and so the most founders of a cluster without placement.
 pub const CLUSTER_NODES_MAX: usize = 7;
+/// The most members of a cluster, with its learners. A restore with placement can found that many.
+pub const MEMBERS_MAX: usize = 16;
 /// The upper limit of `max_request_bytes`.
 pub const REQUEST_BYTES_MAX: u64 = 10 << 20;
 /// The most shards of a cluster.
@@ -222,8 +224,11 @@ impl Cluster {
             return Err(invalid("--cluster-name", "has to be 1 to 64 bytes long"));
         }
         let nodes = self.peers.len();
-        if !(1..=CLUSTER_NODES_MAX).contains(&nodes) {
-            let reason = format!("names {nodes} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port");
+        if !(1..=MEMBERS_MAX).contains(&nodes) {
+            let reason = format!(
+                "names {nodes} nodes: use 1 to {CLUSTER_NODES_MAX}, as host:port,host:port, or up to \
+                 {MEMBERS_MAX} in a restore with --replicas"
+            );
             return Err(invalid("--peers", reason));
         }
         for (at, peer) in self.peers.iter().enumerate() {

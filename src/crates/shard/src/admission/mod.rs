@@ -741,7 +741,7 @@ mod tests {
 
     #[test]
     fn any_two_sets_of_witnesses_intersect() {
-        for nodes in 2..=7 {
+        for nodes in 2..=16 {
             let (others, needed) = (nodes as usize - 1, others_needed(nodes));
             assert!(2 * needed > others, "{needed} of {others} others");
         }

@@ -14,7 +14,7 @@ use super::placement::{Placement, PlacementRefusal};
 /// The most voters, once all changes are done.
 const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
 /// The most voters and learners.
-const MEMBERS_MAX: usize = 16;
+const MEMBERS_MAX: usize = crate::config::MEMBERS_MAX;
 /// The same with the removed members that keep their links.
 const NODES_MAX: usize = 2 * MEMBERS_MAX;
 /// The limits of a member's texts. With them, the largest catalog fits its format.

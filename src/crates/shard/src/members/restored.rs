@@ -1,4 +1,4 @@
-//! The keyspaces in a backup, and the first catalog of a cluster that is restored with keyspaces.
+//! The keyspaces in a backup, and the first catalog of a cluster that is restored with keyspaces or rows.
 //!
 //! A restore completes the changes that were decided, and drops the others:
 //!
@@ -15,6 +15,7 @@ use distribkv_base::ids::{ClusterId, Revision, ShardId};
 
 use super::catalog::Catalog;
 use super::keyspaces::{Closing, Keyspace, KeyspaceGroup, Keyspaces};
+use super::placement::Placement;
 use crate::config::Cluster;
 
 impl Keyspace {
@@ -113,8 +114,12 @@ impl Catalog {
         settings: &Cluster,
         old: &Keyspaces,
         starts: &BTreeMap<ShardId, Revision>,
+        placement: Option<&Placement>,
     ) -> Self {
-        let founding = Self::founding(cluster, settings);
+        let mut founding = Self::founding(cluster, settings);
+        if let Some(placement) = placement {
+            founding.set_placement(placement.clone());
+        }
         let restored = |keyspace: &Keyspace| {
             let id = keyspace.restored_group()?;
             let request = keyspace.groups().find(|group| group.id() == id)?.request;
@@ -167,7 +172,7 @@ mod tests {
         assert_eq!(old.omissions().count(), 4);
         let starts = old.restored_groups().into_keys().map(|group| (group, Revision(77))).collect();
         let settings = Cluster { peers: vec!["new:1".into()], ..Cluster::default() };
-        let new = Catalog::restored(ClusterId(5), &settings, old, &starts);
+        let new = Catalog::restored(ClusterId(5), &settings, old, &starts, None);
         assert!(new.is_valid() && new.is_activated());
         let found: Vec<_> =
             new.keyspaces().groups().map(|(it, group)| (&*it.name, it.id, group.id)).collect();

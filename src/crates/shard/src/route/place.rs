@@ -23,6 +23,9 @@ use distribkv_state::machine::Kind;
 
 use crate::members::keyspace_number;
 
+/// The most founders of a cluster without placement.
+const FOUNDING_VOTERS_MAX: usize = 7;
+
 /// A core of a node: the source or destination of parcels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
@@ -237,10 +240,11 @@ impl Layout {
         NodeId(shard.0 % self.nodes + 1)
     }
 
-    /// The founders, who vote in every shard until the members change.
+    /// The founders, who vote in every shard until the members change. Only a restore with placement has
+    /// more founders than a group has voters, and its groups begin with a later configuration.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
-        (1..=self.nodes).map(NodeId).collect()
+        (1..=self.nodes).map(NodeId).take(FOUNDING_VOTERS_MAX).collect()
     }
 }
 

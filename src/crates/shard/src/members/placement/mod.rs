@@ -10,6 +10,7 @@
 //! | `plan` | which of those moves may begin now |
 //! | `healing` | the controller's timers for dead members and stalled destinations |
 //! | `moves` | the controller's steps: begin, end and cancel a move |
+//! | `first_rows` | the rows and the configurations with which a restored cluster begins |
 //!
 //! Each shard has a [`Row`]. The *shared groups*, system and etcd keyspaces, have a replica on every member,
 //! and one common row that names their voters. Without placement, each row is derived from the members.
@@ -29,6 +30,7 @@ mod announcement;
 mod changes;
 mod duties;
 mod healing;
+mod first_rows;
 mod leaders;
 mod model;
 mod moves;
@@ -40,6 +42,7 @@ mod tests;
 pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
 pub use changes::{PlacementChange, PlacementRefusal};
 pub use duties::{Duty, Vote};
+pub use first_rows::FirstRows;
 pub use healing::{Overdue, Timers};
 pub use model::{Move, Purpose};
 pub use moves::Observed;
