@@ -414,6 +414,10 @@ planted_bugs! {
         RemotePartOmitted,
         /// A holder that only the controller does not hear is replaced.
         LiveHolderReplaced,
+        /// A restore from directories accepts that a shard is in none.
+        RestoreOmitsShard,
+        /// A restore from directories takes the remains of a replaced holder.
+        OutdatedCopyRestored,
     }
     /// Bugs of the storage engine.
     STORAGE {

@@ -7,6 +7,7 @@
 //! | `older_catalog` | a start with a catalog from before an arrival |
 //! | `probes` | writes without a session, and stale reads, at any node |
 //! | `backups` | backups at any node, and the check of their contents |
+//! | `survivors` | the copies that a restore would take from some of the nodes |
 //! | `row_checks`, `replica_checks` | the invariants of the catalogs, and of each node's replicas |
 //! | `verdicts` | the invariant of dead members |
 //! | `diary` | their changes, for `--trace` |
@@ -21,6 +22,7 @@ mod orders;
 mod probes;
 mod replica_checks;
 mod row_checks;
+mod survivors;
 mod verdicts;
 
 use distribkv_base::ids::NodeId;
@@ -39,6 +41,7 @@ use orders::Orders;
 use probes::Probes;
 use replica_checks::ReplicaChecks;
 use row_checks::RowChecks;
+use survivors::Survivors;
 use verdicts::Verdicts;
 
 const ZONES: [&str; 4] = ["a", "b", "c", "d"];
@@ -56,6 +59,7 @@ pub(crate) struct Placing {
     rows: RowChecks,
     verdicts: Verdicts,
     replicas: ReplicaChecks,
+    survivors: Survivors,
     is_finishing: bool,
 }
 
@@ -99,6 +103,7 @@ impl Placing {
             rows: RowChecks::new(cluster),
             verdicts: Verdicts::default(),
             replicas: ReplicaChecks::new(cluster),
+            survivors: Survivors::new(cluster),
             is_finishing: false,
         }
     }
@@ -116,6 +121,7 @@ impl Placing {
         self.verdicts.check(&self.cluster, &catalog)?;
         let mut events = self.rows.check(&catalog)?;
         events.extend(self.replicas.check(reports, &catalog)?);
+        self.survivors.check(reports, &catalog)?;
         self.backups.step(&catalog, self.is_finishing)?;
         self.orders.step(&catalog, nemesis, self.is_finishing);
         if self.is_finishing || self.orders.awaits_recovery() || nemesis.has_outage() {

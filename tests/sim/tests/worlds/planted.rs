@@ -121,6 +121,8 @@ const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("DeletedReplicaDeniesProposal", 78),
     ("OlderAnnouncementWins", 37),
     ("ZoneIgnored", 1),
+    ("RestoreOmitsShard", 0),
+    ("OutdatedCopyRestored", 0),
     ("RemotePartOmitted", 0),
     ("LiveHolderReplaced", 8),
 ];

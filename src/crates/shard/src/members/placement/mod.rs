@@ -11,6 +11,7 @@
 //! | `healing` | the controller's timers for dead members and stalled destinations |
 //! | `moves` | the controller's steps: begin, end and cancel a move |
 //! | `first_rows` | the rows and the configurations with which a restored cluster begins |
+//! | `copies` | the copy of each group that a restore takes from surviving nodes |
 //!
 //! Each shard has a [`Row`]. The *shared groups*, system and etcd keyspaces, have a replica on every member,
 //! and one common row that names their voters. Without placement, each row is derived from the members.
@@ -28,6 +29,7 @@
 
 mod announcement;
 mod changes;
+mod copies;
 mod duties;
 mod healing;
 mod first_rows;
@@ -41,6 +43,7 @@ mod tests;
 
 pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
 pub use changes::{PlacementChange, PlacementRefusal};
+pub use copies::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
 pub use duties::{Duty, Vote};
 pub use first_rows::FirstRows;
 pub use healing::{Overdue, Timers};
