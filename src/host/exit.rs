@@ -314,7 +314,7 @@ pub fn refused_text(
             let differences = settings.cluster_differences(cluster, refuser);
             let why = if differences.is_empty() {
                 "their settings are the same, so one was restored from a backup: all nodes must be restored \
-                 from that same file, with the same --attempt"
+                 from that same file, with the same --attempt, --peers, --replicas and --zones"
                     .to_owned()
             } else {
                 let differences = differences.join(", ");

@@ -5,7 +5,7 @@
 //! ```text
 //!   backup ─► verify all checksums ─► check the settings ─► create empty lanes
 //!          ─► each shard: rewrite its files, without sessions, with higher numbers ─► manifest ─► log
-//!          ─► the catalog, if the backup lists keyspaces ─► identity, last
+//!          ─► the catalog, if it has keyspaces or rows ─► identity, last
 //! ```
 //!
 //! # Why clients never see numbers go back
@@ -33,6 +33,9 @@
 //! inputs. So a node with the same name and addresses but other data, or none, belongs to another cluster and
 //! is refused.
 //!
+//! With [placement](distribkv_shard::members::placement::FirstRows), a node writes only the shards of its
+//! rows. The rows enter the id too, so nodes that were given other zones refuse each other.
+//!
 //! # Why a crash is safe at any point
 //!
 //! The identity is written after everything else is durable. A node does not start with a directory that has
@@ -40,7 +43,7 @@
 //! removes the directory and restores again.
 //!
 //! Invariants:
-//! - Nothing is written before all checksums of the backup are verified and all its tables are decoded.
+//! - Nothing is written before all checksums of the backup are verified and the needed tables are decoded.
 //! - A restored directory has not voted, and the other nodes must record it like any new one.
 //!
 //! The restore runs on its own executor, in a process that does nothing else.
@@ -71,6 +74,8 @@ use distribkv_state::engine::backup::BackupSummary;
 
 pub use distribkv_archive::source::BackupFile;
 pub use error::RestoreError;
+#[doc(hidden)]
+pub use new_lane::holds;
 pub use new_lane::{AHEAD, ATTEMPTS_MAX, TERMS_AHEAD};
 #[doc(hidden)]
 pub use plan::Plan;

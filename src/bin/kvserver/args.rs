@@ -22,6 +22,7 @@ use distribkv_base::input::duration::{self, Unit};
 use distribkv_base::input::path;
 use distribkv_base::keyspace::is_name;
 use distribkv_shard::config::{Io, LogFormat, Settings};
+use distribkv_shard::members::placement::Replicas;
 use distribkv_shard::route::place::GROUP_NAMES;
 
 /// A node of a distribKV cluster, a strongly consistent, replicated key-value store.
@@ -144,6 +145,13 @@ pub fn missing_equals(all: &[OsString], rest: &[OsString]) -> Option<clap::Error
     Some(command.error(ErrorKind::NoEquals, text))
 }
 
+fn replica_count(text: &str) -> Result<Replicas, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|it| *it != Replicas::All)
+        .ok_or("use 3 or 5. Without this flag, all nodes hold every shard")
+}
+
 /// Rounds down, so that no key ends early.
 fn elapsed_ms(text: &str) -> Result<u64, String> {
     /// A shard's clock covers 136 years, of which a time to live may take 100.
@@ -188,6 +196,17 @@ pub struct RestoreArgs {
     /// shards is refused with exit code 2. Every later start of the nodes needs the new number.
     #[arg(long)]
     pub redistribute: bool,
+    /// Put each native shard on only 3 or 5 of up to 16 nodes; the same on all nodes.
+    ///
+    /// Each node writes only its shards, and its temporary files lack the others. The new cluster is
+    /// finalized at 0.6.0. Without this flag, each of up to 7 nodes holds every shard.
+    #[arg(long, value_name = "N", value_parser = replica_count)]
+    pub replicas: Option<Replicas>,
+    /// With --replicas: the zone of each node, such as a,b,c,a,b,c; the same on all nodes.
+    ///
+    /// The order is that of --peers or --initial-cluster. Start each node with its zone as --zone.
+    #[arg(long, value_name = "ZONES", value_delimiter = ',', requires = "replicas")]
+    pub zones: Vec<String>,
     /// Subtract this time, such as 90m, from the time to live of each native key; the same on all nodes.
     ///
     /// Pass the time since the backup ended or the survivor stopped, so that ended sessions and locks do not
@@ -195,19 +214,24 @@ pub struct RestoreArgs {
     /// remained when it was saved. Leases of the etcd API always start their full time again.
     #[arg(long, value_name = "DURATION", value_parser = elapsed_ms)]
     pub elapsed: Option<u64>,
-    /// The data directory of a stopped node, if a majority of its cluster is lost for good.
+    /// The data directory of a stopped node, if a majority is lost for good. Repeat it for each survivor.
     ///
-    /// The directory is not changed. Restore every node of the new cluster from it or from a copy of it:
-    /// nodes that were restored from different survivors refuse each other. The command prints how far each
-    /// shard reached. Acknowledged writes that the survivor had not received are missing, and writes that
-    /// were never acknowledged may be included. A shard with a damaged log is restored up to its first lost
-    /// entry.
+    /// The directories are only read. Each shard is taken from its newest copy, and the command fails if a
+    /// shard is in none of them. Restore every node of the new cluster from the same directories or copies of
+    /// them, in any order. The command prints how far each shard reached. Acknowledged writes that no
+    /// survivor had received are missing, and writes that were never acknowledged may be included. A shard
+    /// with a damaged log is restored up to its first lost entry.
     ///
     /// The command prints the flags for the other nodes, with `--expect-cluster-id`.
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
     #[arg(conflicts_with_all = ["without_keyspace", "without_native_keys"])]
-    pub from_data_dir: Option<PathBuf>,
+    pub from_data_dir: Vec<PathBuf>,
+    /// With --from-data-dir: also accept the copy of a shard that a former holder has kept.
+    ///
+    /// It lacks all writes after that holder was replaced. The command names the shards that it takes so.
+    #[arg(long, conflicts_with = "from")]
+    pub allow_outdated_shards: bool,
     /// With --from-data-dir: continue without the keys of damaged tables and of lanes without a manifest.
     ///
     /// The command prints which keys are missing. Without this flag, such damage ends it with exit code 17.
@@ -337,7 +361,7 @@ fn segment_id(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Args)]
 pub struct LocalArgs {
-    /// Number of nodes, from 1 to 7, or to 16 with --replicas.
+    /// Number of nodes, from 1 to 7, or to 16 with --replicas, which also adds nodes to an existing cluster.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub nodes: u16,
     /// Number of nodes that hold each shard. The nodes take turns in the zones a, b and c [default: all].

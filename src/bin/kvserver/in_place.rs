@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::directory::{Changes, SourceDirectory};
+use distribkv::host::restore::directory::{Changes, SourceDirectories};
 use distribkv::host::start::directory::{Content, Convertible};
 use distribkv::host::start::setup::Setup;
 use distribkv::host::start::stored::failure;
@@ -15,9 +15,9 @@ use distribkv_log::metadata::etcd_guard::data_dir_of;
 use distribkv_shard::config::Settings;
 use distribkv_shard::route::place::additional_groups;
 
-use crate::restore;
 use crate::restore_history::History;
 use crate::restore_source::read_etcd;
+use crate::{executor, restore};
 
 /// Replaces the content of a locked store by a node of the cluster in `setup`. Blocks.
 pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
@@ -45,6 +45,17 @@ pub fn restore(setup: &Setup, content: &Content) -> Result<(), Exit> {
     Ok(())
 }
 
+/// Refuses a node that `--force-new-cluster` would refuse for a lacking shard. Changes nothing. Blocks.
+pub fn check_shards(setup: &Setup) -> Result<(), Exit> {
+    let (dir, settings) = (setup.settings.data_dir(), setup.settings.clone());
+    executor::run("kv-restore", async move |env| {
+        let checked = SourceDirectories::check_shards(env, &settings, &dir).await;
+        let from = format!("--force-new-cluster in {}", dir.display());
+        // `Exit::Restore` may advise to remove the directory, which here is the source.
+        checked.map_err(|error| Exit::Message { code: error.code(), text: format!("{from}: {error}") })
+    })
+}
+
 fn convert(store: &Path, settings: &Settings, name: &str, check: HashCheck) -> Result<(), Exit> {
     let path = store.join("snap/db");
     let from = format!("etcd database {}", path.display());
@@ -68,14 +79,14 @@ fn force(store: &Path, settings: &Settings, name: &str) -> Result<(), Exit> {
     tracing::warn!("--force-new-cluster: this node leaves its cluster, and continues alone");
     let history = History::of_survivor(store);
     let attempt = history.default_attempt(settings)?;
-    let source = SourceDirectory { path: store.into(), skip_damaged: false };
-    let report = restore::store_survivor(settings, source, attempt, Changes::default())?;
+    let source = SourceDirectories::one(store);
+    let restored = restore::store_survivor(settings, source, attempt, Changes::default())?;
     history.record(settings, attempt);
     // A later conversion has to start above these revisions too. It has no created keyspaces.
     let converted = additional_groups(settings.cluster.shards);
-    let groups = report.groups.iter().filter(|group| converted.contains(&group.shard));
+    let groups = restored.report.groups.iter().filter(|group| converted.contains(&group.shard));
     let revision = groups.map(|group| group.revision.0).max().unwrap_or(0);
     History::of_member(data_dir_of(store), name, revision).record(settings, attempt);
-    restore::print_report(&report, settings);
+    restore::print_report(&restored, settings);
     Ok(())
 }

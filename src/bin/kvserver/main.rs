@@ -21,6 +21,7 @@ mod restore;
 mod restore_expiry;
 mod restore_history;
 mod restore_progress;
+mod restore_rows;
 mod restore_source;
 mod restore_text;
 mod recover;

@@ -1,6 +1,7 @@
 //! `kvserver restore`: creates the data directory of one node from a backup, an archive, a snapshot of etcd
 //! or a survivor, and exits.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -8,12 +9,12 @@ use std::path::Path;
 
 use distribkv::host::cluster_file;
 use distribkv::host::exit::Exit;
-use distribkv::host::restore::directory::{Changes, SourceDirectory, restore_survivor};
+use distribkv::host::restore::directory::{Changes, SourceDirectories, SurvivorReport, restore_survivor};
 use distribkv::host::restore::progress::WorkCounter;
-use distribkv::host::restore::report::DirectoryReport;
+use distribkv::host::restore::report::{DirectoryReport, ShardReport};
 use distribkv::host::restore::{Plan, RestoreError};
 use distribkv::host::start::directory::{Directory, LOCK_FILE, Lock, refuse_etcd, refuse_two_stores};
-use distribkv::host::start::setup::{Origin, Setup};
+use distribkv::host::start::setup::Origin;
 use distribkv_archive::source::spool::SPOOL_FILE;
 use distribkv_archive::source::{Image, Source};
 use distribkv_base::ids::ClusterId;
@@ -23,6 +24,7 @@ use distribkv_log::LANE_DIR_PREFIX;
 use distribkv_log::metadata::etcd_guard;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
+use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::route::place::{GroupKind, system_group};
 
 use crate::args::{NodeArgs, RestoreArgs, setup_of};
@@ -31,8 +33,7 @@ use crate::placement::cores_of;
 use crate::restore_history::History;
 use crate::restore_progress::{start_progress, text_of_work};
 use crate::serve::follow_parent;
-use crate::{executor, inspect, logging, output, restore_expiry, restore_source, restore_text};
-use distribkv_shard::config::CLUSTER_NODES_MAX;
+use crate::{executor, inspect, logging, output, restore_expiry, restore_rows, restore_source, restore_text};
 
 /// Entries that file systems create in the root of a volume: ext4, JFS, quota files, NILFS, and the snapshots
 /// of ZFS and of network storage.
@@ -48,16 +49,17 @@ const FILE_SYSTEM_ENTRIES: [&str; 9] = [
     ".snapshots",
 ];
 
-fn changes_of(args: &RestoreArgs) -> Changes {
+fn changes_of(args: &RestoreArgs, rows: Option<FirstRows>) -> Changes {
     Changes {
         without_ports: args.without_ports,
         redistribute: args.redistribute,
         elapsed_ms: args.elapsed,
+        rows,
         cluster: args.expect_cluster_id.map(ClusterId),
     }
 }
 
-fn check_cluster(changes: Changes, found: ClusterId) -> Result<(), Exit> {
+fn check_cluster(changes: &Changes, found: ClusterId) -> Result<(), Exit> {
     let Some(expected) = changes.cluster.filter(|it| *it != found) else { return Ok(()) };
     Err(Exit::Usage(format!(
         "this node would get the cluster id {found} instead of {expected}. Either its source, settings or \
@@ -68,7 +70,7 @@ fn check_cluster(changes: Changes, found: ClusterId) -> Result<(), Exit> {
 }
 
 pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
-    if args.redistribute && args.from_data_dir.is_some() {
+    if args.redistribute && !args.from_data_dir.is_empty() {
         return Err(Exit::Usage(
             "--redistribute needs a backup or an archive: restore from --from-data-dir without it, with the \
              old --shards. Then start the nodes, run `kvctl backup FILE`, and restore with --from FILE \
@@ -76,38 +78,38 @@ pub fn run(args: &RestoreArgs, node: &NodeArgs) -> Result<(), Exit> {
                 .into(),
         ));
     }
-    let (sources, given) = event::settings_of(node)?;
-    let Setup { settings, contacts, origin, .. } = setup_of(&given)?;
-    // The nodes would serve as separate clusters.
-    let has_too_many = settings.cluster.peers.len() == 1 && contacts.len() >= CLUSTER_NODES_MAX;
-    if origin == Origin::Join || has_too_many {
-        return Err(Exit::Usage(format!(
-            "a restore founds a cluster: name its nodes, at most {CLUSTER_NODES_MAX}, with --peers or \
-             --initial-cluster, and leave out --join"
-        )));
+    let (sources, mut given) = event::settings_of(node)?;
+    // A joiner takes itself for the only founder, so the nodes would serve as separate clusters.
+    if given.origin == Origin::Join {
+        let text = "a restore founds a cluster: name its nodes with --peers or --initial-cluster, and leave \
+                    out --join";
+        return Err(Exit::Usage(text.into()));
     }
+    if given.origin == Origin::Existing {
+        given.origin = Origin::InitialCluster;
+    }
+    let settings = setup_of(&given)?.settings;
+    // With etcd's flags, a used directory replaces the listed nodes. Its refusal is the one to report.
+    let refusal = |text| check_empty(&settings.data_dir()).err().unwrap_or(Exit::Usage(text));
+    let changes = changes_of(args, restore_rows::first_rows(args, &sources, &settings).map_err(refusal)?);
     follow_parent(&sources)?;
     logging::start(&settings)?;
     // All value files of a group are open at once.
     let not_raised = |source| Exit::Io { what: "raising the limit on open files".into(), source };
     process::raise_open_files().map_err(not_raised)?;
-    match (&args.from, &args.from_data_dir) {
-        (Some(from), _) => {
-            let source = restore_source::open(from, &settings, args)?;
-            let restore = || from_source(&settings, &source, args);
-            if args.dry_run { restore() } else { in_empty_directory(&settings.data_dir(), restore) }
-        }
-        (None, Some(path)) => {
-            let source =
-                SourceDirectory { path: Directory::store_in(path, false), skip_damaged: args.skip_damaged };
-            from_directory(settings, source, args)
-        }
-        (None, None) => Err(Exit::Usage("--from or --from-data-dir is required".into())),
-    }
+    let Some(from) = &args.from else { return from_directories(&settings, args, changes) };
+    let source = restore_source::open(from, &settings, args)?;
+    let restore = || from_source(&settings, &source, args, changes);
+    if args.dry_run { restore() } else { in_empty_directory(&settings.data_dir(), restore) }
 }
 
-fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Result<(), Exit> {
-    let (image, chosen) = restore_source::load(source, settings, args)?;
+fn from_source(
+    settings: &Settings,
+    source: &Source,
+    args: &RestoreArgs,
+    changes: Changes,
+) -> Result<(), Exit> {
+    let (image, chosen) = restore_source::load(source, settings, args, changes.rows.as_ref())?;
     let (kind, history) = match (&image, &chosen) {
         (Image::Backup(file, _), None) => ("backup", History::of_backup(file, source.file())),
         (Image::Snapshot(it), None) => {
@@ -118,7 +120,6 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     let (from, dir) = (format!("{kind} {}", source.name()), settings.data_dir());
     let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
     let revision = chosen.as_ref().map(|it| it.revision);
-    let changes = changes_of(args);
     if args.dry_run || chosen.is_some() {
         let details = restore_text::details(&image, args.without_ports);
         for line in details.map_err(|fault| fault.of(source.name()))? {
@@ -132,9 +133,12 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
             output::stderr()
                 .last_line(Event::warn("not_empty", &format!("kvserver restore: warning: {exit}")));
         }
-        let plan =
-            plan(&image, settings, attempt, changes).map_err(|source| Exit::Restore { from, dir, source })?;
-        check_cluster(changes, plan.cluster())?;
+        let plan = plan(&image, settings, attempt, &changes).map_err(|source| Exit::Restore {
+            from,
+            dir,
+            source,
+        })?;
+        check_cluster(&changes, plan.cluster())?;
         let result = restore_text::result(&image, revision, settings, plan.cluster());
         let result = result.replacen("restored", "would be restored", 1);
         let text = format!("kvserver restore: dry run of attempt {attempt}: {result}. Nothing was changed");
@@ -154,12 +158,12 @@ fn from_source(settings: &Settings, source: &Source, args: &RestoreArgs) -> Resu
     Ok(())
 }
 
-/// Plans a restore, and prints its redistribution, its expiring keys and its ports.
+/// Plans a restore, and prints its redistribution, its shards, its expiring keys and its ports.
 fn plan<'a>(
     image: &'a Image,
     settings: &'a Settings,
     attempt: u64,
-    changes: Changes,
+    changes: &Changes,
 ) -> Result<Plan<'a>, RestoreError> {
     let mut plan = Plan::of(image, settings, attempt, changes.redistribute)?;
     if let Some(text) = restore_text::redistribution(image, settings.cluster.shards) {
@@ -171,7 +175,11 @@ fn plan<'a>(
     if let Some(elapsed_ms) = changes.elapsed_ms {
         plan.subtract(elapsed_ms);
     }
-    restore_expiry::print(restore_expiry::count(image)?, changes.elapsed_ms);
+    if let Some(rows) = &changes.rows {
+        plan.spread(rows.clone());
+        restore_rows::print(settings, rows);
+    }
+    restore_expiry::print(restore_expiry::count(image)?, changes);
     print_ports(plan.keyspaces());
     Ok(plan)
 }
@@ -208,9 +216,10 @@ pub fn store_image(
     let (result, cluster) =
         restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
             let (progress, keys) = (start_progress(), restore_text::key_count(&image));
-            let plan = plan(&image, settings, attempt, changes).map_err(failed)?;
-            check_cluster(changes, plan.cluster())?;
-            let on_keys = |stored| progress.show(|| format!("stored {stored} of {keys} keys"));
+            let plan = plan(&image, settings, attempt, &changes).map_err(failed)?;
+            check_cluster(&changes, plan.cluster())?;
+            let total = if changes.rows.is_some() { String::new() } else { format!(" of {keys}") };
+            let on_keys = |stored| progress.show(|| format!("stored {stored}{total} keys"));
             let on_work = |work| progress.show(|| text_of_work(work));
             plan.write(env, cores, &on_keys, &WorkCounter::new(&on_work)).await.map_err(failed)?;
             Ok((restore_text::result(&image, revision, settings, plan.cluster()), plan.cluster()))
@@ -219,53 +228,74 @@ pub fn store_image(
     Ok(cluster)
 }
 
-fn from_directory(settings: Settings, source: SourceDirectory, args: &RestoreArgs) -> Result<(), Exit> {
-    check_outside(&settings.data_dir(), &source.path)?;
-    let from = format!("--from-data-dir {}", source.path.display());
-    let _source_lock = inspect::lock(&source.path).map_err(|exit| match exit {
-        Exit::DirectoryInUse(_) => {
-            let text = format!("{from} is in use by a running node: stop it first. Nothing was restored");
-            Exit::Message { code: exit.code(), text }
-        }
-        other => other,
-    })?;
+fn from_directories(settings: &Settings, args: &RestoreArgs, changes: Changes) -> Result<(), Exit> {
+    let paths: Vec<_> = args.from_data_dir.iter().map(|path| Directory::store_in(path, false)).collect();
+    let _locks = paths.iter().map(|path| lock_source(settings, path)).collect::<Result<Vec<_>, _>>()?;
+    let histories: Vec<_> = paths.iter().map(|path| History::of_survivor(path)).collect();
+    let source = SourceDirectories {
+        paths,
+        skip_damaged: args.skip_damaged,
+        allow_outdated: args.allow_outdated_shards,
+    };
     in_empty_directory(&settings.data_dir(), || {
-        let history = History::of_survivor(&source.path);
-        let attempt = args.attempt.map_or_else(|| history.default_attempt(&settings), Ok)?;
-        let report = store_survivor(&settings, source, attempt, changes_of(args))?;
+        // An earlier restore may have used any one of the directories.
+        let history = History::most_used(&histories).expect("--from or --from-data-dir is required");
+        let attempt = args.attempt.map_or_else(|| history.default_attempt(settings), Ok)?;
+        let restored = store_survivor(settings, source, attempt, changes)?;
         if let Ok(Some((catalog, _))) = cluster_file::stored_members(&settings.data_dir()) {
             print_ports(catalog.keyspaces());
         }
         if settings.cluster.peers.len() > 1 {
-            restore_source::print_flags(None, report.cluster, &settings, args);
+            restore_source::print_flags(None, restored.report.cluster, settings, args);
         }
-        history.finish(&settings, attempt, args.attempt.is_some(), output::stdout());
-        print_report(&report, &settings);
+        history.finish(settings, attempt, args.attempt.is_some(), output::stdout());
+        for other in histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
+            other.record(settings, attempt);
+        }
+        print_report(&restored, settings);
         Ok(())
     })
 }
 
-/// Creates a node from the locked store of a survivor.
+/// Keeps a node from starting in the store of a survivor.
+fn lock_source(settings: &Settings, path: &Path) -> Result<Option<fs::File>, Exit> {
+    check_outside(&settings.data_dir(), path)?;
+    inspect::lock(path).map_err(|exit| match exit {
+        Exit::DirectoryInUse(_) => {
+            let from = format!("--from-data-dir {}", path.display());
+            let text = format!("{from} is in use by a running node: stop it first. Nothing was restored");
+            Exit::Message { code: exit.code(), text }
+        }
+        other => other,
+    })
+}
+
+/// Creates a node from the locked stores of survivors.
 pub fn store_survivor(
     settings: &Settings,
-    source: SourceDirectory,
+    source: SourceDirectories,
     attempt: u64,
     changes: Changes,
-) -> Result<DirectoryReport, Exit> {
-    let from = format!("--from-data-dir {}", source.path.display());
+) -> Result<SurvivorReport, Exit> {
+    let paths: Vec<_> = source.paths.iter().map(|path| path.display().to_string()).collect();
+    let from = format!("--from-data-dir {}", paths.join(", "));
     restore_on_executor(settings.clone(), from, async move |env, settings, cores, failed| {
         let progress = start_progress();
         let on_work = |work| progress.show(|| text_of_work(work));
         let counter = WorkCounter::new(&on_work);
-        let restored = restore_survivor(env, settings, cores, &source, attempt, changes, &counter).await;
-        let (report, expiring) = restored.map_err(failed)?;
-        if let Err(exit) = check_cluster(changes, report.cluster) {
+        let restored =
+            restore_survivor(env, settings, cores, &source, attempt, changes.clone(), &counter).await;
+        let restored = restored.map_err(failed)?;
+        if let Err(exit) = check_cluster(&changes, restored.report.cluster) {
             let path = settings.data_dir();
             remove_lanes(&path).map_err(|source| failed(RestoreError::Write { path, source }))?;
             return Err(exit);
         }
-        restore_expiry::print(expiring, changes.elapsed_ms);
-        Ok(report)
+        if let Some(rows) = &changes.rows {
+            restore_rows::print(settings, rows);
+        }
+        restore_expiry::print(restored.expiring, &changes);
+        Ok(restored)
     })
 }
 
@@ -280,15 +310,20 @@ fn remove_lanes(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-pub fn print_report(report: &DirectoryReport, settings: &Settings) {
+pub fn print_report(SurvivorReport { report, origins, .. }: &SurvivorReport, settings: &Settings) {
     let (node, nodes) = (settings.node.id, settings.cluster.peers.len());
-    let DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups } = report;
+    let DirectoryReport { cluster, old_cluster, damages, shards, groups, .. } = report;
+    let used: Vec<_> = origins.values().collect::<BTreeSet<_>>().iter().map(ToString::to_string).collect();
+    let survivors = format!("{} {}", if used.len() > 1 { "nodes" } else { "node" }, used.join(", "));
+    let line = |it: &ShardReport| {
+        if used.len() > 1 { format!("{it}, from node {}", origins[&it.shard]) } else { it.to_string() }
+    };
     let out = output::stdout();
     for damage in damages {
         out.last_line(Event::warn("damage", &format!("kvserver restore: warning: {damage}")));
     }
     for shard in shards {
-        let (id, text) = (u64::from(shard.shard.0), format!("kvserver restore: {shard}"));
+        let (id, text) = (u64::from(shard.shard.0), format!("kvserver restore: {}", line(shard)));
         out.last_line(Event::info("shard_restored", &text).with("shard", id));
         for loss in &shard.losses {
             let text = format!("kvserver restore: warning: shard {id}: {loss}");
@@ -300,11 +335,11 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
         stored.as_ref().map(|(catalog, _)| catalog.keyspaces().restored_groups()).unwrap_or_default();
     for group in groups {
         let id = u64::from(group.shard.0);
-        let name = match GroupKind::find(group.shard, shards.len() as u32) {
+        let name = match GroupKind::find(group.shard, settings.cluster.shards) {
             Ok(kind) => format!("{kind} group"),
             Err(_) => format!("keyspace {}", created.get(&group.shard).map_or("unknown", |it| &it.name)),
         };
-        let text = format!("kvserver restore: {name}: {group}");
+        let text = format!("kvserver restore: {name}: {}", line(group));
         out.last_line(Event::info("group_restored", &text).with("shard", id));
         for loss in &group.losses {
             let text = format!("kvserver restore: warning: {name}: {loss}");
@@ -312,15 +347,15 @@ pub fn print_report(report: &DirectoryReport, settings: &Settings) {
         }
     }
     let text = format!(
-        "kvserver restore: warning: later acknowledged writes may be missing, if node {survivor} had not \
+        "kvserver restore: warning: later acknowledged writes may be missing, if {survivors} had not \
          received them. Do not start the nodes of the old cluster again"
     );
     out.last_line(Event::warn("writes_may_be_missing", &text));
-    let keyspaces = groups.iter().filter(|group| group.shard != system_group(shards.len() as u32));
+    let keyspaces = groups.iter().filter(|group| group.shard != system_group(settings.cluster.shards));
     let keys: u64 = shards.iter().chain(keyspaces).map(|shard| shard.keys).sum();
     let text = format!(
         "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys, from \
-         node {survivor} of cluster {old_cluster}",
+         {survivors} of cluster {old_cluster}",
         shards.len()
     );
     out.last_line(Event::info("restored", &text));

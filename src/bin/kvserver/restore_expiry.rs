@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
+use distribkv::host::restore::directory::Changes;
 use distribkv_archive::source::backup::Backup;
 use distribkv_archive::source::{BackupFault, Image};
 use distribkv_state::expiring::Expiring;
@@ -24,13 +25,14 @@ pub fn count(image: &Image) -> Result<Expiring, BackupFault> {
 
 fn count_backup(file: &File, backup: &Backup) -> Result<Expiring, BackupFault> {
     let mut all = Expiring::default();
-    for (part, _) in backup.summary.parts.iter().filter(|(part, _)| !backup.omits(part.shard)) {
+    for part in backup.stored_parts().filter(|part| !backup.omits(part.shard)) {
         all += backup.open(file, part.shard)?.expiring();
     }
     Ok(all)
 }
 
-pub fn print(Expiring { keys, leases }: Expiring, elapsed_ms: Option<u64>) {
+pub fn print(Expiring { keys, leases }: Expiring, changes: &Changes) {
+    let elapsed_ms = changes.elapsed_ms;
     if keys > 0 || elapsed_ms.is_some() {
         let effect = match elapsed_ms.map(Duration::from_millis) {
             Some(elapsed) => format!("Each loses {elapsed:?}, and is absent if it has no time left"),
@@ -38,7 +40,9 @@ pub fn print(Expiring { keys, leases }: Expiring, elapsed_ms: Option<u64>) {
                      return. A restore with --elapsed DURATION subtracts the time since then"
                 .into(),
         };
-        let text = format!("kvserver restore: note: {keys} native keys have a time to live. {effect}");
+        // A node may not have read the shards of the others.
+        let bound = if changes.rows.is_some() { "at least " } else { "" };
+        let text = format!("kvserver restore: note: {bound}{keys} native keys have a time to live. {effect}");
         output::stderr().last_line(Event::warn("expiring_keys", &text).with("keys", keys));
     }
     if leases > 0 {

@@ -108,6 +108,14 @@ impl History {
         }
     }
 
+    /// The history with the highest attempt, and then the most restores.
+    pub fn most_used(all: &[Self]) -> Option<&Self> {
+        all.iter().max_by_key(|history| {
+            let (earlier, highest) = history.earlier();
+            (highest, earlier.len())
+        })
+    }
+
     /// The history of a member's restores in place. Nothing tells when the source of this revision was made.
     pub fn of_member(data_dir: &Path, name: &str, revision: u64) -> Self {
         let (source, level) = (stable_hash(name), revision / AHEAD);
@@ -135,7 +143,7 @@ impl History {
         attempt
     }
 
-    /// Records the restore of a start.
+    /// Records a restore, and only logs a failure.
     pub fn record(&self, settings: &Settings, attempt: u64) {
         if let Some(path) = &self.file
             && let Err(error) = self.add(path, settings, attempt)

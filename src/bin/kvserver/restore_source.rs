@@ -11,12 +11,13 @@ use distribkv_archive::source::keys::Snapshot;
 use distribkv_archive::source::{Chosen, Image, NewShards, Options, Source, SourceError};
 use distribkv_base::ids::ClusterId;
 use distribkv_shard::config::Settings;
+use distribkv_shard::members::placement::FirstRows;
 use distribkv_state::etcd_snapshot::{HashCheck, SnapshotError};
 
 use crate::args::RestoreArgs;
 use crate::event::Event;
-use crate::output;
 use crate::restore_progress::start_progress;
+use crate::{output, restore_rows};
 
 pub fn open(from: &Path, settings: &Settings, args: &RestoreArgs) -> Result<Source, Exit> {
     let key = args.key.load().map_err(SourceError::from)?;
@@ -30,6 +31,7 @@ pub fn load(
     source: &Source,
     settings: &Settings,
     args: &RestoreArgs,
+    rows: Option<&FirstRows>,
 ) -> Result<(Image, Option<Chosen>), Exit> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|source| Exit::Io { what: "starting the download".into(), source })?;
@@ -47,7 +49,8 @@ pub fn load(
             note(text.into());
         }
     };
-    let shards = NewShards { count: settings.cluster.shards, may_differ: args.redistribute };
+    let held = restore_rows::held_shards(settings, rows).collect();
+    let shards = &NewShards { count: settings.cluster.shards, may_differ: args.redistribute, held };
     let loaded =
         runtime.block_on(source.cluster(&args.point, &args.omissions, shards, on_point, on_progress));
     // A pending name lookup would delay the exit.
@@ -70,7 +73,10 @@ pub fn print_flags(chosen: Option<&Chosen>, cluster: ClusterId, settings: &Setti
     flags.extend(args.attempt.map(|it| format!("--attempt {it}")));
     flags.extend(args.without_ports.then(|| "--without-ports".into()));
     flags.extend(args.redistribute.then(|| format!("--shards {} --redistribute", settings.cluster.shards)));
+    flags.extend(args.replicas.map(|it| format!("--replicas {it}")));
+    flags.extend((!args.zones.is_empty()).then(|| format!("--zones {}", args.zones.join(","))));
     flags.extend(args.skip_damaged.then(|| "--skip-damaged".into()));
+    flags.extend(args.allow_outdated_shards.then(|| "--allow-outdated-shards".into()));
     flags.extend(args.elapsed.map(|ms| format!("--elapsed {:?}", Duration::from_millis(ms))));
     flags.push(format!("--expect-cluster-id {cluster}"));
     note(format!("note: restore every node with {}, before any of them starts", flags.join(" ")));

@@ -110,6 +110,9 @@ pub fn dry_run(args: &NodeArgs) -> Result<(), Exit> {
         // Without its generated certificate, the node cannot ask.
         match (&plan.step, tls::load(&plan.setup, &directory, Generated::ForPeers)) {
             (Step::Ask(_), Ok(tls)) => ask(&given, &directory, &tls, false),
+            (Step::Restore, _) if directory.node().is_some() => {
+                in_place::check_shards(&plan.setup).map(|()| plan)
+            }
             _ => Ok(plan),
         }
     };

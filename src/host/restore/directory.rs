@@ -1,4 +1,4 @@
-//! Creates the data directory of a node from that of a survivor, when a majority of a cluster is lost.
+//! Creates the data directory of a node from those of survivors, when a majority of a cluster is lost.
 //!
 //! ```text
 //!   survivor ─► scan the logs, verify the tables ─► each shard: table + log ─► new table ─► identity, last
@@ -8,38 +8,40 @@
 //! may have acknowledged any entry that the survivor stored. A shard stops before its first lost entry,
 //! because later entries may depend on it.
 //!
-//! The cluster id is a hash of the settings, the survivor's identity, the attempt, any elapsed time, the list
-//! of keyspaces, and the position and digest of every shard. So only nodes with the same survivor and state
-//! accept each other.
+//! The cluster id is a hash of the settings, the survivors' identities, the attempt, any elapsed time, the
+//! list of keyspaces, and the position and digest of every shard. So only nodes with the same survivors and
+//! state accept each other. With placement, it also covers the rows.
 //!
 //! Invariants:
-//! - The survivor's directory is only read.
-//! - Nothing is written before its logs and tables are verified.
+//! - The survivors' directories are only read.
+//! - Nothing is written before their logs and the chosen tables are verified.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use distribkv_archive::source::backup::mirror_warning;
-use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::ids::{ClusterId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_env::Env;
 use distribkv_log::Identity;
-use distribkv_log::read::read_only::read_features;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspace;
+use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::route::place::additional_groups;
 use distribkv_state::expiring::Expiring;
 use distribkv_state::machine::Kind;
 use distribkv_state::mvcc::Stage;
 
 use super::error::RestoreError;
-use super::new_lane::{AHEAD, OldPosition, TERMS_AHEAD, create_identity, create_lane};
+use super::new_lane::{AHEAD, NewNode, OldPosition, TERMS_AHEAD, create_identity, create_lane};
 use super::progress::WorkCounter;
 use super::replay::Replay;
 use super::report::{DirectoryReport, ShardReport};
-use super::survivor::Survivor;
-use super::survivor_catalog::read_survivor;
-use crate::host::open::{fresh_layout, stable_hash};
+use super::survivor::{Base, ShardSource};
+#[doc(hidden)]
+pub use super::survivor_catalog::SourceDirectories;
+use super::survivor_catalog::Survivors;
+use crate::host::open::stable_hash;
 
 /// The data directory of a stopped node, as the source of a restore.
 #[derive(Clone, Debug)]
@@ -50,15 +52,27 @@ pub struct SourceDirectory {
     pub skip_damaged: bool,
 }
 
+/// The result of [`restore_survivor`].
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct SurvivorReport {
+    pub report: DirectoryReport,
+    /// The node whose copy each group has.
+    pub origins: BTreeMap<ShardId, NodeId>,
+    pub expiring: Expiring,
+}
+
 /// How a new cluster differs from its source.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Changes {
     pub without_ports: bool,
     /// Not for a survivor.
     pub redistribute: bool,
     /// Subtracted from the time to live of each native key.
     pub elapsed_ms: Option<u64>,
+    /// `None`: every node holds every shard.
+    pub rows: Option<FirstRows>,
     /// The id that the new cluster must get.
     pub cluster: Option<ClusterId>,
 }
@@ -76,7 +90,8 @@ pub async fn restore_directory<E: Env>(
     attempt: u64,
 ) -> Result<DirectoryReport, RestoreError> {
     let counter = WorkCounter::new(&drop);
-    Ok(restore_survivor(env, settings, cores, from, attempt, Changes::default(), &counter).await?.0)
+    let from = &SourceDirectories { skip_damaged: from.skip_damaged, ..SourceDirectories::one(&from.path) };
+    Ok(restore_survivor(env, settings, cores, from, attempt, Changes::default(), &counter).await?.report)
 }
 
 /// Like [`restore_directory`], with changes and progress. The id of the cluster is known only when the lanes
@@ -86,25 +101,24 @@ pub async fn restore_survivor<E: Env>(
     env: &E,
     settings: &Settings,
     cores: u32,
-    from: &SourceDirectory,
+    from: &SourceDirectories,
     attempt: u64,
     changes: Changes,
     counter: &WorkCounter<'_>,
-) -> Result<(DirectoryReport, Expiring), RestoreError> {
-    let mut survivor = read_survivor(env, settings, &from.path, from.skip_damaged, counter).await?;
+) -> Result<SurvivorReport, RestoreError> {
+    let mut survivors = from.read(env, settings, counter).await?;
     if changes.without_ports {
-        survivor.keyspaces.remove_ports();
+        survivors.keyspaces.remove_ports();
     }
-    let features =
-        read_features(env, &from.path).await.map_err(|error| RestoreError::Source(error.into()))?;
-    let restores = earlier_restores(&survivor)?;
-    let layout = fresh_layout(settings, cores);
-    let created = survivor.keyspaces.restored_groups();
+    let restores = earlier_restores(&survivors)?;
+    let node = NewNode::new(settings, cores, changes.rows.as_ref())?;
+    let layout = node.layout;
+    let created = survivors.keyspaces.restored_groups();
     let (mut shards, mut starts, mut warnings) = (Vec::new(), BTreeMap::new(), Vec::new());
     let mut expiring = Expiring::default();
     for lane in (0..layout.lanes).map(LaneId) {
         let table_of = async |shard: ShardId, dir: &Path| {
-            let Some(source) = survivor.shards.get(&shard) else { return Ok(None) };
+            let Some(source) = survivors.shards.get(&shard) else { return Ok(None) };
             let keyspace = created.get(&shard).copied();
             let mut replay = Replay::new(env, settings, dir, shard, Kind::of(shard, layout.shards), counter);
             let report = replay.run(source).await?;
@@ -134,19 +148,20 @@ pub async fn restore_survivor<E: Env>(
             expiring += replay.expiring();
             replay.finish(ahead, changes.elapsed_ms.unwrap_or(0)).await.map(Some)
         };
-        create_lane(env, settings, &layout, lane, &survivor.keyspaces, table_of).await?;
+        create_lane(env, &node, lane, &survivors.keyspaces, table_of).await?;
     }
-    survivor.keyspaces.omit(|group| !starts.contains_key(&group));
+    survivors.keyspaces.omit(|group| !starts.contains_key(&group));
     shards.sort_by_key(|report| report.shard);
-    let cluster = cluster_id(settings, &survivor, &shards, attempt, changes.elapsed_ms);
-    let Survivor { identity, keyspaces, mut damages, .. } = survivor;
+    let cluster = cluster_id(settings, &survivors, &shards, attempt, &changes);
+    let Survivors { identities, level, keyspaces, origins, mut damages, .. } = survivors;
     damages.append(&mut warnings);
     if changes.cluster.is_none_or(|expected| expected == cluster) {
-        create_identity(env, settings, cores, cluster, &keyspaces, &starts, features.level).await?;
+        create_identity(env, &node, cluster, &keyspaces, &starts, level).await?;
     }
-    let groups = shards.split_off(layout.shards as usize);
-    let Identity { cluster: old_cluster, node: survivor, .. } = identity;
-    Ok((DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups }, expiring))
+    let groups = shards.split_off(shards.partition_point(|report| report.shard.0 < layout.shards));
+    let Identity { cluster: old_cluster, node: survivor, .. } = identities[0];
+    let report = DirectoryReport { cluster, old_cluster, survivor, damages, shards, groups };
+    Ok(SurvivorReport { report, origins, expiring })
 }
 
 /// The warning if the survivor's replica of a keyspace is ahead of its catalog, or behind it.
@@ -164,9 +179,9 @@ fn warning(keyspace: &Keyspace, report: &ShardReport, is_closed: bool) -> Option
 
 /// How many times earlier restores have moved the numbers of the old cluster ahead. A shard that lost all its
 /// data must start above these too. Fails if an index is too high for another restore.
-fn earlier_restores(survivor: &Survivor) -> Result<u64, RestoreError> {
+fn earlier_restores(survivors: &Survivors) -> Result<u64, RestoreError> {
     let mut restores = 0;
-    for (shard, source) in &survivor.shards {
+    for (shard, source) in &survivors.shards {
         let index = source.base.table().map_or(Index(0), |table| table.index).max(source.log.known_end);
         OldPosition { index, term: Term(0), revision: Revision(0) }.check(*shard)?;
         restores = restores.max(index.0 / AHEAD);
@@ -174,18 +189,42 @@ fn earlier_restores(survivor: &Survivor) -> Result<u64, RestoreError> {
     Ok(restores)
 }
 
+/// What decides the restored state of a shard: its files, their damage, and the usable entries. With
+/// placement, it stands for the digest in the cluster id, because only the holders replay a shard.
+fn input_of(ShardSource { base, log, .. }: &ShardSource) -> String {
+    let flushed = base.table().map_or(Index(0), |table| table.index);
+    let usable = (flushed.0 + 1..).map_while(|index| Some((index, log.term_at(Index(index))?.0)));
+    let mut text = format!(" {flushed}/{:?}/{:?}", log.term_at(flushed).map(|term| term.0), usable.last());
+    if let Base::Files(salvage) = base {
+        text.extend(salvage.files.iter().map(|file| format!("+{}", file.footer_checksum)));
+        text.extend(salvage.damaged.iter().map(|block| format!("-{}@{}", block.table, block.offset)));
+    }
+    text
+}
+
 fn cluster_id(
     settings: &Settings,
-    survivor: &Survivor,
+    survivors: &Survivors,
     shards: &[ShardReport],
     attempt: u64,
-    elapsed_ms: Option<u64>,
+    changes: &Changes,
 ) -> ClusterId {
-    let Identity { cluster, node, directory, .. } = survivor.identity;
-    let origin = settings.cluster.origin();
-    let mut text = format!("{origin} survivor={}/{}/{} attempt={attempt}", cluster.0, node.0, directory.0);
-    text.extend(elapsed_ms.map(|ms| format!(" elapsed_ms={ms}")));
-    text.extend(shards.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)));
-    text += &String::from_utf8_lossy(&survivor.keyspaces.encode());
+    let mut text = settings.cluster.origin();
+    for Identity { cluster, node, directory, .. } in &survivors.identities {
+        text += &format!(" survivor={}/{}/{}", cluster.0, node.0, directory.0);
+    }
+    text += &format!(" attempt={attempt}");
+    text.extend(changes.elapsed_ms.map(|ms| format!(" elapsed_ms={ms}")));
+    let mut on_all_nodes = shards;
+    if let Some(rows) = &changes.rows {
+        let end = ShardId(settings.cluster.shards);
+        text += &rows.origin();
+        text.extend(survivors.shards.range(..end).map(|(_, source)| input_of(source)));
+        on_all_nodes = &shards[shards.partition_point(|report| report.shard < end)..];
+    }
+    text.extend(
+        on_all_nodes.iter().map(|shard| format!(" {}/{}/{}", shard.index.0, shard.term.0, shard.digest)),
+    );
+    text += &String::from_utf8_lossy(&survivors.keyspaces.encode());
     ClusterId(stable_hash(&text))
 }

@@ -5,14 +5,15 @@ use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
-use distribkv_base::ids::{ClusterId, Index, LaneId, Revision, ShardId, Term};
+use distribkv_base::ids::{ClusterId, Index, LaneId, NodeId, Revision, ShardId, Term};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
 use distribkv_env::signal::Signal;
 use distribkv_log::{Append, IdentityStore, Lane, TableRef, TableSet};
-use distribkv_raft::HardState;
-use distribkv_shard::config::Settings;
+use distribkv_raft::{HardState, Membership, ReplicaId, Standing};
+use distribkv_shard::config::{CLUSTER_NODES_MAX, Settings};
+use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::members::{Catalog, Keyspace, Keyspaces};
 use distribkv_shard::route::place::Layout;
 use distribkv_shard::tables::membership_of;
@@ -22,7 +23,7 @@ use distribkv_state::engine::values::ValueTable;
 use distribkv_state::engine::{Frozen, Merge, MergeStep, RestoredAt};
 
 use super::error::RestoreError;
-use crate::host::open::{first_segment_bytes, fresh_identity, lane_config, lane_dir};
+use crate::host::open::{first_segment_bytes, fresh_identity, fresh_layout, lane_config, lane_dir};
 
 /// The highest attempt: the restores since the backup was made, of this backup or another, including this
 /// one.
@@ -42,6 +43,49 @@ const TERM_MAX: u64 = 1 << 61;
 
 /// The bytes of entries that are merged before the output is written.
 const STEP_BYTES: usize = 1 << 20;
+
+/// The node that a restore writes.
+pub(super) struct NewNode<'a> {
+    settings: &'a Settings,
+    pub(super) layout: Layout,
+    /// `None`: every node holds every shard.
+    rows: Option<&'a FirstRows>,
+}
+
+impl<'a> NewNode<'a> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        cores: u32,
+        rows: Option<&'a FirstRows>,
+    ) -> Result<Self, RestoreError> {
+        let nodes = settings.cluster.peers.len();
+        if rows.is_none() && nodes > CLUSTER_NODES_MAX {
+            let text = format!("at most {CLUSTER_NODES_MAX} nodes can hold all shards, not {nodes}");
+            return Err(RestoreError::Read(std::io::Error::other(text)));
+        }
+        Ok(Self { settings, layout: fresh_layout(settings, cores), rows })
+    }
+
+    /// The first record of a group's log. The log begins after the table, in its term and without a vote.
+    fn first_append(&self, shard: ShardId, table: Option<TableRef>) -> Option<Append> {
+        let configuration = self.rows.map(|rows| rows.configuration(shard));
+        let restart = table.map(|named| (named.index, named.term));
+        let (commit, term) = restart.or(configuration.as_ref().map(|it| (Index(0), it.stamp.term)))?;
+        let hard_state = Some(HardState { term, vote: None, commit });
+        // A learner of a created keyspace is not among its founders, and would start as forgetful.
+        let standing = configuration.is_some().then_some(Standing::Whole);
+        let membership =
+            configuration.map(|configuration| Membership { replica: ReplicaId(0), configuration }.into());
+        Some(Append { shard, hard_state, standing, membership, restart, ..Append::default() })
+    }
+}
+
+/// Whether the restored node of these settings has a replica of a group.
+#[doc(hidden)]
+#[must_use]
+pub fn holds(settings: &Settings, rows: Option<&FirstRows>, group: ShardId) -> bool {
+    rows.is_none_or(|rows| rows.holds(group, NodeId(settings.node.id)))
+}
 
 /// The position of a shard in the old cluster.
 #[derive(Clone, Copy)]
@@ -81,19 +125,20 @@ pub(super) fn groups_in(layout: &Layout, lane: LaneId, keyspaces: &Keyspaces) ->
     layout.groups_in(lane).chain(created).collect()
 }
 
-/// Creates a lane. `table_of` writes the files of a shard into the given directory, or none for a group that
-/// starts empty. Everything is durable on return.
+/// Creates a lane with the groups that the node holds. `table_of` writes the files of one into the given
+/// directory, or none if it starts empty. Everything is durable on return.
 pub(super) async fn create_lane<E: Env>(
     env: &E,
-    settings: &Settings,
-    layout: &Layout,
+    node: &NewNode<'_>,
     id: LaneId,
     keyspaces: &Keyspaces,
     mut table_of: impl AsyncFnMut(ShardId, &Path) -> Result<Option<TableSet>, RestoreError>,
 ) -> Result<(), RestoreError> {
+    let NewNode { settings, layout, rows } = node;
     let dir = settings.data_dir().join(lane_dir(id));
     let config = lane_config(settings, layout, id, false, Planted::NONE);
-    let groups = groups_in(layout, id, keyspaces);
+    let mut groups = groups_in(layout, id, keyspaces);
+    groups.retain(|group| holds(settings, *rows, *group));
     let first_bytes = first_segment_bytes(settings, layout, id, !groups.is_empty());
     let (lane, _) = Lane::open_growing(env.clone(), &dir, config, first_bytes).await?;
     let ended = Signal::default();
@@ -104,15 +149,13 @@ pub(super) async fn create_lane<E: Env>(
     });
     for (number, shard) in (1..).zip(groups) {
         let files = table_of(shard, &dir).await.map_err(|error| error.named(shard, keyspaces))?;
-        let Some(files) = files else { continue };
-        let named = files.runs[0];
-        if lane.switch_snapshot(shard, files).await.is_none() {
+        let Some(first) = node.first_append(shard, files.as_ref().map(|it| it.runs[0])) else { continue };
+        if let Some(files) = files
+            && lane.switch_snapshot(shard, files).await.is_none()
+        {
             break;
         }
-        // The log begins after the table, in its term and without a vote.
-        let hard_state = Some(HardState { term: named.term, vote: None, commit: named.index });
-        let restart = Some((named.index, named.term));
-        let appended = lane.append(Append { shard, number, hard_state, restart, ..Append::default() });
+        let appended = lane.append(Append { number, ..first });
         assert!(appended.is_ok() || lane.failed().is_some(), "an idle lane refused an append");
         // The completions are not needed: a failure is reported when the lane is closed.
         drop(lane.completions());
@@ -125,17 +168,17 @@ pub(super) async fn create_lane<E: Env>(
 /// Completes a node whose lanes are durable. `starts` has the new revision of each created keyspace.
 pub(super) async fn create_identity<E: Env>(
     env: &E,
-    settings: &Settings,
-    cores: u32,
+    node: &NewNode<'_>,
     cluster: ClusterId,
     keyspaces: &Keyspaces,
     starts: &BTreeMap<ShardId, Revision>,
     level: Level,
 ) -> Result<(), RestoreError> {
-    let (dir, fresh) = (settings.data_dir(), fresh_identity(settings, cores));
-    let members = keyspaces
-        .are_enabled()
-        .then(|| Catalog::restored(cluster, &settings.cluster, keyspaces, starts).encode());
+    let (settings, placement) = (node.settings, node.rows.map(FirstRows::placement));
+    let (dir, fresh) = (settings.data_dir(), fresh_identity(settings, node.layout.cores));
+    let level = if placement.is_some() { level.max(Level::PLACEMENT) } else { level };
+    let members = (keyspaces.are_enabled() || placement.is_some())
+        .then(|| Catalog::restored(cluster, &settings.cluster, keyspaces, starts, placement).encode());
     IdentityStore::create_copy(env.clone(), &dir, fresh, cluster, members.as_deref(), level).await?;
     Ok(())
 }

@@ -14,6 +14,7 @@ use distribkv_env::Env;
 use distribkv_log::TableSet;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::Keyspaces;
+use distribkv_shard::members::placement::FirstRows;
 use distribkv_shard::route::place::system_group;
 use distribkv_state::auth::Policy;
 use distribkv_state::engine::RestoredAt;
@@ -24,12 +25,12 @@ use distribkv_state::machine::Kind;
 use super::error::RestoreError;
 use super::import::{Import, TERM, policy_entries};
 use super::new_lane::{
-    AHEAD, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, write_run,
+    AHEAD, NewNode, OldPosition, TERMS_AHEAD, copy_values, create_identity, create_lane, holds, write_run,
 };
 use super::progress::WorkCounter;
 use super::redistribute::{Redistributed, Redistribution};
 use super::replay::Replay;
-use crate::host::open::{fresh_layout, snapshots, stable_hash};
+use crate::host::open::{snapshots, stable_hash};
 
 /// A restore whose source fits the settings. Nothing is written yet.
 pub struct Plan<'a> {
@@ -39,6 +40,7 @@ pub struct Plan<'a> {
     elapsed_ms: u64,
     keyspaces: Keyspaces,
     level: Level,
+    rows: Option<FirstRows>,
     /// Any other group starts as in a new cluster.
     groups: BTreeMap<ShardId, (OldPosition, Data<'a>)>,
 }
@@ -93,6 +95,12 @@ impl<'a> Plan<'a> {
         self.cluster = ClusterId(stable_hash(&format!("{} elapsed_ms={elapsed_ms}", self.cluster.0)));
     }
 
+    /// Leaves out the shards that these rows give to other nodes. The cluster gets another id.
+    pub fn spread(&mut self, rows: FirstRows) {
+        self.cluster = ClusterId(stable_hash(&format!("{} rows={}", self.cluster.0, rows.origin())));
+        self.rows = Some(rows);
+    }
+
     #[must_use]
     pub fn keyspaces(&self) -> &Keyspaces {
         &self.keyspaces
@@ -107,6 +115,7 @@ impl<'a> Plan<'a> {
             keyspaces,
             level: Level::UNFINALIZED,
             elapsed_ms: 0,
+            rows: None,
             groups: BTreeMap::new(),
         }
     }
@@ -240,24 +249,24 @@ impl<'a> Plan<'a> {
         on_progress: &dyn Fn(u64),
         counter: &WorkCounter<'_>,
     ) -> Result<(), RestoreError> {
-        let layout = fresh_layout(self.settings, cores);
+        let node = NewNode::new(self.settings, cores, self.rows.as_ref())?;
         let (mut starts, mut stored) = (BTreeMap::new(), 0);
         let mut on_keys = |keys| {
             stored += keys;
             on_progress(stored);
         };
         let redistributed = OnceCell::new();
-        for lane in (0..layout.lanes).map(LaneId) {
+        for lane in (0..node.layout.lanes).map(LaneId) {
             let table_of = async |group: ShardId, dir: &Path| {
                 let Some((old, _)) = self.groups.get(&group) else { return Ok(None) };
-                let at = old.ahead(self.attempt, &layout);
+                let at = old.ahead(self.attempt, &node.layout);
                 starts.insert(group, at.revision);
                 let group = NewGroup { id: group, dir, at };
                 self.write_group(env, group, &redistributed, &mut on_keys, counter).await.map(Some)
             };
-            create_lane(env, self.settings, &layout, lane, &self.keyspaces, table_of).await?;
+            create_lane(env, &node, lane, &self.keyspaces, table_of).await?;
         }
-        create_identity(env, self.settings, cores, self.cluster, &self.keyspaces, &starts, self.level).await
+        create_identity(env, &node, self.cluster, &self.keyspaces, &starts, self.level).await
     }
 
     async fn write_group<E: Env>(
@@ -278,7 +287,7 @@ impl<'a> Plan<'a> {
                     all
                 } else {
                     let all = Redistribution { backup, file, shards, at, elapsed_ms: self.elapsed_ms }
-                        .run(env, &data_dir, on_keys)
+                        .run(env, &data_dir, |shard| holds(self.settings, self.rows.as_ref(), shard), on_keys)
                         .await?;
                     redistributed.get_or_init(|| all)
                 };

@@ -59,15 +59,16 @@ pub(super) struct Redistribution<'a> {
 }
 
 impl Redistribution<'_> {
-    /// Writes all new shards to `dir`. `on_keys` receives the number of keys stored since its last call.
+    /// Writes the held shards to `dir`. `on_keys` receives the number of keys stored since its last call.
     pub(super) async fn run<E: Env>(
         &self,
         env: &E,
         dir: &Path,
+        is_held: impl Fn(ShardId) -> bool,
         on_keys: &mut dyn FnMut(u64),
     ) -> Result<Redistributed, RestoreError> {
         let mut files = BTreeMap::new();
-        for new in passes(self.backup.summary.header.shards, self.shards) {
+        for new in passes(self.backup.summary.header.shards, self.shards, is_held) {
             let pass = Pass::open(self, new)?;
             let mut outputs = Vec::new();
             for (shard, sums) in pass.new.clone().map(ShardId).zip(pass.count(on_keys)?) {
@@ -110,12 +111,16 @@ impl Redistributed {
 }
 
 /// The new shards of each pass. If possible, a pass ends with an old shard, so that no other reads that one.
-fn passes(old_shards: u32, shards: u32) -> Vec<Range<u32>> {
+fn passes(old_shards: u32, shards: u32, is_held: impl Fn(ShardId) -> bool) -> Vec<Range<u32>> {
     let (mut passes, mut first) = (Vec::new(), 0);
     for shard in 0..shards {
+        if !is_held(ShardId(shard)) {
+            first = shard + 1;
+            continue;
+        }
         let last_slot = *slots_of(ShardId(shard), shards).end();
         let ends_old_shard = *slots_of(shard_of(last_slot, old_shards), old_shards).end() == last_slot;
-        if ends_old_shard || shard + 1 - first == PASS_SHARDS_MAX {
+        if ends_old_shard || shard + 1 - first == PASS_SHARDS_MAX || !is_held(ShardId(shard + 1)) {
             passes.push(first..shard + 1);
             first = shard + 1;
         }

@@ -15,7 +15,7 @@ pub struct DirectoryReport {
     pub survivor: NodeId,
     /// The damaged files, with position and kind of the damage. Warnings about keyspaces follow.
     pub damages: Vec<String>,
-    /// All hashed shards, in order.
+    /// The hashed shards that the new node holds, in order.
     pub shards: Vec<ShardReport>,
     /// The additional groups that were used or lost data, and then those of created keyspaces, in order.
     pub groups: Vec<ShardReport>,

@@ -1,4 +1,4 @@
-//! Reads and verifies the data directory of a surviving node, and decides what each shard is restored from.
+//! Reads the data directory of one surviving node, and verifies its copy of a shard.
 //!
 //! | files of the shard | base of the replay |
 //! |---|---|
@@ -13,17 +13,23 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use distribkv_base::ids::{Index, LaneId, ShardId};
+use distribkv_base::ids::{Index, Instance, LaneId, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::Env;
-use distribkv_log::read::read_only::{ReadOnlyLane, ShardLog, is_old_copy};
+use distribkv_log::metadata::instance::InstanceRecord;
+use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
+use distribkv_log::read::read_only::{
+    ReadOnlyLane, ShardLog, is_old_copy, read_features, read_identity, read_members,
+};
 use distribkv_log::{Identity, OpenError, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::Keyspaces;
+use distribkv_shard::members::placement::{CopyRole, ReplicaCopy};
+use distribkv_shard::members::{Catalog, Keyspaces};
 use distribkv_shard::tables::TableReadError;
 use distribkv_state::machine::Kind;
 
@@ -34,12 +40,37 @@ use super::report::Loss;
 use super::salvage::Salvage;
 use crate::host::open::{lane_config, lane_dir, stored_layout};
 
-/// A verified data directory.
+/// The data directory of a stopped node.
 pub(super) struct Survivor {
+    pub(super) dir: PathBuf,
     pub(super) identity: Identity,
-    pub(super) keyspaces: Keyspaces,
-    pub(super) shards: BTreeMap<ShardId, ShardSource>,
+    pub(super) level: Level,
+    /// The file `members`, unless it is absent or damaged.
+    pub(super) catalog: Option<Catalog>,
+    instance: Option<Instance>,
+}
+
+/// The logs of all survivors.
+#[derive(Default)]
+pub(super) struct Scan {
+    pub(super) groups: BTreeMap<ShardId, Vec<FoundCopy>>,
     pub(super) damages: Vec<String>,
+}
+
+/// A copy whose tables are not verified yet.
+pub(super) struct FoundCopy {
+    pub(super) summary: ReplicaCopy,
+    /// The lane, or the damage of its manifest.
+    lane: Result<Rc<ReadOnlyLane>, String>,
+    log: ShardLog,
+}
+
+/// A copy whose tables were read.
+pub(super) struct VerifiedCopy {
+    pub(super) source: ShardSource,
+    pub(super) damage: Option<String>,
+    /// Whether the damage costs keys.
+    pub(super) is_lossy: bool,
 }
 
 /// The usable data of a shard.
@@ -74,91 +105,156 @@ impl Base {
 }
 
 impl Survivor {
-    pub(super) fn new(identity: Identity, keyspaces: Keyspaces) -> Self {
-        Self { identity, keyspaces, shards: BTreeMap::new(), damages: Vec::new() }
+    /// Reads the files outside of the lanes.
+    pub(super) async fn open<E: Env>(env: &E, dir: &Path) -> Result<Self, RestoreError> {
+        let failed = |error: OpenError| RestoreError::Source(error.into());
+        let identity = read_identity(env, dir).await.map_err(failed)?.ok_or(RestoreError::NoIdentity)?;
+        let level = read_features(env, dir).await.map_err(failed)?.level;
+        let mut catalog = None;
+        if identity.has_members() {
+            match read_members(env, dir).await {
+                Ok(payload) => catalog = Catalog::decode(&payload),
+                Err(OpenError::Damaged(_)) => {}
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        let instance = read_instance(env, dir, &identity).await;
+        Ok(Self { dir: dir.into(), identity, level, catalog, instance })
     }
 
-    /// Scans all logs, and verifies the tables of all groups that are restored.
-    pub(super) async fn read<E: Env>(
-        mut self,
+    /// Whether nothing tells the clusters apart. Two that were founded with the same settings have one id.
+    pub(super) fn is_same_cluster(&self, other: &Self) -> bool {
+        self.identity.cluster == other.identity.cluster
+            && self.instance.zip(other.instance).is_none_or(|(a, b)| a.id == b.id)
+            && self.catalog.as_ref().zip(other.catalog.as_ref()).is_none_or(|(a, b)| a.is_same_cluster(b))
+    }
+
+    /// Scans all logs, and adds a copy of each group that is restored.
+    pub(super) async fn scan<E: Env>(
+        &self,
         env: &E,
         settings: &Settings,
-        dir: &Path,
-        skip_damaged: bool,
-        counter: &WorkCounter<'_>,
-    ) -> Result<Self, RestoreError> {
-        let identity = &self.identity;
+        keyspaces: &Keyspaces,
+        scan: &mut Scan,
+    ) -> Result<(), RestoreError> {
+        let Self { dir, identity, .. } = self;
         if identity.shards != settings.cluster.shards {
             return Err(RestoreError::Shards { backup: identity.shards, settings: settings.cluster.shards });
         }
         let layout = stored_layout(identity, 1);
-        if is_old_copy(env, dir, &self.identity).await {
-            self.damages.push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
+        if is_old_copy(env, dir, identity).await {
+            scan.damages.push(format!("{} was refused as an old copy: a newer one exists", dir.display()));
         }
-        if !self.identity.entitled {
-            self.damages.push(format!("{} never joined its cluster, and received no writes", dir.display()));
+        if !identity.entitled {
+            scan.damages.push(format!("{} never joined its cluster, and received no writes", dir.display()));
         }
         for id in (0..layout.lanes).map(LaneId) {
-            let has_groups = self.identity.has_additional_groups();
-            let mut shards = groups_in(&layout, id, &self.keyspaces);
-            shards.retain(|shard| has_groups || shard.0 < layout.shards);
+            let mut groups = groups_in(&layout, id, keyspaces);
+            groups.retain(|group| identity.has_additional_groups() || group.0 < layout.shards);
             let config = lane_config(settings, &layout, id, true, Planted::NONE);
-            match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &shards).await {
-                Ok((lane, logs)) => self.add_lane(env, Rc::new(lane), logs, skip_damaged, counter).await?,
-                Err(OpenError::Damaged(damage)) if skip_damaged || shards.is_empty() => {
-                    self.damages.push(damage.to_string());
-                    let lost = || ShardSource { losses: vec![Loss::Lane], ..ShardSource::default() };
-                    self.shards.extend(shards.iter().map(|shard| (*shard, lost())));
-                }
-                Err(OpenError::Damaged(damage)) => return Err(RestoreError::Damaged(damage.to_string())),
-                Err(error) => return Err(RestoreError::Source(error.into())),
+            let (lane, mut logs) =
+                match ReadOnlyLane::open(env, dir.join(lane_dir(id)), config, &groups).await {
+                    Ok((lane, logs)) => {
+                        scan.damages.extend(lane.damages.iter().map(ToString::to_string));
+                        (Ok(Rc::new(lane)), logs)
+                    }
+                    Err(OpenError::Damaged(damage)) => {
+                        scan.damages.push(damage.to_string());
+                        (Err(damage.to_string()), BTreeMap::new())
+                    }
+                    Err(error) => return Err(RestoreError::Source(error.into())),
+                };
+            for group in groups {
+                let log = logs.remove(&group).unwrap_or_default();
+                let summary = self.summary(group, lane.as_deref().ok(), &log, keyspaces);
+                scan.groups.entry(group).or_default().push(FoundCopy { summary, lane: lane.clone(), log });
             }
-        }
-        Ok(self)
-    }
-
-    async fn add_lane<E: Env>(
-        &mut self,
-        env: &E,
-        lane: Rc<ReadOnlyLane>,
-        logs: BTreeMap<ShardId, ShardLog>,
-        skip_damaged: bool,
-        counter: &WorkCounter<'_>,
-    ) -> Result<(), RestoreError> {
-        self.damages.extend(lane.damages.iter().map(ToString::to_string));
-        for (shard, log) in logs {
-            let mut source = ShardSource { lane: Some(Rc::clone(&lane)), log, ..ShardSource::default() };
-            let kind = Kind::of(shard, self.identity.shards);
-            if let Some(named) = lane.manifest.tables.get(&shard)
-                && let Err(damage) = source.check_tables(env, &lane, kind, shard, counter).await
-            {
-                if let TableReadError::Io { source, .. } = &damage
-                    && source.kind() == ErrorKind::PermissionDenied
-                {
-                    return Err(RestoreError::Read(std::io::Error::other(damage.to_string())));
-                }
-                let log = &source.log;
-                if log.term_at(Index(1)).is_some() && log.term_at(named.index) == Some(named.term) {
-                    (source.base, source.losses) = (Base::Empty, Vec::new());
-                } else if !skip_damaged {
-                    return Err(RestoreError::Damaged(damage.to_string()).named(shard, &self.keyspaces));
-                }
-                self.damages.push(damage.to_string());
-            }
-            // In a recovered directory, a replica without a standing has not reached its peers yet.
-            let is_forgetful = |standing| matches!(standing, Standing::Forgetful { .. });
-            let is_learner = source.log.is_learner_on(self.identity.node);
-            let began_empty = match self.keyspaces.groups().find(|(_, group)| group.id() == shard) {
-                Some((_, group)) => !group.is_founded_in(&self.identity),
-                None if lane.marks.revision_of(shard) > 0 => true,
-                None => self.identity.is_recovered() || self.identity.node.0 > self.identity.nodes,
-            };
-            if is_learner || source.log.standing.map_or(began_empty, is_forgetful) {
-                source.losses.push(Loss::UnknownEnd);
-            }
-            self.shards.insert(shard, source);
         }
         Ok(())
+    }
+
+    fn summary(
+        &self,
+        group: ShardId,
+        lane: Option<&ReadOnlyLane>,
+        log: &ShardLog,
+        keyspaces: &Keyspaces,
+    ) -> ReplicaCopy {
+        let (node, mark) = (self.identity.node, lane.map(|lane| lane.marks.revision_of(group)));
+        // In a recovered directory, a replica without a standing has not reached its peers yet.
+        let began_empty = match keyspaces.groups().find(|(_, created)| created.id() == group) {
+            Some((_, created)) => !created.is_founded_in(&self.identity),
+            None => mark != Some(0) || self.identity.is_recovered() || node.0 > self.identity.nodes,
+        };
+        let is_forgetful = log.standing.map_or(began_empty, |it| matches!(it, Standing::Forgetful { .. }));
+        let role = if is_forgetful || lane.is_none() {
+            CopyRole::Forgetful
+        } else if log.is_learner_on(node) {
+            CopyRole::NonVoter
+        } else {
+            CopyRole::Voter
+        };
+        let end = replay_end(lane.and_then(|lane| lane.manifest.tables.get(&group)), log);
+        ReplicaCopy { node, mark, role, is_lane_damaged: lane.is_none_or(|it| !it.damages.is_empty()), end }
+    }
+}
+
+/// `None`: the node had not learned the instance, or has lost the file.
+async fn read_instance<E: Env>(env: &E, dir: &Path, identity: &Identity) -> Option<Instance> {
+    let (_, payload, _) =
+        TwoCopyFile::open(env.clone(), dir, TwoCopyKind::Instance, Copies::Both).await.ok()?;
+    let record = InstanceRecord::decode(&payload?);
+    record.filter(|it| it.belongs_to(identity.directory, identity.cluster))?.state.known()
+}
+
+/// The last entry that follows the table without a gap.
+fn replay_end(table: Option<&TableRef>, log: &ShardLog) -> (Term, Index) {
+    let (mut term, mut index) = table.map(|it| (it.term, it.index)).unwrap_or_default();
+    // A crash during the installation of a leader's table leaves the log that the table replaces.
+    if log.term_at(index).is_none_or(|logged| logged == term) {
+        while index < log.known_end
+            && let Some(next) = log.term_at(index.next())
+        {
+            (term, index) = (next, index.next());
+        }
+    }
+    (term, index)
+}
+
+impl FoundCopy {
+    /// Reads all blocks of the tables.
+    pub(super) async fn verify<E: Env>(
+        &self,
+        env: &E,
+        kind: Kind,
+        shard: ShardId,
+        counter: &WorkCounter<'_>,
+    ) -> Result<VerifiedCopy, RestoreError> {
+        let log = &self.log;
+        let mut source =
+            ShardSource { lane: self.lane.clone().ok(), log: log.clone(), ..ShardSource::default() };
+        let lane = match &self.lane {
+            Ok(lane) => lane,
+            Err(damage) => {
+                source.losses.push(Loss::Lane);
+                return Ok(VerifiedCopy { source, damage: Some(damage.clone()), is_lossy: true });
+            }
+        };
+        if let Some(named) = lane.manifest.tables.get(&shard)
+            && let Err(damage) = source.check_tables(env, lane, kind, shard, counter).await
+        {
+            if let TableReadError::Io { source, .. } = &damage
+                && source.kind() == ErrorKind::PermissionDenied
+            {
+                return Err(RestoreError::Read(std::io::Error::other(damage.to_string())));
+            }
+            let is_in_log = log.term_at(Index(1)).is_some() && log.term_at(named.index) == Some(named.term);
+            if is_in_log {
+                (source.base, source.losses) = (Base::Empty, Vec::new());
+            }
+            return Ok(VerifiedCopy { source, damage: Some(damage.to_string()), is_lossy: !is_in_log });
+        }
+        Ok(VerifiedCopy { source, damage: None, is_lossy: false })
     }
 }
 

@@ -1,82 +1,203 @@
-//! Finds the keyspaces and the shards of a survivor.
+//! Combines the directories of survivors into the source of a restore.
 //!
-//! Its catalog is in the file `members` and in the system group, and either may be behind the other. The
-//! newer one decides. Otherwise a deleted keyspace could return without its users, or a replaced one with its
-//! old keys.
+//! Each has a catalog in the file `members` and in the system group, and any may be behind the others. The
+//! newest one decides. Otherwise a deleted keyspace could return without its users, a replaced one with its
+//! old keys, or a shard from a former holder.
+//!
+//! Invariant: the result depends neither on the order of the directories, nor on their paths.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
+use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_base::level::Level;
+use distribkv_base::planted::Planted;
 use distribkv_env::Env;
-use distribkv_log::OpenError;
+use distribkv_log::Identity;
 use distribkv_log::metadata::identity::FORMAT_WITH_KEYSPACES;
-use distribkv_log::read::read_only::{read_identity, read_members};
 use distribkv_shard::config::Settings;
-use distribkv_shard::members::Catalog;
+use distribkv_shard::members::placement::CopyRules;
+use distribkv_shard::members::{Catalog, Keyspaces};
 use distribkv_shard::route::place::system_group;
 use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
 use super::progress::WorkCounter;
 use super::replay::Replay;
-use super::survivor::Survivor;
-use super::survivor_shards::check_shards;
+use super::survivor::{Scan, ShardSource, Survivor};
+use super::survivor_shards::{Candidates, rank, refusal};
 
-/// Reads a survivor with the keyspaces of its newest catalog. Fails if it lacks a shard.
-pub(super) async fn read_survivor<E: Env>(
-    env: &E,
-    settings: &Settings,
-    dir: &Path,
-    skip_damaged: bool,
-    counter: &WorkCounter<'_>,
-) -> Result<Survivor, RestoreError> {
-    let identity = read_identity(env, dir).await.map_err(|error| RestoreError::Source(error.into()))?;
-    let identity = identity.ok_or(RestoreError::NoIdentity)?;
-    let stored = if identity.has_members() { stored_catalog(env, dir).await? } else { None };
-    let mut damages = Vec::new();
-    if stored.is_none() && identity.format >= FORMAT_WITH_KEYSPACES {
-        let text = "neither members-a nor members-b can be read, so keyspaces may be missing".to_owned();
-        if !skip_damaged {
+/// The data directories of stopped nodes of one cluster.
+#[derive(Clone, Debug)]
+pub struct SourceDirectories {
+    pub paths: Vec<PathBuf>,
+    /// Whether to continue without the keys of damaged tables and of lanes without a manifest.
+    pub skip_damaged: bool,
+    /// Whether the copy of a shard's former holder may be used.
+    pub allow_outdated: bool,
+}
+
+/// The verified copies that a restore takes.
+pub(super) struct Survivors {
+    /// By ascending node. Never empty.
+    pub(super) identities: Vec<Identity>,
+    pub(super) level: Level,
+    pub(super) keyspaces: Keyspaces,
+    pub(super) shards: BTreeMap<ShardId, ShardSource>,
+    /// The node whose copy each group has.
+    pub(super) origins: BTreeMap<ShardId, NodeId>,
+    pub(super) damages: Vec<String>,
+}
+
+impl SourceDirectories {
+    /// One directory, from which no loss is accepted.
+    #[must_use]
+    pub fn one(path: &Path) -> Self {
+        Self { paths: vec![path.into()], skip_damaged: false, allow_outdated: false }
+    }
+
+    /// Fails if a restore from one directory would lack a shard. Writes nothing, and verifies only the tables
+    /// of the system group.
+    pub async fn check_shards<E: Env>(env: &E, settings: &Settings, dir: &Path) -> Result<(), RestoreError> {
+        // Only a full memtable or skipped damage lets a replay write.
+        let (mut settings, from) = (settings.clone(), Self::one(dir));
+        (settings.node.snapshot_bytes_max, settings.node.data_dir) = (u64::MAX, Some(dir.into()));
+        let all = from.open(env).await?;
+        let (scan, catalog) = from.scan(env, &settings, &all, &WorkCounter::new(&drop)).await?;
+        rank(&scan, from.rules(&settings, catalog.as_ref())).map(drop)
+    }
+
+    /// Chooses and verifies a copy of each group. Fails if a shard has none.
+    pub(super) async fn read<E: Env>(
+        &self,
+        env: &E,
+        settings: &Settings,
+        counter: &WorkCounter<'_>,
+    ) -> Result<Survivors, RestoreError> {
+        let all = self.open(env).await?;
+        let (scan, catalog) = self.scan(env, settings, &all, counter).await?;
+        let keyspaces = keyspaces_of(catalog.as_ref());
+        let (mut shards, mut origins, mut damages) = (BTreeMap::new(), BTreeMap::new(), scan.damages.clone());
+        for (group, candidates) in rank(&scan, self.rules(settings, catalog.as_ref()))? {
+            let taken = candidates.take(env, counter, &mut damages).await;
+            let (node, source) = taken.map_err(|error| error.named(group, &keyspaces))?;
+            origins.insert(group, node);
+            shards.insert(group, source);
+        }
+        damages.extend(keyspaces.omissions());
+        let level = all.iter().map(|it| it.level).fold(Level::UNFINALIZED, Level::max);
+        let identities = all.into_iter().map(|it| it.identity).collect();
+        Ok(Survivors { identities, level, keyspaces, shards, origins, damages })
+    }
+
+    async fn open<E: Env>(&self, env: &E) -> Result<Vec<Survivor>, RestoreError> {
+        assert!(!self.paths.is_empty(), "a restore needs a directory");
+        let mut all: Vec<Survivor> = Vec::new();
+        let key = |it: &Survivor| (it.identity.node, it.identity.directory.0);
+        for path in &self.paths {
+            let new = match Survivor::open(env, path).await {
+                Err(error @ RestoreError::NoIdentity) if self.paths.len() > 1 => {
+                    return Err(refusal(format!("{}: {error}", path.display())));
+                }
+                opened => opened?,
+            };
+            for old in &all {
+                let both = format!("{} and {}", old.dir.display(), path.display());
+                if !old.is_same_cluster(&new) {
+                    return Err(refusal(format!("{both} belong to different clusters")));
+                }
+                if key(old) == key(&new) {
+                    let node = new.identity.node;
+                    return Err(refusal(format!(
+                        "{both} are both the directory of node {node}: pass the newer one"
+                    )));
+                }
+            }
+            all.push(new);
+        }
+        all.sort_by_key(key);
+        Ok(all)
+    }
+
+    /// Finds the newest catalog, and scans the logs of its groups.
+    async fn scan<E: Env>(
+        &self,
+        env: &E,
+        settings: &Settings,
+        all: &[Survivor],
+        counter: &WorkCounter<'_>,
+    ) -> Result<(Scan, Option<Catalog>), RestoreError> {
+        let scan_with = async |keyspaces: &Keyspaces| {
+            let mut scan = Scan::default();
+            for survivor in all {
+                survivor.scan(env, settings, keyspaces, &mut scan).await?;
+            }
+            Ok::<_, RestoreError>(scan)
+        };
+        let stored = newest(all.iter().filter_map(|it| it.catalog.as_ref()));
+        let mut scan = scan_with(&keyspaces_of(stored)).await?;
+        let group = system_group(settings.cluster.shards);
+        let mut logged = None;
+        if let Some(system) = Candidates::of(&scan, group, self.rules(settings, stored)) {
+            let (_, source) = system.take(env, counter, &mut Vec::new()).await?;
+            logged = logged_catalog(env, settings, &all[0].identity, &source, counter).await?;
+        }
+        let catalog = newest(stored.into_iter().chain(&logged));
+        if keyspaces_of(catalog) != keyspaces_of(stored) {
+            scan = scan_with(&keyspaces_of(catalog)).await?;
+        }
+        // Without a catalog, a shard of other nodes may look like an empty one.
+        let mut shards = scan.groups.range(..ShardId(settings.cluster.shards));
+        let has_empty = shards.any(|(_, copies)| copies.iter().all(|it| it.summary.end.1 == Index(0)));
+        if catalog.is_none() && has_empty && all.iter().any(|it| it.identity.has_members()) {
+            self.accept_lost_catalog("shards and keyspaces", &mut scan)?;
+        } else if stored.is_none() && all.iter().any(|it| it.identity.format >= FORMAT_WITH_KEYSPACES) {
+            self.accept_lost_catalog("keyspaces", &mut scan)?;
+        }
+        Ok((scan, catalog.cloned()))
+    }
+
+    fn accept_lost_catalog(&self, missing: &str, scan: &mut Scan) -> Result<(), RestoreError> {
+        let text = format!("neither members-a nor members-b can be read, so {missing} may be missing");
+        if !self.skip_damaged {
             return Err(RestoreError::Damaged(text));
         }
-        damages.push(text);
+        scan.damages.push(text);
+        Ok(())
     }
-    let read = async |catalog: Option<&Catalog>| {
-        let keyspaces = catalog.map(|it| it.keyspaces().clone()).unwrap_or_default();
-        Survivor::new(identity.clone(), keyspaces).read(env, settings, dir, skip_damaged, counter).await
-    };
-    let mut survivor = read(stored.as_ref()).await?;
-    let logged = logged_catalog(env, settings, &survivor, counter).await?;
-    let newer = logged.filter(|logged| stored.as_ref().is_none_or(|stored| stored.is_replaced_by(logged)));
-    check_shards(&survivor, newer.as_ref().or(stored.as_ref()), skip_damaged)?;
-    if let Some(newer) = newer.filter(|newer| *newer.keyspaces() != survivor.keyspaces) {
-        survivor = read(Some(&newer)).await?;
-    }
-    survivor.damages.extend(damages.into_iter().chain(survivor.keyspaces.omissions()));
-    Ok(survivor)
-}
 
-/// `None`: the file is damaged.
-async fn stored_catalog<E: Env>(env: &E, dir: &Path) -> Result<Option<Catalog>, RestoreError> {
-    match read_members(env, dir).await {
-        Ok(payload) => Ok(Catalog::decode(&payload)),
-        Err(OpenError::Damaged(_)) => Ok(None),
-        Err(error) => Err(RestoreError::Source(error.into())),
+    fn rules<'a>(&self, settings: &Settings, catalog: Option<&'a Catalog>) -> CopyRules<'a> {
+        CopyRules {
+            catalog,
+            shards: settings.cluster.shards,
+            allows_outdated: self.allow_outdated,
+            allows_damaged: self.skip_damaged,
+            planted: Planted::NONE,
+        }
     }
 }
 
-/// The catalog in the system group, after all its entries.
+fn newest<'a>(catalogs: impl Iterator<Item = &'a Catalog>) -> Option<&'a Catalog> {
+    catalogs.reduce(|old, new| if old.is_replaced_by(new) { new } else { old })
+}
+
+fn keyspaces_of(catalog: Option<&Catalog>) -> Keyspaces {
+    catalog.map(|it| it.keyspaces().clone()).unwrap_or_default()
+}
+
+/// The catalog in a copy of the system group, after all its entries.
 async fn logged_catalog<E: Env>(
     env: &E,
     settings: &Settings,
-    survivor: &Survivor,
+    identity: &Identity,
+    source: &ShardSource,
     counter: &WorkCounter<'_>,
 ) -> Result<Option<Catalog>, RestoreError> {
-    let (group, dir) = (system_group(survivor.identity.shards), settings.data_dir());
-    let Some(source) = survivor.shards.get(&group) else { return Ok(None) };
+    let dir = settings.data_dir();
     env.create_dir(&dir).await.map_err(|source| RestoreError::Write { path: dir.clone(), source })?;
-    let mut replay = Replay::new(env, settings, &dir, group, Kind::Kv, counter);
+    let mut replay = Replay::new(env, settings, &dir, system_group(identity.shards), Kind::Kv, counter);
     replay.run(source).await?;
-    let value = replay.get(Catalog::key(survivor.identity.cluster).into()).await?;
+    let value = replay.get(Catalog::key(identity.cluster).into()).await?;
     replay.remove_intermediate().await?;
     Ok(value.as_deref().and_then(Catalog::decode))
 }

@@ -1,81 +1,152 @@
-//! Refuses a survivor that lacks a shard. With placement, a node that was never damaged may have an empty or
-//! outdated copy, which would otherwise be restored as if it were the shard.
-//!
-//! A copy counts if the newest catalog wants it, its mark names the same arrival, and it has a vote.
+//! Applies [`CopyRules`] to the survivors: takes an intact copy of each group, or explains what is lacking.
 
 use std::collections::BTreeMap;
 
 use distribkv_base::ids::{NodeId, ShardId};
-use distribkv_shard::members::Catalog;
+use distribkv_env::Env;
+use distribkv_shard::members::placement::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
+use distribkv_shard::route::place::GroupKind;
+use distribkv_state::machine::Kind;
 
 use super::error::RestoreError;
+use super::progress::WorkCounter;
 use super::report::Loss;
-use super::survivor::{ShardSource, Survivor};
+use super::survivor::{FoundCopy, Scan, ShardSource, VerifiedCopy};
 
-/// Why a copy does not count.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Lack {
-    NotHeld,
-    Leaving,
-    Incomplete,
-    Damaged,
-    Unknown,
+/// The copies of one group.
+pub(super) struct Candidates<'a> {
+    group: ShardId,
+    rules: CopyRules<'a>,
+    copies: &'a [FoundCopy],
+    /// The positions of the allowed ones, newest first. Never empty.
+    ranked: Vec<usize>,
 }
 
-impl Lack {
-    fn text(self) -> &'static str {
-        match self {
-            Self::NotHeld => "held by other nodes",
-            Self::Leaving => "moving to another node",
-            Self::Incomplete => "not completely copied",
-            Self::Damaged => "the log is damaged; --skip-damaged accepts the loss",
-            Self::Unknown => "moved, and the list of holders is lost or outdated",
-        }
-    }
+pub(super) fn refusal(text: String) -> RestoreError {
+    RestoreError::Read(std::io::Error::other(text))
 }
 
-/// `catalog` is the newest one of the survivor, if any can be read.
-pub(super) fn check_shards(
-    survivor: &Survivor,
-    catalog: Option<&Catalog>,
-    skip_damaged: bool,
-) -> Result<(), RestoreError> {
-    let mut lacking: BTreeMap<Lack, Vec<String>> = BTreeMap::new();
-    for (&shard, source) in survivor.shards.range(..ShardId(survivor.identity.shards)) {
-        match lack_of(shard, source, survivor.identity.node, catalog) {
-            None => {}
-            Some(Lack::Damaged) if skip_damaged => {}
-            Some(lack) => lacking.entry(lack).or_default().push(shard.to_string()),
-        }
-    }
+/// The candidates of all groups. The error names each group that has none.
+pub(super) fn rank<'a>(
+    scan: &'a Scan,
+    rules: CopyRules<'a>,
+) -> Result<BTreeMap<ShardId, Candidates<'a>>, RestoreError> {
+    let CopyChoice { ranked, lacking } = choose(scan, rules);
     if lacking.is_empty() {
-        return Ok(());
+        let candidates =
+            |(group, ranked)| (group, Candidates { group, rules, copies: &scan.groups[&group], ranked });
+        return Ok(ranked.into_iter().map(candidates).collect());
     }
-    let describe = |(lack, shards): (Lack, Vec<String>)| {
-        let noun = if shards.len() == 1 { "shard" } else { "shards" };
-        format!("{noun} {} ({})", shards.join(", "), lack.text())
-    };
-    let list = lacking.into_iter().map(describe).collect::<Vec<_>>().join(" and ");
-    let text = format!("it lacks {list}. Use a node that holds all shards, a backup or an archive");
-    Err(RestoreError::Read(std::io::Error::other(text)))
+    let mut parts = Vec::new();
+    for (lack, groups) in &lacking {
+        let reason = match lack {
+            Lack::NotHeld => "held by other nodes",
+            Lack::Incomplete => "not completely copied",
+            Lack::Damaged => "the log is damaged or incomplete",
+            Lack::Outdated => {
+                "only a former holder's copy, which `kvserver restore --allow-outdated-shards` accepts"
+            }
+        };
+        let (shards, shared) = groups.split_at(groups.partition_point(|group| group.0 < rules.shards));
+        let mut names: Vec<_> = shards.iter().map(ToString::to_string).collect();
+        if let Some(first) = names.first_mut() {
+            first.insert_str(0, if shards.len() == 1 { "shard " } else { "shards " });
+        }
+        names.extend(shared.iter().map(|group| name_of(*group, rules)));
+        parts.push(format!("{} ({reason})", names.join(", ")));
+    }
+    let text = format!("it lacks {}", parts.join(" and "));
+    if lacking.keys().eq([&Lack::Damaged]) {
+        return Err(RestoreError::Damaged(text));
+    }
+    Err(refusal(format!(
+        "{text}. Run `kvserver restore` with one --from-data-dir for each surviving node, or use a backup or \
+         an archive"
+    )))
 }
 
-fn lack_of(shard: ShardId, source: &ShardSource, node: NodeId, catalog: Option<&Catalog>) -> Option<Lack> {
-    let mark = source.lane.as_ref().map(|lane| lane.marks.revision_of(shard));
-    let Some(catalog) = catalog.filter(|it| it.placement().is_some()) else {
-        return mark.is_some_and(|revision| revision > 0).then_some(Lack::Unknown);
-    };
-    let row = catalog.row(shard);
-    let Some(holder) = row.holder(node) else { return Some(Lack::NotHeld) };
-    if !row.wants(node) {
-        return Some(Lack::Leaving);
+fn choose(scan: &Scan, rules: CopyRules<'_>) -> CopyChoice {
+    let summaries = |copies: &[FoundCopy]| copies.iter().map(|it| it.summary).collect();
+    rules.choose(&scan.groups.iter().map(|(group, copies)| (*group, summaries(copies))).collect())
+}
+
+fn name_of(group: ShardId, rules: CopyRules<'_>) -> String {
+    if group.0 < rules.shards {
+        return format!("shard {group}");
     }
-    match mark {
-        Some(revision) if revision > holder.since => Some(Lack::Unknown),
-        Some(revision) if revision < holder.since => Some(Lack::Incomplete),
-        Some(_) if !source.losses.contains(&Loss::UnknownEnd) => None,
-        _ if row.arriving().any(|other| other == node) => Some(Lack::Incomplete),
-        _ if source.lane.as_ref().is_some_and(|lane| lane.damages.is_empty()) => Some(Lack::Incomplete),
-        _ => Some(Lack::Damaged),
+    if let Ok(kind) = GroupKind::find(group, rules.shards) {
+        return format!("{kind} group");
+    }
+    let created = rules.catalog.and_then(|it| it.keyspaces().groups().find(|(_, it)| it.id() == group));
+    format!("keyspace {}", created.map_or("unknown", |(keyspace, _)| &keyspace.name))
+}
+
+impl<'a> Candidates<'a> {
+    /// Those of one group, if it has any.
+    pub(super) fn of(scan: &'a Scan, group: ShardId, rules: CopyRules<'a>) -> Option<Self> {
+        let ranked = choose(scan, rules).ranked.remove(&group)?;
+        Some(Self { group, rules, copies: &scan.groups[&group], ranked })
+    }
+
+    /// Takes the newest copy. If its tables are damaged, the newest complete and intact one replaces it.
+    pub(super) async fn take<E: Env>(
+        &self,
+        env: &E,
+        counter: &WorkCounter<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<(NodeId, ShardSource), RestoreError> {
+        let mut verify = async |copy: &FoundCopy| {
+            let verified =
+                copy.verify(env, Kind::of(self.group, self.rules.shards), self.group, counter).await?;
+            // The scan has reported a lost lane.
+            if verified.source.lane.is_some() {
+                warnings.extend(verified.damage.clone());
+            }
+            Ok::<_, RestoreError>((copy.summary, verified))
+        };
+        let mut taken = verify(&self.copies[self.ranked[0]]).await?;
+        for copy in self.ranked[1..].iter().map(|at| &self.copies[*at]) {
+            if taken.1.is_lossy && self.is_complete(&copy.summary) {
+                let other = verify(copy).await?;
+                if !other.1.is_lossy {
+                    taken = other;
+                }
+            }
+        }
+        let (summary, VerifiedCopy { mut source, damage, is_lossy }) = taken;
+        if is_lossy && !self.rules.allows_damaged {
+            return Err(RestoreError::Damaged(damage.unwrap_or_default()));
+        }
+        if source.lane.is_some() && !self.is_complete(&summary) {
+            source.losses.push(Loss::UnknownEnd);
+        }
+        warnings.extend(self.warnings(&summary));
+        Ok((summary.node, source))
+    }
+
+    /// Without placement, a replica lacks its vote only while it joins or recovers.
+    fn is_complete(&self, copy: &ReplicaCopy) -> bool {
+        let is_placed = self.rules.catalog.is_some_and(|it| it.placement().is_some());
+        copy.role == CopyRole::Voter || (is_placed && self.rules.lack_of(self.group, copy).is_none())
+    }
+
+    fn warnings(&self, taken: &ReplicaCopy) -> Vec<String> {
+        let start = format!("{} is taken from node {}", name_of(self.group, self.rules), taken.node);
+        let (mut all, mut warnings) = (self.copies.iter().map(|it| it.summary), Vec::new());
+        if self.rules.lack_of(self.group, taken) == Some(Lack::Outdated) {
+            warnings.push(format!("{start}, a former holder: all writes after its replacement are missing"));
+        }
+        if let Some(newer) = all.clone().filter(|it| it.end > taken.end).max_by_key(|it| it.end) {
+            let reason = match self.rules.lack_of(self.group, &newer) {
+                Some(Lack::Outdated) if !self.rules.allows_outdated => "needs --allow-outdated-shards",
+                _ => "is damaged or incomplete",
+            };
+            let (node, index) = (newer.node, newer.end.1);
+            warnings.push(format!("{start}. The newer copy of node {node}, up to entry {index}, {reason}"));
+        }
+        if self.is_complete(taken) && !all.any(|it| it.role == CopyRole::Voter) {
+            warnings.push(format!("{start}, which had no vote in it, and may not have caught up"));
+        }
+        warnings
     }
 }

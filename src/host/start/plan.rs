@@ -3,6 +3,7 @@
 //! | directory | settings | step |
 //! |---|---|---|
 //! | empty | `--peers`, or the state `new` | found; with `--recover`, recover |
+//! | empty | more founders than a group has voters | refuse; with `--recover`, recover |
 //! | empty | `--join`, or the state `existing` | ask, then join, wait or refuse |
 //! | a node | its own | open |
 //! | a node | another address | ask, then open, wait or refuse |
@@ -16,6 +17,7 @@ use std::fmt;
 use distribkv_base::ids::NodeId;
 use distribkv_base::input::address::are_same;
 use distribkv_log::OpenError::Disagrees;
+use distribkv_shard::config::CLUSTER_NODES_MAX;
 use distribkv_shard::members::{Catalog, Member, address_of};
 
 use super::answers::{Answers, Decision, Step};
@@ -92,7 +94,27 @@ fn create(setup: &mut Setup, answers: &Answers) -> Decision {
         return join::decide(setup, answers);
     }
     setup.contacts.clear();
-    Ok(if setup.recovery.is_some() { Step::Recover } else { Step::Found })
+    if setup.recovery.is_some() {
+        return Ok(Step::Recover);
+    }
+    let (nodes, dir) = (setup.settings.cluster.peers.len(), setup.settings.data_dir());
+    if nodes > CLUSTER_NODES_MAX {
+        let flag = if setup.origin == Origin::Peers { "--peers" } else { "--initial-cluster" };
+        return Ok(Step::from(Exit::Usage(format!(
+            "{flag}: names {nodes} nodes, and {} has no data: found a cluster with 1 to {CLUSTER_NODES_MAX}, \
+             and add the others later. Only `kvserver restore --replicas` founds a larger one. If this is a \
+             restored node whose directory is lost for good, start it with --recover",
+            dir.display()
+        ))));
+    }
+    Ok(Step::Found)
+}
+
+/// The warning for a node whose shards were placed for another zone than it has now.
+fn changed_zone(setup: &Setup, catalog: &Catalog, id: NodeId) -> Option<String> {
+    let (known, given) = (&catalog.placement()?.site(id)?.zone, &setup.settings.node.zone);
+    (known != given)
+        .then(|| format!("--zone is {given:?}, but the shards were placed for {known:?}: they may move"))
 }
 
 /// Refuses the flags that need other nodes, if the settings name none.
@@ -146,6 +168,12 @@ fn restore(given: &Setup, directory: &Directory, setup: &mut Setup) -> Decision 
         let address = if asked == PEER_ADDRESS_DEFAULT { peers.get(own).unwrap_or(asked) } else { asked };
         (peers, own) = (vec![address.clone()], 0);
     }
+    if peers.len() > CLUSTER_NODES_MAX {
+        return Err(usage(format!(
+            "{store} was restored for {} members: use 1 to {CLUSTER_NODES_MAX}",
+            peers.len()
+        )));
+    }
     (settings.cluster.peers, settings.node.id) = (peers, own as u32 + 1);
     settings.validate().map_err(|it| usage(format!("the members that {store} was restored for: {it}")))?;
     // The checks of the start that follows.
@@ -166,6 +194,7 @@ fn open(given: &Setup, directory: &Directory, answers: &Answers, setup: &mut Set
         Some(None) => {}
     }
     if let Some(catalog) = node.members() {
+        setup.warnings.extend(changed_zone(setup, &catalog, id));
         let owner = Owner { id, catalog };
         if setup.origin.joins() && node.is_unused && owner.is_outdated(setup, answers)? {
             check_contacts(&place_with(given, directory, Known::Nothing)?, true)?;

@@ -3,7 +3,7 @@
 mod accounts;
 mod ambiguity;
 pub mod clocks;
-mod encryption;
+pub mod encryption;
 mod losses;
 mod native_drill;
 mod native_keys;

@@ -133,6 +133,8 @@ async fn only_a_node_with_all_shards_is_a_survivor() {
         assert!(!cluster.node(1).data_dir.exists());
     }
     cluster.node_mut(1).data_dir.clone_from(&partial);
+    cluster.start_with(1, "--force-new-cluster --dry-run");
+    cluster.exit_of(1).await.assert_error(1, &[&text]);
     cluster.start_with(1, "--force-new-cluster");
     cluster.exit_of(1).await.assert_error(1, &[&text]);
     assert_eq!(state(), before);
@@ -140,6 +142,8 @@ async fn only_a_node_with_all_shards_is_a_survivor() {
     assert_restores(&mut cluster, "--from-data-dir", &whole.display().to_string()).await;
     cluster.kill(1);
     cluster.node_mut(1).data_dir = whole;
+    cluster.start_with(1, "--force-new-cluster --dry-run");
+    cluster.exit_of(1).await.assert_prints(&["plan: restore "]);
     cluster.start_with(1, "--force-new-cluster");
     cluster.wait_until_ready(1).await;
     assert_filled(&cluster).await;

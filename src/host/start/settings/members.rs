@@ -63,6 +63,18 @@ impl Sources {
         self.set_up_alone(setup, Some(name), setup::PEER_ADDRESS_DEFAULT.into())
     }
 
+    /// The names in `--initial-cluster`, in the order in which they first appear.
+    #[must_use]
+    pub fn founder_names(&self) -> Vec<String> {
+        let (list, mut names) = (self.text("initial-cluster").unwrap_or_default(), Vec::new());
+        for name in list.split(',').filter_map(|item| Some(item.split_once('=')?.0.trim().to_owned())) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        names
+    }
+
     /// Makes the node a cluster of its own, as a placeholder.
     fn set_up_alone(&self, setup: &mut Setup, name: Option<String>, address: String) -> Result<(), String> {
         (setup.settings.cluster.peers, setup.settings.node.id) = (vec![address.clone()], 1);

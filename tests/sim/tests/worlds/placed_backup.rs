@@ -218,7 +218,7 @@ fn exports_are_limited_and_end_with_their_readers() {
 }
 
 #[test]
-fn a_survivor_needs_a_wanted_and_complete_copy() {
+fn a_survivor_needs_a_listed_and_complete_copy() {
     let story = filled();
     let (from, to) = (follower(&story), story.non_holder(SHARD));
     let check = |node, expected: Result<u64, &str>| {
@@ -239,7 +239,7 @@ fn a_survivor_needs_a_wanted_and_complete_copy() {
     story.pass(Duration::from_secs(1));
     assert_eq!(back_up(&story, to), Ok(KEYS));
     check(to, Err("not completely copied"));
-    check(from, Err("moving to another node"));
+    check(from, Ok(KEYS));
     story.cluster.drop_parcels(|_, _| false);
     story.settle();
     add_key(&story, SHARD, KEYS);

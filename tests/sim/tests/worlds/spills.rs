@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
-use distribkv::host::restore::directory::{Changes, SourceDirectory, restore_survivor};
+use distribkv::host::restore::directory::{Changes, SourceDirectories, restore_survivor};
 use distribkv::host::restore::progress::WorkCounter;
 use distribkv_base::ids::{CoreId, NodeId};
 use distribkv_env::metrics::{Metric, Readings};
@@ -142,7 +142,7 @@ fn a_restore_of_a_directory_replays_a_delete_with_spills() {
     story.cluster.crash(node, Crash::Power);
     story.wait(|story| status(story, leader).keys == 0);
 
-    let from = SourceDirectory { path: story.cluster.data_dir(node), skip_damaged: false };
+    let from = SourceDirectories::one(&story.cluster.data_dir(node));
     let (machine, mut settings) = (story.cluster.machine(node), story.cluster.settings(node));
     (settings.node.data_dir, settings.node.snapshot_bytes_max) = (Some("/restored".into()), 64 << 10);
     machine.disk().prepare_dir("/restored".as_ref());
@@ -153,7 +153,7 @@ fn a_restore_of_a_directory_replays_a_delete_with_spills() {
         let report =
             restore_survivor(&env, &settings, 1, &from, 1, Changes::default(), &WorkCounter::new(&on_work))
                 .await;
-        (report.expect("the files are intact").0, work.get())
+        (report.expect("the files are intact").report, work.get())
     };
     let (report, work) = story.world.run(process, LONG, restoring).expect("it ends");
     assert!(

@@ -22,6 +22,7 @@ use distribkv_state::mvcc::LeaseId;
 
 use super::backup::Backup;
 use super::error::SourceError;
+use super::filter::PartFilter;
 use super::keys::{Packed, Snapshot};
 use super::{NewShards, spool};
 use crate::cluster::{ClusterPoint, NativeBackup, Record};
@@ -89,7 +90,7 @@ impl ArchivedCluster {
         store: &Store,
         point: &ClusterPoint,
         record: &Record,
-        shards: NewShards,
+        shards: &NewShards,
         spool_dir: Option<&Path>,
         on_progress: OnProgress<'_>,
     ) -> Result<Self, SourceError> {
@@ -101,7 +102,7 @@ impl ArchivedCluster {
         policy.tenants.retain(|id, _| keyspaces.all().iter().any(|it| it.id == *id));
         let (mut hash, mut native) = (Context::new(&SHA256), None);
         if let Some(listed) = &point.native {
-            let keys = fetch_native(store, listed, shards, spool::create(spool_dir)?, on_progress).await?;
+            let keys = fetch_native(store, listed, shards, spool_dir, on_progress).await?;
             hash.update(&keys.backup.summary.hash.0.to_le_bytes());
             native = Some(keys);
         }
@@ -158,12 +159,14 @@ pub(super) async fn fetch_keyspace(
 async fn fetch_native(
     store: &Store,
     listed: &NativeBackup,
-    shards: NewShards,
-    file: File,
+    shards: &NewShards,
+    spool_dir: Option<&Path>,
     on_progress: OnProgress<'_>,
 ) -> Result<NativeKeys, SourceError> {
-    store.download(&listed.path, listed.bytes, &file, on_progress).await?;
-    let backup = Backup::verify(&file, on_progress).map_err(|it| it.of(&store.url_of(&listed.path)))?;
+    let plain =
+        PartFilter::new(spool_dir, shards)?.download(store, &listed.path, listed.bytes, on_progress).await?;
+    let (file, backup) =
+        plain.verified_backup(on_progress).map_err(|it| it.of(&store.url_of(&listed.path)))?;
     let (keys, archived) = (backup.native_keys(), backup.summary.header.shards);
     if keys > 0 && archived != shards.count && !shards.may_differ {
         return Err(SourceError::Archive(ArchiveError::Settings(format!(

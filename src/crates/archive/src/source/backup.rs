@@ -1,5 +1,6 @@
 //! Verifies a file of `kvctl backup`, and takes a keyspace or the policy from it.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 
 use distribkv_base::ids::ShardId;
@@ -8,6 +9,7 @@ use distribkv_base::size::Size;
 use distribkv_shard::members::{Keyspace, Keyspaces};
 use distribkv_state::auth::{Head, POLICY_KEY, Policy, part_key};
 use distribkv_state::engine::backup::{BackupPart, BackupReader, BackupSummary};
+use distribkv_state::engine::table::PAGE_BYTES;
 use distribkv_state::etcd_snapshot::Contents;
 use distribkv_state::mvcc::Stage;
 
@@ -27,6 +29,9 @@ pub struct Backup {
     /// The [warnings](mirror_warning) about its mirrors, once it is verified.
     pub warnings: Vec<String>,
     pub is_finalized: bool,
+    /// The native shards whose tables were checksummed, but not copied to the file. The offsets in `summary`
+    /// are those of that file.
+    pub skipped: BTreeSet<ShardId>,
 }
 
 /// What a restore does with a keyspace in this stage, unless it is an ordinary one.
@@ -41,24 +46,41 @@ pub fn mirror_warning(name: &str, stage: Stage) -> Option<String> {
     Some(format!("keyspace {name} {effect}"))
 }
 
+/// The bytes that a copy lacks of a skipped table. It keeps the first page, because the record of restores
+/// recognizes a backup by its start.
+pub(super) fn skipped_bytes(part: &BackupPart) -> u64 {
+    part.length.saturating_sub(PAGE_BYTES as u64)
+}
+
 impl Backup {
     /// Verifies every checksum and every block of the tables.
     pub fn verify(from: &dyn BackupFile, on_progress: OnProgress<'_>) -> Result<Self, BackupFault> {
-        let backup = Self::read(from, on_progress)?;
+        Self::read(from, on_progress)?.verify_tables(from, on_progress)
+    }
+
+    /// Verifies every block of the tables that the file has.
+    pub(super) fn verify_tables(
+        self,
+        from: &dyn BackupFile,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Self, BackupFault> {
         let mut warnings = Vec::new();
-        let created = backup.keyspaces.restored_groups();
-        for (number, (part, _)) in backup.summary.parts.iter().enumerate() {
-            on_progress(&|| {
-                format!("verified the tables of {number} of {} groups", backup.summary.parts.len())
-            });
+        let (created, count) = (self.keyspaces.restored_groups(), self.stored_parts().count());
+        for (number, part) in self.stored_parts().enumerate() {
+            on_progress(&|| format!("verified the tables of {number} of {count} groups"));
             let name = created.get(&part.shard).map(|keyspace| keyspace.name.as_str());
-            let stage = backup.check(from, part).map_err(|fault| match name {
+            let stage = self.check(from, part).map_err(|fault| match name {
                 Some(name) => BackupFault::InKeyspace(name.into(), fault.into()),
                 None => fault,
             })?;
             warnings.extend(mirror_warning(name.unwrap_or(DEFAULT_NAME), stage));
         }
-        Ok(Self { warnings, ..backup })
+        Ok(Self { warnings, ..self })
+    }
+
+    /// The parts that are not skipped.
+    pub fn stored_parts(&self) -> impl Iterator<Item = &BackupPart> {
+        self.summary.parts.iter().map(|(part, _)| part).filter(|part| !self.skipped.contains(&part.shard))
     }
 
     fn check(&self, from: &dyn BackupFile, part: &BackupPart) -> Result<Stage, BackupFault> {
@@ -83,14 +105,26 @@ impl Backup {
             on_progress(&|| format!("verified {:#}", Size(offset)));
             let piece = from.read_at(offset, PIECE_BYTES).map_err(BackupFault::Read)?;
             if piece.is_empty() {
-                let is_finalized = reader.is_finalized();
-                let (summary, keyspaces) =
-                    reader.finish_with_list(Keyspaces::decode).map_err(BackupFault::Format)?;
-                return Ok(Self { summary, keyspaces, warnings: Vec::new(), is_finalized });
+                return Self::of_reader(reader, BTreeSet::new());
             }
             reader.feed(&piece).map_err(BackupFault::Format)?;
             offset += piece.len() as u64;
         }
+    }
+
+    /// Ends a stream, of which the file has everything but the tables of the `skipped` shards.
+    pub(super) fn of_reader(reader: BackupReader, skipped: BTreeSet<ShardId>) -> Result<Self, BackupFault> {
+        let is_finalized = reader.is_finalized();
+        let (mut summary, keyspaces) =
+            reader.finish_with_list(Keyspaces::decode).map_err(BackupFault::Format)?;
+        let mut missing = 0;
+        for (part, offset) in &mut summary.parts {
+            *offset -= missing;
+            if skipped.contains(&part.shard) {
+                missing += skipped_bytes(part);
+            }
+        }
+        Ok(Self { summary, keyspaces, warnings: Vec::new(), is_finalized, skipped })
     }
 
     #[must_use]
@@ -110,6 +144,7 @@ impl Backup {
     }
 
     pub fn open<'a>(&'a self, from: &'a dyn BackupFile, group: ShardId) -> Result<OpenPart<'a>, BackupFault> {
+        assert!(!self.skipped.contains(&group), "the table of shard {group} was not copied");
         let found = self.summary.parts.binary_search_by_key(&group, |(part, _)| part.shard);
         let (part, at) = &self.summary.parts[found.map_err(|_| BackupFault::WrongTable(group))?];
         OpenPart::open(from, part, *at, self.summary.header.shards)

@@ -8,11 +8,9 @@ use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use distribkv_state::engine::backup::BackupReader;
-use distribkv_state::etcd_snapshot::is_snapshot;
-
-use super::error::{BackupFault, SourceError};
-use super::spool;
+use super::NewShards;
+use super::error::SourceError;
+use super::filter::{PartFilter, PlainFile, copy_error};
 use crate::encryption::{Key, decrypt, is_encrypted};
 use crate::error::ArchiveError;
 
@@ -76,31 +74,30 @@ impl Input {
         self.is_regular.then_some(&self.file)
     }
 
-    /// Returns a regular file with the plain text.
-    pub(super) fn plain(&self, key: Option<&Key>, spool_dir: Option<&Path>) -> Result<File, SourceError> {
+    /// Returns a regular file with the plain text. A copy of a backup has only the tables that `shards` need.
+    pub(super) fn plain(
+        &self,
+        key: Option<&Key>,
+        spool_dir: Option<&Path>,
+        shards: &NewShards,
+    ) -> Result<PlainFile, SourceError> {
         let unread = |error| SourceError::Read(self.name.clone(), error);
         let (mut file, mut start) = (&self.file, Vec::new());
         file.take(START_BYTES).read_to_end(&mut start).map_err(unread)?;
         if self.is_regular && !is_encrypted(&start) {
-            return file.rewind().and_then(|()| file.try_clone()).map_err(unread);
+            return file.rewind().and_then(|()| file.try_clone()).map(PlainFile::whole).map_err(unread);
         }
         let stream = start.chain(file);
-        let spool = spool::create(spool_dir)?;
+        let mut filter = PartFilter::new(spool_dir, shards)?;
         if is_encrypted(&start) {
-            decrypt(&self.name, key, stream, &spool)?;
+            decrypt(&self.name, key, stream, &mut filter).map_err(|error| copy_error(&self.name, error))?;
         } else {
-            self.copy(stream, (!is_snapshot(&start)).then(BackupReader::default), &spool)?;
+            self.copy(stream, &mut filter)?;
         }
-        Ok(spool)
+        filter.finish(&self.name)
     }
 
-    /// The reader ends a stream that is no backup before it fills the disk.
-    fn copy(
-        &self,
-        mut stream: impl Read,
-        mut reader: Option<BackupReader>,
-        mut spool: &File,
-    ) -> Result<(), SourceError> {
+    fn copy(&self, mut stream: impl Read, to: &mut PartFilter) -> Result<(), SourceError> {
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             let length = match stream.read(&mut piece) {
@@ -109,10 +106,7 @@ impl Input {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(SourceError::Read(self.name.clone(), error)),
             };
-            if let Some(reader) = &mut reader {
-                reader.feed(&piece[..length]).map_err(|it| BackupFault::Format(it).of(&self.name))?;
-            }
-            spool.write_all(&piece[..length]).map_err(ArchiveError::Spool)?;
+            to.write_all(&piece[..length]).map_err(|it| copy_error(&self.name, ArchiveError::Spool(it)))?;
         }
     }
 }

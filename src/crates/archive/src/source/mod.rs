@@ -3,6 +3,7 @@
 //! | module | content |
 //! |---|---|
 //! | `input`, [`spool`] | files and pipes; temporary files |
+//! | `filter` | copies a stream without the shards of other nodes |
 //! | [`backup`], [`part`] | verifies a backup, and reads its tables |
 //! | [`keys`] | the verified keys of one keyspace |
 //! | [`archived`] | all keyspaces of an archive at one point, with the catalog and the policy |
@@ -14,17 +15,20 @@
 pub mod archived;
 pub mod backup;
 mod error;
+mod filter;
 mod input;
 pub mod keys;
 pub mod part;
 pub mod spool;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use distribkv_base::ids::ShardId;
 use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_state::auth::Policy;
-use distribkv_state::etcd_snapshot::{HashCheck, MAGIC_END, is_snapshot};
+use distribkv_state::etcd_snapshot::HashCheck;
 
 use crate::ambiguity::selected_object;
 use crate::cluster::{ClusterPoint, Omissions, accounts_at};
@@ -37,6 +41,7 @@ use crate::timeline::keyspaces_in;
 use archived::{ArchivedCluster, fetch_keyspace, floor_of};
 use backup::Backup;
 pub use error::{BackupFault, SourceError};
+use filter::{PartFilter, PlainFile, has_snapshot};
 pub use input::BackupFile;
 use input::Input;
 use keys::Snapshot;
@@ -61,11 +66,13 @@ pub struct Wanted<'a> {
 }
 
 /// The hashed shards of a new cluster.
-#[derive(Clone, Copy)]
+#[derive(Clone, Default)]
 pub struct NewShards {
     pub count: u32,
     /// Whether the native keys of an archive may have another number of shards.
     pub may_differ: bool,
+    /// Those that this node holds.
+    pub held: BTreeSet<ShardId>,
 }
 
 pub struct Source {
@@ -81,8 +88,7 @@ enum Place {
 }
 
 enum Found<'a> {
-    /// A plain backup or snapshot, which is not verified yet.
-    File(File),
+    File(Box<PlainFile>),
     Archive(&'a Store),
 }
 
@@ -135,17 +141,17 @@ impl Source {
         &self,
         target: &Target,
         omissions: &Omissions,
-        shards: NewShards,
+        shards: &NewShards,
         on_point: impl FnOnce(&ClusterPoint),
         on_progress: OnProgress<'_>,
     ) -> Result<(Image, Option<Chosen>), SourceError> {
-        let store = match self.find(target, omissions, on_progress).await? {
+        let store = match self.find(target, omissions, shards, on_progress).await? {
             Found::Archive(store) => store,
-            Found::File(file) if has_snapshot(&file) => {
-                return Ok((Image::Snapshot(self.snapshot(file, on_progress)?.into()), None));
+            Found::File(plain) if has_snapshot(&plain.file) => {
+                return Ok((Image::Snapshot(self.snapshot(plain.file, on_progress)?.into()), None));
             }
-            Found::File(file) => {
-                let backup = Backup::verify(&file, on_progress).map_err(|it| it.of(&self.name))?;
+            Found::File(plain) => {
+                let (file, backup) = plain.verified_backup(on_progress).map_err(|it| it.of(&self.name))?;
                 return Ok((Image::Backup(file, backup.into()), None));
             }
         };
@@ -178,7 +184,7 @@ impl Source {
         let Wanted { name, takes_only_one, needs_users } = wanted;
         let (dir, note) = (self.options.spool_dir.as_deref(), self.options.note);
         let of_archives = Target { from_keyspace: None, ..target.clone() };
-        match self.find(&of_archives, &Omissions::default(), on_progress).await? {
+        match self.find(&of_archives, &Omissions::default(), &NewShards::default(), on_progress).await? {
             Found::Archive(store) => {
                 let point = target.find(store, name, takes_only_one).await?;
                 note(format!("restoring {point}"));
@@ -194,12 +200,12 @@ impl Source {
                 contents.policy = Policy::default();
                 Ok(Snapshot { file, contents })
             }
-            Found::File(file) if has_snapshot(&file) => {
+            Found::File(plain) if has_snapshot(&plain.file) => {
                 target.refuse_for_file()?;
-                self.snapshot(file, on_progress)
+                self.snapshot(plain.file, on_progress)
             }
-            Found::File(file) => {
-                let backup = Backup::read(&file, on_progress).map_err(|it| it.of(&self.name))?;
+            Found::File(plain) => {
+                let (file, backup) = plain.backup(on_progress).map_err(|it| it.of(&self.name))?;
                 let named = target.from_keyspace.as_deref();
                 let name = backup.select(named.unwrap_or(name), takes_only_one && named.is_none());
                 let name =
@@ -215,6 +221,7 @@ impl Source {
         &self,
         target: &Target,
         omissions: &Omissions,
+        shards: &NewShards,
         on_progress: OnProgress<'_>,
     ) -> Result<Found<'_>, SourceError> {
         const RULE: &str = "--native-backup, --without-keyspace and --without-native-keys need the URL of an \
@@ -227,14 +234,13 @@ impl Source {
         match &self.place {
             Place::Local(input) => {
                 refuse_flags()?;
-                input.plain(self.options.key.as_ref(), dir).map(Found::File)
+                Ok(Found::File(input.plain(self.options.key.as_ref(), dir, shards)?.into()))
             }
             Place::Store(store) => {
                 let Some(length) = selected_object(store).await? else { return Ok(Found::Archive(store)) };
                 refuse_flags()?;
-                let file = spool::create(dir)?;
-                store.download("", length, &file, on_progress).await?;
-                Ok(Found::File(file))
+                let plain = PartFilter::new(dir, shards)?.download(store, "", length, on_progress).await?;
+                Ok(Found::File(plain.into()))
             }
         }
     }
@@ -243,8 +249,4 @@ impl Source {
         let check = if self.options.skip_hash_check { HashCheck::Optional } else { HashCheck::Required };
         Snapshot::verify(file, check, on_progress).map_err(|it| SourceError::Snapshot(self.name.clone(), it))
     }
-}
-
-fn has_snapshot(file: &File) -> bool {
-    file.read_at(0, MAGIC_END).is_ok_and(|start| is_snapshot(&start))
 }

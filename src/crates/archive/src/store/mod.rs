@@ -11,6 +11,7 @@ mod url;
 
 use std::collections::VecDeque;
 use std::fs::File;
+use std::io::Write;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -295,9 +296,20 @@ impl Store {
         on_progress: OnProgress<'_>,
     ) -> Result<(), ArchiveError> {
         let file = file.try_clone().map_err(ArchiveError::Spool)?;
+        self.download_to(path, length, file, on_progress).await.map(drop)
+    }
+
+    /// Like [`Self::download`], for a writer that may block. Returns the writer.
+    pub(crate) async fn download_to<W: Write + Send + 'static>(
+        &self,
+        path: &str,
+        length: u64,
+        mut to: W,
+        on_progress: OnProgress<'_>,
+    ) -> Result<W, ArchiveError> {
         let (name, key) = (self.url_of(path), self.key.clone());
         let (sender, pieces) = mpsc::channel(1);
-        let writing = blocking(move || sink::write_pieces(&name, key.as_ref(), pieces, file));
+        let writing = blocking(move || sink::write_pieces(&name, key.as_ref(), pieces, &mut to).map(|()| to));
         let (fetched, written) = future::zip(self.fetch(path, length, sender, on_progress), writing).await;
         // After a failed request the object only seems truncated.
         fetched.and(written)

@@ -1,7 +1,6 @@
-//! Appends the pieces of a download to a file, and decrypts them if the first one shows an encrypted object.
+//! Writes the pieces of a download, and decrypts them if the first one shows an encrypted object.
 
-use std::fs::File;
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read, Write};
 
 use bytes::{Buf as _, Bytes};
 use tokio::sync::mpsc::Receiver;
@@ -14,14 +13,14 @@ pub(super) fn write_pieces(
     name: &str,
     key: Option<&Key>,
     mut rest: Receiver<Bytes>,
-    mut file: File,
+    mut to: impl Write,
 ) -> Result<(), ArchiveError> {
     let current = rest.blocking_recv().unwrap_or_default();
     if is_encrypted(&current) {
-        return decrypt(name, key, Pieces { current, rest }, file);
+        return decrypt(name, key, Pieces { current, rest }, to);
     }
     for piece in [current].into_iter().chain(std::iter::from_fn(|| rest.blocking_recv())) {
-        file.write_all(&piece).map_err(ArchiveError::Spool)?;
+        to.write_all(&piece).map_err(ArchiveError::Spool)?;
     }
     Ok(())
 }

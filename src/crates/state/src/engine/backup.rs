@@ -384,6 +384,13 @@ impl BackupReader {
         Some((self.header?, self.parts.first()?.0))
     }
 
+    /// The parts that have begun, each with the offset of its table.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn parts(&self) -> &[(BackupPart, u64)] {
+        &self.parts
+    }
+
     /// Like [`Self::finish`], and also returns the list of keyspaces. It is empty before format 3. `decode`
     /// gets it with the number of hashed shards and the groups of created keyspaces.
     #[doc(hidden)]
