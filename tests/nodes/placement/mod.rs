@@ -10,6 +10,8 @@ use crate::processes::{Cluster, QUICK_FLAGS, SHARDS, WAIT_MAX};
 
 mod backup;
 mod commands;
+mod drill;
+mod healing;
 mod local;
 mod metrics;
 mod non_voters;
