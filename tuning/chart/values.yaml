@@ -9,8 +9,13 @@ imagePullSecrets: []
 # The name of the objects, fixed at installation. The default is RELEASE-distribkv, or RELEASE if it contains distribkv.
 fullnameOverride: ""
 
-# The number of pods: at most 3 at installation, and 7 later. A change also needs `kvctl member`: see scale.md.
+# The number of pods: at most 3 at installation, 7 later, and 16 with placement.
+# A change also needs `kvctl member`: see scale.md.
 replicas: 3
+# The pods take turns in these zones, such as [eu-1a, eu-1b, eu-1c]: see zones.md.
+zones: []
+# The label that has the zone of a host.
+zoneLabel: topology.kubernetes.io/zone
 # A pod with an empty volume founds a cluster (new) or joins one (existing).
 # The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
 initialClusterState: ""
@@ -141,6 +146,8 @@ restore:
   expectClusterId: ""
   elapsed: ""
   redistribute: false
+  # The number of pods that get each native shard: 3 or 5, spread over `zones`. With 0, every pod gets all shards.
+  replicas: 0
   # What the restored cluster does not get: keyspaces by name, and the native keys.
   withoutKeyspaces: []
   withoutNativeKeys: false

@@ -25,6 +25,7 @@ ARCHIVE = "archive.url=/archive/store,archive.claimName=archive"
 RESTORE = f"{ARCHIVE},restore.from=/archive/store"
 S3_ACCESS = "archive.secretName=keys,archive.caSecretName=ca,archive.serviceAccountName=default"
 ENCRYPTION = "archive.encryptionSecretName=key"
+ZONES = "zones={a,b,c}"
 VARIANTS = [
     "replicas=3",
     TLS,
@@ -34,7 +35,9 @@ VARIANTS = [
     "replicas=1,antiAffinity.required=false,podDisruptionBudget.enabled=false",
     "podSecurityContext.runAsUser=null,podSecurityContext.runAsGroup=null,podSecurityContext.fsGroup=null",
     "minReadySeconds=0,readinessProbe.initialDelaySeconds=35",
-    "replicas=7,initialClusterState=existing",
+    "replicas=16,initialClusterState=existing",
+    f"{ZONES},zoneLabel=rack,nodeSelector.disk=ssd,tolerations[0].operator=Exists",
+    f"{ZONES},fullnameOverride={'n' * 52},replicas=16,{RESTORE},restore.replicas=5",
     f"fullnameOverride={'n' * 52},persistence.storageClassName=local",
     "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podLabels.a=b,podAnnotations.c=d",
     "imagePullSecrets[0].name=pull,extraArgs={--shards=4},extraEnv[0].name=A,extraEnv[0].value=b",
@@ -176,7 +179,11 @@ def test_lint():
     ("values", "reason"),
     [
         ("image.repository=", "image.repository"),
-        ("replicas=8,initialClusterState=existing", "replicas"),
+        ("replicas=17,initialClusterState=existing", "replicas"),
+        ("zones={a,b c}", "/zones/1"),
+        (f"{ZONES},extraArgs={{--zone=a}}", "either zones or --zone"),
+        (f"{ZONES},zoneLabel=rack,nodeSelector.rack=a", "rack in nodeSelector"),
+        ("zones={a,b},zoneLabel=rack,antiAffinity.topologyKey=rack", "one pod in each zone"),
         ("replicas=5", "at most 3 replicas"),
         ("tls.secret=name", "secret"),
         ("tls.certManager.issuerRef.name=ca", "need tls.secretName"),
@@ -199,6 +206,8 @@ def test_lint():
         (f"{RESTORE},restore.toTime=10m ago", "/restore/toTime"),
         (f"{RESTORE},restore.toTime=2026-03-01T14:30:00Z,restore.toRevision=5", "either restore.toTime"),
         (f"{RESTORE},replicas=5,initialClusterState=existing", "at most 3 replicas"),
+        (f"{RESTORE},restore.replicas=2", "/restore/replicas"),
+        (f"{RESTORE},restore.replicas=5", "needs as many pods"),
     ],
 )
 def test_refused_values(values, reason):
@@ -341,6 +350,7 @@ def test_scale_and_replace(release, directory, values):
     assert_one_cluster(release, 3)
     release.follow("Replace a lost volume")
     assert_one_cluster(release, 3)
+    release.follow("Spread the shards")
     release.follow("Scale up")
     assert_one_cluster(release, 4)
     assert release.pod(0) is first and not first.exit_codes

@@ -88,7 +88,7 @@ labelSelector:
 {{/* The checks whose messages values.schema.json cannot express. */}}
 {{- define "distribkv.checkValues" -}}
 {{- /* Three founders all need each other. Four of five do not, and could found a cluster beside the fifth. */ -}}
-{{- if and (eq (include "distribkv.clusterState" .) "new") (gt (int .Values.replicas) 3) -}}
+{{- if and (eq (include "distribkv.clusterState" .) "new") (not (.Values.restore).from) (gt (int .Values.replicas) 3) -}}
 {{- fail "a new cluster has at most 3 replicas. Install 3, then scale up with initialClusterState=existing" -}}
 {{- end -}}
 {{- $tls := .Values.tls -}}
@@ -97,6 +97,9 @@ labelSelector:
 {{- end -}}
 {{- include "distribkv.checkKeyspaces" . -}}
 {{- include "distribkv.checkRestore" . -}}
+{{- if .Values.zones -}}
+{{- include "distribkv.checkZones" . -}}
+{{- end -}}
 {{- range .Values.extraArgs -}}
 {{- if regexMatch "^--?(name|data-dir|initial-cluster.*|force-new-cluster|recover)(=|$)" . -}}
 {{- fail (printf "extraArgs: %s would change the identity of every member. See the chart's upgrade.md" .) -}}

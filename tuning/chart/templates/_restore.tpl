@@ -20,6 +20,13 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- if .Values.restore.redistribute }}
 - --redistribute
 {{- end }}
+{{- if and .Values.restore.replicas .Values.zones }}
+{{- $zones := list }}
+{{- range until (int .Values.replicas) }}
+{{- $zones = append $zones (include "distribkv.zone" (dict "zones" $.Values.zones "index" .)) }}
+{{- end }}
+- --zones={{ join "," $zones }}
+{{- end }}
 {{- range $key, $value := omit .Values.restore "withoutKeyspaces" "withoutNativeKeys" "redistribute" }}
 {{- if $value }}
 {{- /* Helm reads the numbers in a file as floats. The kubelet would replace $(NAME) with a variable. */}}
@@ -37,6 +44,10 @@ return to the archive's point when it loses its volume. Jobs would not keep loca
 {{- end -}}
 {{- else if .Release.IsUpgrade -}}
 {{- fail "restore.from would stop the members, so only `helm install` takes it. See the chart's restore.md" -}}
+{{- else if and (not $restore.replicas) (gt (int .Values.replicas) 3) -}}
+{{- fail "a restore has at most 3 replicas, unless restore.replicas spreads the shards over more pods" -}}
+{{- else if gt (int $restore.replicas) (int .Values.replicas) -}}
+{{- fail (printf "restore.replicas=%v needs as many pods, but replicas is %v" $restore.replicas .Values.replicas) -}}
 {{- else if and $restore.toTime $restore.toRevision -}}
 {{- fail "set either restore.toTime or restore.toRevision" -}}
 {{- else if and (hasPrefix "/" $restore.from) (not (.Values.archive).claimName) -}}

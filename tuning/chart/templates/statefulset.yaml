@@ -45,6 +45,15 @@ spec:
       {{- end }}
       {{- end }}
       affinity:
+        {{- if .Values.zones }}
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: {{ include "distribkv.zoneLabel" . | quote }}
+              labelSelector:
+                matchLabels:
+                  {{- include "distribkv.anchorLabels" . | nindent 18 }}
+              matchLabelKeys: [apps.kubernetes.io/pod-index]
+        {{- end }}
         podAntiAffinity:
           {{- if .Values.antiAffinity.required }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -64,6 +73,9 @@ spec:
           {{- if $restoreFrom }}
           command:
             {{- include "distribkv.restoreCommand" . | nindent 12 }}
+          {{- else if .Values.zones }}
+          command:
+            {{- include "distribkv.zoneCommand" . | nindent 12 }}
           {{- else }}
           command: [kvserver]
           {{- end }}
