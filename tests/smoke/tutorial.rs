@@ -32,7 +32,7 @@ fn the_tutorial_works_as_printed() {
     if !works_or_skip(&format!("unshare {UNSHARE} ip link set lo up")) {
         return;
     }
-    let _permit = ClusterPermit::wait(3);
+    let _permit = ClusterPermit::wait(6);
     let mut runner = Command::new("unshare");
     runner.args(UNSHARE.split(' ')).args(["sh", "-c", r#"ip link set lo up && "$@""#, "sh", RUNNER]);
     if let Err(log) = run(runner, Path::new(TUTORIAL)) {

@@ -102,9 +102,15 @@ fn check_counts(args: &LocalArgs) -> Result<(), String> {
     }
 }
 
-/// The addresses of the nodes that found the cluster. The others join it.
-fn founders(peers: &[String]) -> &[String] {
-    &peers[..peers.len().min(CLUSTER_NODES_MAX)]
+/// The addresses of the nodes that found the cluster. The others join it. With `--replicas`, an existing
+/// cluster keeps its founders, so it can grow.
+fn founders<'a>(args: &LocalArgs, peers: &'a [String]) -> &'a [String] {
+    let stored = |node| {
+        let found = directory::Directory::peek(&args.data_dir.join(name_of(node)), None);
+        Some(found.node()?.identity.nodes as usize)
+    };
+    let count = args.replicas.and_then(|_| (1..=args.nodes).find_map(stored));
+    &peers[..peers.len().min(count.unwrap_or(CLUSTER_NODES_MAX))]
 }
 
 /// The name of a member, and of its data directory.
@@ -114,7 +120,7 @@ fn name_of(node: u16) -> String {
 
 /// Places the shards in another thread. The nodes also serve if that fails.
 fn start_placement(args: &LocalArgs, replicas: u16, peers: &[String], events: mpsc::Sender<Event>) {
-    let endpoints = founders(peers).to_vec();
+    let endpoints = founders(args, peers).to_vec();
     let further = (1..).map(name_of).zip(peers).skip(endpoints.len());
     let joiners = further
         .filter(|(name, _)| !directory::has_identity(&args.data_dir.join(name)))
@@ -182,7 +188,7 @@ const KEYSPACE_PORT_STEP: u16 = 1000;
 
 fn start(args: &LocalArgs, node: u16, peers: &[String], events: &mpsc::Sender<Event>) -> io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
-    let (at, founders) = (usize::from(node) - 1, founders(peers));
+    let (at, founders) = (usize::from(node) - 1, founders(args, peers));
     command.args(["--profile", &args.profile]);
     if at < founders.len() {
         command.args(["--id", &node.to_string(), "--peers", &founders.join(",")]);
@@ -274,7 +280,8 @@ fn watch(
             Event::Line(node, line) => output::stdout().line(event::of_node(node, &line)),
             Event::Ready(node) => {
                 ready.insert(node);
-                let is_founded = (1..).take(founders(peers).len()).all(|founder| ready.contains(&founder));
+                let is_founded =
+                    (1..).take(founders(args, peers).len()).all(|founder| ready.contains(&founder));
                 if is_founded && let Some(replicas) = unplaced.take() {
                     start_placement(args, replicas, peers, sender.clone());
                 }
