@@ -75,7 +75,7 @@ func newCluster(s server, dir string, shape scenario) (*cluster, error) {
 			n.args = append(n.args, "--keyspace-port-offset", fmt.Sprint(len(c.nodes)*keyspacesMax))
 		}
 		if shape.hasZones {
-			n.args = append(n.args, "--zone", fmt.Sprint("zone-", len(c.nodes)%zones))
+			n.args = append(n.args, "--zone", zoneOf(len(c.nodes)))
 		}
 		return n
 	}
@@ -102,6 +102,10 @@ func newCluster(s server, dir string, shape scenario) (*cluster, error) {
 		n.args = append(n.args, "--initial-cluster", strings.Join(members, ","))
 	}
 	return c, nil
+}
+
+func zoneOf(position int) string {
+	return fmt.Sprint("zone-", position%zones)
 }
 
 // configure writes the files that all nodes share, and returns their common flags.

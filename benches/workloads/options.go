@@ -39,6 +39,7 @@ type options struct {
 	soak             time.Duration
 	soakKillInterval time.Duration
 	soakRate         int
+	soakPlacement    bool
 
 	pause    bool
 	dataSets string
@@ -93,10 +94,7 @@ func parseOptions() (*options, error) {
 	flag.IntVar(&o.snapshotKeys, "snapshot-keys", 5_000_000, "keys in limit-save and limit-restore")
 	flag.IntVar(&o.snapshotValueBytes, "snapshot-value-bytes", smallBytes, "value size in those rows")
 	flag.IntVar(&o.snapshotMemoryMiB, "snapshot-memory-mib", 2048, "memory of kvserver in those rows")
-	flag.DurationVar(&o.soak, "soak", 0, "run no rows, but one cluster under load and kills for this `time`")
-	flag.DurationVar(&o.soakKillInterval, "soak-kill-interval", 5*time.Minute,
-		"`time` between two kills, and between two compactions")
-	flag.IntVar(&o.soakRate, "soak-rate", 60, "`writes` a second, in all keyspaces together")
+	o.addSoakFlags()
 	flag.Usage = func() {
 		fmt.Fprint(flag.CommandLine.Output(), usage)
 		flag.PrintDefaults()
@@ -148,6 +146,15 @@ func parseOptions() (*options, error) {
 		{name: valkeyName, path: *valkeyPath},
 		{name: zooKeeperName, path: java, args: []string{"-cp", filepath.Join(*zooKeeperJars, "*")}},
 	})
+}
+
+func (o *options) addSoakFlags() {
+	flag.DurationVar(&o.soak, "soak", 0, "run no rows, but one cluster under load and kills for this `time`")
+	flag.DurationVar(&o.soakKillInterval, "soak-kill-interval", 5*time.Minute,
+		"`time` between two kills, and between two compactions")
+	flag.IntVar(&o.soakRate, "soak-rate", 60, "`writes` a second, in all keyspaces together")
+	flag.BoolVar(&o.soakPlacement, "soak-placement", false,
+		"soak six nodes with placement, which replace each killed node")
 }
 
 func (o *options) addDataSetFlags() {

@@ -46,6 +46,8 @@ type soak struct {
 	follower daemon // `kvctl mirror run`
 	verdicts verdicts
 	meter    meter
+	ledger   ledger     // empty without placement
+	killed   []*process // since the last restart
 
 	increments int // the acknowledged ones of the native counter
 }
@@ -104,6 +106,9 @@ func runSoak(ctx context.Context, opts *options) error {
 	s.meter.series = map[string][]float64{}
 	defer s.close()
 	err := s.setUp()
+	if s.ledger.clerk != nil {
+		defer s.ledger.clerk.Close()
+	}
 	if err == nil {
 		s.loadAndKill()
 		if ctx.Err() == nil {
@@ -132,6 +137,9 @@ func (s *soak) setUp() (err error) {
 	}
 	s.server.args = append([]string{"--profile", profile}, s.server.args...)
 	shape := scenario{followers: 2, memoryMiB: soakMemoryMiB, isSecure: true, keyspaces: true}
+	if s.opts.soakPlacement {
+		shape.followers, shape.hasZones = placedSoakNodes-1, true
+	}
 	if s.cluster, err = s.startCluster(shape); err != nil {
 		return err
 	}
@@ -142,6 +150,11 @@ func (s *soak) setUp() (err error) {
 	}
 	if err := cmp.Or(s.enableAccessControl(), s.standby.enableAccessControl()); err != nil {
 		return err
+	}
+	if s.opts.soakPlacement {
+		if err := s.place(); err != nil {
+			return err
+		}
 	}
 	if err := s.createTenants(); err != nil {
 		return err
@@ -223,43 +236,69 @@ func (s *soak) loadAndKill() {
 		k.startLoad(ctx, &loops)
 	}
 	loops.Go(func() { s.verdicts.record(checkAnswers, s.loadNativeKeys(ctx)) })
+	if s.opts.soakPlacement {
+		s.startLedgerLoad(ctx, &loops)
+	}
 	// A kill falls between two samples, and its victims are back before the next one.
 	step := s.opts.soakKillInterval / samplesPerKill
 	start := time.Now()
 	for i := 1; sleep(ctx, time.Until(start.Add(time.Duration(i)*step))); i++ {
 		s.meter.sample(s, time.Since(start))
-		s.restart(func(p *process) { s.verdicts.record(checkProcesses, p.exitError()) })
-		if i%samplesPerKill == 0 {
-			s.kill(i / samplesPerKill)
+		s.restart()
+		if i%samplesPerKill != 0 {
+			continue
+		}
+		if victim := s.kill(i / samplesPerKill); s.opts.soakPlacement {
+			s.healAndReturn(victim)
+		} else {
 			sleep(ctx, step/2)
-			s.restart(func(*process) {})
+			s.restart()
 		}
 	}
 	loops.Wait()
-	s.restart(func(p *process) { s.verdicts.record(checkProcesses, p.exitError()) })
+	s.restart()
 }
 
 // kill spares the first node, so that its leaks add up. Each kill also hits one other process.
-func (s *soak) kill(round int) {
+func (s *soak) kill(round int) *node {
 	n := s.cluster.nodes[1+round%2]
+	if s.opts.soakPlacement {
+		n = s.placedVictim(round)
+	}
 	victims := filepath.Base(n.dataDir)
-	n.process.kill()
 	switch round % 3 {
 	case 0:
-		s.standby.cluster.stop()
+		s.killProcesses(n.process, s.standby.cluster.nodes[0].process)
 		victims += " and the standby"
 	case 1:
-		s.archiver.kill()
+		s.killProcesses(n.process, s.archiver.process)
 		victims += " and the archiver"
 	case 2:
-		s.follower.kill()
+		s.killProcesses(n.process, s.follower.process)
 		victims += " and the mirror"
 	}
 	log.Print("killed ", victims)
+	return n
 }
 
-// restart starts each process that has ended, after passing it to the callback.
-func (s *soak) restart(onEnded func(*process)) {
+func (s *soak) killProcesses(victims ...*process) {
+	for _, p := range victims {
+		if p.isRunning() {
+			p.kill()
+			s.killed = append(s.killed, p)
+		}
+	}
+}
+
+// restart starts each process that has ended. One that was not killed fails the run.
+func (s *soak) restart() {
+	killed := s.killed
+	s.killed = nil
+	onEnded := func(p *process) {
+		if !slices.Contains(killed, p) {
+			s.verdicts.record(checkProcesses, p.exitError())
+		}
+	}
 	for _, n := range slices.Concat(s.cluster.nodes, s.standby.cluster.nodes) {
 		if !n.process.isRunning() {
 			onEnded(n.process)
@@ -290,6 +329,9 @@ func (s *soak) checkEnd() {
 	s.verdicts.record("expired native keys are freed", s.awaitFreeing())
 	s.verdicts.record(checkSums, s.checkCounter(s.increments))
 	s.verdicts.record(checkWrites, s.eachTenant((*tenant).checkReplicas))
+	if s.opts.soakPlacement {
+		s.verdicts.record(checkLedger, s.ledger.checkAll(s.ctx))
+	}
 	s.verdicts.record(checkWatchers, s.eachTenant((*tenant).checkWatchers))
 	s.verdicts.record("mirror verify", s.checkMirror())
 	s.follower.kill()
@@ -350,9 +392,12 @@ func (s *soak) checkArchive() error {
 // checkRestore replaces all nodes with the newest point of the archive.
 func (s *soak) checkRestore() error {
 	s.cluster.stop()
+	restore := []string{"restore", "--from", s.archive.url}
+	if s.opts.soakPlacement {
+		restore = append(restore, s.spreadFlags()...)
+	}
 	for _, n := range s.cluster.nodes {
-		err := cmp.Or(n.keepLog(), os.Rename(n.dataDir, n.dataDir+".old"),
-			n.start("restore", "--from", s.archive.url))
+		err := cmp.Or(n.keepLog(), os.Rename(n.dataDir, n.dataDir+".old"), n.start(restore...))
 		if err != nil {
 			return err
 		}
@@ -363,5 +408,6 @@ func (s *soak) checkRestore() error {
 	if err := s.cluster.start(s.ctx); err != nil {
 		return err
 	}
-	return errors.Join(s.eachTenant((*tenant).checkReplicas), s.checkCounter(s.increments))
+	return errors.Join(s.eachTenant((*tenant).checkReplicas), s.checkCounter(s.increments),
+		s.ledger.checkAll(s.ctx))
 }

@@ -33,6 +33,7 @@ type level struct {
 // A reading has the sources of one sample.
 type reading struct {
 	*node
+	nodes               []*node
 	metrics, archiveDir string
 	writes              sample
 }
@@ -49,6 +50,12 @@ var levels = []level{
 	{"sessions", 1.2, 16, gauge("distribkv_sessions", 1)},
 	{"descriptors", 1, 4, func(r reading) float64 { return extraDescriptors(r.process) }},
 	{"disk_mib", 1.2, 16, func(r reading) float64 { return allocatedMiB(r.dataDir) }},
+	{"all_disks_mib", 1.2, 16, func(r reading) (sum float64) {
+		for _, n := range r.nodes {
+			sum += allocatedMiB(n.dataDir)
+		}
+		return sum
+	}},
 	{"archive_mib", 1.2, 16, func(r reading) float64 { return allocatedMiB(r.archiveDir) }},
 	{"p99_ms", 1.4, 10, func(r reading) float64 { return r.writes.P99.Seconds() * 1e3 }},
 }
@@ -120,7 +127,7 @@ func (m *meter) sample(s *soak, elapsed time.Duration) {
 	metrics, err := s.cluster.request("GET", spared.url+"/metrics", "")
 	s.verdicts.record("the spared node reports its metrics", err)
 	for _, l := range levels {
-		figure := l.read(reading{spared, metrics, s.archive.url, writes})
+		figure := l.read(reading{spared, s.cluster.nodes, metrics, s.archive.url, writes})
 		m.series[l.name] = append(m.series[l.name], figure)
 		line += fmt.Sprintf(" %s=%.0f", l.name, figure)
 	}

@@ -78,19 +78,18 @@ func (s *soak) callNative(clerk *distribkv.Clerk, newest, oldest expiringKey) er
 	return err
 }
 
-// awaitFreeing waits until each node stores only the counter.
+// awaitFreeing waits until the nodes store only three copies of the counter and of the ledger.
 func (s *soak) awaitFreeing() error {
-	deadline := time.Now().Add(nativeTTL + patience)
-	for _, n := range s.cluster.nodes {
-		for {
-			keys, err := s.storedKeys(n)
-			if err = cmp.Or(err, expect("the number of native keys", keys, 1)); err == nil {
-				break
-			}
-			if time.Now().After(deadline) || !sleep(s.ctx, time.Second) {
-				return fmt.Errorf("%s: %w", n.url, err)
-			}
+	for deadline := time.Now().Add(nativeTTL + patience); ; {
+		var sum int
+		var err error
+		for _, n := range s.cluster.nodes {
+			keys, statusErr := s.storedKeys(n)
+			sum, err = sum+keys, cmp.Or(err, statusErr)
+		}
+		err = cmp.Or(err, expect("the number of native keys on all nodes", sum, 3*(1+len(s.ledger.versions))))
+		if err == nil || time.Now().After(deadline) || !sleep(s.ctx, time.Second) {
+			return err
 		}
 	}
-	return nil
 }
