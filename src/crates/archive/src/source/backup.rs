@@ -13,8 +13,8 @@ use distribkv_state::engine::table::PAGE_BYTES;
 use distribkv_state::etcd_snapshot::Contents;
 use distribkv_state::mvcc::Stage;
 
+use super::backup_file::{BackupFile, PIECE_BYTES};
 use super::error::{BackupFault, SourceError};
-use super::input::{BackupFile, PIECE_BYTES};
 use super::keys::{Packed, Snapshot};
 use super::part::OpenPart;
 use crate::error::ArchiveError;

@@ -16,8 +16,8 @@ use distribkv_state::engine::backup::{BackupError, BackupReader};
 use distribkv_state::etcd_snapshot::{MAGIC_END, is_snapshot};
 
 use super::backup::{Backup, skipped_bytes};
+use super::backup_file::BackupFile as _;
 use super::error::{BackupFault, SourceError};
-use super::input::BackupFile as _;
 use super::{NewShards, spool};
 use crate::error::ArchiveError;
 use crate::store::{OnProgress, Store};

@@ -9,6 +9,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use super::NewShards;
+use super::backup_file::PIECE_BYTES;
 use super::error::SourceError;
 use super::filter::{PartFilter, PlainFile, copy_error};
 use crate::encryption::{Key, decrypt, is_encrypted};
@@ -16,31 +17,6 @@ use crate::error::ArchiveError;
 
 /// The bytes that tell the kind of a file.
 const START_BYTES: u64 = 64;
-/// The bytes that are read at a time.
-pub(super) const PIECE_BYTES: usize = 1 << 20;
-
-/// A backup file. It is read twice: first to verify it, then to restore it.
-pub trait BackupFile {
-    /// Reads `length` bytes at `offset`, or fewer if the file ends before.
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>>;
-}
-
-impl BackupFile for File {
-    fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; length];
-        let mut filled = 0;
-        while filled < length {
-            match std::os::unix::fs::FileExt::read_at(self, &mut bytes[filled..], offset + filled as u64) {
-                Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        bytes.truncate(filled);
-        Ok(bytes)
-    }
-}
 
 pub(super) struct Input {
     file: File,

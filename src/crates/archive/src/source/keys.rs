@@ -8,7 +8,7 @@ use distribkv_state::etcd_snapshot::{Contents, HashCheck, SnapshotError};
 use distribkv_state::mvcc::KeyValue;
 use prost::Message as _;
 
-use super::input::{BackupFile as _, PIECE_BYTES};
+use super::backup_file::{BackupFile as _, PIECE_BYTES};
 use crate::error::ArchiveError;
 use crate::store::OnProgress;
 

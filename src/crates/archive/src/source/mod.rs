@@ -2,7 +2,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `input`, [`spool`] | files and pipes; temporary files |
+//! | `input`, `backup_file`, [`spool`] | files and pipes; temporary files |
 //! | `filter` | copies a stream without the shards of other nodes |
 //! | [`backup`], [`part`] | verifies a backup, and reads its tables |
 //! | [`keys`] | the verified keys of one keyspace |
@@ -14,6 +14,7 @@
 
 pub mod archived;
 pub mod backup;
+mod backup_file;
 mod error;
 mod filter;
 mod input;
@@ -40,9 +41,9 @@ use crate::store::{OnProgress, Store, is_url};
 use crate::timeline::keyspaces_in;
 use archived::{ArchivedCluster, fetch_keyspace, floor_of};
 use backup::Backup;
+pub use backup_file::BackupFile;
 pub use error::{BackupFault, SourceError};
 use filter::{PartFilter, PlainFile, has_snapshot};
-pub use input::BackupFile;
 use input::Input;
 use keys::Snapshot;
 

@@ -18,8 +18,8 @@ use distribkv_state::kv;
 use distribkv_state::machine::{GroupState, Kind};
 use distribkv_state::mvcc::{Answer, KeyRange, KeyValue, LeaseId, PinnedRead, Progress, QueryRun, Stage};
 
+use super::backup_file::BackupFile;
 use super::error::BackupFault;
-use super::input::BackupFile;
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// The size of the keys that a scan reads at a time, without their separate values.
