@@ -311,7 +311,8 @@ fn a_drain_avoids_a_member_with_too_little_room() {
     let mut announced = cluster.observed().announced;
     announced.entry(NodeId(4)).and_modify(|it| Arc::make_mut(it).room_bytes = 5);
     let moves = cluster.catalog.plan(&announced).expect("it is placed").moves;
-    let drains = moves.into_iter().filter(|(step, _)| step.purpose == Purpose::Drain);
+    // A vote in the shared groups needs no room.
+    let drains = moves.into_iter().filter(|(step, _)| step.purpose == Purpose::Drain && step.shard.is_some());
     assert_eq!(drains.flat_map(|(step, _)| step.to).collect::<BTreeSet<_>>(), [NodeId(5)].into());
 }
 
