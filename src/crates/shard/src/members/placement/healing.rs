@@ -1,10 +1,10 @@
 //! The controller's timers: which members are dead, and which destinations have stalled.
 //!
 //! ```text
-//! heard ◄─► silent ─ for `dead_after` ─► dead: its replicas move ─ heard again ─► it gets its share
+//! present ◄─► silent ─ for `dead_after` ─► dead: its replicas move ─ present again ─► it gets its share
 //! ```
 //!
-//! A member is silent only if no other member hears it, and a shard moves only while it has a leader. The
+//! A member is silent only if it reaches no other member, and a shard moves only while it has a leader. The
 //! catalog stores the verdicts, so every node shows the same plan. A new controller starts the timers again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ impl Timers {
         }
     }
 
-    /// Whether a further member will soon be dead, unless it is heard.
+    /// Whether a further member will soon be dead, unless it returns.
     #[must_use]
     pub fn is_death_near(&self, placement: &Placement) -> bool {
         self.silent
@@ -110,7 +110,7 @@ impl Timers {
 }
 
 impl Placement {
-    /// Stores the verdicts. A member stays dead until it is heard, also under a new controller.
+    /// Stores the verdicts. A member stays dead until it returns, also under a new controller.
     pub(super) fn record_overdue(
         &mut self,
         catalog: &Catalog,
