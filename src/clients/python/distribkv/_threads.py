@@ -59,20 +59,31 @@ class Reply(Generic[T]):
 
 
 class GeventReply(Reply[T]):
-    """Other greenlets run during its wait."""
+    """Other greenlets run during its wait.
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._hub = import_module("gevent").get_hub()
-        self._signal = import_module("gevent.event").Event()
+    Only an async watcher may wake the hub. `run_callback_threadsafe` changes libev's count of watchers, which
+    expiring timers change without the GIL. After a lost update, every greenlet can get a `LoopExit`.
+    """
+
+    _watcher: Any = None
 
     def _wake(self) -> None:
-        # The thread of a cancelled call may have ended.
-        if loop := self._hub.loop:
-            loop.run_callback_threadsafe(self._signal.set)
+        if watcher := self._watcher:
+            # The waiter may be closing it, and checks `is_done` itself afterwards.
+            with suppress(Exception):
+                watcher.send()
 
     def wait(self, timeout: float) -> None:
-        self._signal.wait(timeout)
+        woken = import_module("gevent.event").Event()
+        with import_module("gevent").get_hub().loop.async_() as watcher:
+            try:
+                watcher.start(woken.set)
+                self._watcher = watcher
+                if not self.is_done:
+                    woken.wait(timeout)
+            finally:
+                self._watcher = None
+                watcher.stop()
 
 
 class Inbox(selectors.SelectSelector):

@@ -75,6 +75,10 @@ def test_gevent(address, env, extra):
     run("greenlets.py", address, env | extra)
 
 
+def test_replies_leave_the_hub_of_gevent_intact(env):
+    run("greenlet_timers.py", "", env)
+
+
 @pytest.mark.parametrize("flags", ["--preload", "-k gevent", "--preload -k gevent"])
 def test_gunicorn(address, env, flags, tmp_path):
     def visit(_):
