@@ -168,6 +168,8 @@ pub enum Mark {
     OlderCatalogRefused,
     /// An outage damages the batch that a mark names, or the next one.
     HoleAtMark,
+    /// A replica acknowledges a configuration, and is deleted before that message leaves its node.
+    StampOutlivedReplica,
     StaleReadForwarded,
     /// A backup succeeds that began during a move, on a node that lacked a shard.
     BackupDuringMove,

@@ -64,6 +64,11 @@ impl MemberChecks {
         Ok(())
     }
 
+    /// Records the stamp of a replica that was deleted while its message was queued. No report can have it.
+    pub fn record_last_message(&mut self, message: &Message) {
+        self.stored.entry(message.from).or_default().0 = message.envelope.stamp;
+    }
+
     /// Checks a message as it is sent.
     ///
     /// # Errors

@@ -215,7 +215,12 @@ impl Observer {
         let is_healing = message.voice == QuorumStatus::Healing;
         self.marks.set_if(Mark::HealingReplicaHasStamp, is_healing && message.envelope.stamp.version > 0);
         if self.members.entry(shard).or_default().needs_reports(message) {
-            self.record_durable(&reports());
+            let reports = reports();
+            self.record_durable(&reports);
+            if !replicas(&reports).any(|(node, replica)| (node, replica.shard) == (message.from, shard)) {
+                self.marks.set(Mark::StampOutlivedReplica);
+                self.members.entry(shard).or_default().record_last_message(message);
+            }
         }
         if let Err(fault) = self.members[&shard].check_message(message) {
             self.report(InvariantViolation::Configuration { shard, fault });
