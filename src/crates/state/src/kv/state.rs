@@ -31,7 +31,7 @@ use super::expiry::{self, STEP_MS_MAX};
 use super::merge::{Snapshot, StoredSessions};
 use super::query::{Query, QueryAnswer, ReadOutcomes, Reads, ScanKeys};
 use super::resolve::{Resolved, Resolver, ScanRun};
-use super::sessions::{Admission, AnswerBytes, Sessions};
+use super::sessions::{Admission, AnswerBytes, Outcome, Sessions};
 use super::steps::{NeedsMemory, Steps};
 use super::store::{Effect, Keys, Store};
 use super::sweep::{Sweep, Swept};
@@ -195,9 +195,15 @@ impl KvState {
     fn execute(&mut self, index: Index, command: &Command, base: &Base) -> Result<Applied, Refusal> {
         let answer = match command {
             Command::Write { id: None, write } => return self.write(write, base),
-            Command::Write { id: Some(id), write } => return self.write_once(index, *id, write, base),
+            Command::Write { id: Some(id), write } => {
+                let hash = write.request_hash();
+                return self.once(index, *id, hash, command, |state| state.write(write, base));
+            }
             Command::Batch { id: None, writes } => return Ok(self.write_all(writes, base)),
-            Command::Batch { id: Some(id), writes } => return self.write_all_once(index, *id, writes, base),
+            Command::Batch { id: Some(id), writes } => {
+                let hash = writes.request_hash();
+                return self.once(index, *id, hash, command, |state| Ok(state.write_all(writes, base)));
+            }
             Command::Advance { ms } => {
                 let clock_ms = &mut self.store.expiry.clock_ms;
                 *clock_ms = clock_ms.saturating_add(STEP_MS_MAX.min(*ms));
@@ -547,6 +553,35 @@ impl KvState {
         self.applied = index;
     }
 
+    /// Executes a write or a batch unless its session has an answer for it already, and stores the outcome.
+    fn once(
+        &mut self,
+        index: Index,
+        id: RequestId,
+        request_hash: u64,
+        command: &Command,
+        execute: impl FnOnce(&mut Self) -> Outcome,
+    ) -> Outcome {
+        match self.sessions.admit(index, id, request_hash) {
+            Admission::Fresh => {
+                let outcome = execute(self);
+                self.sessions.store(id, request_hash, &outcome);
+                outcome
+            }
+            Admission::Stored(outcome) => {
+                let is_append = matches!(command, Command::Write { write: Write::Append { .. }, .. });
+                if self.config.planted.is(PlantedBug::AppendNotIdempotent) && is_append {
+                    return execute(self);
+                }
+                if self.config.planted.is(PlantedBug::ResendRevisionFresh) {
+                    return outcome.map(|applied| Applied { revision: self.revision, ..applied });
+                }
+                outcome
+            }
+            Admission::Refused(refusal) => Err(refusal),
+        }
+    }
+
     /// Applies a write without deduplication.
     fn write(&mut self, write: &Write, base: &Base) -> Result<Applied, Refusal> {
         let at = self.revision.next();
@@ -582,25 +617,6 @@ impl KvState {
         }
     }
 
-    fn write_all_once(
-        &mut self,
-        index: Index,
-        id: RequestId,
-        writes: &Writes,
-        base: &Base,
-    ) -> Result<Applied, Refusal> {
-        let request_hash = writes.request_hash();
-        match self.sessions.admit(index, id, request_hash) {
-            Admission::Fresh => {
-                let outcome = Ok(self.write_all(writes, base));
-                self.sessions.store(id, request_hash, &outcome);
-                outcome
-            }
-            Admission::Stored(outcome) => outcome,
-            Admission::Refused(refusal) => Err(refusal),
-        }
-    }
-
     /// Executes the reads of a batch, as far as their values fit.
     fn read_all(&self, reads: &Reads, base: &Base) -> ReadOutcomes {
         if let Some(outcomes) = &base.outcomes {
@@ -608,36 +624,6 @@ impl KvState {
         }
         let fitting = batch::fitting(&reads.0, self.store.reading(base), &self.config.limits);
         ReadOutcomes::Shared(fitting.iter().map(|query| Ok(self.query(query, base)?.1)).collect())
-    }
-
-    /// Applies a write unless its session has an answer for it already, and stores the outcome.
-    fn write_once(
-        &mut self,
-        index: Index,
-        id: RequestId,
-        write: &Write,
-        base: &Base,
-    ) -> Result<Applied, Refusal> {
-        let request_hash = write.request_hash();
-        match self.sessions.admit(index, id, request_hash) {
-            Admission::Fresh => {
-                let outcome = self.write(write, base);
-                self.sessions.store(id, request_hash, &outcome);
-                outcome
-            }
-            Admission::Stored(outcome) => {
-                if self.config.planted.is(PlantedBug::AppendNotIdempotent)
-                    && matches!(write, Write::Append { .. })
-                {
-                    return self.write(write, base);
-                }
-                if self.config.planted.is(PlantedBug::ResendRevisionFresh) {
-                    return outcome.map(|applied| Applied { revision: self.revision, ..applied });
-                }
-                outcome
-            }
-            Admission::Refused(refusal) => Err(refusal),
-        }
     }
 }
 
