@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 use tonic::Code;
 
+use crate::sentences;
+
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
@@ -83,21 +85,23 @@ pub const NOT_FINALIZED: &str =
 /// The start of the detail for any other method that an address does not serve.
 pub(crate) const NOT_SERVED: &str = "a method is not served";
 
-/// How the details of refusals begin. No released type has a field for their kind. The first two texts are
-/// added to a detail of their kind that begins otherwise.
+/// The start of the detail for UNAUTHENTICATED with an unknown sentence.
+const NOT_AUTHENTICATED: &str = "not authenticated";
+
+/// How the details of refusals begin. No released type has a field for their kind.
 const KIND_TEXTS: [(&str, ErrorKind); 14] = [
-    ("permission denied", ErrorKind::PermissionDenied),
-    ("not authenticated", ErrorKind::Unauthenticated),
-    ("this call concerns the whole cluster", ErrorKind::PermissionDenied),
-    ("access control is on", ErrorKind::Unauthenticated),
-    ("the token is invalid", ErrorKind::Unauthenticated),
-    ("wrong user name or password", ErrorKind::Unauthenticated),
-    ("authentication failed", ErrorKind::Unauthenticated),
-    ("invalid auth token", ErrorKind::Unauthenticated),
-    ("user name is empty", ErrorKind::Unauthenticated),
-    ("request is too large", ErrorKind::LimitExceeded),
-    ("too many operations", ErrorKind::LimitExceeded),
-    ("the value is not an integer", ErrorKind::NotAnInteger),
+    (sentences::PERMISSION_DENIED, ErrorKind::PermissionDenied),
+    (NOT_AUTHENTICATED, ErrorKind::Unauthenticated),
+    (sentences::WHOLE_CLUSTER, ErrorKind::PermissionDenied),
+    (sentences::ACCESS_CONTROL_ON, ErrorKind::Unauthenticated),
+    (sentences::INVALID_TOKEN, ErrorKind::Unauthenticated),
+    (sentences::WRONG_PASSWORD, ErrorKind::Unauthenticated),
+    (sentences::ETCD_WRONG_PASSWORD, ErrorKind::Unauthenticated),
+    (sentences::ETCD_INVALID_TOKEN, ErrorKind::Unauthenticated),
+    (sentences::ETCD_USER_EMPTY, ErrorKind::Unauthenticated),
+    (sentences::REQUEST_TOO_LARGE, ErrorKind::LimitExceeded),
+    (sentences::TOO_MANY_OPERATIONS, ErrorKind::LimitExceeded),
+    (sentences::NOT_AN_INTEGER, ErrorKind::NotAnInteger),
     (NOT_SERVED, ErrorKind::NotFinalized),
     (NOT_FINALIZED, ErrorKind::NotFinalized),
 ];
@@ -114,8 +118,8 @@ impl ErrorKind {
     /// Makes the detail of a refusal with this status code show its kind.
     pub(crate) fn label(code: Code, detail: String) -> String {
         let (start, kind) = match code {
-            Code::PermissionDenied => KIND_TEXTS[0],
-            Code::Unauthenticated => KIND_TEXTS[1],
+            Code::PermissionDenied => (sentences::PERMISSION_DENIED, Self::PermissionDenied),
+            Code::Unauthenticated => (NOT_AUTHENTICATED, Self::Unauthenticated),
             _ => return detail,
         };
         if Self::of_detail(&detail) == kind { detail } else { format!("{start}: {detail}") }
@@ -169,14 +173,14 @@ impl Error {
     #[doc(hidden)]
     #[must_use]
     pub fn is_login_missing(&self) -> bool {
-        self.has_detail("user name is empty")
+        self.has_detail(sentences::ETCD_USER_EMPTY)
     }
 
     /// Whether the etcd API has refused the user or the password. That proves that access control is on.
     #[doc(hidden)]
     #[must_use]
     pub fn is_user_refused(&self) -> bool {
-        let texts = ["permission denied", "authentication failed"];
+        let texts = [sentences::PERMISSION_DENIED, sentences::ETCD_WRONG_PASSWORD];
         self.is_login_missing() || texts.iter().any(|text| self.has_detail(text))
     }
 
@@ -184,7 +188,7 @@ impl Error {
     #[doc(hidden)]
     #[must_use]
     pub fn is_for_whole_cluster(&self) -> bool {
-        self.has_detail("concerns the whole cluster")
+        self.has_detail(sentences::WHOLE_CLUSTER)
     }
 
     /// Whether a learner of etcd has refused a call that only voters serve.
@@ -408,6 +412,37 @@ mod tests {
             assert_eq!(text.starts_with("not executed"), is_not_executed, "{text}");
             let names_last = text.ends_with(" (n1:1 refused: disk full)");
             assert_eq!(names_last, error.last().is_some(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_released_sentences_keep_their_texts_and_kinds() {
+        let released = [
+            ("permission denied", ErrorKind::PermissionDenied),
+            ("not authenticated", ErrorKind::Unauthenticated),
+            ("this call concerns the whole cluster", ErrorKind::PermissionDenied),
+            ("access control is on", ErrorKind::Unauthenticated),
+            ("the token is invalid", ErrorKind::Unauthenticated),
+            ("wrong user name or password", ErrorKind::Unauthenticated),
+            ("authentication failed", ErrorKind::Unauthenticated),
+            ("invalid auth token", ErrorKind::Unauthenticated),
+            ("user name is empty", ErrorKind::Unauthenticated),
+            ("request is too large", ErrorKind::LimitExceeded),
+            ("too many operations", ErrorKind::LimitExceeded),
+            ("the value is not an integer", ErrorKind::NotAnInteger),
+            ("a method is not served", ErrorKind::NotFinalized),
+            (
+                "the cluster is not finalized (see `kvctl cluster finalize`), or a proxy does not pass \
+                 ShardBatch",
+                ErrorKind::NotFinalized,
+            ),
+        ];
+        assert_eq!(KIND_TEXTS, released);
+        for (start, kind) in released {
+            for detail in [format!("{start}: more"), format!("etcdserver: {start}")] {
+                let last = failed_attempt(Cause::Refused(Reason::Invalid), &detail);
+                assert_eq!(Error::ChangeRequest { last }.kind(), kind, "{detail}");
+            }
         }
     }
 

@@ -132,6 +132,7 @@ mod preamble;
 mod replay;
 mod rpc;
 mod security;
+mod sentences;
 mod session_end;
 mod shared;
 mod tls_connector;

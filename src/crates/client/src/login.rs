@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::replay::Recorder;
+use crate::sentences::ETCD_USER_EMPTY;
 use crate::unprocessed::mark_if_lost;
 use crate::wire::etcdserverpb::AuthenticateRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;
@@ -226,7 +227,9 @@ fn needs_login(response: &Response<Body>, token: &Token) -> bool {
         _ if is_outdated(&status) => true,
         // Access control was enabled after the latest login. The node used the certificate, or found no user.
         Code::PermissionDenied => token.is_none(),
-        Code::InvalidArgument => token.is_none() && status.message() == "etcdserver: user name is empty",
+        Code::InvalidArgument => {
+            token.is_none() && status.message().strip_prefix("etcdserver: ") == Some(ETCD_USER_EMPTY)
+        }
         _ => false,
     })
 }

@@ -6,6 +6,7 @@ use distribkv_client::wire::v1::Reason;
 use distribkv_shard::route::call::Failure;
 use distribkv_state::auth::{Denied, Refusal, UnreadablePolicy};
 
+use crate::grpc::sentences::{ACCESS_CONTROL_ON, INVALID_TOKEN, PERMISSION_DENIED, WRONG_PASSWORD};
 use crate::grpc::{Code, Status};
 
 /// Why access was refused, or the policy was not read or changed.
@@ -54,18 +55,18 @@ impl From<AccessError> for Status {
             AccessError::TooManyLogins => return Self::overloaded("too many logins; try again later"),
             AccessError::NoCredentials => (
                 Code::Unauthenticated,
-                "access control is on: log in as a user (--user), or use a client certificate".into(),
+                format!("{ACCESS_CONTROL_ON}: log in as a user (--user), or use a client certificate"),
             ),
             AccessError::InvalidToken => {
-                (Code::Unauthenticated, "the token is invalid or has expired: log in again".into())
+                (Code::Unauthenticated, format!("{INVALID_TOKEN} or has expired: log in again"))
             }
-            AccessError::WrongPassword => (Code::Unauthenticated, "wrong user name or password".into()),
+            AccessError::WrongPassword => (Code::Unauthenticated, WRONG_PASSWORD.into()),
             AccessError::UnknownCommonName(name) => (
                 Code::PermissionDenied,
-                format!("permission denied: the certificate's common name {name:?} is not a user"),
+                format!("{PERMISSION_DENIED}: the certificate's common name {name:?} is not a user"),
             ),
             AccessError::Denied(user, denied) => {
-                (Code::PermissionDenied, format!("permission denied: user {user:?} {denied}"))
+                (Code::PermissionDenied, format!("{PERMISSION_DENIED}: user {user:?} {denied}"))
             }
             AccessError::NotEnabled => (Code::FailedPrecondition, "access control is off".into()),
             AccessError::Refused(refusal) => (Code::FailedPrecondition, format!("refused: {refusal:?}")),

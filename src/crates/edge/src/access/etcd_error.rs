@@ -6,20 +6,21 @@ use super::AccessError;
 use crate::grpc::Code::{self, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
 use crate::grpc::Status;
 use crate::grpc::etcd_error::{self as error, etcd};
+use crate::grpc::sentences::{ETCD_INVALID_TOKEN, ETCD_USER_EMPTY, ETCD_WRONG_PASSWORD, PERMISSION_DENIED};
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::auth_error";
 
 pub(crate) fn of_access(error: AccessError) -> Status {
     match error {
         AccessError::NoCredentials => of_refusal(Refusal::UserEmpty),
-        AccessError::InvalidToken => etcd(Unauthenticated, "invalid auth token"),
+        AccessError::InvalidToken => etcd(Unauthenticated, ETCD_INVALID_TOKEN),
         AccessError::UnknownCommonName(_) | AccessError::Denied(..) => {
             tracing::debug!(target: LOG_TARGET, %error, "call refused");
-            etcd(PermissionDenied, "permission denied")
+            etcd(PermissionDenied, PERMISSION_DENIED)
         }
         AccessError::NotEnabled => etcd(FailedPrecondition, "authentication is not enabled"),
         AccessError::WrongPassword => {
-            etcd(InvalidArgument, "authentication failed, invalid user ID or password")
+            etcd(InvalidArgument, &format!("{ETCD_WRONG_PASSWORD}, invalid user ID or password"))
         }
         AccessError::TooManyLogins => error::too_many_requests(),
         AccessError::Refused(refusal) => of_refusal(refusal),
@@ -45,7 +46,7 @@ pub(crate) fn login_needed() -> Status {
 
 fn of_refusal(refusal: Refusal) -> Status {
     let (code, text) = match refusal {
-        Refusal::UserEmpty => (InvalidArgument, "user name is empty"),
+        Refusal::UserEmpty => (InvalidArgument, ETCD_USER_EMPTY),
         Refusal::UserExists => (FailedPrecondition, "user name already exists"),
         Refusal::UserNotFound => (FailedPrecondition, "user name not found"),
         Refusal::RoleEmpty => (InvalidArgument, "role name is empty"),

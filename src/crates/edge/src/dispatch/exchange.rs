@@ -7,6 +7,7 @@ use futures_lite::future::or;
 
 use crate::access::Caller;
 use crate::call::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
+use crate::grpc::sentences::REQUEST_TOO_LARGE;
 use crate::grpc::{CallError, Code, Method, Status};
 use crate::http2::Gone;
 use crate::keyspace::Store;
@@ -57,7 +58,7 @@ impl BodyBuffer {
         if more <= self.bytes_max - self.discarded.unwrap_or(self.bytes.len()) {
             return Ok(());
         }
-        let text = format!("request is too large: the body exceeds {} bytes", self.bytes_max);
+        let text = format!("{REQUEST_TOO_LARGE}: the body exceeds {} bytes", self.bytes_max);
         Err(CallError::Failed(crate::grpc::etcd_error::etcd(Code::ResourceExhausted, &text)))
     }
 

@@ -30,6 +30,7 @@ use crate::etcd::{self, refused_watch};
 use crate::grpc::frame::{Deframer, Encoding};
 use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
 use crate::grpc::method::Services;
+use crate::grpc::sentences::WHOLE_CLUSTER;
 use crate::grpc::{
     AuthCall, Code, EtcdMethod, Guarded, Inlet, Method, Outlet, Status, Unary, etcd_error, guard,
 };
@@ -237,8 +238,8 @@ fn check<E: Env, S: Store>(
         tenant.meter.work.borrow_mut().calls += 1;
         if !method.is_for_any_keyspace() {
             // The caller has not logged in yet, so the text omits the name of the keyspace.
-            let text = "this call concerns the whole cluster, but this connection only one keyspace";
-            return Err(HeaderError::Grpc(etcd_error::etcd(Code::PermissionDenied, text)));
+            let text = format!("{WHOLE_CLUSTER}, but this connection only one keyspace");
+            return Err(HeaderError::Grpc(etcd_error::etcd(Code::PermissionDenied, &text)));
         }
     }
     if timeout.is_some_and(|timeout| timeout.is_zero()) {

@@ -8,6 +8,7 @@ use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_state::mvcc::Refusal;
 
 use super::etcd_method::EtcdMethod;
+use super::sentences::{PERMISSION_DENIED, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use super::status::{Code, Status};
 
 /// A status whose message is `etcdserver: ` and the text.
@@ -70,7 +71,7 @@ pub(crate) fn deadline_exceeded() -> Status {
 }
 
 pub(crate) fn request_too_large() -> Status {
-    with_reason(Code::InvalidArgument, Reason::Limit, "request is too large")
+    with_reason(Code::InvalidArgument, Reason::Limit, REQUEST_TOO_LARGE)
 }
 
 pub(crate) fn message_too_large(bytes: usize, bytes_max: usize) -> Status {
@@ -88,7 +89,7 @@ pub(crate) fn of_refusal(refusal: Refusal) -> Status {
     match refusal {
         Refusal::EmptyKey => etcd(Code::InvalidArgument, "key is not provided"),
         Refusal::DuplicateKey => etcd(Code::InvalidArgument, "duplicate key given in txn request"),
-        Refusal::TooManyOps => etcd(Code::InvalidArgument, "too many operations in txn request"),
+        Refusal::TooManyOps => etcd(Code::InvalidArgument, &format!("{TOO_MANY_OPERATIONS} in txn request")),
         Refusal::KeyTooLong => with_reason(Code::InvalidArgument, Reason::Limit, "key is longer than 64 KiB"),
         Refusal::KeyNotFound => etcd(Code::InvalidArgument, "key not found"),
         Refusal::LeaseNotFound => etcd(Code::NotFound, "requested lease not found"),
@@ -108,7 +109,7 @@ pub(crate) fn of_refusal(refusal: Refusal) -> Status {
             let text = "the keyspace is a mirror or is fenced: see `kvctl mirror status`";
             with_reason(Code::Unavailable, Reason::NoLeader, text)
         }
-        Refusal::NotPermitted => etcd(Code::PermissionDenied, "permission denied"),
+        Refusal::NotPermitted => etcd(Code::PermissionDenied, PERMISSION_DENIED),
     }
 }
 

@@ -11,6 +11,7 @@ use distribkv_shard::route::call::{Answered, Body};
 use distribkv_shard::{self as shard, LaneStatus, ReplicaStatus};
 use distribkv_state::kv::{Answer, Incremented, KeyValue, OperationResult, QueryAnswer, Refusal};
 
+use crate::grpc::sentences::NOT_AN_INTEGER;
 use crate::grpc::{Code, Status};
 use crate::keyspace::ShardRoute;
 
@@ -163,9 +164,11 @@ fn increment(outcome: Incremented) -> Result<v1::IncrementResponse, Status> {
             return Ok(v1::IncrementResponse { header: None, value, version });
         }
         Incremented::NotAnInteger => {
-            (v1::Reason::Unspecified, "the value is not an integer of 64 bits in decimal")
+            (v1::Reason::Unspecified, format!("{NOT_AN_INTEGER} of 64 bits in decimal"))
         }
-        Incremented::Overflow => (v1::Reason::Limit, "the sum would overflow a signed integer of 64 bits"),
+        Incremented::Overflow => {
+            (v1::Reason::Limit, "the sum would overflow a signed integer of 64 bits".to_owned())
+        }
     };
     Err(Status::new(Code::FailedPrecondition, reason, text))
 }
