@@ -95,7 +95,7 @@ impl Access {
         consistency == Consistency::Linearizable && self.check(caller, requirement).is_ok()
     }
 
-    /// The freshness for [`Self::check_request`].
+    /// The freshness for [`check_request`].
     pub(crate) fn freshness_of(&self, caller: &Caller, request: &Request) -> Freshness {
         let Request::Query { query, consistency } = request else { return Freshness::Confirmed };
         self.freshness_of_read(caller, *consistency, |rights| rights.native_query(query))
@@ -128,25 +128,6 @@ impl Access {
             NodePolicy::Known(Stored { policy, .. }) => caller.check(policy, requirement),
             NodePolicy::Loading | NodePolicy::Missing => Err(AccessError::UnknownPolicy),
         }
-    }
-
-    /// Checks a request of the native API, and converts its session id from the user's to the shard's.
-    #[inline]
-    pub(crate) fn check_request(&self, caller: &Caller, request: &mut Request) -> Result<(), AccessError> {
-        self.check(caller, |rights| match request {
-            Request::Query { query, .. } => rights.native_query(query),
-            Request::Command(command) => {
-                if let Command::Write { id: Some(RequestId { session, .. }), .. }
-                | Command::Batch { id: Some(RequestId { session, .. }), .. }
-                | Command::KeepAlive { session, .. }
-                | Command::CloseSession { session } = command
-                {
-                    *session = caller.session_key(rights).decrypt(*session);
-                }
-                rights.native_command(command)
-            }
-            _ => rights.root(),
-        })
     }
 
     /// Converts the id of a new session from the shard's to the user's, if access control is on.
@@ -230,5 +211,28 @@ impl Access {
                 return error;
             }
         }
+    }
+}
+
+/// Checks a request of the native API, and converts its session id from the user's to the shard's.
+#[inline]
+pub(crate) fn check_request(
+    caller: &Caller,
+    rights: Rights<'_>,
+    request: &mut Request,
+) -> Result<(), Denied> {
+    match request {
+        Request::Query { query, .. } => rights.native_query(query),
+        Request::Command(command) => {
+            if let Command::Write { id: Some(RequestId { session, .. }), .. }
+            | Command::Batch { id: Some(RequestId { session, .. }), .. }
+            | Command::KeepAlive { session, .. }
+            | Command::CloseSession { session } = command
+            {
+                *session = caller.session_key(rights).decrypt(*session);
+            }
+            rights.native_command(command)
+        }
+        _ => rights.root(),
     }
 }

@@ -41,6 +41,7 @@ pub(crate) mod etcd_error;
 
 pub(super) use caller::{Caller, Callers};
 pub(super) use checks::Access;
+pub(crate) use checks::check_request;
 pub use client_info::ClientInfo;
 pub use distribkv_state::auth::POLICY_KEY;
 pub use error::AccessError;

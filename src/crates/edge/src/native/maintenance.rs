@@ -21,7 +21,7 @@ use crate::grpc::table_status::status_of;
 use crate::grpc::{CallError, Method, RawMessage, Status, guard};
 use crate::keyspace::{BackupSource, Store};
 use crate::limits::budget::Budget;
-use crate::scope::wait_for_policy;
+use crate::scope::authorize;
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn snapshot(&self, message: RawMessage) -> Result<Bytes, Status> {
@@ -83,10 +83,8 @@ pub(crate) async fn backup<E: Env, S: Store>(
             let next = guard(scope.env(), deadline, |context| answers.poll_gone(context), next).await;
             let Some(chunk) = next.flatten()? else { return Ok(()) };
             // The chunk may hold changes that are newer than the request.
-            let confirmed = wait_for_policy(scope, Freshness::Confirmed, scope.deadline(deadline)).await;
-            confirmed
-                .and_then(|()| scope.access().check(caller, |rights| rights.root()))
-                .map_err(Status::from)?;
+            let due = scope.deadline(deadline);
+            authorize(scope, caller, Freshness::Confirmed, due, |rights| rights.root()).await?;
             let frame = encode(scope, &v1::BackupResponse { chunk })?;
             let _reserved = budget.force_reserve(frame.len());
             answers.send(frame).await?;

@@ -17,13 +17,13 @@ use distribkv_state::kv::{self, Query};
 use futures_lite::future::or;
 use prost::Message;
 
-use crate::access::{AccessError, Caller, Freshness, PolicyStore};
+use crate::access::{AccessError, Caller, Freshness, PolicyStore, check_request};
 use crate::grpc::method::Services;
 use crate::grpc::{RawMessage, ShardCall, Status, Unary, frame};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::members::{CatalogStore, wait_for_client_ids};
-use crate::scope::{Scope, read_with_check, wait_for_policy};
+use crate::scope::{Scope, authorize, read_with_check};
 use convert::answer;
 use convert::request::{self, Bounds, ShardRequest};
 use reflection::Reflection;
@@ -88,8 +88,7 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
 
     /// The request may arrive long after the check of its headers.
     async fn require_operator(&self) -> Result<(), Status> {
-        wait_for_policy(self.scope, Freshness::Confirmed, self.deadline).await?;
-        Ok(self.require_root()?)
+        authorize(self.scope, self.caller, Freshness::Confirmed, self.deadline, |rights| rights.root()).await
     }
 
     async fn wait_for_client_ids(&self) -> Result<(), Status> {
@@ -262,22 +261,18 @@ async fn call_checked<E: Env, S: Store>(
     deadline: Instant,
 ) -> Result<Answered, Status> {
     let access = scope.access();
-    let fresh = wait_for_policy(scope, access.freshness_of(caller, &request), deadline);
+    let freshness = access.freshness_of(caller, &request);
     let send = |request| async move {
         scope.store().call(shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
     };
     if let Request::Query { query, consistency } = &request
         && access.may_read_early(caller, *consistency, |rights| rights.native_query(query))
     {
-        let check = async {
-            fresh.await?;
-            Ok(access.check(caller, |rights| rights.native_query(query))?)
-        };
+        let check = authorize(scope, caller, freshness, deadline, |rights| rights.native_query(query));
         let hold = |answered: &Answered| budget.try_reserve_spare(answered.weight());
         return read_with_check(check, || send(request.clone()), hold).await;
     }
-    fresh.await?;
-    access.check_request(caller, &mut request)?;
+    authorize(scope, caller, freshness, deadline, |it| check_request(caller, it, &mut request)).await?;
     session_ends::call(scope, shard, request, deadline).await.map_err(|failure| Status::of_failure(&failure))
 }
 

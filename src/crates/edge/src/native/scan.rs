@@ -41,7 +41,7 @@ use crate::grpc::{CallError, Status, guard};
 use crate::keyspace::Store;
 use crate::limits::budget::{Budget, Reservation};
 use crate::native::convert::{answer, request};
-use crate::scope::wait_for_policy;
+use crate::scope::authorize;
 
 /// The smallest part that is requested from a shard, in bytes.
 const PART_BYTES_MIN: usize = 4 << 10;
@@ -148,11 +148,9 @@ impl Scan {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::ScanResponse, Status> {
-        let (access, reads_range) =
-            (scope.access(), |rights: Rights<'_>| rights.scan(&self.start, &self.end));
-        wait_for_policy(scope, access.freshness_of_read(caller, self.consistency, reads_range), deadline)
-            .await?;
-        access.check(caller, reads_range)?;
+        let reads_range = |rights: Rights<'_>| rights.scan(&self.start, &self.end);
+        let freshness = scope.access().freshness_of_read(caller, self.consistency, reads_range);
+        authorize(scope, caller, freshness, deadline, reads_range).await?;
         self.page(scope, deadline).await
     }
 

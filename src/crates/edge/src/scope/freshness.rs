@@ -22,14 +22,15 @@ use distribkv_env::signal::{AnswerSender, Signal, answer};
 use distribkv_env::{Env, Instant};
 use distribkv_shard::members::Catalog;
 use distribkv_shard::route::call::{Failure, FailureKind, Request};
+use distribkv_state::auth::{Denied, Rights};
 use futures_lite::future::{or, yield_now, zip};
 
 use super::Scope;
 use super::selection::Doubt;
 use crate::access::{
-    AccessError, Caller, Freshness, NodeAccess, PolicyStore, Requirement, may_be_linearizable,
+    AccessError, Caller, Freshness, NodeAccess, PolicyStore, Requirement, check_request, may_be_linearizable,
 };
-use crate::grpc::{AuthCall, EtcdMethod, Method};
+use crate::grpc::{AuthCall, EtcdMethod, Method, Status};
 use crate::keyspace::Store;
 use crate::limits::budget::Reservation;
 use crate::members::{CatalogStore, MemberError};
@@ -99,6 +100,18 @@ pub(crate) async fn wait_for_policy<E: Env, S: Store>(
     Ok(())
 }
 
+/// Waits until the node's policy is fresh enough, and checks a requirement against it.
+pub(crate) async fn authorize<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    caller: &Caller,
+    freshness: Freshness,
+    deadline: Instant,
+    requirement: impl FnOnce(Rights<'_>) -> Result<(), Denied>,
+) -> Result<(), Status> {
+    wait_for_policy(scope, freshness, deadline).await?;
+    Ok(scope.access().check(caller, requirement)?)
+}
+
 /// One wait for the policy, which native requests share if they have arrived together.
 pub(crate) struct PolicyWait<'a, E: Env, S: Store> {
     scope: &'a Scope<E, S>,
@@ -126,7 +139,7 @@ impl<'a, E: Env, S: Store> PolicyWait<'a, E, S> {
             Err(error) if access.freshness_of(self.caller, request) == Freshness::Confirmed => {
                 Err(error.clone())
             }
-            _ => access.check_request(self.caller, request),
+            _ => access.check(self.caller, |rights| check_request(self.caller, rights, request)),
         }
     }
 }

@@ -53,7 +53,9 @@ use crate::scope::memory::ClientMemory;
 use binding::{Binding, Choice};
 use counters::CallCounters;
 use drain::Drain;
-pub(crate) use freshness::{PolicyWait, admit_late, first_freshness, read_with_check, wait_for_policy};
+pub(crate) use freshness::{
+    PolicyWait, admit_late, authorize, first_freshness, read_with_check, wait_for_policy,
+};
 use options::EdgeOptions;
 use port::KeyspacePorts;
 use recent_plan::{LazyPlan, RecentPlan};
