@@ -70,12 +70,10 @@ pub fn translate(mut command: Command) -> Result<Command, Failure> {
                 "this takes one key or --prefix; etcdctl deletes and watches a range",
             ));
         }
-        Command::Get(get::Args {
-            prefix: Some(prefix), limit, keys_only, revision, stale, escaped, ..
-        }) => {
+        Command::Get(get::Args { prefix: Some(prefix), limit, keys_only, read, escaped, .. }) => {
             let (prefix, limit) = (prefix.into_iter().next(), limit.unwrap_or(0));
             let (start, end) = (None, None);
-            Command::Scan(scan::Args { prefix, start, end, limit, keys_only, revision, stale, escaped })
+            Command::Scan(scan::Args { prefix, start, end, limit, keys_only, read, escaped })
         }
         Command::Endpoint(EndpointCommand::Status { .. }) => Command::Status(status::Args::default()),
         Command::Endpoint(EndpointCommand::Health) => Command::Health(health::Args::default()),

@@ -96,8 +96,8 @@ pub fn select(
 /// Refuses a flag that the selected keyspace cannot serve.
 pub fn check_flags(command: &Command, keyspace: &KeyspaceName) -> Result<(), Failure> {
     match command {
-        Command::Get(get::Args { revision: 1.., .. }) | Command::Scan(scan::Args { revision: 1.., .. })
-            if *keyspace == Native =>
+        Command::Get(get::Args { read, .. }) | Command::Scan(scan::Args { read, .. })
+            if read.revision > 0 && *keyspace == Native =>
         {
             Err(Failure::usage("native keys have no history; a revision needs --keyspace etcd"))
         }

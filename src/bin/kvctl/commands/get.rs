@@ -8,7 +8,7 @@ use distribkv_client::wire::{etcdserverpb as pb, v1};
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::hint;
-use crate::shared::input::bytes_of;
+use crate::shared::input::{ReadArgs, bytes_of};
 use crate::shared::json::{json_of_etcd_kv, json_of_kv};
 use crate::shared::keys::consistency_of;
 use crate::shared::print::{Format, print, print_bytes, print_json};
@@ -31,12 +31,8 @@ pub struct Args {
     /// With --prefix: prints only the keys
     #[arg(long, requires = "prefix")]
     pub keys_only: bool,
-    /// Reads an etcd keyspace as it was at this revision; 0: the current one
-    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
-    pub revision: i64,
-    /// Reads from a single node, which may return an outdated value
-    #[arg(long)]
-    pub stale: bool,
+    #[command(flatten)]
+    pub read: ReadArgs,
     /// KEY is escaped as in the output of `kvctl scan`
     #[arg(long)]
     pub escaped: bool,
@@ -44,14 +40,15 @@ pub struct Args {
 
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let key = bytes_of(args.key.unwrap_or_default(), args.escaped)?;
+    let ReadArgs { revision, stale } = args.read;
     let is_json = context.format == Format::Json;
     let found = if let Some(etcd) = &context.etcd {
-        let Args { revision, stale: serializable, .. } = args;
-        let request = pb::RangeRequest { key: key.clone(), revision, serializable, ..Default::default() };
+        let request =
+            pb::RangeRequest { key: key.clone(), revision, serializable: stale, ..Default::default() };
         let kv = etcd.range(request).await?.kvs.pop();
         kv.map(|kv| (is_json.then(|| json_of_etcd_kv(&kv, json_of_kv)), kv.value))
     } else {
-        let request = v1::GetRequest { key: key.clone(), consistency: consistency_of(args.stale).into() };
+        let request = v1::GetRequest { key: key.clone(), consistency: consistency_of(stale).into() };
         context.clerk.get_with(request).await?.kv.map(|kv| (is_json.then(|| json_of_kv(&kv)), kv.value))
     };
     let Some((object, value)) = found else { return Err(hint::missing_key(context, &key).await) };

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
-use crate::shared::input::{bytes_of, value_of};
+use crate::shared::input::WriteArgs;
 use crate::shared::json::json_of_kv;
 use crate::shared::keys::{Changed, change_etcd, comparison_failed, previous_line};
 use crate::shared::values;
@@ -19,13 +19,10 @@ use crate::shared::values;
 /// Sets the value of a key
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The key
-    key: OsString,
+    #[command(flatten)]
+    write: WriteArgs,
     /// The value; - reads it from standard input
     value: OsString,
-    /// Only if the key has this mod revision; 0: only if the key does not exist
-    #[arg(long, value_name = "REVISION")]
-    if_mod_revision: Option<u64>,
     /// The time after which a native key expires: 500ms, 30s, 1h30m, 7d, or a number of seconds. A put
     /// without it removes the key's time to live
     #[arg(long, value_parser = values::ttl, value_name = "TIME", allow_hyphen_values = true)]
@@ -33,15 +30,12 @@ pub struct Args {
     /// Also prints the previous value
     #[arg(long, alias = "prev-kv")]
     previous: bool,
-    /// KEY and VALUE are escaped as in the output of `kvctl scan`; - as VALUE still reads standard input
-    #[arg(long)]
-    escaped: bool,
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
-    let Args { if_mod_revision, previous: return_previous, escaped, .. } = args;
-    let key = bytes_of(args.key, escaped)?;
-    let value = value_of(args.value, escaped)?;
+    let return_previous = args.previous;
+    let if_mod_revision = args.write.if_mod_revision;
+    let (key, value) = args.write.key_and_value(args.value)?;
     let request = v1::PutRequest { id: None, key: key.clone(), value, if_mod_revision, return_previous };
     let v1::PutResponse { header, succeeded, version, previous } = match (&context.etcd, args.ttl) {
         (Some(etcd), _) => put_etcd(etcd, request).await?,
@@ -55,15 +49,15 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         let found = previous.map_or(0, |kv| kv.mod_revision);
         return context.report_failure(comparison_failed(&key, Some(found)), &json);
     }
-    let previous = if return_previous { previous_line(previous.as_ref()) } else { String::new() };
+    let previous = previous_line(return_previous, previous.as_ref());
     context.report(&format!("ok revision={revision} version={version}{previous}"), &json)
 }
 
 async fn put_etcd(keyspace: &Keyspace, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
     let put = pb::PutRequest { key: request.key.clone(), value: request.value, ..Default::default() };
-    let Changed { header, succeeded, previous } =
-        change_etcd(keyspace, request.key, request.if_mod_revision, Request::RequestPut(put)).await?;
-    let version = previous.as_ref().map_or(0, |kv| kv.version) + u64::from(succeeded);
-    let previous = if request.return_previous || !succeeded { previous } else { None };
+    let put = Request::RequestPut(put);
+    let Changed { header, succeeded, previous_version, previous } =
+        change_etcd(keyspace, request.key, request.if_mod_revision, request.return_previous, put).await?;
+    let version = previous_version.unwrap_or(0) + u64::from(succeeded);
     Ok(v1::PutResponse { header, succeeded, version, previous })
 }

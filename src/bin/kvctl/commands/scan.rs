@@ -7,7 +7,7 @@ use distribkv_client::wire::v1;
 
 use crate::shared::context::Context;
 use crate::shared::failure::Failure;
-use crate::shared::input::bytes_of;
+use crate::shared::input::{ReadArgs, bytes_of};
 use crate::shared::keys::consistency_of;
 use crate::shared::print::print;
 use crate::shared::scan::Scan;
@@ -36,19 +36,15 @@ pub struct Args {
     /// Prints only the keys
     #[arg(long)]
     pub keys_only: bool,
-    /// Reads an etcd keyspace as it was at this revision; 0: the current one
-    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
-    pub revision: i64,
-    /// Reads without a quorum from any node that answers, which may return outdated keys and values
-    #[arg(long)]
-    pub stale: bool,
+    #[command(flatten)]
+    pub read: ReadArgs,
     /// The keys of --prefix, --start and --end are escaped as in the output of this command
     #[arg(long)]
     pub escaped: bool,
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
-    let Args { prefix, start, end, limit, keys_only, revision, stale, escaped } = args;
+    let Args { prefix, start, end, limit, keys_only, read: ReadArgs { revision, stale }, escaped } = args;
     let bytes = |key: Option<OsString>| bytes_of(key.unwrap_or_default(), escaped);
     let (start, end) = match prefix {
         Some(prefix) => range_of_prefix(&bytes(Some(prefix))?),

@@ -42,6 +42,41 @@ impl BulkArgs {
     }
 }
 
+/// The flags that `get` and `scan` share.
+#[derive(Debug, clap::Args)]
+pub struct ReadArgs {
+    /// Reads an etcd keyspace as it was at this revision; 0: the current one
+    #[arg(long, alias = "rev", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
+    pub revision: i64,
+    /// Reads without a quorum from any node that answers, which may return outdated keys and values
+    #[arg(long)]
+    pub stale: bool,
+}
+
+/// The arguments that `put` and `append` share.
+#[derive(Debug, clap::Args)]
+pub struct WriteArgs {
+    /// The key
+    key: OsString,
+    /// Only if the key has this mod revision; 0: only if the key does not exist
+    #[arg(long, value_name = "REVISION")]
+    pub if_mod_revision: Option<u64>,
+    /// KEY and VALUE are escaped as in the output of `kvctl scan`; - as VALUE still reads standard input
+    #[arg(long)]
+    escaped: bool,
+}
+
+impl WriteArgs {
+    /// The key and the value. The value `-` is read from standard input.
+    pub fn key_and_value(self, value: OsString) -> Result<(Bytes, Bytes), Failure> {
+        let key = bytes_of(self.key, self.escaped)?;
+        if value == "-" {
+            return Ok((key, read_file(Path::new("-"))?.into()));
+        }
+        Ok((key, bytes_of(value, self.escaped)?))
+    }
+}
+
 /// A key or value from the command line, unescaped if `--escaped` is given.
 pub fn bytes_of(argument: OsString, escaped: bool) -> Result<Bytes, Failure> {
     if !escaped {
@@ -51,11 +86,6 @@ pub fn bytes_of(argument: OsString, escaped: bool) -> Result<Bytes, Failure> {
     bytes
         .map(Bytes::from)
         .map_err(|fault| Failure::usage(format!("--escaped {}: {fault}", argument.display())))
-}
-
-/// A value from the command line, or from standard input for `-`.
-pub fn value_of(value: OsString, escaped: bool) -> Result<Bytes, Failure> {
-    if value == "-" { read_file(Path::new("-")).map(Bytes::from) } else { bytes_of(value, escaped) }
 }
 
 /// Reads a file, or standard input for `-`.

@@ -16,6 +16,8 @@ use pb::response_op::Response;
 pub struct Changed {
     pub header: Option<v1::ResponseHeader>,
     pub succeeded: bool,
+    pub previous_version: Option<u64>,
+    /// Only on request, or if the comparison has failed.
     pub previous: Option<v1::KeyValue>,
 }
 
@@ -24,6 +26,7 @@ pub async fn change_etcd(
     keyspace: &Keyspace,
     key: Bytes,
     expected: Option<u64>,
+    return_previous: bool,
     change: Request,
 ) -> Result<Changed, Error> {
     let compare = expected.map(|revision| pb::Compare {
@@ -43,9 +46,11 @@ pub async fn change_etcd(
         Some(Response::ResponseRange(range)) => range.kvs.first().map(native_kv),
         _ => None,
     };
+    let previous_version = previous.as_ref().map(|kv| kv.version);
+    let previous = if return_previous || !response.succeeded { previous } else { None };
     let revision = response.header.unwrap_or_default().revision.unsigned_abs();
     let header = Some(v1::ResponseHeader { revision, ..Default::default() });
-    Ok(Changed { header, succeeded: response.succeeded, previous })
+    Ok(Changed { header, succeeded: response.succeeded, previous_version, previous })
 }
 
 /// Writes different keys atomically, and returns the revision.
@@ -72,8 +77,12 @@ pub fn consistency_of(stale: bool) -> v1::Consistency {
 }
 
 /// The line with the previous value of a written or deleted key, after a newline.
-pub fn previous_line(previous: Option<&v1::KeyValue>) -> String {
-    previous.map_or_else(|| "\nno previous value".into(), |kv| format!("\nprevious={}", escape(&kv.value)))
+pub fn previous_line(is_requested: bool, previous: Option<&v1::KeyValue>) -> String {
+    match previous {
+        _ if !is_requested => String::new(),
+        Some(kv) => format!("\nprevious={}", escape(&kv.value)),
+        None => "\nno previous value".into(),
+    }
 }
 
 pub fn not_found(key: &[u8]) -> Failure {

@@ -71,16 +71,14 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             if context.is_keyspace_named { not_found(&key) } else { hint::missing_key(context, &key).await };
         return context.report_failure(failure, &json);
     }
-    let previous = if return_previous { previous_line(previous.as_ref()) } else { String::new() };
+    let previous = previous_line(return_previous, previous.as_ref());
     context.report(&format!("ok revision={revision}{previous}"), &json)
 }
 
 async fn delete_etcd(keyspace: &Keyspace, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
     let delete = pb::DeleteRangeRequest { key: request.key.clone(), ..Default::default() };
-    let Changed { header, succeeded, previous } =
-        change_etcd(keyspace, request.key, request.if_mod_revision, Request::RequestDeleteRange(delete))
-            .await?;
-    let existed = previous.is_some();
-    let previous = if request.return_previous || !succeeded { previous } else { None };
-    Ok(v1::DeleteResponse { header, succeeded, existed, previous })
+    let delete = Request::RequestDeleteRange(delete);
+    let Changed { header, succeeded, previous_version, previous } =
+        change_etcd(keyspace, request.key, request.if_mod_revision, request.return_previous, delete).await?;
+    Ok(v1::DeleteResponse { header, succeeded, existed: previous_version.is_some(), previous })
 }
