@@ -214,13 +214,14 @@ impl Clerk {
     ) -> Vec<Result<v1::PutResponse, Error>> {
         let began = self.handle.shared.now();
         let rounds = rounds_of(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
-        let mut results = vec![Err(Error::Reconnect); rounds.iter().map(|(numbers, _)| numbers.len()).sum()];
+        let mut results = Vec::with_capacity(rounds.iter().map(|(numbers, _)| numbers.len()).sum());
         for (numbers, puts) in rounds {
             for (number, call) in numbers.into_iter().zip(self.call_all(began, puts.into_iter())) {
-                results[number] = call.await.map(of_put);
+                results.push((number, call.await.map(of_put)));
             }
         }
-        results
+        results.sort_unstable_by_key(|(number, _)| *number);
+        results.into_iter().map(|(_, result)| result).collect()
     }
 
     /// Writes a key unconditionally.

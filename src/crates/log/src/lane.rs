@@ -105,7 +105,7 @@ impl<E: Env> Lane<E> {
     /// Opens the lane in `dir`, or creates it in a new directory. When this returns, recovery is complete
     /// and all recovered state is durable.
     pub async fn open(env: E, dir: &Path, config: LaneConfig) -> Result<(Self, Recovery), OpenError> {
-        Self::open_growing(env, dir, config, u64::MAX).await
+        Self::open_with(env, dir, config, &OpenOptions::default()).await
     }
 
     /// Like [`Self::open`], but the segments double in size from `first_bytes` to `segment_bytes`. The first

@@ -53,15 +53,16 @@ impl LeaseTransfer {
 
     /// Passes the received times to a running clock, and drops those that are outdated.
     pub(super) fn take_over(&mut self, leases: &mut LeaseClock, raft: &Raft, now: Instant) {
-        self.received.retain(|times| match raft.term().0.checked_sub(times.term.0) {
-            Some(1) if leases.is_running() => {
-                for (id, remaining) in &times.remaining {
-                    leases.inherit(*id, *remaining, now);
+        for times in std::mem::take(&mut self.received) {
+            match raft.term().0.checked_sub(times.term.0) {
+                Some(1) if leases.is_running() => {
+                    for (id, remaining) in &times.remaining {
+                        leases.inherit(*id, *remaining, now);
+                    }
                 }
-                false
+                Some(0 | 1) => self.received.push(times),
+                _ => {}
             }
-            Some(0 | 1) => true,
-            _ => false,
-        });
+        }
     }
 }
