@@ -160,38 +160,6 @@ pub enum Copies {
     Unsynced,
 }
 
-impl Copies {
-    /// Whether the newer of two intact copies is read.
-    fn newest_wins(self) -> bool {
-        match self {
-            Self::Both => true,
-            Self::One | Self::Unsynced => true,
-            Self::OldWins => false,
-        }
-    }
-
-    /// Whether a change of this generation is written to copy `place`.
-    fn has(self, place: usize, generation: u64) -> bool {
-        // Only planted bugs depend on the arguments.
-        let _ = (place, generation);
-        match self {
-            Self::Both => true,
-            Self::Unsynced => true,
-            Self::One => place == 0,
-            Self::OldWins => place as u64 == generation % 2,
-        }
-    }
-
-    /// Whether the directory is synced after a rename.
-    fn is_synced(self) -> bool {
-        match self {
-            Self::Both => true,
-            Self::One | Self::OldWins => true,
-            Self::Unsynced => false,
-        }
-    }
-}
-
 /// A file with two copies.
 #[derive(Debug)]
 pub struct TwoCopyFile<E: Env> {
@@ -233,7 +201,10 @@ impl<E: Env> TwoCopyFile<E> {
                 if generation == other && a.payload != b.payload {
                     return Err(damage(DamageKind::CopiesDisagree));
                 }
-                let is_first = (generation >= other) == copies.newest_wins();
+                let mut is_first = generation >= other;
+                if copies == Copies::OldWins {
+                    is_first = !is_first;
+                }
                 (generation.max(other), Some(if is_first { a.payload } else { b.payload }))
             }
             [CopyState::Intact { generation }, _] => (generation, Some(a.payload)),
@@ -259,8 +230,12 @@ impl<E: Env> TwoCopyFile<E> {
     pub async fn write(&mut self, payload: &[u8], copies: Copies) -> Result<(), LogFailure> {
         let len = payload.len();
         assert!(len <= PAYLOAD_BYTES_MAX, "a payload of {len} bytes is above {PAYLOAD_BYTES_MAX}");
-        match self.replace_copies(payload, copies).await {
-            Err(full) if full.is_full() && copies == Copies::Both => {
+        let replaced = self.replace_copies(payload, copies).await;
+        if copies != Copies::Both {
+            return replaced;
+        }
+        match replaced {
+            Err(full) if full.is_full() => {
                 if self.fits_in_place(payload).await? {
                     self.overwrite_copies(payload).await
                 } else {
@@ -369,16 +344,20 @@ impl<E: Env> TwoCopyFile<E> {
         let may_grow = self.kind == TwoCopyKind::Manifest && payload.len() > BLOCK_BYTES / 2;
         let buf = Rc::new(self.encoded(payload, if may_grow { BLOCK_BYTES } else { 0 }));
         for (place, name) in self.kind.names().into_iter().enumerate() {
-            if !copies.has(place, self.generation) {
+            if copies == Copies::One && place > 0 {
+                continue;
+            }
+            if copies == Copies::OldWins && place as u64 != self.generation % 2 {
                 continue;
             }
             let path = self.dir.join(name);
             let fresh = self.dir.join(format!("{name}.new"));
             let failed = |source| LogFailure::new(LogOperation::WriteCopy, &path, source);
             self.replace(&path, &fresh, &buf).await.map_err(failed)?;
-            if copies.is_synced() {
-                self.env.sync_dir(&self.dir).await.map_err(failed)?;
+            if copies == Copies::Unsynced {
+                continue;
             }
+            self.env.sync_dir(&self.dir).await.map_err(failed)?;
         }
         Ok(())
     }

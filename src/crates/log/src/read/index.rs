@@ -342,8 +342,10 @@ impl LaneIndex {
         for &(shard, end) in &notes.memberships {
             let data = &notes.membership_bytes[std::mem::replace(&mut start, end)..end];
             let ShardIndex { membership: known, missing, .. } = self.shards.entry(shard).or_default();
-            let is_ignored = missing.is_some() && self.planted.is(PlantedBug::OlderConfigurationAfterDamage);
-            if known.as_deref() != Some(data) && !is_ignored {
+            if self.planted.is(PlantedBug::OlderConfigurationAfterDamage) && missing.is_some() {
+                continue;
+            }
+            if known.as_deref() != Some(data) {
                 *known = Some(Bytes::copy_from_slice(data));
             }
         }

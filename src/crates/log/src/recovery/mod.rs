@@ -217,8 +217,6 @@ pub(super) async fn recover<E: Env>(
     // The manifest that decides the removals below may come from a rename that a killed process never synced.
     env.sync_dir(dir).await.map_err(|source| LogFailure::new(LogOperation::Sync, dir, source))?;
 
-    let old_copy_wins = config.planted.is(PlantedBug::OldCopyWins);
-    let report = if old_copy_wins { CopiesReport { copies: [report.copies[0]; 2] } } else { report };
     // These files are removed first to free their space: an earlier start may have failed on a full disk
     // after it created a segment and before it wrote the manifest.
     let mut unreferenced = Unreferenced { names, files: Vec::new(), are_removed: report.agree() };
@@ -330,13 +328,16 @@ async fn open_manifest<E: Env>(
     config: &LaneConfig,
     is_empty: bool,
 ) -> Result<(ManifestFile<E>, CopiesReport), OpenError> {
-    let (mut file, report) = ManifestFile::open(env.clone(), dir, config.lane, copies(config)).await?;
+    let (mut file, mut report) = ManifestFile::open(env.clone(), dir, config.lane, copies(config)).await?;
     let is_refused = is_lost(config, &file) && config.damage == OnDamage::Stop;
     if is_refused || (report.is_missing() && !is_empty) {
         return Err(no_manifest(dir).into());
     }
     if report.is_missing() {
         file.write().await?;
+    }
+    if config.planted.is(PlantedBug::OldCopyWins) {
+        report.copies[1] = report.copies[0];
     }
     Ok((file, report))
 }
@@ -355,13 +356,16 @@ fn no_manifest(dir: &Path) -> Damage {
 
 /// Which copies of the manifest are written and read. Only a planted bug uses fewer than both.
 fn copies(config: &LaneConfig) -> Copies {
-    let planted = [
-        (PlantedBug::OneCopyWritten, Copies::One),
-        (PlantedBug::OldCopyWins, Copies::OldWins),
-        (PlantedBug::DirectoryNotSynced, Copies::Unsynced),
-    ];
-    let planted = planted.into_iter().find(|(bug, _)| config.planted.is(*bug));
-    planted.map_or(Copies::Both, |(_, copies)| copies)
+    if config.planted.is(PlantedBug::OneCopyWritten) {
+        return Copies::One;
+    }
+    if config.planted.is(PlantedBug::OldCopyWins) {
+        return Copies::OldWins;
+    }
+    if config.planted.is(PlantedBug::DirectoryNotSynced) {
+        return Copies::Unsynced;
+    }
+    Copies::Both
 }
 
 /// Creates the new segment. On a full disk it may be smaller than the others.

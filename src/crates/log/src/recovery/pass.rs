@@ -154,7 +154,7 @@ pub(crate) async fn scan_segments<E: Env>(
     config: &LaneConfig,
     manifest: &Manifest,
     marks: &ShardMarks,
-    reach: Option<Reach>,
+    mut reach: Option<Reach>,
 ) -> Result<ScannedLog, OpenError> {
     let mut pass = RecoveryScan::new(config, marks, manifest.start);
     for meta in &manifest.segments {
@@ -163,8 +163,10 @@ pub(crate) async fn scan_segments<E: Env>(
         let Opened { scan, damage } = SegmentFile::scan(env, &path, place, meta).await?;
         let is_length = |damage: &Damage| matches!(damage.kind, DamageKind::SegmentLength { .. });
         let is_short = damage.as_ref().is_some_and(is_length);
-        pass.header_damage =
-            if config.planted.is(PlantedBug::HeaderDamageIgnored) { None } else { damage.clone() };
+        pass.header_damage.clone_from(&damage);
+        if config.planted.is(PlantedBug::HeaderDamageIgnored) {
+            pass.header_damage = None;
+        }
         match (scan, damage) {
             (Some(mut scan), damage) => {
                 if let Some(damage) = damage {
@@ -173,8 +175,10 @@ pub(crate) async fn scan_segments<E: Env>(
                 pass.scan_segment(&mut scan, meta, place).await?;
                 // A killed process may have left data that is readable but not durable. A segment with a
                 // recorded end needs no sync, because an end is recorded only after its batches are durable.
-                let is_durable = meta.end.is_some();
-                let is_durable = is_durable || config.planted.is(PlantedBug::RecoveryActsOnUnsynced);
+                let mut is_durable = meta.end.is_some();
+                if config.planted.is(PlantedBug::RecoveryActsOnUnsynced) {
+                    is_durable = true;
+                }
                 if !is_durable {
                     scan.source().sync().await?;
                 }
@@ -188,15 +192,18 @@ pub(crate) async fn scan_segments<E: Env>(
         }
         pass.end_segment(meta, is_short);
     }
-    if let Some(reach) = reach
-        && !config.planted.is(PlantedBug::ReachIgnored)
-    {
+    if config.planted.is(PlantedBug::ReachIgnored) {
+        reach = None;
+    }
+    if let Some(reach) = reach {
         pass.check_reach(reach);
     }
     pass.end()?;
     pass.keep_damaged(manifest);
     pass.log.cut = pass.cut();
-    if let Some(cut) = pass.log.cut.take_if(|_| config.planted.is(PlantedBug::TornTailMisread)) {
+    if config.planted.is(PlantedBug::TornTailMisread)
+        && let Some(cut) = pass.log.cut.take()
+    {
         let kind = DamageKind::Unreadable { found: cut.found };
         return Err(Damage { file: cut.file, offset: cut.offset, kind }.into());
     }
@@ -350,9 +357,10 @@ impl<'a> RecoveryScan<'a> {
     /// Ends the pass. If the log ends in a suspect, that is damage. The hole begins only after the
     /// uncovered batch is carried over.
     fn end(&mut self) -> Result<(), OpenError> {
-        let cuts_damage = self.cuts_damage();
-        let end_candidate =
-            self.end_candidate.take_if(|end_candidate| end_candidate.suspect.is_some() && !cuts_damage);
+        if self.config.planted.is(PlantedBug::DamageCut) {
+            return Ok(());
+        }
+        let end_candidate = self.end_candidate.take_if(|end_candidate| end_candidate.suspect.is_some());
         if let Some(EndCandidate { segment, suspect: Some((of, damage)), .. }) = end_candidate {
             self.record_damage(of, damage)?;
             self.log.damaged.insert(segment);
@@ -460,7 +468,7 @@ impl<'a> RecoveryScan<'a> {
             }
             Ok(_) | Err(_) => {}
         }
-        if self.cuts_damage() {
+        if self.config.planted.is(PlantedBug::DamageCut) {
             self.end_candidate = Some(end_candidate);
             return Ok(false);
         }
@@ -497,8 +505,7 @@ impl<'a> RecoveryScan<'a> {
         let sequence = self.log.last.sequence.next();
         let file = scan.source().path().to_path_buf();
         let evidence = scan.evidence(offset, sequence).await?;
-        let damage = match (found, meta.end, evidence.covered_by) {
-            _ if self.cuts_damage() => None,
+        let mut damage = match (found, meta.end, evidence.covered_by) {
             // Nothing in this segment proves that the batch was durable. A later segment or the reach mark
             // still may, so the position is only a candidate for the end.
             (_, None, None) => None,
@@ -512,6 +519,9 @@ impl<'a> RecoveryScan<'a> {
                 Some(Damage { file: file.clone(), offset, kind })
             }
         };
+        if self.config.planted.is(PlantedBug::DamageCut) {
+            damage = None;
+        }
         let Some(damage) = damage else {
             let is_blank = scan.is_blank(offset).await?;
             let suspect = if !is_blank && !self.is_in_hole { evidence.bad } else { None };
@@ -601,8 +611,10 @@ impl<'a> RecoveryScan<'a> {
             return Ok(true);
         }
         let (expected, sequence) = (self.log.last.sequence.next(), batch.header.sequence);
-        let follows = batch.header.before == self.log.last.chain || self.ignores_chain();
-        if sequence == expected && follows {
+        if self.config.planted.is(PlantedBug::ChainIgnored) && sequence == expected {
+            return Ok(true);
+        }
+        if sequence == expected && batch.header.before == self.log.last.chain {
             return Ok(true);
         }
         let kind = if sequence == expected {
@@ -631,13 +643,5 @@ impl<'a> RecoveryScan<'a> {
             return false;
         }
         self.marks.hides(shard, batch)
-    }
-
-    fn cuts_damage(&self) -> bool {
-        self.config.planted.is(PlantedBug::DamageCut)
-    }
-
-    fn ignores_chain(&self) -> bool {
-        self.config.planted.is(PlantedBug::ChainIgnored)
     }
 }

@@ -220,12 +220,10 @@ impl<E: Env> Maintenance<E> {
             return idle;
         }
         let Some((id, end)) = unneeded else { return idle };
+        if self.shared.config.planted.is(PlantedBug::HardStateLostWithSegment) {
+            return Task::Release(id, end);
+        }
         let lost = self.shared.index.borrow().states_in(id);
-        let lost = if self.shared.config.planted.is(PlantedBug::HardStateLostWithSegment) {
-            Vec::new()
-        } else {
-            lost
-        };
         if lost.is_empty() {
             Task::Release(id, end)
         } else if self.rewritten_for == Some(id) {

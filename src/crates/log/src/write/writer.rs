@@ -170,11 +170,10 @@ impl<E: Env> Writer<E> {
         if self.shared.config.planted.is(PlantedBug::CompletedBeforeWrite) {
             self.shared.commit.borrow_mut().complete_in_flight(&mut self.shared.completions.borrow_mut());
         }
-        let result = write.segment.write(Rc::clone(&write.buf), write.at.offset).await;
-        let result = match result {
-            Err(_) if self.shared.config.planted.is(PlantedBug::FailureNotLatched) => Ok(()),
-            result => result,
-        };
+        let mut result = write.segment.write(Rc::clone(&write.buf), write.at.offset).await;
+        if self.shared.config.planted.is(PlantedBug::FailureNotLatched) {
+            result = Ok(());
+        }
         match result {
             Ok(()) => self.finish(&write, began),
             // The content of these blocks is unknown now, so there is no retry. The next start finds out
@@ -198,7 +197,11 @@ impl<E: Env> Writer<E> {
         self.shared.index.borrow_mut().apply(at, commit.notes());
         commit.finish(&write.batch, began, now, &mut self.shared.completions.borrow_mut());
         // A seal completes no append, so its own loss need not be detected.
-        if !write.batch.is_seal && !self.shared.config.planted.is(PlantedBug::NeverSealed) {
+        let mut advances_reach = !write.batch.is_seal;
+        if self.shared.config.planted.is(PlantedBug::NeverSealed) {
+            advances_reach = false;
+        }
+        if advances_reach {
             self.reach
                 .advance(Reach { place: *write.segment.place(), sequence: commit.last().sequence }, now);
         }

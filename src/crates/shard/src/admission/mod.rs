@@ -334,10 +334,10 @@ impl<E: Env> Admission<E> {
     /// Handles a refusal by a node that may be a stray. It ends a voter only as the proof of an old copy.
     #[doc(hidden)]
     pub fn refused_by_stranger(&self, by: NodeId, refusal: Refusal) {
-        if !self.is_entitled()
-            || matches!(refusal.rejection, Rejection::Incarnation { .. })
-            || self.config.planted.is(PlantedBug::StrayRefusalCounted)
-        {
+        if self.config.planted.is(PlantedBug::StrayRefusalCounted) {
+            return self.refused(by, refusal);
+        }
+        if !self.is_entitled() || matches!(refusal.rejection, Rejection::Incarnation { .. }) {
             self.refused(by, refusal);
         } else {
             self.unreachable(by);
@@ -362,8 +362,10 @@ impl<E: Env> Admission<E> {
         let votes = members.is_none_or(|members| members.full_members().any(|voter| voter == by));
         // A voter's address may have passed to another node.
         let is_misdirected = members.is_some() && matches!(refusal.rejection, Rejection::Node { .. });
-        let is_stray =
-            inner.is_of_stray(refusal.rejection) && !self.config.planted.is(PlantedBug::StrayRefusalCounted);
+        let mut is_stray = inner.is_of_stray(refusal.rejection);
+        if self.config.planted.is(PlantedBug::StrayRefusalCounted) {
+            is_stray = false;
+        }
         // It stops by itself, and must not be told to recover.
         let is_removed = members.is_some_and(|members| members.has_removed(inner.own.node));
         if !votes
@@ -422,12 +424,7 @@ impl<E: Env> Admission<E> {
             }
             let work = self.inner.borrow_mut().queue.pop_front();
             let done = match work {
-                Some(Work::Admit(hello, ..))
-                    if strays::is_unproven_recovery(store.identity(), &hello)
-                        && !self.config.planted.is(PlantedBug::StrayRecoveryRecorded) =>
-                {
-                    Ok(())
-                }
+                Some(Work::Admit(hello, ..)) if self.ignores(store, &hello) => Ok(()),
                 Some(Work::Admit(hello, place, sender)) => {
                     self.decide(store, hello, place).await.map(|decision| sender.send(decision))
                 }
@@ -502,20 +499,39 @@ impl<E: Env> Admission<E> {
         Ok(())
     }
 
+    /// Whether a hello gets no answer.
+    fn ignores(&self, store: &IdentityStore<E>, hello: &Hello) -> bool {
+        if self.config.planted.is(PlantedBug::StrayRecoveryRecorded) {
+            return false;
+        }
+        strays::is_unproven_recovery(store.identity(), hello)
+    }
+
+    /// Whether an offered catalog is stored.
+    fn adopts(&self, catalog: &Catalog) -> bool {
+        if self.config.planted.is(PlantedBug::OutdatedCatalogDeletes) {
+            return true;
+        }
+        let inner = self.inner.borrow();
+        if let Some(stored) = &inner.members {
+            return stored.is_replaced_by(catalog);
+        }
+        if self.config.planted.is(PlantedBug::StrayCatalogAdopted) {
+            return true;
+        }
+        !inner.starts.directories.is_harmful(catalog, inner.own.node)
+    }
+
     async fn store_members(
         &self,
         store: &mut IdentityStore<E>,
         catalog: Arc<Catalog>,
         sender: AnswerSender<Vec<LinkPlace>>,
     ) -> Result<(), LogFailure> {
-        let (own, stored) = (self.inner.borrow().own, self.inner.borrow().members.clone());
-        let is_harmful = self.inner.borrow().starts.directories.is_harmful(&catalog, own.node)
-            && !self.config.planted.is(PlantedBug::StrayCatalogAdopted);
-        if stored.map_or(is_harmful, |stored| !stored.is_replaced_by(&catalog))
-            && !self.config.planted.is(PlantedBug::OutdatedCatalogDeletes)
-        {
+        if !self.adopts(&catalog) {
             return Ok(());
         }
+        let own = self.inner.borrow().own;
         // The directory stays as it is, so that it can be recovered.
         if let Some(known) = catalog.member(own.node).and_then(|it| it.other_directory(own.peer_directory()))
         {
@@ -575,15 +591,20 @@ impl<E: Env> Admission<E> {
         store: &mut IdentityStore<E>,
         hello: &Hello,
     ) -> Result<Option<Rejection>, LogFailure> {
-        let (starts, planted) = (store.starts(), self.config.planted);
-        let recorded =
-            if planted.is(PlantedBug::DescentNotChecked) { None } else { starts.get().peer(hello.node) };
+        let starts = store.starts();
+        let mut recorded = starts.get().peer(hello.node);
+        if self.config.planted.is(PlantedBug::DescentNotChecked) {
+            recorded = None;
+        }
         let rejection = descent::check(recorded, hello).or_else(|| self.inner.borrow().links.outdated(hello));
         if rejection.is_none() {
             starts.set_peer(hello.node, PeerStart { of: hello.peer_directory(), start: hello.incarnation });
-            if !planted.is(PlantedBug::StartRecordedAfterWelcome) {
-                starts.save().await?;
+            if self.config.planted.is(PlantedBug::StartRecordedAfterWelcome) {
+                let inner = self.inner.borrow();
+                inner.starts.set(&inner.own, starts.get());
+                return Ok(None);
             }
+            starts.save().await?;
             let inner = self.inner.borrow();
             inner.starts.set(&inner.own, starts.get());
         }
