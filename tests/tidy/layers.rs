@@ -1,11 +1,13 @@
 //! The layers inside the crates, and the parts of other crates that each layer may use.
 
+use std::collections::BTreeSet;
+
 use crate::paths::{absolute, module_of, named};
 use crate::source::{Found, Source};
-use crate::{check, lines_found};
+use crate::{check, lines_found, rust_sources};
 
 /// Each layer, with the others that it may use. A module belongs to the layer with the longest matching path.
-/// Every layer may use `base` and `shard::feature`, and programs may use every library.
+/// Every layer may use `base`, and programs may use every library.
 const LAYERS: &[(&str, &str)] = &[
     ("base", ""),
     ("base::input", ""),
@@ -26,7 +28,6 @@ const LAYERS: &[(&str, &str)] = &[
     ("client::wire", ""),
     ("client::tls", "base::input"),
     ("client", "base::input client::wire client::tls"),
-    ("shard::feature", ""),
     ("shard::config", "base::input"),
     ("shard::members", "base::input raft log shard::config"),
     ("shard::admission", "log env shard::config shard::members"),
@@ -96,11 +97,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Pure data types that one module may use, although its layer may not use theirs.
+/// Pure data types and constants that one module may use, although its layer may not use theirs.
 const DATA_TYPES: &[(&str, &str)] = &[
     ("shard::members::placement::model", "shard::route::place::Layout"),
     ("shard::route::export", "state::engine::backup::BackupPart"),
     ("shard::route::groups", "log::Holdings"),
+    ("shard::route::place", "shard::config::CLUSTER_NODES_MAX"),
 ];
 
 /// The layers inside `edge`, from the top. A module may use only those of later rows.
@@ -127,6 +129,39 @@ const EXEMPT: [&str; 2] = ["src/lib.rs", "src/released.rs"];
 #[test]
 fn imports_respect_the_layers() {
     check("a module may import only from lower layers: see LAYERS here", layer_violations);
+}
+
+#[test]
+fn the_layers_name_only_existing_modules() {
+    assert_eq!(missing_modules(&rust_sources()), BTreeSet::new(), "remove these names from this file");
+}
+
+/// The modules that the tables name, and that have no file.
+fn missing_modules(sources: &[Source]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (layer, allowed) in LAYERS {
+        names.extend(allowed.split_whitespace().chain([*layer]).map(str::to_owned));
+    }
+    for (user, item) in DATA_TYPES {
+        let (owner, _) = item.rsplit_once("::").expect("an item is in a module");
+        names.extend([*user, owner].map(str::to_owned));
+    }
+    for (root, rows) in [("edge", EDGE_LAYERS), ("kvctl", KVCTL_LAYERS)] {
+        names.extend(rows.iter().copied().flatten().map(|name| format!("{root}::{name}")));
+    }
+    for module in sources.iter().filter_map(module_of) {
+        names.remove(&module.join("::"));
+    }
+    names
+}
+
+#[test]
+fn missing_modules_are_found() {
+    let missing = missing_modules(&[Source::of_rust("src/crates/shard/src/route/mod.rs", "")]);
+    assert!(!missing.contains("shard::route"));
+    for name in ["shard::config", "shard::route::place", "edge::grpc", "kvctl::shared"] {
+        assert!(missing.contains(name), "{name}");
+    }
 }
 
 fn layer_of(module: &[&str]) -> Option<&'static (&'static str, &'static str)> {
@@ -168,8 +203,7 @@ fn layer_violations(source: &Source, found: &mut Found) {
         found.push((1, format!("{} is missing in LAYERS", module.join("::"))));
         return;
     };
-    let may_use =
-        |used: &str| allowed.split(' ').chain([*layer, "base", "shard::feature"]).any(|name| name == used);
+    let may_use = |used: &str| allowed.split(' ').chain([*layer, "base"]).any(|name| name == used);
     for (number, path) in named(source) {
         // Only a whole path says which layer it names: `use other::{kv, mvcc}` is checked in its expanded
         // form.
