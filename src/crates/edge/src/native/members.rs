@@ -8,6 +8,7 @@ use distribkv_client::wire::v1::change_members_request::Change as Requested;
 use distribkv_client::wire::v1::{self, Reason, member_info};
 use distribkv_env::Env;
 use distribkv_env::metrics::Metric;
+use distribkv_shard::members::placement::shard_bytes;
 use distribkv_shard::members::{Add, Catalog, Change, ChangeError, Member, MemberState};
 
 use super::UnaryCall;
@@ -15,7 +16,6 @@ use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status};
 use crate::keyspace::Store;
 use crate::members::{MemberError, described, urls_of};
-use crate::scope::placement_view::shard_bytes;
 use crate::scope::source::NodeView;
 
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {

@@ -1,12 +1,12 @@
 //! The placement as an operator sees it: holders, moves, and what each move waits for. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::placement_move::State;
 use distribkv_env::metrics::Metric;
-use distribkv_shard::members::placement::{Announcements, Holder, Move, Obstacle, Plan, Row};
+use distribkv_shard::members::placement::{Announcements, Holder, Move, Obstacle, Plan, Row, shard_bytes};
 use distribkv_shard::members::{Catalog, Member, MemberState};
 use distribkv_shard::route::place::system_group;
 
@@ -27,11 +27,6 @@ pub(crate) struct PlacementView<'a> {
     pub(crate) nodes: &'a [NodeView],
     /// The member that a dry run adds, and its zone.
     pub(crate) added: Option<(NodeId, &'a str)>,
-}
-
-/// The size of the tables of each shard that has a leader.
-pub(crate) fn shard_bytes(announced: &Announcements) -> BTreeMap<ShardId, u64> {
-    announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect()
 }
 
 fn ids(holders: &[Holder]) -> Vec<u32> {

@@ -21,10 +21,8 @@ use std::fmt;
 use distribkv_base::ids::{CoreId, LaneId, NodeId, ShardId};
 use distribkv_state::machine::Kind;
 
+use crate::config::CLUSTER_NODES_MAX;
 use crate::members::keyspace_number;
-
-/// The most founders of a cluster without placement.
-const FOUNDING_VOTERS_MAX: usize = 7;
 
 /// A core of a node: the source or destination of parcels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -244,7 +242,7 @@ impl Layout {
     /// more founders than a group has voters, and its groups begin with a later configuration.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
-        (1..=self.nodes).map(NodeId).take(FOUNDING_VOTERS_MAX).collect()
+        (1..=self.nodes).map(NodeId).take(CLUSTER_NODES_MAX).collect()
     }
 }
 

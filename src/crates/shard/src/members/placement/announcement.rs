@@ -11,6 +11,12 @@ pub use crate::config::{ZONE_BYTES_MAX, is_valid_zone};
 /// The latest announcement of each node that is present, including the own one.
 pub type Announcements = BTreeMap<NodeId, Arc<Announcement>>;
 
+/// The size of the tables of each shard that has a leader.
+#[must_use]
+pub fn shard_bytes(announced: &Announcements) -> BTreeMap<ShardId, u64> {
+    announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect()
+}
+
 /// The state of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {

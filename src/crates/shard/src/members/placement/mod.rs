@@ -41,7 +41,9 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
-pub use announcement::{Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone};
+pub use announcement::{
+    Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone, shard_bytes,
+};
 pub use changes::{PlacementChange, PlacementRefusal};
 pub use copies::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
 pub use duties::{Duty, Vote};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 
-use super::announcement::Announcements;
+use super::announcement::{Announcements, shard_bytes};
 use super::leaders;
 use super::model::{Model, Move, Purpose, each};
 use super::rows::{Placement, Row};
@@ -145,8 +145,7 @@ pub(super) fn schedule(
     moves: Vec<Move>,
     planted: Planted,
 ) -> Vec<(Move, Option<Obstacle>)> {
-    let bytes: BTreeMap<_, _> =
-        announced.values().flat_map(|it| &it.leads).map(|led| (led.shard, led.bytes)).collect();
+    let bytes = shard_bytes(announced);
     // A shard without a quorum must not stop the healing of the others.
     let led = || placement.shards().filter(|(shard, _)| bytes.contains_key(shard)).map(|(_, row)| row);
     let copying = || led().filter(|row| row.arriving().next().is_some());
