@@ -5,6 +5,7 @@ A case edits the settings of a node freely, and passes them as flags, variables 
 
 import json
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -105,6 +106,9 @@ class Node(Process):
     def peer_urls(self) -> str:
         return str(self.settings["initial-advertise-peer-urls"])
 
+    def set_join(self, members: Sequence["Node"]) -> None:
+        self.settings["join"] = ",".join(member.peer_urls for member in members)
+
     def launch(self) -> None:
         self.environment = {"PATH": os.environ["PATH"], **self.variables}
         flags = [*self.store.small_flags, *self.flags]
@@ -194,6 +198,34 @@ class NativeNode(Node):
         self.settings = {"data-dir": self.data}
         set_peers([self])
 
+    @property
+    def peer_urls(self) -> str:
+        return self.address
+
+    def set_join(self, members: Sequence[Node]) -> None:
+        super().set_join(members)
+        self.unset("id", "peers")
+        self.settings["name"] = self.name
+        self.settings["listen"] = self.settings["initial-advertise-peer-urls"] = self.address
+
+
+class LocalCluster(Process):
+    """`kvserver local --tls`, whose certificates the programs of the manual use."""
+
+    ready_line = "Process ids of the nodes"
+
+    def __init__(self, name: str, kvserver: Path, directory: Path) -> None:
+        super().__init__(name, directory)
+        self.port = free_port(consecutive=3)
+        self.addresses = [f"localhost:{self.port + offset}" for offset in range(3)]
+        self.data = directory / name
+        self.kvctl = kvserver.with_name("kvctl")
+        flags = ["--tls", f"--base-port={self.port}", f"--data-dir={self.data}"]
+        self.command = [str(kvserver), "local", *flags]
+
+    def node_pids(self) -> str:
+        return str(re.findall(rf"{self.ready_line}: ([\d ]+)", self.output())[0])
+
 
 class Fleet:
     """Owns the nodes of one case and their host names. Each new node gets `settings`."""
@@ -210,11 +242,16 @@ class Fleet:
             hosts.write(f"127.0.0.1 localhost\n127.0.0.1 {name}\n")
         return name
 
-    def node(self, name: str = "node", store: Store | None = None) -> Node:
-        node = Node(name, store or self.store, self.directory)
+    def add(self, node: Node) -> Node:
         node.settings |= self.settings
         self.nodes.append(node)
         return node
+
+    def node(self, name: str = "node", store: Store | None = None) -> Node:
+        return self.add(Node(name, store or self.store, self.directory))
+
+    def native_node(self, name: str = "node") -> Node:
+        return self.add(NativeNode(name, self.store, self.directory))
 
     def three(self) -> list[Node]:
         return [self.node(name) for name in ["m1", "m2", "m3"]]
@@ -227,6 +264,22 @@ class Fleet:
         for node in self.nodes:
             node.flags = list(flags)
         start_all(self.nodes)
+
+    def found(self, size: int, *flags: str, shards: int = 4, zones: str = "") -> Node:
+        """Starts a cluster of native nodes, and returns the first. `zones` has one letter for each node."""
+        set_peers([self.native_node(f"node-{number + 1}") for number in range(size)])
+        for node, zone in zip(self.nodes, zones, strict=False):
+            node.settings["zone"] = zone
+        self.start(f"--shards={shards}", *flags)
+        return self.nodes[0]
+
+    def add_member(self, node: Node, *flags: str) -> None:
+        """Adds a new node with kvctl, and starts it with `--join`. All other nodes are running."""
+        members = [member for member in self.nodes if member is not node]
+        members[0].kvctl("member", "add", node.name, "--peer-urls", node.peer_urls)
+        node.set_join(members)
+        node.flags = list(flags)
+        node.start()
 
     def etcdctl(self, *arguments: str) -> str:
         return run("etcdctl", "--command-timeout=30s", "--endpoints", ",".join(self.client_urls), *arguments)

@@ -3,12 +3,8 @@
 import os
 import re
 import shlex
-import socket
 import subprocess
-from contextlib import suppress
 from pathlib import Path
-
-from processes import Process, free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 CHECKS = Path(__file__).resolve().parent / "manual"
@@ -65,38 +61,12 @@ class Reader:
         assert done.returncode == 0, f"{script}\n{done.stderr}{done.stdout}"
         return done.stdout
 
-
-class LocalCluster(Process):
-    """`kvserver local --tls`."""
-
-    ready_line = "Process ids of the nodes"
-
-    def __init__(self, name, kvserver, directory):
-        super().__init__(name, directory)
-        self.port = first_of_three_ports()
-        self.addresses = [f"localhost:{self.port + offset}" for offset in range(3)]
-        self.data = directory / name
-        self.kvctl = kvserver.with_name("kvctl")
-        self.command = [kvserver, "local", "--tls", f"--base-port={self.port}", f"--data-dir={self.data}"]
-
-    def add_user(self, directory, prefixes=()):
+    def add_user(self, prefixes=()):
         """Creates the user `app` as the manual does, with further prefixes beside `orders/`."""
-        kvctl = shlex.join([str(self.kvctl), f"--endpoints={','.join(self.addresses)}", "--timeout=60s"])
-        Reader(directory, self).run(
+        endpoints = ",".join(self.cluster.addresses)
+        kvctl = shlex.join([str(self.cluster.kvctl), f"--endpoints={endpoints}", "--timeout=60s"])
+        self.run(
             f'kvctl() {{ {kvctl} "$@"; }}',
             *commands("proto/go.md", "auth enable"),
             *(f"kvctl role grant-permission orders readwrite {prefix} --prefix" for prefix in prefixes),
         )
-
-    def node_pids(self):
-        return re.search(rf"{self.ready_line}: ([\d ]+)", self.output())[1]
-
-
-def first_of_three_ports():
-    for _ in range(100):
-        port = free_port()
-        with socket.socket() as second, socket.socket() as third, suppress(OSError):
-            second.bind(("127.0.0.1", port + 1))
-            third.bind(("127.0.0.1", port + 2))
-            return port
-    raise AssertionError("found no three consecutive free ports")

@@ -182,11 +182,14 @@ def kill_all(processes: Sequence[Process]) -> None:
         process.kill()
 
 
-def free_port() -> int:
+def free_port(consecutive: int = 1) -> int:
     """A port is repeated only after all others, so servers that have not started yet get different ones."""
     while True:
-        with socket.socket() as server, suppress(OSError):
-            server.bind(("127.0.0.1", port := next(PORTS)))
+        port = next(PORTS)
+        with suppress(OSError):
+            for offset in range(consecutive):
+                with socket.socket() as server:
+                    server.bind(("127.0.0.1", port + offset))
             return port
 
 

@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from pages import CHECKS, ROOT, LocalCluster, Reader, blocks, commands
+from fleet import LocalCluster
+from pages import CHECKS, ROOT, Reader, blocks, commands
 
 PAGE = "proto/other-languages.md"
 PROGRAMS = f"""
@@ -20,7 +21,7 @@ def reader(kvserver, directory, tmp_path_factory):
     """Its cluster serves no other module, because it loses a node."""
     with LocalCluster("examples", kvserver.program, directory) as cluster:
         cluster.start()
-        cluster.add_user(tmp_path_factory.mktemp("operator"))
+        Reader(tmp_path_factory.mktemp("operator"), cluster).add_user()
         reader = Reader(tmp_path_factory.mktemp("stubs"), cluster)
         _install, generate = commands(PAGE, "--python_out")
         reader.run(PROGRAMS, generate)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fleet import NativeNode, Store
-from pages import CHECKS, ROOT, LocalCluster, Reader, blocks, commands
+from fleet import LocalCluster, NativeNode, Store
+from pages import CHECKS, ROOT, Reader, blocks, commands
 from processes import run
 
 GO_PAGE, PYTHON_PAGE, RECIPES = "proto/go.md", "proto/python.md", "proto/recipes.md"
@@ -73,7 +73,7 @@ func main() {
 def cluster(kvserver, directory, tmp_path_factory):
     with LocalCluster("recipes", kvserver.program, directory) as cluster:
         cluster.start()
-        cluster.add_user(tmp_path_factory.mktemp("operator"), PREFIXES)
+        Reader(tmp_path_factory.mktemp("operator"), cluster).add_user(PREFIXES)
         yield cluster
 
 

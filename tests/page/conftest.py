@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from cluster import Cluster
-from fleet import Store
+from fleet import Fleet, Store
 
 expect.set_options(timeout=30_000)
 
@@ -37,8 +36,8 @@ def page(browser: Browser) -> Iterator[Page]:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[Fleet]:
     program = Path(os.environ.get("PROGRAMS", "target/debug"), "kvserver")
     store = Store(program, ["--profile=dev"], ready_line="kvserver ready")
-    with closing(Cluster(store, tmp_path)) as cluster:
+    with closing(Fleet(store, tmp_path)) as cluster:
         yield cluster

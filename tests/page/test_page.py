@@ -3,29 +3,29 @@
 import re
 import socket
 import urllib.request
+from contextlib import ExitStack
 
-import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from cluster import Cluster, Member
+from fleet import Fleet, Node
 from processes import free_port
 
 MARKUP = "<img/src=x><i>text</i>"
 
 
-def visit(page: Page, member: Member) -> None:
+def visit(page: Page, member: Node) -> None:
     page.goto(f"http://{member.address}/")
     expect(page.locator("main")).to_be_visible()
 
 
-def edit_status(page: Page, member: Member) -> dict:
+def edit_status(page: Page, member: Node) -> dict:
     """Freezes the member's status.json. The page receives any later change to the result."""
     status = page.request.get(f"http://{member.address}/status.json").json()
     page.route("**/status.json", lambda route: route.fulfill(json=status))
     return status
 
 
-def edit_nodes(page: Page, member: Member) -> list[dict]:
+def edit_nodes(page: Page, member: Node) -> list[dict]:
     return edit_status(page, member)["nodes"]
 
 
@@ -37,30 +37,31 @@ def tile(page: Page, name: str) -> Locator:
     return page.locator("#tiles article", has_text=name).locator("b")
 
 
-def test_the_page_leads_with_the_etcd_keyspace(cluster: Cluster, page: Page) -> None:
+def test_the_page_leads_with_the_etcd_keyspace(cluster: Fleet, page: Page) -> None:
     first = cluster.found(3, "--quota-backend-bytes", str(1 << 20))
     for number in range(9):
-        first.etcd("kv/put", key=b"%d" % number, value=bytes(100_000))
-    first.etcd("kv/compaction", revision=4)
-    first.etcd("lease/grant", TTL=600)
-    watches = [member.etcd("watch", create_request={"key": b"0"}) for member in cluster.nodes]
-    visit(page, first)
-    expect(page.locator("#verdict strong")).to_have_text("Healthy")
-    expected = {"Keys": 9, "Revision": 10, "Compacted": 4, "Watchers": len(watches), "Leases": 1}
-    for name, value in expected.items():
-        expect(fact(page, name)).to_have_text(str(value))
+        first.gateway.call("kv/put", key=b"%d" % number, value=bytes(100_000))
+    first.gateway.call("kv/compaction", revision=4)
+    first.gateway.call("lease/grant", TTL=600)
+    with ExitStack() as watches:
+        for member in cluster.nodes:
+            watches.enter_context(member.gateway.watch(key=b"0"))
+        visit(page, first)
+        expect(page.locator("#verdict strong")).to_have_text("Healthy")
+        for name, value in {"Keys": 9, "Revision": 10, "Compacted": 4, "Watchers": 3, "Leases": 1}.items():
+            expect(fact(page, name)).to_have_text(str(value))
     expect(page.locator("main > :first-child")).to_contain_text("of the 1 MiB quota in use (85.")
     expect(page.locator("#keyspaces .bar .warn")).to_be_visible()
     expect(page.locator("#groups td:first-child")).to_have_text(["etcd", "system"])
 
-    with pytest.raises(OSError, match="429"):
-        first.etcd("kv/put", key=b"large", value=bytes(200_000))
+    with first.gateway.post("kv/put", {"key": b"large", "value": bytes(200_000)}) as answer:
+        assert answer.status == 429
     expect(page.locator("#keyspaces .badge")).to_have_text("NOSPACE")
 
 
-def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Page) -> None:
+def test_unused_parts_are_folded_until_they_are_used(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
-    first.etcd("kv/range", key=b"key")
+    first.gateway.call("kv/range", key=b"key")
     visit(page, first)
     expect(fact(page, "Compacted")).to_have_text("never")
     expect(page.locator("#keyspaces")).to_contain_text("No quota: the disk allows")
@@ -73,18 +74,18 @@ def test_unused_parts_are_folded_until_they_are_used(cluster: Cluster, page: Pag
     expect(page.locator("#calls")).to_contain_text("Put")
     expect(page.locator("#keyspaces h2")).to_have_text(["Native API"])
     expect(page.locator("#groups-folded tbody tr:visible")).to_have_count(4)
-    first.etcd("kv/put", key=b"a")
-    first.etcd("kv/put", key=b"b")
+    first.gateway.call("kv/put", key=b"a")
+    first.gateway.call("kv/put", key=b"b")
     expect(fact(page, "Keys")).to_have_text(["2", "1"])
 
 
-def test_a_join_is_no_repair(cluster: Cluster, page: Page) -> None:
+def test_a_join_is_no_repair(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     first.kvctl("put", "key", "value")
     first.kvctl("snapshot")
     # After a restart the log begins at the snapshot, so the new member needs tables.
     first.restart()
-    cluster.join("second")
+    cluster.add_member(cluster.native_node("second"))
     visit(page, first)
     expect(page.locator("#verdict")).to_contain_text("2 nodes up")
     joined = edit_nodes(page, first)[1]
@@ -100,7 +101,7 @@ def test_a_join_is_no_repair(cluster: Cluster, page: Page) -> None:
     expect(page.locator("#repairs td:visible")).to_have_text(["2", "1", "0", "0"])
 
 
-def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
+def test_failures_are_not_folded(cluster: Fleet, page: Page) -> None:
     first = cluster.found(3)
     visit(page, first)
     cluster.nodes[2].stop()
@@ -113,7 +114,7 @@ def test_failures_are_not_folded(cluster: Cluster, page: Page) -> None:
     expect(page.locator("#verdict strong")).to_have_text("Node 1 is unreachable")
 
 
-def test_rates_cover_the_recent_summaries(cluster: Cluster, page: Page) -> None:
+def test_rates_cover_the_recent_summaries(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     summary = edit_nodes(page, first)[0]["summary"]
     summary["totals"]["distribkv_block_cache_misses_total"] = 1000
@@ -133,9 +134,9 @@ def test_rates_cover_the_recent_summaries(cluster: Cluster, page: Page) -> None:
     expect(page.locator("#keyspaces")).to_contain_text("+40/s")
 
 
-def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> None:
+def test_names_stay_text_and_fit_any_window(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
-    first.etcd("kv/put", key=b"key")
+    first.gateway.call("kv/put", key=b"key")
     nodes = edit_nodes(page, first)
     nodes[0]["name"] = MARKUP * 5
     nodes[0]["summary"]["totals"]["distribkv_mvcc_current_revision"] = 10**12
@@ -154,7 +155,7 @@ def test_names_stay_text_and_fit_any_window(cluster: Cluster, page: Page) -> Non
     assert len(backgrounds) == 2
 
 
-def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) -> None:
+def test_created_keyspaces_have_their_own_table(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     visit(page, first)
     expect(page.locator("#created")).to_be_hidden()
@@ -184,7 +185,7 @@ def test_created_keyspaces_have_their_own_table(cluster: Cluster, page: Page) ->
     expect(page.locator("#verdict")).to_contain_text("stops the writes of 1 keyspace")
 
 
-def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: Page) -> None:
+def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     first.kvctl("keyspace", "create", "model")
     status = edit_status(page, first)
@@ -218,7 +219,7 @@ def test_a_thousand_keyspaces_begin_with_their_problems(cluster: Cluster, page: 
     expect(page.locator("#created td:nth-child(6)")).to_have_text(["40", *["0"] * 8, "–"])
 
 
-def test_a_mirror_shows_its_stage_and_its_lag(cluster: Cluster, page: Page) -> None:
+def test_a_mirror_shows_its_stage_and_its_lag(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     first.kvctl("keyspace", "create", "blue")
     status = edit_status(page, first)
@@ -232,7 +233,7 @@ def test_a_mirror_shows_its_stage_and_its_lag(cluster: Cluster, page: Page) -> N
     expect(page.locator("#created .badge.accent")).to_have_text("fenced")
 
 
-def test_archivers_show_their_state_and_their_oldest_points(cluster: Cluster, page: Page) -> None:
+def test_archivers_show_their_state_and_their_oldest_points(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     status = edit_status(page, first)
     visit(page, first)

@@ -3,11 +3,13 @@
 import copy
 import os
 import re
+import subprocess
 from pathlib import Path
 
 from playwright.sync_api import Locator, Page, expect
 
-from cluster import Cluster
+from fleet import Fleet, Node
+from processes import COMMAND_SECONDS
 from test_page import MARKUP, edit_status, fact, visit
 
 KEYS = 40
@@ -17,10 +19,16 @@ def column(page: Page, number: int) -> Locator:
     return page.locator(f"#holders td:nth-child({number})")
 
 
-def test_the_page_follows_the_moves(cluster: Cluster, page: Page, tmp_path: Path) -> None:
+def put(node: Node, key: str, value: bytes) -> None:
+    """Writes a native key, whose value may be too large for a command line."""
+    command = [node.store.program.with_name("kvctl"), f"--endpoints={node.address}", "put", key, "-"]
+    subprocess.run(command, input=value, check=True, timeout=COMMAND_SECONDS)
+
+
+def test_the_page_follows_the_moves(cluster: Fleet, page: Page, tmp_path: Path) -> None:
     first = cluster.found(3, zones="abc")
     for key in range(KEYS):
-        first.put(str(key), os.urandom(1_000_000))
+        put(first, str(key), os.urandom(1_000_000))
     first.kvctl("snapshot")
     # After a restart the logs begin at the snapshots, so a move copies tables.
     for node in cluster.nodes:
@@ -31,7 +39,7 @@ def test_the_page_follows_the_moves(cluster: Cluster, page: Page, tmp_path: Path
     first.kvctl("placement", "pause")
     slow = tmp_path / "slow.toml"
     slow.write_text(f"node.join_bytes_per_s = {1 << 20}")
-    cluster.join("fourth", "--zone=a", f"--config={slow}")
+    cluster.add_member(cluster.native_node("fourth"), "--zone=a", f"--config={slow}")
     verdict = page.locator("#verdict strong")
     expect(verdict).to_have_text("Placement paused")
     expect(column(page, 1)).to_have_text(["a", "a", "b", "c"])
@@ -68,20 +76,20 @@ def test_the_page_follows_the_moves(cluster: Cluster, page: Page, tmp_path: Path
     expect(fact(page, "Keys")).to_have_text(str(KEYS))
 
 
-def test_keys_count_once_beyond_the_listed_shards(cluster: Cluster, page: Page) -> None:
+def test_keys_count_once_beyond_the_listed_shards(cluster: Fleet, page: Page) -> None:
     first = cluster.found(4, shards=80)
     first.kvctl("placement", "set", "--replicas=3")
     first.kvctl("placement", "--wait")
     for key in range(KEYS):
         first.kvctl("put", str(key), "value")
-    first.etcd("kv/put", key=b"key")
+    first.gateway.call("kv/put", key=b"key")
     visit(page, first)
     expect(fact(page, "Keys")).to_have_text(["1", str(KEYS)])
     expect(column(page, 3)).to_have_text(["60"] * 4)
     expect(page.locator("#verdict strong")).to_have_text("Healthy")
 
 
-def test_sixteen_nodes_fit_the_window(cluster: Cluster, page: Page) -> None:
+def test_sixteen_nodes_fit_the_window(cluster: Fleet, page: Page) -> None:
     first = cluster.found(3, shards=48)
     first.kvctl("placement", "set", "--replicas=3")
     status = edit_status(page, first)

@@ -14,7 +14,7 @@ from distribkv.v1 import kv_pb2, kv_pb2_grpc
 
 from certificates import Authority
 from fleet import Fleet, Node, Store, set_initial_cluster
-from processes import COMMAND_SECONDS, REQUEST_SECONDS, get, kill_all, start_all, wait_for
+from processes import COMMAND_SECONDS, REQUEST_SECONDS, get, kill_all, wait_for
 
 from .relay import Relay
 
@@ -23,15 +23,14 @@ USER = "app"
 PASSWORD = "secret"
 
 
-class Cluster:
+class Cluster(Fleet):
     def __init__(self, kvserver: Path, directory: Path) -> None:
-        self.directory = directory
         flags = ["--profile=dev", "--cores=1", "--no-pin"]
-        self.fleet = Fleet(Store(kvserver, flags, [str(kvserver), "restore", *flags, "--from"]), directory)
-        self.fleet.settings["shards"] = 3
-        self.nodes = self.fleet.three()
-        set_initial_cluster(self.nodes)
+        super().__init__(Store(kvserver, flags, [str(kvserver), "restore", *flags, "--from"]), directory)
+        self.settings["shards"] = 3
+        set_initial_cluster(self.three())
         self.relays = [Relay([node.client_port]) for node in self.nodes]
+        self._advertise_relays("http")
         self.clerk_settings = {
             "CLERK_ENDPOINTS": ",".join(relay.address for relay in self.relays),
             "CLERK_SESSION_TTL": "600",
@@ -46,11 +45,9 @@ class Cluster:
         set_initial_cluster(self.nodes)
         self.clerk_settings["CLERK_ENDPOINTS"] = self.relays[0].address
 
-    def start(self) -> None:
-        scheme = "https" if self._credentials else "http"
+    def _advertise_relays(self, scheme: str) -> None:
         for node, relay in zip(self.nodes, self.relays, strict=True):
             node.settings["advertise-client-urls"] = f"{scheme}://{relay.address}"
-        start_all(self.nodes)
 
     def start_secure(self) -> None:
         """The Clerks need a certificate and also a login, because their certificate names no user."""
@@ -60,6 +57,7 @@ class Cluster:
         self._credentials = grpc.ssl_channel_credentials(*pems)
         for node in self.nodes:
             node.secure_clients(server, root)
+        self._advertise_relays("https")
         self.start()
         self.add_users()
         self.nodes[0].kvctl("auth", "enable")
@@ -80,7 +78,7 @@ class Cluster:
         self._etcdctl(f"--user=root:{PASSWORD}", "auth", "disable")
 
     def close(self) -> None:
-        kill_all(self.nodes)
+        super().close()
         for relay in self.relays:
             relay.close()
 

@@ -74,7 +74,7 @@ class MoveKills:
 
     def _poll(self) -> Any:
         """Kills a node if that is due. Returns the remaining moves."""
-        view, node = self.cluster.placement(), self.cluster.node
+        view, node = self.cluster.placement(), self.cluster.member
         running = [it for it in view.moves if it.state == it.RUNNING and it.HasField("shard")]
         if self.missing and running and running[0].destinations and view.shared.leader:
             move = Move(running[0].shard, node(running[0].sources[0]), node(running[0].destinations[0]))

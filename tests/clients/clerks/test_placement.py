@@ -77,7 +77,7 @@ def test_grow_and_shrink(cluster: ZonedCluster, clerks: Clerks, kvserver: Store)
         lose_zone_of_controller(cluster, load)
         # The clients know only the founders. Two of them leave, and the third gets its shards back.
         for number in [1, 2, 6]:
-            remove(cluster, cluster.node(number), kills)
+            remove(cluster, cluster.member(number), kills)
         check_holders(cluster)
         check_released_kvctl(cluster, fixed)
         load.wait_for_all(OK)
@@ -126,7 +126,7 @@ def audited(cluster: ZonedCluster, name: str, flags: str) -> Iterator[None]:
 
 
 def upgrade(cluster: ZonedCluster, kvserver: Path, load: Workload) -> None:
-    cluster.fleet.store.program = kvserver
+    cluster.store.program = kvserver
     for node in cluster.nodes:
         cluster.give_zone(node)
         node.restart()
@@ -140,7 +140,7 @@ def upgrade(cluster: ZonedCluster, kvserver: Path, load: Workload) -> None:
 def check_holders(cluster: ZonedCluster) -> None:
     """Each zone has each shard. Each node has an equal share, and no file of another shard."""
     cluster.kvctl("placement --wait")
-    holders = [[cluster.node(number) for number in row.holders] for row in cluster.placement().shards]
+    holders = [[cluster.member(number) for number in row.holders] for row in cluster.placement().shards]
     for of_shard in holders:
         assert sorted(str(node.settings["zone"]) for node in of_shard) == ["a", "b", "c"]
     for node in cluster.nodes:
@@ -161,7 +161,7 @@ def check_released_kvctl(cluster: ZonedCluster, fixed: dict[str, str]) -> None:
 
 def lose_zone_of_controller(cluster: ZonedCluster, load: Workload) -> None:
     before = cluster.placement()
-    zone = cluster.node(before.shared.leader).settings["zone"]
+    zone = cluster.member(before.shared.leader).settings["zone"]
     lost = [node for node in cluster.nodes if node.settings["zone"] == zone]
     kill_all(lost)
     load.wait_for_all(OK)

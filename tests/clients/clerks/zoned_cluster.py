@@ -8,7 +8,7 @@ import grpc
 from distribkv.v1 import kv_pb2, kv_pb2_grpc
 
 from fleet import Node
-from processes import REQUEST_SECONDS, run, start_all, wait_for
+from processes import REQUEST_SECONDS, run, wait_for
 
 from .cluster import Cluster
 from .workload import PAUSE
@@ -23,15 +23,17 @@ CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconn
 
 
 class ZonedCluster(Cluster):
-    """`nodes` has the current members, and `fleet.nodes` also the removed ones, in the order of their ids."""
+    """`nodes` has the current members, and `_by_id` also the removed ones, in the order of their ids."""
 
     def __init__(self, kvserver: Path, directory: Path) -> None:
         super().__init__(kvserver, directory)
         config = directory / "settings.toml"
         config.write_text(SETTINGS)
-        self.fleet.settings |= {"shards": SHARDS, "config": config}
+        self.settings |= {"shards": SHARDS, "config": config}
         for node in self.nodes:
-            node.settings |= self.fleet.settings
+            node.settings |= self.settings
+            node.serve_clients("http")
+        self._by_id = list(self.nodes)
         self.clerk_settings["CLERK_ENDPOINTS"] = self.endpoints
         self._stubs: dict[Node, Any] = {}
 
@@ -39,17 +41,14 @@ class ZonedCluster(Cluster):
     def endpoints(self) -> str:
         return ",".join(f"127.0.0.1:{node.client_port}" for node in self.nodes)
 
-    def node(self, number: int) -> Node:
-        return self.fleet.nodes[number - 1]
+    def member(self, number: int) -> Node:
+        return self._by_id[number - 1]
 
     def number_of(self, node: Node) -> int:
-        return self.fleet.nodes.index(node) + 1
-
-    def start(self) -> None:
-        start_all(self.nodes)
+        return self._by_id.index(node) + 1
 
     def kvctl_command(self, line: str, kvserver: Path | None = None) -> list[str]:
-        program = (kvserver or self.fleet.store.program).with_name("kvctl")
+        program = (kvserver or self.store.program).with_name("kvctl")
         return [str(program), f"--endpoints={self.endpoints}", "--timeout=60s", *line.split()]
 
     def kvctl(self, line: str, kvserver: Path | None = None) -> str:
@@ -57,15 +56,13 @@ class ZonedCluster(Cluster):
         return run(*self.kvctl_command(line, kvserver))
 
     def give_zone(self, node: Node) -> None:
-        node.settings["zone"] = "abc"[self.fleet.nodes.index(node) % 3]
+        node.settings["zone"] = "abc"[self._by_id.index(node) % 3]
 
     def join(self) -> None:
-        node = self.fleet.node(f"m{len(self.fleet.nodes) + 1}")
-        node.settings["join"] = ",".join(member.peer_urls for member in self.nodes)
+        node = self.node(f"m{len(self._by_id) + 1}")
+        self._by_id.append(node)
         self.give_zone(node)
-        self.kvctl(f"member add {node.name} --peer-urls {node.peer_urls}")
-        self.nodes.append(node)
-        node.start()
+        self.add_member(node)
         self.kvctl("member list --wait")
 
     def placement(self, without: Node | None = None) -> Any:
