@@ -168,8 +168,10 @@ impl Frozen {
         let replaced: Vec<_> = runs.drain(first..first + self.inputs().len()).collect();
         let are_inputs = replaced.iter().zip(self.inputs()).all(|(run, input)| Rc::ptr_eq(run, input));
         assert!(are_inputs, "another merge has replaced inputs of the run at {}", found.applied);
-        let at = if self.planted().is(PlantedBug::RunsInWrongOrder) { 0 } else { first };
-        runs.insert(at, Rc::new(Run { index: Rc::new(table), facts }));
+        runs.insert(first, Rc::new(Run { index: Rc::new(table), facts }));
+        if self.0.planted.is(PlantedBug::RunsInWrongOrder) {
+            runs[..=first].rotate_right(1);
+        }
     }
 
     /// The keys of this state at a new index and revision, without sessions. The etcd keyspace keeps its

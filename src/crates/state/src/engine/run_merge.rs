@@ -224,10 +224,12 @@ impl Output {
 
     /// Writes the newest entry of a key unless it is obsolete. `record` is its place in a memtable.
     fn push(&mut self, mut row: Row<'_>, delta: i8, record: Option<&Record>) -> Result<(), MergeError> {
+        let planted = self.frozen.planted();
+        if planted.is(PlantedBug::NeededTombstoneDropped) && row.is_tombstone() {
+            return Ok(());
+        }
         // A tombstone hides its key in older runs. Only a full merge leaves no such run.
-        let drops_tombstones =
-            self.frozen.is_full() || self.frozen.planted().is(PlantedBug::NeededTombstoneDropped);
-        if (row.is_tombstone() && drops_tombstones) || self.is_lost(&row) {
+        if (row.is_tombstone() && self.frozen.is_full()) || self.is_lost(&row) {
             return Ok(());
         }
         let fate = self.merger.decide(&row, delta, record.is_some());

@@ -231,7 +231,10 @@ impl Sessions {
     /// Ends a session, unless an entry after `last_active` used it.
     pub(super) fn expire(&mut self, id: SessionId, last_active: Index) -> Result<Answer, Refusal> {
         let session = self.table.get(&id).ok_or(Refusal::SessionExpired)?;
-        if session.last_active != last_active && !self.config.planted.is(PlantedBug::ExpiryByClock) {
+        if self.config.planted.is(PlantedBug::ExpiryByClock) {
+            return self.remove(id).map(|()| Answer::Expired);
+        }
+        if session.last_active != last_active {
             return Ok(Answer::NotExpired);
         }
         self.remove(id)?;
@@ -249,23 +252,37 @@ impl Sessions {
         if let Err(refusal) = self.touch(index, id.session, id.acknowledged) {
             return Admission::Refused(refusal);
         }
-        match stored {
-            Some((hash, outcome))
-                if hash == request_hash || self.config.planted.is(PlantedBug::HashIgnored) =>
-            {
-                Admission::Stored(outcome)
-            }
-            Some(_) if self.config.planted.is(PlantedBug::SequenceReusedApplied) => Admission::Fresh,
-            Some(_) => Admission::Refused(Refusal::SequenceReused),
-            None => self.window_refusal(id).map_or(Admission::Fresh, Admission::Refused),
+        let Some((hash, outcome)) = stored else {
+            return self.window_refusal(id).map_or(Admission::Fresh, Admission::Refused);
+        };
+        if self.config.planted.is(PlantedBug::HashIgnored) {
+            return Admission::Stored(outcome);
         }
+        if self.config.planted.is(PlantedBug::SequenceReusedApplied) && hash != request_hash {
+            self.forget(id);
+            return Admission::Fresh;
+        }
+        if hash != request_hash {
+            return Admission::Refused(Refusal::SequenceReused);
+        }
+        Admission::Stored(outcome)
+    }
+
+    /// Drops the answer to a request. Only a planted bug does that.
+    fn forget(&mut self, id: RequestId) {
+        let Some(session) = self.table.get_mut(&id.session).map(Rc::make_mut) else { return };
+        let Some(stored) = session.answers.remove(&id.sequence) else { return };
+        session.answer_bytes -= stored.bytes;
+        self.answer_bytes.remove(stored.bytes);
+        self.digest = self.digest.wrapping_sub(stored.digest);
     }
 
     /// Stores the outcome of an [`Admission::Fresh`] request for its resends.
     pub(super) fn store(&mut self, id: RequestId, request_hash: u64, outcome: &Outcome) {
-        if self.config.planted.is(PlantedBug::AnswerNotStored)
-            || (self.config.planted.is(PlantedBug::RefusalNotStored) && outcome.is_err())
-        {
+        if self.config.planted.is(PlantedBug::AnswerNotStored) {
+            return;
+        }
+        if self.config.planted.is(PlantedBug::RefusalNotStored) && outcome.is_err() {
             return;
         }
         let Some(session) = self.table.get_mut(&id.session).map(Rc::make_mut) else {
@@ -276,18 +293,17 @@ impl Sessions {
         session.answer_bytes += stored.bytes;
         self.answer_bytes.add(stored.bytes);
         self.digest = self.digest.wrapping_add(stored.digest);
-        if let Some(before) = session.answers.insert(id.sequence, stored) {
-            let is_planted = self.config.planted.is(PlantedBug::SequenceReusedApplied);
-            assert!(is_planted, "session {} stored sequence {} twice", id.session, id.sequence);
-            session.answer_bytes -= before.bytes;
-            self.answer_bytes.remove(before.bytes);
-            self.digest = self.digest.wrapping_sub(before.digest);
+        let before = session.answers.insert(id.sequence, stored);
+        assert!(before.is_none(), "session {} stored sequence {} twice", id.session, id.sequence);
+        if self.config.planted.is(PlantedBug::WindowIgnored) {
+            return;
+        }
+        if self.config.planted.is(PlantedBug::ForgottenReapplied) {
+            return;
         }
         let count = session.answers.len() as u64;
         let count_max = self.config.limits.session_unacknowledged_max;
-        let is_planted = self.config.planted.is(PlantedBug::WindowIgnored)
-            || self.config.planted.is(PlantedBug::ForgottenReapplied);
-        assert!(count <= count_max || is_planted, "session {} stores {count} answers", id.session);
+        assert!(count <= count_max, "session {} stores {count} answers", id.session);
     }
 
     /// Restores a decoded session.
@@ -319,13 +335,16 @@ impl Sessions {
     fn window_refusal(&self, id: RequestId) -> Option<Refusal> {
         let limits = &self.config.limits;
         let session = self.table.get(&id.session)?;
-        if id.sequence <= session.acknowledged {
-            return (!self.config.planted.is(PlantedBug::ForgottenReapplied))
-                .then_some(Refusal::SequenceForgotten);
+        if self.config.planted.is(PlantedBug::ForgottenReapplied) && id.sequence <= session.acknowledged {
+            return None;
         }
-        let ahead = id.sequence.0 - session.acknowledged.0;
-        let is_beyond =
-            ahead > limits.session_unacknowledged_max && !self.config.planted.is(PlantedBug::WindowIgnored);
+        if id.sequence <= session.acknowledged {
+            return Some(Refusal::SequenceForgotten);
+        }
+        let mut is_beyond = id.sequence.0 - session.acknowledged.0 > limits.session_unacknowledged_max;
+        if self.config.planted.is(PlantedBug::WindowIgnored) {
+            is_beyond = false;
+        }
         if is_beyond || session.answer_bytes >= limits.session_answer_bytes_max {
             return Some(Refusal::TooManyUnacknowledged);
         }
@@ -337,8 +356,10 @@ impl Sessions {
         let session = Rc::make_mut(self.table.get_mut(&id).ok_or(Refusal::SessionExpired)?);
         assert!(index > session.last_active, "entry {index} uses {id} after {}", session.last_active);
         session.last_active = index;
-        let shrinks = self.config.planted.is(PlantedBug::AcknowledgedShrinks);
-        session.acknowledged = if shrinks { acknowledged } else { session.acknowledged.max(acknowledged) };
+        session.acknowledged = session.acknowledged.max(acknowledged);
+        if self.config.planted.is(PlantedBug::AcknowledgedShrinks) {
+            session.acknowledged = acknowledged;
+        }
         while let Some(first) = session.answers.first_entry() {
             if *first.key() > session.acknowledged {
                 break;

@@ -146,11 +146,14 @@ impl KvState {
         let resolved = Resolver::new(&self.store, self.applied, source)
             .in_steps(steps)
             .command_within(command, copy_bytes_max);
+        if self.config.planted != Planted::NONE {
+            // Some bugs execute a resend, which then needs its entries.
+            return resolved;
+        }
         // A resend executes nothing. If it took as long as a slow original, its client would resend again.
         if !matches!(resolved, Ok(Resolved::Done(_)))
             && let Command::Write { id: Some(id), .. } | Command::Batch { id: Some(id), .. } = command
             && !self.sessions.is_new(*id)
-            && self.config.planted == Planted::NONE
         {
             return Ok(Resolved::Done(Base::new(self.table().map(|table| &**table), self.applied)));
         }
@@ -315,19 +318,22 @@ impl KvState {
 
     /// Like [`Self::freeze`], but the merge takes only this number of the newest runs.
     pub(crate) fn freeze_with(&mut self, inputs: usize, applied_term: Term, membership: Bytes) -> Frozen {
-        let has_sessions = !self.config.planted.is(PlantedBug::SessionsMissingFromTable);
-        let is_apart = self.config.planted.is(PlantedBug::AppliedIndexApartFromState);
-        let sums = self.store.sums();
-        let sessions_digest = if has_sessions { self.sessions.digest() } else { 0 };
-        let meta = TableMeta {
-            applied: if is_apart { self.applied.next() } else { self.applied },
+        let mut meta = TableMeta {
+            applied: self.applied,
             applied_term,
             revision: self.revision,
-            sums,
-            digest: self.digest_of(sums, sessions_digest),
+            sums: self.store.sums(),
+            digest: self.digest(),
             membership,
         };
-        let sessions = StoredSessions::Frozen(if has_sessions { self.sessions.frozen() } else { Vec::new() });
+        let mut sessions = StoredSessions::Frozen(self.sessions.frozen());
+        if self.config.planted.is(PlantedBug::SessionsMissingFromTable) {
+            sessions = StoredSessions::Frozen(Vec::new());
+            meta.digest = self.digest_of(meta.sums, 0);
+        }
+        if self.config.planted.is(PlantedBug::AppliedIndexApartFromState) {
+            meta.applied = self.applied.next();
+        }
         let expiry = self.store.expiry;
         let content = |memtable| Snapshot { memtable, sessions, expiry, is_salvage: false };
         self.store.layers.freeze(self.config.shard, self.config.planted, meta, inputs, content)
@@ -591,7 +597,10 @@ impl KvState {
 
     /// Gives an executed write its revision.
     fn record(&mut self, (answer, effect): (Answer, Effect)) -> Applied {
-        if effect == Effect::Changed || self.config.planted.is(PlantedBug::RevisionAlwaysSteps) {
+        if self.config.planted.is(PlantedBug::RevisionAlwaysSteps) && effect == Effect::Nothing {
+            self.revision = self.revision.next();
+        }
+        if effect == Effect::Changed {
             self.revision = self.revision.next();
         }
         Applied { revision: self.revision, answer }

@@ -335,22 +335,30 @@ impl KeysMut<'_> {
     pub(super) fn free(&mut self, key: &[u8]) -> bool {
         let Some(view) = self.read().stored(key) else { return false };
         let (before, mut is_expired) = (view.summand(), self.store.has_passed(view.deadline));
-        is_expired |= self.store.config.planted.is(PlantedBug::RenewedKeyFreed);
+        if self.store.config.planted.is(PlantedBug::RenewedKeyFreed) {
+            is_expired = true;
+        }
         if is_expired {
             self.erase(key, before);
         }
         is_expired
     }
 
-    fn erase(&mut self, key: &[u8], before: Summand) {
+    fn erase(&mut self, key: &[u8], mut before: Summand) {
         let store = &mut *self.store;
-        if store.may_exist_below(key) && !store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
+        let mut needs_tombstone = store.may_exist_below(key);
+        if store.config.planted.is(PlantedBug::TombstoneDroppedEarly) {
+            needs_tombstone = false;
+        }
+        if needs_tombstone {
             store.layers.active.set(key, Record::Tombstone);
         } else {
             store.layers.active.forget(key);
         }
-        let keeps_digest = store.config.planted.is(PlantedBug::DigestKeepsDeleted);
-        store.sums.remove(key, if keeps_digest { Summand { digest: 0, ..before } } else { before });
+        if store.config.planted.is(PlantedBug::DigestKeepsDeleted) {
+            before.digest = 0;
+        }
+        store.sums.remove(key, before);
         store.expiry.keys -= u64::from(before.is_expiring);
     }
 }

@@ -36,11 +36,9 @@ pub(super) fn run(
     let succeeded = all_hold(keys.read(), &txn.conditions);
     let branch = if succeeded { &txn.then } else { &txn.otherwise };
     let planned = plan(keys.read(), &config.limits, branch);
-    if config.planted.is(PlantedBug::TxnNotAtomic)
-        && planned.is_err()
-        && let Some(first) = branch.first()
-    {
-        execute(keys, at, first, 0);
+    if config.planted.is(PlantedBug::TxnNotAtomic) && planned.is_err() {
+        // An empty branch is never refused.
+        execute(keys, at, &branch[0], 0);
     }
     let answer_bytes = planned?;
 

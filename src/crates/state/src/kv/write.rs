@@ -69,8 +69,10 @@ pub(super) fn write(
 ) -> Result<(Answer, Effect), Refusal> {
     match write {
         Write::Put { key, value, if_mod_revision, return_previous } => {
-            let if_mod_revision =
-                if config.planted.is(PlantedBug::ComparisonIgnored) { None } else { *if_mod_revision };
+            let mut if_mod_revision = *if_mod_revision;
+            if config.planted.is(PlantedBug::ComparisonIgnored) {
+                if_mod_revision = None;
+            }
             if !holds(keys.read(), key, if_mod_revision) {
                 let (previous, version) = (keys.read().get(key), keys.read().version(key));
                 return Ok((Answer::Put { succeeded: false, previous, version }, Effect::Nothing));

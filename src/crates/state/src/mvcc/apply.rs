@@ -200,9 +200,11 @@ fn admit(
     if ledger.is_closed {
         return Err(Refusal::Closed.into());
     }
-    let expires =
-        matches!(command, Command::Revoke { .. }) && store.planted.is(PlantedBug::MirrorExpiresLease);
-    if ledger.stage() != Stage::Serving && !command.is_for_mirrors() && !expires {
+    let mut fits_stage = ledger.stage() == Stage::Serving || command.is_for_mirrors();
+    if store.planted.is(PlantedBug::MirrorExpiresLease) && matches!(command, Command::Revoke { .. }) {
+        fits_stage = true;
+    }
+    if !fits_stage {
         return Err(Refusal::Mirror.into());
     }
     // The keys of a lease are checked here, because an entry between the proposal and this one may have

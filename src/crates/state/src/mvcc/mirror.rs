@@ -179,7 +179,10 @@ impl MirrorCommand {
     pub(super) fn next(&self, status: &MirrorStatus, lease_digest: u64, planted: Planted) -> Option<Mirror> {
         use Stage::{Fenced, Fencing, Following, Loading, Sealed, Serving};
         let (mut next, stage, revision) = (status.mirror.clone(), status.mirror.stage, status.revision);
-        let is_current = self.epoch == next.epoch || planted.is(PlantedBug::MirrorOldEpochAccepted);
+        let mut is_current = self.epoch == next.epoch;
+        if planted.is(PlantedBug::MirrorOldEpochAccepted) {
+            is_current = true;
+        }
         if !is_current || (stage != Serving && self.source != next.source) {
             return None;
         }

@@ -120,15 +120,18 @@ impl MirrorWrites {
         if ledger.leases.iter().len() + command.leases().iter().filter(is_new).count() > LEASES_MAX {
             return Err(Refusal::TooMany);
         }
-        let is_too_high = match &command.step {
+        let mut is_too_high = match &command.step {
             Step::Load(keys) => keys.iter().any(|kv| kv.mod_revision > ledger.revision),
             Step::Replay { changes, .. } => {
                 changes.first().is_some_and(|first| first.mod_revision > ledger.revision.next())
-                    && !store.planted.is(PlantedBug::MirrorRevisionSkipped)
             }
             Step::Promote { skipped } => ledger.revision.0.saturating_add(*skipped) > ADVANCE_REVISION_MAX,
             _ => false,
         };
+        let is_replay = matches!(command.step, Step::Replay { .. });
+        if store.planted.is(PlantedBug::MirrorRevisionSkipped) && is_replay {
+            is_too_high = false;
+        }
         if is_too_high {
             return Err(Refusal::FutureRevision);
         }
@@ -164,7 +167,10 @@ impl MirrorWrites {
         store: &Store,
     ) -> Result<(), Stop> {
         let (ledger, is_replay) = (&store.ledger, matches!(command.step, Step::Replay { .. }));
-        let skips_applied = is_replay && !store.planted.is(PlantedBug::MirrorRevisionAppliedTwice);
+        let mut skips_applied = is_replay;
+        if store.planted.is(PlantedBug::MirrorRevisionAppliedTwice) {
+            skips_applied = false;
+        }
         if skips_applied && kv.mod_revision < ledger.revision {
             return Ok(());
         }
@@ -220,9 +226,7 @@ impl MirrorWrites {
             Step::Begin { base, .. } => store.advance(base),
             // These counts assume that the keys of a revision never change.
             Step::Load(_) => store.page_counts = <_>::default(),
-            Step::Promote { skipped } if !store.planted.is(PlantedBug::MirrorForcedWithoutJump) => {
-                store.advance(Revision(store.ledger.revision.0 + skipped));
-            }
+            Step::Promote { skipped } => skip_revisions(store, skipped),
             _ => {}
         }
         // The leases of applied revisions may have ended since.
@@ -233,6 +237,13 @@ impl MirrorWrites {
         }
         store.ledger.mirror = Some(Box::new(std::mem::take(&mut self.next)));
     }
+}
+
+fn skip_revisions(store: &mut Store, skipped: u64) {
+    if store.planted.is(PlantedBug::MirrorForcedWithoutJump) {
+        return;
+    }
+    store.advance(Revision(store.ledger.revision.0 + skipped));
 }
 
 /// Whether a change of the source can follow the version that the mirror has.

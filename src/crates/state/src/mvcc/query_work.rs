@@ -254,8 +254,10 @@ fn hash(reader: &mut Reader<'_>, store: &Store, revision: Option<Revision>) -> R
 }
 
 fn first_replayed(store: &Store) -> Revision {
-    let serves_base = store.planted.is(PlantedBug::MirrorWatchFromBaseServed);
-    if serves_base { Revision(0) } else { store.ledger.first_replayed() }
+    if store.planted.is(PlantedBug::MirrorWatchFromBaseServed) {
+        return Revision(0);
+    }
+    store.ledger.first_replayed()
 }
 
 fn mirror_status(store: &Store, wanted: Option<&[LeaseId]>) -> Answer {

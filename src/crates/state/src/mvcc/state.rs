@@ -241,8 +241,10 @@ impl MvccState {
             return Progress::Done(Err(Refusal::Mirror));
         }
         run.continue_on(self.origin);
-        let ignores_compaction = self.config.planted.is(PlantedBug::CompactedHistoryServed);
-        let oldest = if ignores_compaction { Revision(0) } else { self.compacted() };
+        let mut oldest = self.compacted();
+        if self.config.planted.is(PlantedBug::CompactedHistoryServed) {
+            oldest = Revision(0);
+        }
         let result = run.step(&self.store, query, source, self.step_cost, oldest);
         progress(result, &run.held)
     }
@@ -267,9 +269,11 @@ impl MvccState {
         let (revision, sums, digest) = (self.revision(), self.store.ledger.sums(), self.digest());
         let meta = TableMeta { applied, applied_term, revision, sums, digest, membership };
         let ledger = self.store.ledger.clone();
-        if !self.config.planted.is(PlantedBug::PinnedHistoryDropped) {
-            self.frozen_compacted = ledger.compacted();
+        let mut compacted = ledger.compacted();
+        if self.config.planted.is(PlantedBug::PinnedHistoryDropped) {
+            compacted = self.frozen_compacted;
         }
+        self.frozen_compacted = compacted;
         self.store.layers.freeze(self.config.shard, self.config.planted, meta, inputs, |memory| {
             Snapshot::new(ledger, memory)
         })
@@ -391,9 +395,10 @@ impl MvccState {
 
     /// Marks the values that the event window refers to.
     pub(crate) fn mark_window(&self, marks: &mut Marks) {
-        if !self.config.planted.is(PlantedBug::WindowValueCollected) {
-            self.store.window.mark(marks);
+        if self.config.planted.is(PlantedBug::WindowValueCollected) {
+            return;
         }
+        self.store.window.mark(marks);
     }
 
     /// The replaced values that have left the event window since the last call.
