@@ -44,6 +44,42 @@ impl Input {
     fn key(&self) -> &[u8] {
         self.place.as_ref().map_or(&[], |(block, at)| block.key(*at))
     }
+
+    /// Loads the next entry, if the run has one. Returns false if its block is missing.
+    fn load(
+        &mut self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        fetch: &mut impl FnMut(&TableIndex, usize) -> Fetched,
+    ) -> bool {
+        let index = &self.run.index;
+        while self.place.is_none() {
+            let next = self.next_block;
+            if next >= index.blocks() || end.is_some_and(|end| index.first_key(next) >= end) {
+                break;
+            }
+            match fetch(index, next) {
+                Fetched::Missing => return false,
+                Fetched::Skipped => {}
+                Fetched::Block(block) => {
+                    let at = if self.is_seeking { block.lower_bound(start) } else { 0 };
+                    self.place = (at < block.len()).then_some((block, at));
+                }
+            }
+            self.next_block += 1;
+            self.is_seeking = false;
+        }
+        true
+    }
+
+    /// Moves past the next entry, and drops its block if that was the last one.
+    fn step(&mut self) {
+        let Some((block, at)) = &mut self.place else { return };
+        *at += 1;
+        if *at == block.len() {
+            self.place = None;
+        }
+    }
 }
 
 impl RunCursor {
@@ -65,29 +101,20 @@ impl RunCursor {
         end: Option<&[u8]>,
         mut fetch: impl FnMut(&TableIndex, usize) -> Fetched,
     ) -> bool {
-        let Self { inputs, order, moved } = self;
-        moved.retain(|&number| {
-            let input = &mut inputs[number];
-            let index = &input.run.index;
-            while input.place.is_none() {
-                let next = input.next_block;
-                if next >= index.blocks() || end.is_some_and(|end| index.first_key(next) >= end) {
-                    return false;
-                }
-                match fetch(index, next) {
-                    Fetched::Missing => return true,
-                    Fetched::Skipped => {}
-                    Fetched::Block(block) => {
-                        let at = if input.is_seeking { block.lower_bound(start) } else { 0 };
-                        input.place = (at < block.len()).then_some((block, at));
-                    }
-                }
-                (input.next_block, input.is_seeking) = (next + 1, false);
+        // The inputs that still miss a block stay at the front of `moved`, which needs no allocation.
+        let mut missing = 0;
+        for at in 0..self.moved.len() {
+            let number = self.moved[at];
+            let input = &mut self.inputs[number];
+            if !input.load(start, end, &mut fetch) {
+                self.moved[missing] = number;
+                missing += 1;
+            } else if input.place.is_some() {
+                insert_ranked(&mut self.order, &self.inputs, number);
             }
-            insert_ranked(order, inputs, number);
-            false
-        });
-        moved.is_empty()
+        }
+        self.moved.truncate(missing);
+        missing == 0
     }
 
     /// The newest entry with the lowest key, after a successful [`Self::fill`]. It may be beyond the end.
@@ -109,10 +136,7 @@ impl RunCursor {
     pub(crate) fn advance(&mut self) {
         let rest = self.order.len() - self.equal_heads();
         for Rank { input: number, .. } in self.order.drain(rest..) {
-            self.inputs[number].place.take_if(|(block, at)| {
-                *at += 1;
-                *at == block.len()
-            });
+            self.inputs[number].step();
             self.moved.push(number);
         }
     }

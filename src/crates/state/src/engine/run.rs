@@ -100,8 +100,9 @@ impl Run {
     pub fn open(shard: ShardId, index: TableIndex, pages: &Bytes) -> Result<(Self, Bytes), TableError> {
         let (facts, rest) = split_trailer(&index, pages)?;
         let run = Self { index: Rc::new(index), facts };
-        run.check("the shard", shard.0.into(), run.index.footer().header.shard.0.into())?;
-        run.check("the presence of a filter", 1, (!run.index.footer().is_packed()).into())?;
+        let footer = run.index.footer();
+        run.check("the shard", shard.0.into(), footer.header.shard.0.into())?;
+        footer.require(!footer.is_packed(), "the presence of a filter")?;
         Ok((run, rest))
     }
 

@@ -237,8 +237,12 @@ impl Footer {
         }
         let has_keys = u64::from(self.meta.sums.keys > 0);
         check_equal(Part::Footer, offset, "the presence of blocks", has_keys, u64::from(self.blocks > 0))?;
-        let is_valid = !self.is_packed() || format == FORMAT_WITH_VALUES;
-        check_equal(Part::Footer, offset, "the presence of a filter", 1, is_valid.into())
+        self.require(!self.is_packed() || format == FORMAT_WITH_VALUES, "the presence of a filter")
+    }
+
+    /// Fails with an error about this footer unless a condition holds.
+    pub(crate) fn require(&self, holds: bool, what: &'static str) -> Result<(), TableError> {
+        check_equal(Part::Footer, Self::offset(self.file_length), what, 1, holds.into())
     }
 }
 
