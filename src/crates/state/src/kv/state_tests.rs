@@ -255,6 +255,73 @@ fn digest_of(keys: &BTreeMap<Vec<u8>, KeyValue>, revision: Revision) -> u64 {
     keys.values().map(of).fold(digest::of_revision(revision), u64::wrapping_add)
 }
 
+/// A model of the times to live. It takes them from the commands, and from an answer only whether and how
+/// a write was executed. The clock stays at 0.
+struct Lifetimes {
+    /// 0 stands for none.
+    ttl_ms: BTreeMap<Bytes, u64>,
+    revision: Revision,
+}
+
+impl Lifetimes {
+    fn follow(&mut self, command: &Command, applied: &Applied) {
+        match (command, &applied.answer) {
+            (Command::Write { write, .. }, _) => self.change(&Change::Write(write.clone()), applied),
+            (Command::Batch { writes, .. }, Answer::Batch(outcomes)) => {
+                let outcomes = outcomes.clone().decode().expect("they were just encoded");
+                for (change, outcome) in writes.0.iter().zip(outcomes) {
+                    let Ok(applied) = outcome else { continue };
+                    self.change(change, &applied);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn change(&mut self, change: &Change, applied: &Applied) {
+        // A resend and a write that changes nothing take no new revision.
+        if applied.revision <= self.revision {
+            return;
+        }
+        self.revision = applied.revision;
+        match (change, &applied.answer) {
+            (Change::Write(write), answer) => self.write(write, &[], answer),
+            (Change::Expiring { write, ttl_ms }, answer) => self.write(write, ttl_ms, answer),
+            (Change::Increment { .. }, Answer::Increment(Incremented::Sum { version: 2.., .. })) => {}
+            (Change::Increment { key, ttl_ms, .. } | Change::SetTtl { key, ttl_ms, .. }, _) => {
+                self.set(key, Some(ttl_ms))
+            }
+        }
+    }
+
+    fn write(&mut self, write: &Write, ttl_ms: &[u64], answer: &Answer) {
+        let (branch, first) = match (write, answer) {
+            (Write::Put { key, .. }, _) => return self.set(key, ttl_ms.first()),
+            (Write::Delete { key, .. }, _) => return self.set(key, None),
+            (Write::Append { .. }, _) => return,
+            (Write::Txn(txn), Answer::Txn { succeeded: true, .. }) => (&txn.then, 0),
+            (Write::Txn(txn), _) => (&txn.otherwise, txn.then.len()),
+        };
+        for (number, operation) in branch.iter().enumerate() {
+            match operation {
+                Operation::Put { key, .. } => self.set(key, ttl_ms.get(first + number)),
+                Operation::Delete { key, .. } => self.set(key, None),
+                Operation::Get { .. } | Operation::Append { .. } => {}
+            }
+        }
+    }
+
+    fn set(&mut self, key: &Bytes, ttl_ms: Option<&u64>) {
+        self.ttl_ms.insert(key.clone(), ttl_ms.copied().unwrap_or(0));
+    }
+
+    /// The share of the deadlines in the digest of the state.
+    fn digest(&self) -> u64 {
+        let expiring = self.ttl_ms.iter().filter(|(_, ttl_ms)| **ttl_ms > 0);
+        expiring.map(|(key, ttl)| digest::of_deadline(key, ttl + STEP_MS_MAX)).fold(0, u64::wrapping_add)
+    }
+}
+
 /// Deliveries of a client's requests: sequences and acknowledgements with duplicates, in any order.
 fn deliveries() -> impl Strategy<Value = Vec<(u64, u64)>> {
     prop::collection::vec((1..8_u64, 0..8_u64), 1..60)
@@ -308,8 +375,11 @@ proptest! {
     #[test]
     fn closed_sessions_leave_nothing(commands in prop::collection::vec(strategies::command(), 0..80)) {
         let mut state = state();
+        let mut lifetimes = Lifetimes { ttl_ms: BTreeMap::new(), revision: Revision(1) };
         for command in commands.iter().filter(|it| !matches!(it, Command::EnterEpoch(_))) {
-            drop(apply(&mut state, command));
+            if let Ok(applied) = apply(&mut state, command) {
+                lifetimes.follow(command, &applied);
+            }
         }
         let open: Vec<SessionId> = state.sessions().map(|(id, ..)| id).collect();
         for session in open {
@@ -326,12 +396,8 @@ proptest! {
         let Ok((revision, QueryAnswer::Scan { kvs, .. })) = state.query(&scan, &Base::default()) else {
             panic!("unexpected answer to a Scan");
         };
-        let base = Base::default();
-        let of_deadline =
-            |key: &Bytes| Some(digest::of_deadline(key, state.reading(&base).find(key)?.deadline));
-        let of_deadlines = kvs.iter().filter_map(|kv| of_deadline(&kv.key)).fold(0, u64::wrapping_add);
         let keys = kvs.into_iter().map(|kv| (kv.key.to_vec(), kv)).collect();
-        prop_assert_eq!(state.digest(), digest_of(&keys, revision).wrapping_add(of_deadlines));
+        prop_assert_eq!(state.digest(), digest_of(&keys, revision).wrapping_add(lifetimes.digest()));
     }
 
     /// Requests are duplicated and reordered. Each is applied at most once, and all answers to a request are
