@@ -122,23 +122,10 @@ impl Applying {
         cx: &mut Context<'_, '_>,
     ) -> Option<AppliedEntry> {
         let next = service.state().applied().next();
-        let done = |entry: &Entry, operations, result| {
-            Some(AppliedEntry::Command { term: entry.term, bytes: entry.cost_bytes(), operations, result })
-        };
         let (entry, mut pinned, mut steps) = if let Some(blocked) = self.blocked.take() {
             (blocked.entry, blocked.pinned, blocked.steps)
         } else {
             self.prefetch_keys(next, service, cx.raft);
-            // The fast path borrows the entry. The general one owns it, because it may have to wait.
-            if let Some(entry) = self.entry_in_memory(cx.raft, next)
-                && let Some(result) = service.apply_in_place(entry)
-            {
-                let applied = done(entry, 1, Some(result));
-                if self.fetched.front().is_some_and(|entry| entry.index <= next) {
-                    self.fetched.pop_front();
-                }
-                return applied;
-            }
             let Some(entry) = self.take_entry(next, cx.raft) else {
                 self.fetch(next, cx);
                 return None;
@@ -151,7 +138,11 @@ impl Applying {
             return Some(AppliedEntry::Noop { term: entry.term });
         }
         match service.apply(&entry, has_caller, &pinned, &mut steps, cx) {
-            Ok(ApplyStep::Done(result)) => return done(&entry, service.operations_in(&entry), result),
+            Ok(ApplyStep::Done(result)) => {
+                let bytes = entry.cost_bytes();
+                let operations = service.operations_in(&entry);
+                return Some(AppliedEntry::Command { term: entry.term, bytes, operations, result });
+            }
             Ok(ApplyStep::Missing { handles, needs_earlier }) => {
                 let handles =
                     self.look_ahead(next, handles, cx.raft, |it| service.missing_blocks(it, &pinned, cx));

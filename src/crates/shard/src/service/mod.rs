@@ -130,11 +130,6 @@ impl Service {
         if let Self::Native(_) = self { kv::operations_in(&entry.data) } else { 1 }
     }
 
-    /// Applies an entry if that needs neither a table nor a copy of it.
-    pub(crate) fn apply_in_place(&mut self, entry: &Entry) -> Option<CallResult> {
-        if let Self::Native(native) = self { native.overwrite(entry) } else { None }
-    }
-
     /// Takes one step of an entry. Fails if it is not a command that this version knows.
     pub(crate) fn apply(
         &mut self,

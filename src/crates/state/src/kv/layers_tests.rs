@@ -100,7 +100,7 @@ impl Shard {
     }
 
     fn apply_layered(&mut self, command: &Command) -> Result<Applied, Refusal> {
-        // Like the driver, use the fast path for plain Puts, but only for half of them, to test both.
+        // Half of the plain Puts use `overwrite`, which must have the same effect as `apply`.
         let index = self.state.applied().next();
         let mut encoded = Vec::new();
         command.encode(&mut encoded);

@@ -41,7 +41,7 @@ use crate::engine::memtable::EntryView;
 use crate::engine::run::{invalid_trailer, split_trailer};
 use crate::engine::sums::Sums;
 use crate::engine::table::{BlockHandle, TableError, TableIndex, TableMeta};
-use crate::engine::{BlockSource, Frozen, Released, Retired, Run, digest};
+use crate::engine::{BlockSource, Frozen, NEVER, Released, Retired, Run, digest};
 use crate::limits::ANSWER_ENTRY_OVERHEAD_BYTES;
 
 /// The most keys in memory, deleted ones included, that one page of a scan visits. They take about 1 ms.
@@ -251,13 +251,16 @@ impl KvState {
         self.store.expiry.keys
     }
 
-    /// A fast path of [`Self::apply`] for a plain Put of a key that the memtable contains, which is the most
-    /// common case. It needs no data of the table and searches the memtable once. Returns `None` and changes
-    /// nothing if the memtable has no value for the key.
+    /// Like [`Self::apply`] for a plain Put of a key that the memtable contains, which needs no data of the
+    /// table. Returns `None` and changes nothing if the memtable has no value for the key, or the key
+    /// expires.
     pub fn overwrite(&mut self, index: Index, key: &[u8], value: &[u8]) -> Option<Applied> {
-        let at = self.revision.next();
-        let version = self.store.overwrite(key, value, at)?;
+        if self.store.layers.active.get(key)?.view()?.deadline != NEVER {
+            return None;
+        }
         self.advance(index);
+        let at = self.revision.next();
+        let version = self.store.writing(&Base::default()).put(key, value, at, NEVER);
         self.revision = at;
         Some(Applied { revision: at, answer: Answer::Put { succeeded: true, previous: None, version } })
     }

@@ -123,18 +123,6 @@ impl Store {
         self.layers.active.memory_bytes()
     }
 
-    /// Sets the value of a key that is live in the active memtable; no other layer matters then. Returns the
-    /// key's new version, or `None` without any change if the memtable has no value for the key, or the key
-    /// expires.
-    pub(super) fn overwrite(&mut self, key: &[u8], value: &[u8], at: Revision) -> Option<u64> {
-        let replace = |entry: &mut Entry| {
-            (entry.deadline() == NEVER).then(|| changed(entry, |entry| entry.replace(key, value, at)))
-        };
-        let (before, after, version) = self.layers.active.change(key, replace)??;
-        self.sums.replace(before, after);
-        Some(version)
-    }
-
     /// Flips a bit of a value without updating its digest.
     #[cfg(debug_assertions)]
     pub(super) fn corrupt_value(&mut self, key: &[u8]) {

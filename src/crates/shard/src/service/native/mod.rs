@@ -14,7 +14,7 @@ use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 use distribkv_raft::{Entry, Raft, ReadState, Role};
 use distribkv_state::engine::table::{Block, BlockHandle};
-use distribkv_state::kv::{self, Applied, Command, NeedsMemory, Peek, Query, Resolved, ScanRun, Steps};
+use distribkv_state::kv::{self, Applied, Command, NeedsMemory, Query, Resolved, ScanRun, Steps};
 use distribkv_state::machine::Machine;
 
 use super::ApplyStep;
@@ -100,13 +100,6 @@ impl Native {
     pub(super) fn refuse(&mut self, command: &Command, cx: &mut Context<'_, '_>) -> Option<CallResult> {
         let is_admitted = self.answers.admit(command, &self.state, self.lookups.pinned(), cx);
         (!is_admitted).then_some(Err(FailureKind::Overloaded))
-    }
-
-    /// Applies a plain Put of a key that is in the memtable, the most common command. `None`: it is another
-    /// one.
-    pub(super) fn overwrite(&mut self, entry: &Entry) -> Option<CallResult> {
-        let Peek { key, put } = Peek::of(&entry.data)?;
-        Some(Ok(result_of(self.state.overwrite(entry.index, key, put?)?)))
     }
 
     pub(super) fn apply(

@@ -144,6 +144,7 @@ impl Memtable {
     }
 
     /// Changes the entry of a key; `None` if the memtable has none.
+    #[cfg(debug_assertions)]
     pub(crate) fn change<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let cell = self.find(key, self.hash(key))?;
         match &mut self.cells.get_mut(cell).record {

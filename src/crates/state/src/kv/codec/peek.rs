@@ -1,8 +1,4 @@
-//! A fast path for plain Puts: it reads the key and the value from an encoded command without decoding it.
-//!
-//! Most commands of a busy shard are plain Puts, and applying them takes most of a node's CPU time. Decoding
-//! a command into an owned [`Command`](crate::kv::Command) costs more than overwriting the value in the
-//! memtable.
+//! Reads the key of an encoded command without decoding it, so that a replica can prefetch the key.
 //!
 //! Invariants:
 //! - The result matches that of [`Command::decode`](crate::kv::Command::decode). A property test compares
