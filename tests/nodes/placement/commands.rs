@@ -77,13 +77,16 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     assert_refused(&cluster, &format!("transfer {remote} 1"), &format!("can lead shard {remote}")).await;
     wait_for(&cluster, &format!("transfer {remote} 4"), 0, "leader=4").await;
 
-    for id in [3, 4, 5, 2] {
+    cluster.kvctl("placement set --dead-after 72h").await.assert_prints(&["after 259200 s of silence"]);
+    cluster.kill(3);
+    wait_for(&cluster, "placement", 0, "already down: 3.").await;
+    for id in [4, 5, 2] {
         cluster.kill(id);
     }
     cluster.kvctl_flags = "--timeout 2s".into();
-    wait_for(&cluster, "status", 1, "warning: shards without a leader: 0,1,2,3,4,5,6,7").await;
+    wait_for(&cluster, "status", 1, "warning: no leader in shards 0,1,2,3,4,5,6,7").await;
     wait_for(&cluster, "placement", 0, "this is the view of node 1").await;
-    wait_for(&cluster, "placement", 0, "already down: 2,3,4,5.").await;
+    wait_for(&cluster, "placement", 0, "no quorum, because these members are down: 2,3,4,5.").await;
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
+use distribkv_base::input::duration;
 use distribkv_client::Error;
 use distribkv_client::wire::v1::change_placement_request::Change;
 use distribkv_client::wire::v1::{
@@ -13,7 +14,6 @@ use crate::shared::context::Context;
 use crate::shared::failure::Failure;
 use crate::shared::placement::{failure_of, follow, output, print_dry_run};
 use crate::shared::print::note;
-use crate::shared::values;
 
 /// Prints which members hold each shard, and the moves between them; sets the number of replicas
 ///
@@ -38,8 +38,8 @@ enum ChangeCommand {
         /// The number of holders of each shard
         #[arg(long, required_unless_present = "dead_after")]
         replicas: Option<Replicas>,
-        /// The silence after which the replicas of a member move to others; 15m until it is first set
-        #[arg(long, value_parser = values::duration, value_name = "TIME")]
+        /// The silence after which the replicas of a member move to others, from 2s to 365d; initially 15m
+        #[arg(long, value_parser = duration::parse, value_name = "TIME")]
         dead_after: Option<Duration>,
         /// Prints the plan, and changes nothing
         #[arg(long)]
@@ -114,6 +114,11 @@ async fn change(context: &Context, command: ChangeCommand) -> Result<(), Failure
     let mut text = format!("ok {}", output::summary_of(&placement));
     if matches!(command, ChangeCommand::Set { .. }) {
         text = format!("{text}\n{}", output::survival_of(&placement, before));
+    }
+    if let ChangeCommand::Set { dead_after: Some(_), .. } = command
+        && let Some(healing) = output::healing_of(&placement)
+    {
+        text = format!("{text}\n{healing}");
     }
     context.report(&text, &output::json_of_change(&placement, before, false))?;
     if !matches!(command, ChangeCommand::Pause) {

@@ -34,7 +34,7 @@ impl Placement {
     fn warnings(&self) -> Vec<String> {
         let (mut warnings, leaderless) = (obstacles_of(&self.view), self.leaderless());
         if !leaderless.is_empty() {
-            warnings.push(format!("shards without a leader: {}", list_of(&leaderless)));
+            warnings.push(format!("no leader in shards {}", list_of(&leaderless)));
             let slots = leaderless.iter().map(|it| slots_of(ShardId(*it), self.view.shards.len() as u32));
             let slots: Vec<_> = slots.map(|it| format!("{}-{}", it.start().0, it.end().0)).collect();
             warnings.push(format!(

@@ -39,9 +39,7 @@ pub fn text_of(placement: &PlacementResponse) -> String {
     let tables = [table_of_members(placement), table_of_rows(placement)];
     let mut parts: Vec<_> = tables.into_iter().chain(table_of_moves(placement)).collect();
     parts.extend([summary_of(placement), survival_of(placement, None)]);
-    if let Some(ms) = dead_after_ms(placement) {
-        parts.push(format!("A holder is replaced after {} s of silence.", ms as f64 / 1000.0));
-    }
+    parts.extend(healing_of(placement));
     parts.extend(warnings_of(placement).map(|text| format!("warning: {text}")));
     parts.extend(pending_of(placement).iter().map(|text| format!("Pending: {text}.")));
     parts.join("\n") + "\n"
@@ -65,6 +63,11 @@ fn dead_after_ms(placement: &PlacementResponse) -> Option<u64> {
     replicas_of(placement).and(placement.settings?.dead_after_ms)
 }
 
+pub fn healing_of(placement: &PlacementResponse) -> Option<String> {
+    dead_after_ms(placement)
+        .map(|ms| format!("A holder is replaced after {} s of silence.", ms as f64 / 1000.0))
+}
+
 pub fn summary_of(placement: &PlacementResponse) -> String {
     let replicas = replicas_of(placement).map_or_else(|| "all".to_owned(), |count| count.to_string());
     let paused = if placement.paused { " paused" } else { "" };
@@ -83,7 +86,13 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     let is_needed =
         |id| placement.shards.iter().chain(&placement.shared).any(|row| row.planned.contains(&id));
     let down = ids_of(placement, |member| member.down && is_needed(member.node_id));
-    if !down.is_empty() {
+    if placement.shards.iter().chain(&placement.shared).any(|row| lacks_quorum(placement, row)) {
+        text = format!(
+            "Some groups have no quorum, because these members are down: {}. If they are lost for good, see \
+             tuning/recovery/lost-majority.md.",
+            list_of(&ids_of(placement, |member| member.down))
+        );
+    } else if !down.is_empty() {
         text = format!("{text} That includes the members that are already down: {}.", list_of(&down));
     }
     let before = before.unwrap_or_default();
@@ -92,6 +101,12 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
         Some(losses) => format!("{text}\nIt is no longer certain to survive the loss {losses}."),
         None => text,
     }
+}
+
+/// Whether a group has no leader, and too few running holders to elect one. A destination has no vote yet.
+fn lacks_quorum(placement: &PlacementResponse, row: &PlacementRow) -> bool {
+    let down = ids_of(placement, |member| member.down && lists(row, member.node_id));
+    row.leader == 0 && !down.is_empty() && 2 * down.len() >= row.holders.len()
 }
 
 /// The warnings that concern no move.

@@ -99,7 +99,9 @@ impl PlacementView<'_> {
             let zone = self.zone(*id);
             if named.insert(zone) {
                 let others = if zone.is_empty() { "the others".to_owned() } else { format!("zone {zone}") };
-                let advice = "add a member or disk space";
+                let down = self.catalog.full_members().find(|it| self.zone(*it) == zone && self.is_down(*it));
+                let start = down.map(|it| format!("start member {it}, or ")).unwrap_or_default();
+                let advice = format!("{start}add a member or disk space");
                 warnings.push(format!("{others} could not take over the replicas of member {id}; {advice}"));
             }
         }
