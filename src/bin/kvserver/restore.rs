@@ -353,9 +353,10 @@ pub fn print_report(SurvivorReport { report, origins, .. }: &SurvivorReport, set
     out.last_line(Event::warn("writes_may_be_missing", &text));
     let keyspaces = groups.iter().filter(|group| group.shard != system_group(settings.cluster.shards));
     let keys: u64 = shards.iter().chain(keyspaces).map(|shard| shard.keys).sum();
+    let part = if shards.len() < settings.cluster.shards as usize { " on this node" } else { "" };
     let text = format!(
-        "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys, from \
-         {survivors} of cluster {old_cluster}",
+        "kvserver restore: node {node} of {nodes} restored: cluster {cluster}, {} shards, {keys} keys{part}, \
+         from {survivors} of cluster {old_cluster}",
         shards.len()
     );
     out.last_line(Event::info("restored", &text));

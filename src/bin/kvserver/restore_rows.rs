@@ -1,5 +1,7 @@
 //! `kvserver restore --replicas` and `--zones`: which shards each restored node holds.
 
+use std::collections::BTreeMap;
+
 use distribkv::host::restore::holds;
 use distribkv::host::start::settings::Sources;
 use distribkv_base::ids::{NodeId, ShardId};
@@ -66,8 +68,24 @@ pub fn held_shards(settings: &Settings, rows: Option<&FirstRows>) -> impl Iterat
     (0..settings.cluster.shards).map(ShardId).filter(move |shard| holds(settings, rows, *shard))
 }
 
-/// Prints the shards of the node, and a note if its settings lack the zone of the rows.
+/// Counts the nodes of each zone, so that a mistyped one shows on the first host.
+fn print_zones(settings: &Settings, rows: &FirstRows) {
+    let mut counts = BTreeMap::<&str, u32>::new();
+    for id in 1..=settings.cluster.peers.len() as u32 {
+        if let Some(site) = rows.placement().site(NodeId(id)).filter(|site| !site.zone.is_empty()) {
+            *counts.entry(&site.zone).or_default() += 1;
+        }
+    }
+    if !counts.is_empty() {
+        let zones: Vec<_> = counts.iter().map(|(zone, count)| format!("{count} in {zone}")).collect();
+        let text = format!("kvserver restore: nodes in each zone: {}", zones.join(", "));
+        output::stdout().last_line(Event::info("zones", &text));
+    }
+}
+
+/// Prints the zones, the shards of the node, and a note if its settings lack the zone of the rows.
 pub fn print(settings: &Settings, rows: &FirstRows) {
+    print_zones(settings, rows);
     let (id, shards) = (settings.node.id, settings.cluster.shards);
     let held: Vec<_> = held_shards(settings, Some(rows)).map(|shard| shard.to_string()).collect();
     let list = if held.is_empty() { String::new() } else { format!(": {}", held.join(", ")) };

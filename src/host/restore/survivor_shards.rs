@@ -44,7 +44,7 @@ pub(super) fn rank<'a>(
             Lack::Incomplete => "not completely copied",
             Lack::Damaged => "the log is damaged or incomplete",
             Lack::Outdated => {
-                "only a former holder's copy, which `kvserver restore --allow-outdated-shards` accepts"
+                "only a former or dead holder's copy, which `kvserver restore --allow-outdated-shards` accepts"
             }
         };
         let (shards, shared) = groups.split_at(groups.partition_point(|group| group.0 < rules.shards));
@@ -134,7 +134,9 @@ impl<'a> Candidates<'a> {
         let start = format!("{} is taken from node {}", name_of(self.group, self.rules), taken.node);
         let (mut all, mut warnings) = (self.copies.iter().map(|it| it.summary), Vec::new());
         if self.rules.lack_of(self.group, taken) == Some(Lack::Outdated) {
-            warnings.push(format!("{start}, a former holder: all writes after its replacement are missing"));
+            warnings.push(format!(
+                "{start}, a former or dead holder: it lacks any writes since its failure or move"
+            ));
         }
         if let Some(newer) = all.clone().filter(|it| it.end > taken.end).max_by_key(|it| it.end) {
             let reason = match self.rules.lack_of(self.group, &newer) {

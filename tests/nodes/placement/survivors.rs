@@ -69,7 +69,17 @@ async fn hosts_take_the_newest_copies_from_read_only_mounts_in_any_order() {
         mounted.args(["--mount", "sh", "-c", r#"mount --bind -o ro old old && exec "$@""#, "sh"]);
         mounted.arg(plain.get_program()).args(plain.get_args());
         let restored = Process::run(mounted).await;
-        restored.assert_prints(&["from nodes 1, ", "Read-only file system"]);
+        restored.assert_prints(&[
+            "from nodes 1, ",
+            "Read-only file system",
+            "nodes in each zone: 2 in a, 1 in b, 1 in c",
+        ]);
+        assert_eq!(
+            restored.output.contains("keys on this node"),
+            [1, 4].contains(&id),
+            "{}",
+            restored.output
+        );
         assert_eq!(restored.output.matches("restore: warning").count(), 1, "{}", restored.output);
         let (_, printed) = restored.output.split_once("note: restore every node with ").expect("a note");
         flags = printed.split_once(", before").expect("it continues").0.to_owned();
@@ -114,12 +124,12 @@ async fn the_copy_of_a_former_holder_needs_a_flag() {
     let absent = restore(&cluster, &format!("1 {other}"), "--allow-outdated-shards --skip-damaged").await;
     absent.assert_error(1, &[&format!(" {} (held by other nodes)", lacking.join(", "))]);
     let sources = format!("early {other}");
-    let text = format!(" {} (only a former holder's copy", lacking.join(", "));
+    let text = format!(" {} (only a former or dead holder's copy", lacking.join(", "));
     restore(&cluster, &sources, "--skip-damaged").await.assert_error(1, &[&text, "Nothing was restored"]);
     assert!(!cluster.node(1).data_dir.exists());
     let restored = restore(&cluster, &sources, "--allow-outdated-shards").await;
-    restored.assert_prints(&[&format!("shard {moved} is taken from node 1, a former holder")]);
-    assert_eq!(restored.output.matches("a former holder").count(), lacking.len());
+    restored.assert_prints(&[&format!("shard {moved} is taken from node 1, a former or dead holder")]);
+    assert_eq!(restored.output.matches("a former or dead holder").count(), lacking.len());
     cluster.start_all().await;
     assert_values(&cluster, |shard| if holds(other, shard) { "new" } else { "old" }).await;
 }
