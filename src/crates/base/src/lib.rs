@@ -10,6 +10,7 @@
 //! | [`size`] | sizes in texts for people |
 //! | [`keyspace`] | the names of keyspaces, and the preamble that selects one |
 //! | `level` | the levels of finalization, and their features |
+//! | `sentences` | the texts by which a Clerk recognizes refusals |
 //! | [`planted`] | bugs that tests plant on purpose |
 //!
 //! This crate is internal to distribKV, and may change in any release.
@@ -22,5 +23,7 @@ pub mod keyspace;
 #[doc(hidden)]
 pub mod level;
 pub mod planted;
+#[doc(hidden)]
+pub mod sentences;
 pub mod size;
 pub mod slot;

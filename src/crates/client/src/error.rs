@@ -10,9 +10,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use distribkv_base::sentences;
 use tonic::Code;
-
-use crate::sentences;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -132,7 +132,6 @@ mod preamble;
 mod replay;
 mod rpc;
 mod security;
-mod sentences;
 mod session_end;
 mod shared;
 mod tls_connector;

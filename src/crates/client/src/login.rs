@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use distribkv_base::sentences::ETCD_USER_EMPTY;
 use tokio::sync::Mutex;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
@@ -17,7 +18,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::replay::Recorder;
-use crate::sentences::ETCD_USER_EMPTY;
 use crate::unprocessed::mark_if_lost;
 use crate::wire::etcdserverpb::AuthenticateRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;

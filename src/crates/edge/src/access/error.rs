@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use distribkv_base::sentences::{ACCESS_CONTROL_ON, INVALID_TOKEN, PERMISSION_DENIED, WRONG_PASSWORD};
 use distribkv_client::wire::v1::Reason;
 use distribkv_shard::route::call::Failure;
 use distribkv_state::auth::{Denied, Refusal, UnreadablePolicy};
 
-use crate::grpc::sentences::{ACCESS_CONTROL_ON, INVALID_TOKEN, PERMISSION_DENIED, WRONG_PASSWORD};
 use crate::grpc::{Code, Status};
 
 /// Why access was refused, or the policy was not read or changed.

@@ -1,12 +1,14 @@
 //! The errors of access control in the etcd API. Clients match on the texts, so they name no user or key.
 
+use distribkv_base::sentences::{
+    ETCD_INVALID_TOKEN, ETCD_USER_EMPTY, ETCD_WRONG_PASSWORD, PERMISSION_DENIED,
+};
 use distribkv_state::auth::Refusal;
 
 use super::AccessError;
 use crate::grpc::Code::{self, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
 use crate::grpc::Status;
 use crate::grpc::etcd_error::{self as error, etcd};
-use crate::grpc::sentences::{ETCD_INVALID_TOKEN, ETCD_USER_EMPTY, ETCD_WRONG_PASSWORD, PERMISSION_DENIED};
 
 const LOG_TARGET: &str = "distribkv::edge::etcd::auth_error";
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use distribkv_base::sentences::REQUEST_TOO_LARGE;
 use distribkv_env::Env;
 use futures_lite::future::or;
 
 use crate::access::Caller;
 use crate::call::reply::{MEMORY_PATIENCE, RIVALS_CHECK_INTERVAL};
-use crate::grpc::sentences::REQUEST_TOO_LARGE;
 use crate::grpc::{CallError, Code, Method, Status};
 use crate::http2::Gone;
 use crate::keyspace::Store;

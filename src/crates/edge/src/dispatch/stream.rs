@@ -17,6 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use distribkv_base::sentences::WHOLE_CLUSTER;
 use distribkv_client::wire::v1::Reason;
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
@@ -30,7 +31,6 @@ use crate::etcd::{self, refused_watch};
 use crate::grpc::frame::{Deframer, Encoding};
 use crate::grpc::metadata::{self as grpc_metadata, HeaderError};
 use crate::grpc::method::Services;
-use crate::grpc::sentences::WHOLE_CLUSTER;
 use crate::grpc::{
     AuthCall, Code, EtcdMethod, Guarded, Inlet, Method, Outlet, Status, Unary, etcd_error, guard,
 };

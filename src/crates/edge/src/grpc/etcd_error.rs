@@ -3,12 +3,12 @@
 //! Unlike in the native API, UNAVAILABLE does not imply that a request was not executed. The reason in the
 //! trailer `distribkv-error-bin` still tells the two cases apart.
 
+use distribkv_base::sentences::{PERMISSION_DENIED, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use distribkv_client::wire::v1::Reason;
 use distribkv_shard::route::call::{Failure, FailureKind};
 use distribkv_state::mvcc::Refusal;
 
 use super::etcd_method::EtcdMethod;
-use super::sentences::{PERMISSION_DENIED, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use super::status::{Code, Status};
 
 /// A status whose message is `etcdserver: ` and the text.

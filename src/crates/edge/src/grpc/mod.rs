@@ -6,7 +6,7 @@
 //! | `ends` | the transport of a call: HTTP/2, or a pipe to the JSON gateway |
 //! | `guard` | ends a wait at the deadline of a call, or when its client cancels it |
 //! | `frame`, `gzip`, `message` | the framing, compression and decoding of messages |
-//! | [`status`], `etcd_error`, `table_status`, `sentences` | the statuses of failed calls |
+//! | [`status`], `etcd_error`, `table_status` | the statuses of failed calls |
 
 mod ends;
 pub(crate) mod frame;
@@ -15,7 +15,6 @@ pub(crate) mod gzip;
 pub(crate) mod message;
 pub(crate) mod metadata;
 pub(crate) mod method;
-pub(crate) mod sentences;
 pub mod status;
 pub(crate) mod table_status;
 pub(crate) mod etcd_error;

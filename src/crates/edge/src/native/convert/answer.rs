@@ -4,6 +4,7 @@
 //! executed, so the client gets an unknown outcome.
 
 use distribkv_base::ids::{ClusterId, CoreId};
+use distribkv_base::sentences::NOT_AN_INTEGER;
 use distribkv_base::slot;
 use distribkv_client::wire::v1;
 use distribkv_env::stages::{Stage, Tallies};
@@ -11,7 +12,6 @@ use distribkv_shard::route::call::{Answered, Body};
 use distribkv_shard::{self as shard, LaneStatus, ReplicaStatus};
 use distribkv_state::kv::{Answer, Incremented, KeyValue, OperationResult, QueryAnswer, Refusal};
 
-use crate::grpc::sentences::NOT_AN_INTEGER;
 use crate::grpc::{Code, Status};
 use crate::keyspace::ShardRoute;
 
