@@ -6,8 +6,7 @@
 //! ```
 //!
 //! - `apply`: Puts of new keys, and of keys in the memtable, the frozen memtable or a table; with a session;
-//!   decoded from the log. Each time is that of 20,000 Puts. `..._resolved`: without the fast path for
-//!   overwrites of keys in the memtable.
+//!   decoded from the log. Each time is that of 20,000 Puts.
 //! - `get`, `scan`: a Get, and a page of 100 keys, from the memtable and from a table.
 //! - `table`: an incremental merge of a frozen memtable and the table below it.
 //!
@@ -103,21 +102,8 @@ impl Shard {
         });
     }
 
-    /// Applies a command as the next entry, in the same way as a replica: first with the fast path for
-    /// overwrites.
+    /// Applies a command as the next entry, in the same way as a replica.
     fn apply(&mut self, command: &Command) -> Answer {
-        let next = self.state.applied().next();
-        let applied = match command {
-            Command::Write { id: None, write: Write::Put { key, value, if_mod_revision: None, .. } } => {
-                self.state.overwrite(next, key, value)
-            }
-            _ => None,
-        };
-        applied.map_or_else(|| self.apply_resolved(command), |applied| applied.answer)
-    }
-
-    /// Applies a command without the fast path: its keys are always resolved in the table first.
-    fn apply_resolved(&mut self, command: &Command) -> Answer {
         let Resolved::Done(base) = self.state.resolve(command, &mut self.blocks) else {
             panic!("all blocks are in memory");
         };
@@ -190,21 +176,18 @@ fn part(file: &Bytes, offset: u64, length: u64) -> Bytes {
     file.slice(offset as usize..(offset + length) as usize)
 }
 
-/// Overwrites every key of a state that has them in this layer, with and without the fast path.
+/// Overwrites every key of a state that has them in this layer.
 fn puts(group: &mut BenchmarkGroup<'_, WallTime>, name: &str, layer: Layer, commands: &[Command]) {
     let keys = keys(KEYS, 1);
-    type Apply = fn(&mut Shard, &Command) -> Answer;
-    for (suffix, apply) in [("", Shard::apply as Apply), ("_resolved", Shard::apply_resolved)] {
-        group.bench_function(format!("{name}{suffix}"), |bencher| {
-            let apply_all = |mut shard: Shard| {
-                for command in commands {
-                    black_box(apply(&mut shard, command));
-                }
-                shard
-            };
-            bencher.iter_batched(|| Shard::with(&keys, layer), apply_all, BatchSize::PerIteration);
-        });
-    }
+    group.bench_function(name, |bencher| {
+        let apply_all = |mut shard: Shard| {
+            for command in commands {
+                black_box(shard.apply(command));
+            }
+            shard
+        };
+        bencher.iter_batched(|| Shard::with(&keys, layer), apply_all, BatchSize::PerIteration);
+    });
 }
 
 fn apply(criterion: &mut Criterion) {
