@@ -12,8 +12,8 @@
 //!
 //! # The path of an etcd Put or Txn
 //!
-//! `tuning/glossary.md` defines the terms. A path starts with its crate: `edge/etcd/kv.rs` is
-//! `src/crates/edge/src/etcd/kv.rs`.
+//! `src/README.md` traces the native put, and `tuning/glossary.md` defines the terms. A path starts with its
+//! crate: `edge/etcd/kv.rs` is `src/crates/edge/src/etcd/kv.rs`.
 //!
 //! ```text
 //! client ─► edge, on the core that has the connection: decode · check · admit
