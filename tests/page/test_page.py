@@ -59,6 +59,18 @@ def test_the_page_leads_with_the_etcd_keyspace(cluster: Fleet, page: Page) -> No
     expect(page.locator("#keyspaces .badge")).to_have_text("NOSPACE")
 
 
+def test_the_page_leads_with_the_api_that_has_more_keys(cluster: Fleet, page: Page) -> None:
+    first = cluster.found(1)
+    first.gateway.call("kv/put", key=b"a")
+    first.kvctl("put", "a", "value")
+    visit(page, first)
+    titles = page.locator("main > :first-child h2")
+    expect(fact(page, "Keys")).to_have_text(["1", "1"])
+    expect(titles).to_have_text(["etcd keyspace", "Native API"])
+    first.kvctl("put", "b", "value")
+    expect(titles).to_have_text(["Native API", "etcd keyspace"])
+
+
 def test_unused_parts_are_folded_until_they_are_used(cluster: Fleet, page: Page) -> None:
     first = cluster.found(1)
     first.gateway.call("kv/range", key=b"key")

@@ -84,7 +84,7 @@ def test_keys_count_once_beyond_the_listed_shards(cluster: Fleet, page: Page) ->
         first.kvctl("put", str(key), "value")
     first.gateway.call("kv/put", key=b"key")
     visit(page, first)
-    expect(fact(page, "Keys")).to_have_text(["1", str(KEYS)])
+    expect(fact(page, "Keys")).to_have_text([str(KEYS), "1"])
     expect(column(page, 3)).to_have_text(["60"] * 4)
     expect(page.locator("#verdict strong")).to_have_text("Healthy")
 

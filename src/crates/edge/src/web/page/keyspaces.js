@@ -1,4 +1,4 @@
-// The cards of the keyspace `etcd` and of the native API, if they are in use.
+// The cards of the keyspace `etcd` and of the native API, if they are in use. The one with more keys leads.
 
 const QUOTA_WARN_SHARE = 0.8;
 const QUOTA_BAD_SHARE = 0.95;
@@ -124,6 +124,7 @@ function showKeyspaces(status, reporting) {
   const all = etcdKeyspaces(status, reporting);
   const isUsed = it => it.revision > 1 || it.watchers > 0 || it.leases > 0 || it.mirror.stage > 0;
   const cards = all.filter(isUsed).map(keyspaceCard);
-  if (native.keys > 0) cards.push(nativeCard(native, status.shards));
+  if (native.keys > sum(all, it => it.keys)) cards.unshift(nativeCard(native, status.shards));
+  else if (native.keys > 0) cards.push(nativeCard(native, status.shards));
   show("keyspaces", ...(cards.length + status.keyspaces.length > 0 ? cards : all.map(keyspaceCard)));
 }
