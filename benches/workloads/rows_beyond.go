@@ -47,8 +47,8 @@ func beyondScenarios() []scenario {
 	restart := row{name: "restart", title: "restart after a kill", cost: costRestart, run: restartKilled}
 	return []scenario{
 		beyond("merged", "", scenario{data: mergedData, followers: 2, load: startShared, keepsServers: true},
-			put, get, a, b, rateRow("ycsb-e", "YCSB E", scans), increment,
-			rateRow("renew", "renewals of hot keys by Go's Clerk", renewals)),
+			put, get, a, b, rateRow("ycsb-c", "YCSB C", clerkRun("ycsb-c")), rateRow("ycsb-e", "YCSB E", scans),
+			increment, rateRow("renew", "renewals of hot keys by Go's Clerk", renewals)),
 		beyond("overwritten", ", after as many overwrites",
 			scenario{data: mergedData, followers: 2, load: startOverwritten, keepsServers: true}, put, get, a, b),
 		beyond("tight", ", 1.5 GiB a node",

@@ -29,7 +29,6 @@ var largeScenarios = []scenario{
 	phaseScenario("small", smallBytes, 50, scenario{size: 5_000_000}),
 	phaseScenario("20gb", objectBytes, 50, scenario{size: 5_000_000, memoryMiB: 2048}),
 	phaseScenario("30gb", 16<<10, 50, scenario{size: 1_850_000, memoryMiB: 4096}),
-	ycsbScenario(),
 	{size: 4_000_000, bothSizes: true, load: preload(nativeValues), pause: 1, rows: []row{
 		{name: "native-overwrite", title: "native overwrites of # values of 1 KiB",
 			cost: costRate, oursOnly: true, run: loadRow(nativeValues+" --timeout 60s", 40)},

@@ -15,6 +15,8 @@ import (
 
 const ordinarySet = "ordinary"
 
+var errNoCheckout = errors.New("the rows checkout-* need an --other-checkout that has src/clients")
+
 // A scenario is a list of rows that share fresh servers and their data.
 type scenario struct {
 	set       string
@@ -129,35 +131,42 @@ func selectScenarios(opts *options) ([]scenario, error) {
 	if opts.list {
 		return all, nil
 	}
-	wanted := map[string]bool{}
-	for glob := range strings.SplitSeq(opts.rows, ",") {
-		found := false
-		for _, s := range all {
-			for _, r := range s.rows {
-				if matches, _ := path.Match(glob, r.name); matches || glob == s.set {
-					wanted[r.name] = true
-					found = true
-				}
-			}
-		}
-		if !found {
+	// Without this check, Python would fall back to an installed Clerk.
+	_, err := os.Stat(path.Join(opts.otherCheckout, "src/clients"))
+	if opts.otherCheckout != "" && err != nil {
+		return nil, errNoCheckout
+	}
+	runnable := slices.DeleteFunc(slices.Clone(all), func(s scenario) bool {
+		return s.control == checkoutName && opts.otherCheckout == "" && len(opts.servers) > 0
+	})
+	globs := strings.Split(opts.rows, ",")
+	for _, glob := range globs {
+		if len(matching(all, glob)) == 0 {
 			return nil, fmt.Errorf("no row matches %q; see --list", glob)
 		}
+		if len(matching(runnable, glob)) == 0 {
+			return nil, errNoCheckout
+		}
 	}
-	var selected []scenario
-	for _, s := range all {
-		s.rows = slices.DeleteFunc(slices.Clone(s.rows), func(r row) bool { return !wanted[r.name] })
+	return matching(runnable, globs...), nil
+}
+
+// matching returns the scenarios with only the rows that a glob or the name of a set selects.
+func matching(scenarios []scenario, globs ...string) (selected []scenario) {
+	for _, s := range scenarios {
+		s.rows = slices.DeleteFunc(slices.Clone(s.rows), func(r row) bool {
+			return !slices.Contains(globs, s.set) && !slices.ContainsFunc(globs, r.matches)
+		})
 		if len(s.rows) > 0 {
 			selected = append(selected, s)
 		}
 	}
-	needsCheckout := func(s scenario) bool { return s.control == checkoutName && len(opts.servers) > 0 }
-	if slices.ContainsFunc(selected, needsCheckout) {
-		// Python would otherwise fall back to an installed Clerk.
-		_, err := os.Stat(path.Join(opts.otherCheckout, "src/clients"))
-		if opts.otherCheckout == "" || err != nil {
-			return nil, errors.New("the rows checkout-* need an --other-checkout that has src/clients")
-		}
-	}
-	return selected, nil
+	return selected
+}
+
+// matches also accepts the released names 10m-* for the rows merged-*.
+func (r row) matches(glob string) bool {
+	byName, _ := path.Match(glob, r.name)
+	byAlias, _ := path.Match(glob, strings.Replace(r.name, "merged-", "10m-", 1))
+	return byName || byAlias
 }
