@@ -157,6 +157,8 @@ func (c cost) format(figure float64) string {
 		return formatNumber(100*figure) + " %"
 	case costRate:
 		return formatCount(int(math.Round(figure))) + "/s"
+	case costBytesRate:
+		return formatBytes(int64(figure)) + "/s"
 	case costReads, costPeer:
 		return formatNumber(figure)
 	case costLanes:

@@ -34,21 +34,22 @@ type sample struct {
 type cost string
 
 const (
-	costNone    cost = ""
-	costCPU     cost = "CPU"
-	costMedian  cost = "latency"
-	costP99     cost = "p99"
-	costLongest cost = "stall"
-	costMemory  cost = "memory"
-	costDisk    cost = "disk"
-	costShare   cost = "core"
-	costRate    cost = "rate"
-	costLanes   cost = "lanes"
-	costClient  cost = "client's CPU"
-	costPeak    cost = "peak RSS"
-	costRestart cost = "restart"
-	costReads   cost = "disk reads"
-	costPeer    cost = "peer bytes"
+	costNone      cost = ""
+	costCPU       cost = "CPU"
+	costMedian    cost = "latency"
+	costP99       cost = "p99"
+	costLongest   cost = "stall"
+	costMemory    cost = "memory"
+	costDisk      cost = "disk"
+	costShare     cost = "core"
+	costRate      cost = "rate"
+	costLanes     cost = "lanes"
+	costClient    cost = "client's CPU"
+	costPeak      cost = "peak RSS"
+	costRestart   cost = "restart"
+	costReads     cost = "disk reads"
+	costPeer      cost = "peer bytes"
+	costBytesRate cost = "throughput"
 )
 
 // of returns times in nanoseconds, and sizes in bytes.
@@ -64,7 +65,7 @@ func (c cost) of(s sample) float64 {
 		return float64(s.Bytes)
 	case costShare:
 		return s.Share
-	case costRate:
+	case costRate, costBytesRate:
 		return s.Rate
 	case costLanes:
 		return float64(s.Lanes)
@@ -84,7 +85,7 @@ func (c cost) of(s sample) float64 {
 }
 
 func (c cost) isHigherBetter() bool {
-	return c == costRate || c == costLanes
+	return c == costRate || c == costBytesRate || c == costLanes
 }
 
 type result struct {

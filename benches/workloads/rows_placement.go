@@ -1,4 +1,4 @@
-// Three replicas of each shard in three zones: the gain from further nodes, and the cost of a move.
+// Three replicas of each shard in three zones: the gain from further nodes, moves, and backups.
 
 package main
 
@@ -28,6 +28,11 @@ var placementScenarios = []scenario{
 	scaleScenario("scale-secure-", ", TLS and access control", true),
 	moveScenario("move-quota", "a CPU quota and 3 MiB/s", true),
 	moveScenario("move-default", "default settings", false),
+	{size: movedKeys, followers: zones - 1, memoryMiB: 2048, hasZones: true, keepsServers: true,
+		load: loadPlaced(2 * zones), rows: []row{
+			{name: "placed-backup", title: "kvctl backup of # keys through one of six nodes",
+				cost: costBytesRate, moreCosts: []cost{costCPU, costClient}, oursOnly: true, run: placedBackup},
+		}},
 }
 
 // scaleScenario has one cluster for each row. The trial itself has the smallest one.
@@ -224,4 +229,24 @@ func putsDuringMove(t *trial, command string) (sample, error) {
 	})
 	s.Note += fmt.Sprintf(", %s in %s", formatBytes(t.created.Bytes/zones), formatTime(time.Since(start)))
 	return s, err
+}
+
+// placedBackup asks the first node, which holds half of the shards. The CPU times are for the whole backup.
+func placedBackup(t *trial) (sample, error) {
+	file, first := filepath.Join(t.dir, "backup"), t.cluster.nodes[0]
+	kvctl := t.tool("kvctl", []string{first.url}, "backup")
+	kvctl.Args = append(kvctl.Args, file)
+	before := first.process.cpuTime()
+	s, err := t.once(func() error {
+		_, err := t.run(kvctl)
+		return err
+	})
+	info, statErr := os.Stat(file)
+	if err := cmp.Or(err, statErr); err != nil {
+		return s, err
+	}
+	s.Rate = float64(info.Size()) / s.Longest.Seconds()
+	s.ClientCPU = kvctl.ProcessState.UserTime() + kvctl.ProcessState.SystemTime()
+	s.Note = formatBytes(info.Size()) + ", CPU of the asked node " + formatTime(first.process.cpuTime()-before)
+	return s, cmp.Or(os.Remove(file), expect("room for all values", info.Size() > int64(t.size)*smallBytes, true))
 }
