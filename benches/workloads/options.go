@@ -67,7 +67,7 @@ func parseOptions() (*options, error) {
 	baseline := flag.String("baseline", "", "`path` of another kvserver to compare with")
 	baselineArgs := flag.String("baseline-args", "", "more `flags` for the baseline")
 	etcd := flag.String("etcd", "", "`path` of etcd")
-	valkeyPath := flag.String("valkey", "", "`path` of valkey-server, for program-* and peers-*")
+	valkeyPath := flag.String("valkey", "", "`path` of valkey-server, for the rows with other stores")
 	zooKeeperJars := flag.String("zookeeper", "", "`directory` of ZooKeeper's jars, likewise; needs java")
 	flag.StringVar(&o.tools, "tools", "", "`directory` of kvctl and loadgen (default that of kvserver)")
 	flag.StringVar(&o.python, "python", "python3", "`path` of a Python with grpcio and grpcio-tools")

@@ -12,12 +12,9 @@ import (
 	"time"
 )
 
-var (
-	valkey = peer{
-		configure: configureValkey, isReady: isValkeyReady, load: valkeyDriver.load, run: runValkey,
-	}
-	valkeyDriver = driver{senders: 16, keysPerSend: 256, connect: connectValkey}
-)
+var valkey = peer{
+	configure: configureValkey, isReady: isValkeyReady, load: pipelined(connectValkey, deep).load, run: runValkey,
+}
 
 // configureValkey makes the first node the primary.
 func configureValkey(_ server, nodes []*node) error {
@@ -44,7 +41,7 @@ func isValkeyReady(n *node) bool {
 }
 
 // runValkey adds the CPU time of the child processes that rewrite the logs, and waits for their end.
-func runValkey(t *trial, verb string) (sample, error) {
+func runValkey(t *trial, verb string, inFlight int) (sample, error) {
 	ofChildren := func() (mean time.Duration) {
 		for _, n := range t.cluster.nodes {
 			mean += n.process.childrenCPUTime() / time.Duration(len(t.cluster.nodes))
@@ -52,7 +49,7 @@ func runValkey(t *trial, verb string) (sample, error) {
 		return mean
 	}
 	before := ofChildren()
-	s, err := valkeyDriver.run(t, verb, t.span(batchSpans))
+	s, err := pipelined(connectValkey, inFlight).run(t, verb, t.span(batchSpans))
 	if err == nil {
 		err = t.cluster.awaitReady(t.ctx)
 	}

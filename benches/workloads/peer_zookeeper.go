@@ -53,11 +53,11 @@ var (
 	zooKeeper = peer{
 		configure: configureZooKeeper, load: loadZooKeeper,
 		isReady: func(n *node) bool { return strings.Contains(n.ask("srvr"), "Mode: ") },
-		run: func(t *trial, verb string) (sample, error) {
-			return zooKeeperDriver.run(t, verb, t.span(batchSpans))
+		run: func(t *trial, verb string, inFlight int) (sample, error) {
+			return pipelined(connectZooKeeper, inFlight).run(t, verb, t.span(batchSpans))
 		},
 	}
-	zooKeeperDriver = driver{senders: 16, keysPerSend: 256, connect: connectZooKeeper}
+	zooKeeperDriver = pipelined(connectZooKeeper, deep)
 )
 
 func configureZooKeeper(s server, nodes []*node) error {

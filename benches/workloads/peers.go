@@ -4,6 +4,7 @@ package main
 
 import (
 	"bufio"
+	"fmt"
 	"io"
 	"net"
 	"os"
@@ -25,7 +26,7 @@ type peer struct {
 	configure func(s server, nodes []*node) error
 	isReady   func(*node) bool
 	load      func(*trial) error
-	run       func(t *trial, verb string) (sample, error)
+	run       func(t *trial, verb string, inFlight int) (sample, error)
 }
 
 var peers = map[string]*peer{valkeyName: &valkey, zooKeeperName: &zooKeeper}
@@ -55,17 +56,24 @@ func loadOwnAPI(t *trial) error {
 	return loadNative(t)
 }
 
-// againstPeers takes loadgen's flags for kvserver. Each other store gets one call for each key in its own API.
-func againstPeers(flags string) func(*trial, string) (sample, error) {
+// againstPeers takes loadgen's target for kvserver. Other stores get one call for each key in their own API.
+func againstPeers(target string, inFlight int) func(*trial, string) (sample, error) {
+	flags := fmt.Sprintf("--in-flight %d --target ", inFlight)
 	return func(t *trial, verb string) (sample, error) {
 		if p := peers[t.server.name]; p != nil {
-			return p.run(t, verb)
+			return p.run(t, verb, inFlight)
 		}
 		if t.server.name == etcdName {
-			return t.runNative(deepEtcd, verb, batchSpans)
+			return t.runNative(flags+"etcd"+spread, verb, batchSpans)
 		}
-		return t.runNative(flags, verb, batchSpans)
+		return t.runNative(flags+target, verb, batchSpans)
 	}
+}
+
+// pipelined uses few connections with long pipelines, which save system calls: 4 of 64 calls, or 16 of 256.
+func pipelined(connect func(*trial) (sender, error), inFlight int) driver {
+	senders := max(4, inFlight/256)
+	return driver{senders: senders, keysPerSend: inFlight / senders, connect: connect}
 }
 
 // ask returns all that a node sends before it closes the connection, or nothing after a failure.

@@ -20,7 +20,8 @@ const (
 	// One Pipeline has at most 1,024 operations in flight, so this needs several for each node.
 	deepPipeline = "--target pipeline --in-flight 4096" + spread
 	deepClerk    = "--target clerk --in-flight 4096"
-	deepEtcd     = "--target etcd --in-flight 4096" + spread
+	// Numbers of calls in flight.
+	deep, shallow = 4096, 256
 	// The length of a run, as a multiple of --duration.
 	batchSpans = 4
 )
@@ -40,10 +41,11 @@ var batchScenarios = []scenario{
 	batchScenario(scenario{load: txnDriver.load},
 		putsAndGets("txn-%s", "%ss of the etcd API in Txns of 100", runTxns)),
 	batchScenario(scenario{load: loadOwnAPI, hasPeers: true},
-		putsAndGets("program-%s", "%ss of the Clerk, 4,096 in flight", againstPeers(deepClerk)),
+		putsAndGets("program-%s", "%ss of the Clerk, 4,096 in flight", againstPeers("clerk", deep)),
+		putsAndGets("shallow-%s", "%ss of the Clerk, 256 in flight", againstPeers("clerk", shallow)),
 		[]row{{name: "program-get-many", title: "get_many of 128 keys, 4,096 keys in flight, # keys",
 			cost: costRate, moreCosts: []cost{costCPU, costClient}, oursOnly: true, run: getMany}},
-		putsAndGets("peers-%s", "%ss in Pipelines, 4,096 in flight", againstPeers(deepPipeline))),
+		putsAndGets("peers-%s", "%ss in Pipelines, 4,096 in flight", againstPeers("pipeline"+spread, deep))),
 	batchScenario(scenario{load: loadNative}, []row{
 		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
 			moreCosts: []cost{costCPU, costPeak, costRestart}, oursOnly: true, run: sustainedPuts},
@@ -110,7 +112,7 @@ func againstPipeline(target string) func(*trial, string) (sample, error) {
 
 // getMany fails on a baseline whose Clerk lacks that method.
 func getMany(t *trial) (sample, error) {
-	return againstPeers(deepClerk+" --batch-size 128")(t, "get")
+	return againstPeers("clerk --batch-size 128", deep)(t, "get")
 }
 
 func lonePuts(t *trial) (sample, error) {

@@ -17,6 +17,7 @@ import (
 )
 
 const (
+	beyondKeys      = 10_000_000
 	beyondMemoryMiB = 4096
 	hashedLabel     = `{group="hashed"}`
 	hotKeys         = 10_000
@@ -65,11 +66,14 @@ func beyondScenarios() []scenario {
 		beyond("cold", "", scenario{data: mergedData, followers: 2, load: startWarm},
 			rateRow("follower", "puts while a follower restarts", coldFollower),
 			rateRow("failover", "YCSB B after the kill of a node", coldLeaders)),
+		// Three servers of Valkey need about 12 GiB, so they do not run beside the nodes.
+		{size: beyondKeys, followers: 2, hasPeers: true, only: valkeyName, keepsServers: true,
+			rows: putsAndGets("valkey-%s", "%ss of Valkey", againstPeers("clerk", deep))},
 	}
 }
 
 func beyond(prefix, condition string, s scenario, rows ...row) scenario {
-	s.size, s.memoryMiB = cmp.Or(s.size, 10_000_000), cmp.Or(s.memoryMiB, beyondMemoryMiB)
+	s.size, s.memoryMiB = cmp.Or(s.size, beyondKeys), cmp.Or(s.memoryMiB, beyondMemoryMiB)
 	s.args += " --cores 1 --no-pin"
 	for _, r := range rows {
 		r.name, r.title, r.oursOnly = prefix+"-"+r.name, r.title+", # keys"+condition, true

@@ -30,6 +30,7 @@ type scenario struct {
 	isSecure  bool   // TLS for clients and peers, and access control
 	keyspaces bool   // the load creates some, so it needs their ports
 	hasPeers  bool   // Valkey and ZooKeeper run it too
+	only      string // the name of the only server that runs it
 	// The name of a second run of --kvserver, which replaces etcd and the baseline, and its flags.
 	control, controlArgs string
 	load                 func(*trial) error
@@ -86,6 +87,8 @@ func (s scenario) servers(opts *options) (sides []server) {
 			return server{name, srv.path, slices.Concat(srv.args, strings.Fields(args))}
 		}
 		switch {
+		case s.only != "" && srv.name != s.only, s.data != nil && srv.name == etcdName:
+			continue
 		case peers[srv.name] != nil && !s.hasPeers:
 			continue
 		case s.control == "" && srv.name == etcdName:

@@ -11,7 +11,10 @@ import (
 	"time"
 )
 
-const loadgenPrefix = "key-"
+const (
+	loadgenPrefix   = "key-"
+	loadgenKeyBytes = len(loadgenPrefix) + 12
+)
 
 // A sender puts or gets keys on one connection, and waits for all answers. The verb "load" is the first put.
 type sender interface {
@@ -37,12 +40,23 @@ func randomValue() []byte {
 	return randomValues[mathrand.IntN(len(randomValues)-smallBytes):][:smallBytes]
 }
 
+// A keyList is one string, so that the garbage collector does not visit millions of keys during a run.
+type keyList string
+
 // loadgenKeys returns the keys of loadgen in a random order, so that any part has distinct random keys.
-func loadgenKeys(count int) (keys []string) {
+func loadgenKeys(count int) keyList {
+	keys := make([]byte, 0, count*loadgenKeyBytes)
 	for _, i := range mathrand.Perm(count) {
-		keys = append(keys, fmt.Sprintf("%s%012d", loadgenPrefix, i))
+		keys = fmt.Appendf(keys, "%s%012d", loadgenPrefix, i)
 	}
-	return keys
+	return keyList(keys)
+}
+
+// read fills part with consecutive keys.
+func (keys keyList) read(part []string, first int) {
+	for i := range part {
+		part[i] = string(keys[(first+i)*loadgenKeyBytes:][:loadgenKeyBytes])
+	}
 }
 
 // load writes every key once.
@@ -54,8 +68,10 @@ func (d driver) load(t *trial) error {
 			return err
 		}
 		defer s.Close()
-		for first := i * d.keysPerSend; first < len(keys); first += d.senders * d.keysPerSend {
-			if err := s.send("load", keys[first:min(len(keys), first+d.keysPerSend)]); err != nil {
+		for first := i * d.keysPerSend; first < t.size; first += d.senders * d.keysPerSend {
+			part := make([]string, min(d.keysPerSend, t.size-first))
+			keys.read(part, first)
+			if err := s.send("load", part); err != nil {
 				return err
 			}
 		}
@@ -66,7 +82,7 @@ func (d driver) load(t *trial) error {
 // run returns the CPU times for one key, and the latencies of whole sends.
 func (d driver) run(t *trial, verb string, duration time.Duration) (sample, error) {
 	keys := loadgenKeys(t.size)
-	count := min(d.keysPerSend, len(keys))
+	count := min(d.keysPerSend, t.size)
 	var senders []sender
 	for range d.senders {
 		s, err := d.connect(t)
@@ -82,11 +98,12 @@ func (d driver) run(t *trial, verb string, duration time.Duration) (sample, erro
 		start := time.Now()
 		defer func() { elapsed = time.Since(start) }()
 		return parallel(d.senders, d.senders, func(i int) error {
+			part := make([]string, count)
 			return loopFor(duration, func(int) error {
 				if err := t.ctx.Err(); err != nil {
 					return err
 				}
-				part := keys[mathrand.IntN(len(keys)-count+1):][:count]
+				keys.read(part, mathrand.IntN(t.size-count+1))
 				return w.time(func() error { return senders[i].send(verb, part) })
 			})
 		})
