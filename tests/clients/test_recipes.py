@@ -185,7 +185,7 @@ def test_answers_and_tokens_survive_imports_and_restores(
 
 def test_programs_in_python(wheel, plain):
     [readme] = blocks("README.md", "python")
-    programs = [*blocks(PYTHON_PAGE, "python"), f"import distribkv\n{readme}"]
+    programs = [*blocks(PYTHON_PAGE, "python"), readme]
     # The page's first program has counted a visit too.
     for source, output in zip(programs, [*blocks(PYTHON_PAGE, "text"), "visit 2\n"], strict=True):
         wheel.save("main.py", source, None if "data/tls" in source else plain)
