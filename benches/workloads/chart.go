@@ -1,187 +1,219 @@
-// The chart of the README: a few rows, each with the median and the range of its pairs.
+// The charts of the README. A bar has the median and the range of a row's runs.
 
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"html"
-	"math"
 	"os"
 	"slices"
 	"strings"
 )
 
-type chartRow struct {
-	name, against, label string
-	detail               string // # stands for the size
+// A panel shows one row on several stores.
+type panel struct {
+	row           string
+	title, detail string // in the detail, # stands for the size
+	stores        []string
+	valkeyRow     string // if set, it has Valkey's runs, and etcd and ZooKeeper are not measured
 }
+
+var (
+	allStores  = []string{oursName, etcdName, zooKeeperName, valkeyName}
+	etcdStores = []string{oursName, etcdName}
+)
 
 // The rows are fixed, so that no run chooses its own best ones.
-var chartRows = []chartRow{
-	{"program-put", etcdName, "Puts a second", "the Clerk; both sync on a quorum"},
-	{"program-put", zooKeeperName, "Puts a second", "the Clerk; both sync on a quorum"},
-	{"program-put", valkeyName, "Puts a second", "the Clerk; Valkey syncs, but has no consensus"},
-	{"program-get", etcdName, "Gets a second", "the Clerk; both are linearizable"},
-	{"program-get", zooKeeperName, "Gets a second", "the Clerk; ZooKeeper's are not linearizable"},
-	{"program-get", valkeyName, "Gets a second", "the Clerk; Valkey's are not linearizable"},
-	{"80mb-update", etcdName, "Updates a second", "etcd API, # Kubernetes objects of 4 KiB"},
-	{"light-put", etcdName, "CPU time of a put", "etcd's Go client, # puts a second"},
+var panels = []panel{
+	{"program-put", "Puts", "# keys, 4,096 calls in flight", allStores, ""},
+	{"program-get", "Gets", "# keys, 4,096 calls in flight", allStores, ""},
+	{"shallow-put", "Puts", "# keys, 256 calls in flight", allStores, ""},
+	{"shallow-get", "Gets", "# keys, 256 calls in flight", allStores, ""},
+	{"overwritten-put", "Puts", "# keys, 4,096 calls in flight *", allStores, "valkey-put"},
+	{"overwritten-get", "Gets", "# keys, 4,096 calls in flight *", allStores, "valkey-get"},
+	{"80mb-update", "Updates with the etcd API", "# Kubernetes objects of 4 KiB, 96 in flight", etcdStores, ""},
+	{"light-put", "CPU time of a put (less is better)", "etcd API, 1,000 keys, # puts a second", etcdStores, ""},
 }
 
-func chartRowNames() string {
-	var names []string
-	for _, r := range chartRows {
-		names = append(names, r.name)
+var chartNotes = []string{
+	"distribKV's Clerk batches concurrent calls, and the clients of ZooKeeper and Valkey pipeline them.",
+	"etcd's client does not batch: it sends one request for each key. Txns of many keys are faster.",
+	"All sync a put on two servers. Valkey has no consensus. Its gets and ZooKeeper's are not linearizable.",
+	"* One store after the other. distribKV has 4 GiB and one executor a node, and runs amid merges.",
+}
+
+func chartRows() (names []string) {
+	for _, p := range panels {
+		names = append(names, p.row, cmp.Or(p.valkeyRow, p.row))
 	}
-	return strings.Join(names, ",")
+	return names
 }
 
 const (
-	chartWidth = 900
-	chartLeft  = 16
-	oursRight  = 360
-	otherRight = 520
-	plotLeft   = 545
-	plotRight  = 755
-	ratioLeft  = 770
-	plotTop    = 72
-	barPitch   = 44
+	margin     = 16
+	panelWidth = 400
+	labelWidth = 80
+	barWidth   = 215
+	linePitch  = 19
+
+	titleStyle   = `font-size="17" font-weight="bold"`
+	headingStyle = `font-weight="bold"`
+	noteStyle    = `font-size="12" fill="#59636e"`
 
 	textColor  = "#1f2328"
-	mutedColor = "#59636e"
-	gridColor  = "#d8dee4"
-	winColor   = "#6aa7ea"
-	lossColor  = "#f0964b"
-	tieColor   = "#afb8c1"
+	oursColor  = "#6aa7ea"
+	otherColor = "#c3cad2"
 )
 
 type bar struct {
-	label, detail string
-	ours, other   string    // the medians
-	advantages    []float64 // of each pair; above 1 if distribKV wins
+	label, color string
+	figures      []float64 // of each run; none if the store is not measured
 }
 
-func (b bar) color() string {
-	switch {
-	case slices.Min(b.advantages) > 1:
-		return winColor
-	case slices.Max(b.advantages) < 1:
-		return lossColor
-	default:
-		return tieColor
-	}
+// A chart is drawn on a white card, which is legible on light and dark pages.
+type chart struct {
+	opts    *options
+	results results
+	pairs   int
+	err     error // the first reason not to write the chart
+	svg     strings.Builder
 }
 
-// chartBar fails unless all runs of the row have succeeded, because a range must not hide a failure.
-func chartBar(r chartRow, lines []comparison) (bar, error) {
-	at := slices.IndexFunc(lines, func(c comparison) bool {
-		return c.row.name == r.name && c.against == r.against
-	})
-	if at < 0 {
-		return bar{}, fmt.Errorf("no chart: %s has not run on %s", r.name, r.against)
+func writeChart(opts *options, all results) error {
+	c := &chart{opts: opts, results: all}
+	y := c.text(margin, 30, titleStyle, "What a program gets from three nodes") + margin
+	for pair := range slices.Chunk(panels, 2) {
+		y = max(c.panel(margin, y, pair[0]), c.panel(margin+panelWidth, y, pair[1])) + margin
 	}
-	c := lines[at]
-	ratios, by := c.ratios(), c.row.cost
-	if len(ratios) < 2 || len(ratios) < max(len(c.ours), len(c.other)) {
-		return bar{}, fmt.Errorf("no chart: %s needs --pairs 2 or more, without a failure", r.name)
-	}
-	if !by.isHigherBetter() {
-		for i := range ratios {
-			ratios[i] = 1 / ratios[i]
-		}
-	}
-	typical := func(runs results) string {
-		var figures []float64
-		for _, run := range runs {
-			figures = append(figures, by.of(run.sample))
-		}
-		return by.format(median(figures))
-	}
-	detail := strings.ReplaceAll(r.detail, "#", formatCount(c.size))
-	return bar{r.label, detail, typical(c.ours), r.against + " " + typical(c.other), ratios}, nil
+	y = c.text(margin, y, noteStyle, fmt.Sprintf(
+		"Medians and ranges of %d alternating runs, with values of 256 B and no TLS. Each panel has its own scale.",
+		c.pairs))
+	y = c.text(margin, y, noteStyle, chartNotes...)
+	return c.write(opts.chartFile, 2*panelWidth+margin, y)
 }
 
-func writeChart(file string, lines []comparison) error {
+// writeNodesChart shows only ratios, because the CPU quota decides the rates.
+func writeNodesChart(opts *options, all results) error {
+	c := &chart{opts: opts, results: all}
+	smallest := fmt.Sprint(plainScalePrefix, zones)
+	base := c.figures(smallest, oursName)
 	var bars []bar
-	for _, r := range chartRows {
-		b, err := chartBar(r, lines)
-		if err != nil {
-			return err
+	for _, nodes := range scaleNodes {
+		ratios := c.figures(fmt.Sprint(plainScalePrefix, nodes), oursName)
+		if c.err != nil {
+			return c.err
+		}
+		for i := range ratios {
+			ratios[i] /= base[i]
+		}
+		bars = append(bars, bar{fmt.Sprint(nodes, " nodes"), oursColor, ratios})
+	}
+	_, size := c.row(smallest)
+	y := c.text(margin, 30, titleStyle, "Puts a second, relative to three nodes") + margin/2
+	y = c.bars(margin, y, bars, func(ratio float64) string { return formatRatio(ratio) + "×" }) + margin/2
+	y = c.text(margin, y, noteStyle,
+		fmt.Sprintf("Medians and ranges of %d runs. Three replicas, %s keys.", c.pairs, formatCount(size)),
+		fmt.Sprintf("Each node has %d %% of a core and %d calls in flight.", quotaPercent, inFlightPerNode),
+		"All nodes share one host and its disk.")
+	return c.write(opts.nodesChartFile, panelWidth+2*margin, y)
+}
+
+func (c *chart) row(name string) (r row, size int) {
+	s := matching(allScenarios(c.opts), name)[0]
+	return s.rows[0], s.size
+}
+
+// figures sets c.err unless all runs of the row have succeeded, because a range must not hide a failure.
+func (c *chart) figures(name, store string) (figures []float64) {
+	r, size := c.row(name)
+	runs := c.results.find(name, size, store)
+	for _, run := range runs {
+		if figure := r.cost.of(run.sample); run.Failure == "" && figure > 0 {
+			figures = append(figures, figure)
+		}
+	}
+	c.pairs = cmp.Or(c.pairs, len(runs))
+	var err error
+	switch {
+	case len(runs) == 0:
+		err = fmt.Errorf("no chart: %s has not run on %s", name, store)
+	case len(figures) < max(2, len(runs)):
+		err = fmt.Errorf("no chart: %s needs --pairs 2 or more, without a failure", name)
+	case len(runs) != c.pairs:
+		err = fmt.Errorf("no chart: %s has %d runs on %s, but other rows have %d", name, len(runs), store, c.pairs)
+	}
+	c.err = cmp.Or(c.err, err)
+	return figures
+}
+
+// panel, bars and text take the baseline of their first line, and return that of the next line.
+func (c *chart) panel(x, y int, p panel) int {
+	var bars []bar
+	for _, store := range p.stores {
+		b := bar{label: store, color: otherColor}
+		switch {
+		case store == oursName:
+			b.figures, b.color = c.figures(p.row, store), oursColor
+		case p.valkeyRow == "":
+			b.figures = c.figures(p.row, store)
+		case store == valkeyName:
+			b.figures = c.figures(p.valkeyRow, store)
 		}
 		bars = append(bars, b)
 	}
-	return os.WriteFile(file, []byte(drawChart(bars)), 0o644)
+	r, size := c.row(p.row)
+	y = c.text(x, y, headingStyle, p.title)
+	c.text(x, y-3, noteStyle, strings.ReplaceAll(p.detail, "#", formatCount(size)))
+	return c.bars(x, y+linePitch, bars, r.cost.format)
 }
 
-// drawChart draws on a white card, which is legible on light and dark pages. The scale is logarithmic.
-func drawChart(bars []bar) string {
-	low, high := -1.0, 1.0
+// bars has a linear scale that starts at zero.
+func (c *chart) bars(x, y int, bars []bar, format func(float64) string) int {
+	left, largest := x+labelWidth, 0.0
 	for _, b := range bars {
-		low = min(low, math.Floor(math.Log2(slices.Min(b.advantages))))
-		high = max(high, math.Ceil(math.Log2(slices.Max(b.advantages))))
-	}
-	x := func(ratio float64) int {
-		return plotLeft + int((math.Log2(ratio)-low)/(high-low)*(plotRight-plotLeft))
-	}
-	bottom := plotTop + len(bars)*barPitch
-
-	var svg canvas
-	fmt.Fprintf(&svg, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" `+
-		`viewBox="0 0 %[1]d %[2]d" font-family="Helvetica, Arial, sans-serif" font-size="13">`+"\n",
-		chartWidth, bottom+40)
-	svg.rect(0, 0, chartWidth, bottom+40, "#ffffff")
-	svg.text(chartLeft, 30, `font-size="17" font-weight="bold"`, textColor, "What a program gets from three nodes")
-	svg.text(oursRight, plotTop-8, alignEnd, mutedColor, oursName)
-	svg.text(otherRight, plotTop-8, alignEnd, mutedColor, "other store")
-	svg.text(plotLeft, plotTop-30, alignStart, mutedColor, "Advantage of distribKV (right is better)")
-	svg.text(ratioLeft, plotTop-8, alignStart, mutedColor, "median (range)")
-	for exponent := low; exponent <= high; exponent++ {
-		ratio := math.Exp2(exponent)
-		svg.rect(x(ratio), plotTop, 1, bottom-plotTop, gridColor)
-		// Labels at every line would overlap.
-		if int(exponent)%2 == 0 {
-			svg.text(x(ratio), plotTop-8, alignMiddle, mutedColor, fmt.Sprint(ratio, "×"))
+		for _, figure := range b.figures {
+			largest = max(largest, figure)
 		}
 	}
-	for i, b := range bars {
-		svg.bar(b, plotTop+i*barPitch+barPitch/2, x)
+	length := func(figure float64) int { return max(1, int(figure/largest*barWidth)) }
+	for _, b := range bars {
+		c.text(x, y, "", b.label)
+		if len(b.figures) == 0 {
+			y = c.text(left, y, noteStyle, "not measured at this size")
+			continue
+		}
+		least, most := left+length(slices.Min(b.figures)), left+length(slices.Max(b.figures))
+		c.rect(left, y-12, length(median(b.figures)), 15, b.color)
+		c.rect(least, y-5, most-least, 1, textColor)
+		c.rect(least, y-8, 1, 7, textColor)
+		c.rect(most, y-8, 1, 7, textColor)
+		y = c.text(most+8, y, "", format(median(b.figures)))
 	}
-	svg.rect(x(1), plotTop, 1, bottom-plotTop, textColor)
-	svg.text(chartLeft, bottom+24, alignStart, mutedColor, fmt.Sprintf(
-		"Medians and ranges of %d alternating runs. A gray bar has a range that includes 1.",
-		len(bars[0].advantages)))
-	return svg.String() + "</svg>\n"
+	return y
 }
 
-const (
-	alignStart  = `text-anchor="start"`
-	alignMiddle = `text-anchor="middle"`
-	alignEnd    = `text-anchor="end"`
-)
-
-type canvas struct {
-	strings.Builder
+func (c *chart) text(x, y int, style string, lines ...string) int {
+	for _, line := range lines {
+		fmt.Fprintf(&c.svg, `<text x="%d" y="%d" %s>%s</text>`+"\n", x, y, style, html.EscapeString(line))
+		y += linePitch
+	}
+	return y
 }
 
-// bar draws one row around the height y.
-func (c *canvas) bar(b bar, y int, x func(float64) int) {
-	c.text(chartLeft, y-3, `font-weight="bold"`, textColor, b.label)
-	c.text(chartLeft, y+13, `font-size="12"`, mutedColor, b.detail)
-	c.text(oursRight, y+4, alignEnd, textColor, b.ours)
-	c.text(otherRight, y+4, alignEnd, textColor, b.other)
-	c.text(ratioLeft, y+4, alignStart, textColor, formatSpread(b.advantages, formatRatio))
-	end, least, most := x(median(b.advantages)), x(slices.Min(b.advantages)), x(slices.Max(b.advantages))
-	c.rect(min(end, x(1)), y-10, max(end, x(1))-min(end, x(1)), 21, b.color())
-	c.rect(least, y, most-least, 1, textColor)
-	c.rect(least, y-4, 1, 9, textColor)
-	c.rect(most, y-4, 1, 9, textColor)
+func (c *chart) rect(x, y, width, height int, color string) {
+	fmt.Fprintf(&c.svg, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n",
+		x, y, width, height, color)
 }
 
-func (c *canvas) rect(x, y, width, height int, color string) {
-	fmt.Fprintf(c, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n", x, y, width, height, color)
-}
-
-func (c *canvas) text(x, y int, attributes, color, text string) {
-	fmt.Fprintf(c, `<text x="%d" y="%d" %s fill="%s">%s</text>`+"\n",
-		x, y, attributes, color, html.EscapeString(text))
+func (c *chart) write(file string, width, height int) error {
+	const card = `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" viewBox="0 0 %[1]d %[2]d"
+font-family="Helvetica, Arial, sans-serif" font-size="13" fill="%s">
+<rect width="100%%" height="100%%" rx="6" fill="#ffffff"/>
+%s</svg>
+`
+	if c.err != nil {
+		return c.err
+	}
+	return os.WriteFile(file, fmt.Appendf(nil, card, width, height, textColor, c.svg.String()), 0o644)
 }

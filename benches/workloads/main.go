@@ -5,6 +5,7 @@
 //	go run . --etcd PATH --json etcd.json                 # save etcd's half
 //	go run . --kvserver PATH --rows 'queue-*' etcd.json   # compare some rows with it
 //	go run . etcd.json ours.json                          # report without a run
+//	go run . --chart chart.svg etcd.json ours.json ...    # draw without a run
 //	go run . --kvserver PATH --soak 2h                    # look for lost writes and leaks
 //
 // A scenario starts fresh servers, loads data, and runs its rows on them. Each row checks its answers. The
@@ -69,13 +70,15 @@ func run() error {
 		return err
 	}
 	all.merge(runPairs(ctx, scenarios, opts))
-	lines := compare(scenarios, all, opts.size)
-	printTable(lines)
+	printTable(compare(scenarios, all, opts.size))
 	if opts.jsonFile != "" {
 		err = all.write(opts.jsonFile)
 	}
 	if opts.chartFile != "" {
-		err = errors.Join(err, writeChart(opts.chartFile, lines))
+		err = errors.Join(err, writeChart(opts, all))
+	}
+	if opts.nodesChartFile != "" {
+		err = errors.Join(err, writeNodesChart(opts, all))
 	}
 	return errors.Join(err, context.Cause(ctx))
 }

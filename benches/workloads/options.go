@@ -23,14 +23,16 @@ type options struct {
 	otherCheckout string
 	otherLoadgen  string
 
-	rows      string
-	size      string
-	scale     float64
-	pairs     int
-	list      bool
-	jsonFile  string
-	chartFile string
-	during    string
+	rows     string
+	size     string
+	scale    float64
+	pairs    int
+	list     bool
+	jsonFile string
+	during   string
+
+	chartFile      string
+	nodesChartFile string
 
 	duration time.Duration
 	idle     time.Duration
@@ -77,8 +79,7 @@ func parseOptions() (*options, error) {
 	flag.IntVar(&o.pairs, "pairs", 1, "`number` of alternating runs on each server")
 	flag.BoolVar(&o.list, "list", false, "list all rows with their sets")
 	flag.StringVar(&o.jsonFile, "json", "", "save the merged results in this `file`")
-	flag.StringVar(&o.chartFile, "chart", "",
-		"run the rows of the README's chart, and draw it in this SVG `file`")
+	o.addChartFlags()
 	flag.StringVar(&o.during, "during", "",
 		"shell `command` that runs during each row and then gets SIGINT; it has $PID, $SERVER, $ROW, $SIZE")
 	flag.DurationVar(&o.duration, "duration", 0,
@@ -116,16 +117,8 @@ func parseOptions() (*options, error) {
 	if o.pairs < 1 || !(o.scale > 0 && o.scale <= 1) {
 		return nil, errors.New("--pairs and --scale must be positive, and --scale at most 1")
 	}
-	if o.chartFile != "" {
-		if o.rows != ordinarySet || o.size == "small" {
-			return nil, errors.New("--chart has its own rows and sizes: omit --rows and --size")
-		}
-		if o.pairs < 2 && len(o.savedFiles) == 0 {
-			return nil, errors.New("--chart shows ranges, so it needs --pairs 2 or more")
-		}
-		o.rows, o.size = chartRowNames(), "large"
-		// The shortest runs then last 10 s, and include flushes and merges.
-		o.duration = cmp.Or(o.duration, 10*time.Second/batchSpans)
+	if err := o.applyCharts(); err != nil {
+		return nil, err
 	}
 	o.duration = cmp.Or(o.duration, time.Second)
 	if o.soak < 0 || o.soakRate < 1 || o.soakKillInterval < 10*time.Second || o.soak > 0 && *kvserver == "" {
@@ -146,6 +139,37 @@ func parseOptions() (*options, error) {
 		{name: valkeyName, path: *valkeyPath},
 		{name: zooKeeperName, path: java, args: []string{"-cp", filepath.Join(*zooKeeperJars, "*")}},
 	})
+}
+
+func (o *options) addChartFlags() {
+	flag.StringVar(&o.chartFile, "chart", "",
+		"run the rows of the README's chart, or only --rows, and draw the merged results in this SVG `file`")
+	flag.StringVar(&o.nodesChartFile, "nodes-chart", "", "likewise, the `file` of the chart of scale-plain-*")
+}
+
+// applyCharts sets the defaults of the requested charts.
+func (o *options) applyCharts() error {
+	var rows []string
+	if o.chartFile != "" {
+		rows = chartRows()
+		// Runs of puts then last 10 s, and include flushes and merges.
+		o.duration = cmp.Or(o.duration, 10*time.Second/batchSpans)
+	}
+	if o.nodesChartFile != "" {
+		rows = append(rows, plainScalePrefix+"*")
+	}
+	switch {
+	case len(rows) == 0:
+		return nil
+	case o.size == "small", o.rows != ordinarySet && len(o.savedFiles) == 0:
+		return errors.New("--chart has its own rows and sizes: omit --rows and --size")
+	case o.pairs < 2 && len(o.savedFiles) == 0:
+		return errors.New("--chart shows ranges, so it needs --pairs 2 or more")
+	case o.rows == ordinarySet:
+		o.rows = strings.Join(rows, ",")
+	}
+	o.size = "large"
+	return nil
 }
 
 func (o *options) addSoakFlags() {

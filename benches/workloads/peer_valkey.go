@@ -13,7 +13,8 @@ import (
 )
 
 var valkey = peer{
-	configure: configureValkey, isReady: isValkeyReady, load: pipelined(connectValkey, deep).load, run: runValkey,
+	configure: configureValkey, isReady: isValkeyReady,
+	load: pipelined(connectValkey, deep).load, run: runValkey,
 }
 
 // configureValkey makes the first node the primary.
@@ -41,7 +42,7 @@ func isValkeyReady(n *node) bool {
 }
 
 // runValkey adds the CPU time of the child processes that rewrite the logs, and waits for their end.
-func runValkey(t *trial, verb string, inFlight int) (sample, error) {
+func runValkey(t *trial, verb string, inFlight, spans int) (sample, error) {
 	ofChildren := func() (mean time.Duration) {
 		for _, n := range t.cluster.nodes {
 			mean += n.process.childrenCPUTime() / time.Duration(len(t.cluster.nodes))
@@ -49,7 +50,7 @@ func runValkey(t *trial, verb string, inFlight int) (sample, error) {
 		return mean
 	}
 	before := ofChildren()
-	s, err := pipelined(connectValkey, inFlight).run(t, verb, t.span(batchSpans))
+	s, err := pipelined(connectValkey, inFlight).run(t, verb, t.span(spans))
 	if err == nil {
 		err = t.cluster.awaitReady(t.ctx)
 	}

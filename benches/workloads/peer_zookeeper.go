@@ -53,8 +53,8 @@ var (
 	zooKeeper = peer{
 		configure: configureZooKeeper, load: loadZooKeeper,
 		isReady: func(n *node) bool { return strings.Contains(n.ask("srvr"), "Mode: ") },
-		run: func(t *trial, verb string, inFlight int) (sample, error) {
-			return pipelined(connectZooKeeper, inFlight).run(t, verb, t.span(batchSpans))
+		run: func(t *trial, verb string, inFlight, spans int) (sample, error) {
+			return pipelined(connectZooKeeper, inFlight).run(t, verb, t.span(spans))
 		},
 	}
 	zooKeeperDriver = pipelined(connectZooKeeper, deep)

@@ -26,7 +26,7 @@ type peer struct {
 	configure func(s server, nodes []*node) error
 	isReady   func(*node) bool
 	load      func(*trial) error
-	run       func(t *trial, verb string, inFlight int) (sample, error)
+	run       func(t *trial, verb string, inFlight, spans int) (sample, error)
 }
 
 var peers = map[string]*peer{valkeyName: &valkey, zooKeeperName: &zooKeeper}
@@ -60,13 +60,22 @@ func loadOwnAPI(t *trial) error {
 func againstPeers(target string, inFlight int) func(*trial, string) (sample, error) {
 	flags := fmt.Sprintf("--in-flight %d --target ", inFlight)
 	return func(t *trial, verb string) (sample, error) {
+		spans := batchSpans
+		if verb == "get" {
+			// Gets have no flushes or merges to include.
+			spans /= 2
+		}
 		if p := peers[t.server.name]; p != nil {
-			return p.run(t, verb, inFlight)
+			return p.run(t, verb, inFlight, spans)
 		}
 		if t.server.name == etcdName {
-			return t.runNative(flags+"etcd"+spread, verb, batchSpans)
+			start := time.Now()
+			s, err := t.runNative(flags+"etcd"+spread, verb, spans)
+			// A call can take a second, and loadgen's rate omits those that end after its window.
+			s.Rate, s.Note = max(s.Rate, float64(s.Calls)/time.Since(start).Seconds()), "within the window "+s.Note
+			return s, err
 		}
-		return t.runNative(flags+target, verb, batchSpans)
+		return t.runNative(flags+target, verb, spans)
 	}
 }
 

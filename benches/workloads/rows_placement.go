@@ -23,8 +23,12 @@ const (
 	quotaSettings = "cores = \"1\"\npin = false\nspin_us = 0\n"
 )
 
+const plainScalePrefix = "scale-plain-"
+
+var scaleNodes = []int{zones, 6, 9, 12}
+
 var placementScenarios = []scenario{
-	scaleScenario("scale-plain-", "", false),
+	scaleScenario(plainScalePrefix, "", false),
 	scaleScenario("scale-secure-", ", TLS and access control", true),
 	moveScenario("move-quota", "a CPU quota and 3 MiB/s", true),
 	moveScenario("move-default", "default settings", false),
@@ -41,7 +45,7 @@ func scaleScenario(prefix, condition string, isSecure bool) scenario {
 		isSecure: isSecure, settings: quotaSettings, keepsServers: true}
 	s := shape
 	s.load = loadPlaced(zones)
-	for _, nodes := range []int{3, 6, 9, 12} {
+	for _, nodes := range scaleNodes {
 		r := row{name: fmt.Sprint(prefix, nodes), oursOnly: true, run: scaledPuts,
 			title: fmt.Sprintf("puts on %d nodes with a CPU quota%s, # keys", nodes, condition),
 			cost:  costRate, moreCosts: []cost{costCPU, costShare, costDisk, costPeer, costClient}}
@@ -248,5 +252,6 @@ func placedBackup(t *trial) (sample, error) {
 	s.Rate = float64(info.Size()) / s.Longest.Seconds()
 	s.ClientCPU = kvctl.ProcessState.UserTime() + kvctl.ProcessState.SystemTime()
 	s.Note = formatBytes(info.Size()) + ", CPU of the asked node " + formatTime(first.process.cpuTime()-before)
-	return s, cmp.Or(os.Remove(file), expect("room for all values", info.Size() > int64(t.size)*smallBytes, true))
+	err = expect("room for all values", info.Size() > int64(t.size)*smallBytes, true)
+	return s, cmp.Or(err, os.Remove(file))
 }
