@@ -32,7 +32,7 @@ use distribkv_state::engine::table::{Block, BlockHandle, Footer, PAGE_BYTES, Tab
 use distribkv_state::engine::{BlockSource, Merge, MergeStep};
 use distribkv_state::kv::{
     Answer, Base, Command, Config, KvState, Limits, Query, QueryAnswer, RequestId, Resolved, ScanKeys,
-    ScanRun, Write,
+    ScanRun,
 };
 
 use inputs::{Numbers, VALUE_BYTES, keys, put, put_command};
