@@ -86,7 +86,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     cluster.kvctl_flags = "--timeout 2s".into();
     wait_for(&cluster, "status", 1, "warning: no leader in shards 0,1,2,3,4,5,6,7").await;
     wait_for(&cluster, "placement", 0, "this is the view of node 1").await;
-    wait_for(&cluster, "placement", 0, "no quorum, because these members are down: 2,3,4,5.").await;
+    wait_for(&cluster, "placement", 0, "no leader, and these members are down: 2,3,4,5.").await;
 }
 
 #[tokio::test]

@@ -86,10 +86,10 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     let is_needed =
         |id| placement.shards.iter().chain(&placement.shared).any(|row| row.planned.contains(&id));
     let down = ids_of(placement, |member| member.down && is_needed(member.node_id));
-    if placement.shards.iter().chain(&placement.shared).any(|row| lacks_quorum(placement, row)) {
+    if placement.shards.iter().chain(&placement.shared).any(|row| may_lack_quorum(placement, row)) {
         text = format!(
-            "Some groups have no quorum, because these members are down: {}. If they are lost for good, see \
-             tuning/recovery/lost-majority.md.",
+            "Some groups have no leader, and these members are down: {}. If most holders are lost for good, \
+             see tuning/recovery/lost-majority.md.",
             list_of(&ids_of(placement, |member| member.down))
         );
     } else if !down.is_empty() {
@@ -103,8 +103,8 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     }
 }
 
-/// Whether a group has no leader, and too few running holders to elect one. A destination has no vote yet.
-fn lacks_quorum(placement: &PlacementResponse, row: &PlacementRow) -> bool {
+/// Whether a group has no leader, and perhaps too few running voters. A row does not show which members vote.
+fn may_lack_quorum(placement: &PlacementResponse, row: &PlacementRow) -> bool {
     let down = ids_of(placement, |member| member.down && lists(row, member.node_id));
     row.leader == 0 && !down.is_empty() && 2 * down.len() >= row.holders.len()
 }
