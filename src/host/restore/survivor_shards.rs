@@ -44,7 +44,8 @@ pub(super) fn rank<'a>(
             Lack::Incomplete => "not completely copied",
             Lack::Damaged => "the log is damaged or incomplete",
             Lack::Outdated => {
-                "only a former or dead holder's copy, which `kvserver restore --allow-outdated-shards` accepts"
+                "only a former or dead holder's copy, which `kvserver restore --allow-outdated-shards` \
+                 accepts"
             }
         };
         let (shards, shared) = groups.split_at(groups.partition_point(|group| group.0 < rules.shards));
