@@ -80,6 +80,14 @@ impl Raft {
         self.set_target(target);
     }
 
+    /// Lets a silent one of three voters keep its vote until its replacement votes. That is for groups whose
+    /// members leave without an operator's word that they are gone. Two voters would lose their quorum for
+    /// good with one disk, even if the third returns. The price is that the group then needs the replacement.
+    #[doc(hidden)]
+    pub fn keep_three_voters(&mut self) {
+        self.members.voters_kept = 3;
+    }
+
     /// The revision of the target, if this replica leads a settled configuration that meets it. From then on,
     /// the group needs no node outside the target.
     #[must_use]
@@ -238,7 +246,8 @@ impl Planner<'_> {
     /// Demotes or promotes one member. A voter that works stays until its replacement votes.
     fn change_voters(&self) -> Option<Vec<Member>> {
         let due = self.due_learner();
-        let may_leave = |it: &Member| self.has_spare_voter() || (due.is_some() && !self.is_alive(it));
+        let may_shrink = due.is_some() && self.current.voters().count() > self.raft.members.voters_kept;
+        let may_leave = |it: &Member| self.has_spare_voter() || (may_shrink && !self.is_alive(it));
         let mut surplus: Vec<Member> = self.current.voters().filter(|it| !self.is_wanted(it)).collect();
         surplus.retain(|member| member.node != self.raft.id() && may_leave(member));
         surplus.sort_by_key(|member| self.is_ready(member));

@@ -46,6 +46,8 @@ pub(super) struct Members {
     pub(super) founding_revision: Option<u64>,
     /// The revision of a target whose further voters are promoted in pairs.
     pub(super) paired_revision: Option<u64>,
+    /// With at most so many voters, none is demoted merely because it is silent.
+    pub(super) voters_kept: usize,
     /// The sender of the message that is being handled, to which replies go.
     pub(super) asker: Option<(NodeId, ReplicaId)>,
 }
@@ -65,6 +67,7 @@ impl Members {
             target: None,
             founding_revision: None,
             paired_revision: None,
+            voters_kept: 0,
             asker: None,
         }
     }

@@ -49,3 +49,48 @@ fn a_leaving_leader_hands_over_only_after_its_last_commit() {
     run(&mut cluster, 6);
     assert_eq!(cluster.raft(2).leader(), Some(NodeId(2)));
 }
+
+fn set_move(raft: &mut Raft, target: Target) {
+    raft.keep_three_voters();
+    raft.set_target(target);
+}
+
+/// Moves the replica of node 3, which is cut off, to node 4. Stops after a number of messages and ticks.
+fn move_from_absent_source(steps: usize) -> Cluster {
+    let mut cluster = led(3);
+    cluster.join(NodeId(4));
+    cluster.isolate(NodeId(3));
+    run(&mut cluster, 50);
+    set_voters(&mut cluster, &[1, 2, 4], set_move);
+    for _ in 0..steps {
+        if cluster.wire.is_empty() {
+            cluster.tick(LEADER);
+        } else {
+            cluster.deliver(0);
+        }
+    }
+    cluster
+}
+
+#[test]
+fn a_move_from_an_absent_source_survives_one_lost_disk_in_every_step() {
+    const STEPS: usize = 100;
+    let has_moved = |cluster: &Cluster| (1..=4).any(|id| cluster.raft(id).settled_revision() == Some(1));
+    assert!(has_moved(&move_from_absent_source(STEPS)));
+    for steps in 0..STEPS {
+        for lost in 1..=4 {
+            let mut cluster = move_from_absent_source(steps);
+            cluster.wire.clear();
+            cluster.cut.clear();
+            cluster.wipe(NodeId(lost), 7);
+            cluster.start(NodeId(lost));
+            set_voters(&mut cluster, &[1, 2, 4], set_move);
+            for id in cluster.ids().repeat(200) {
+                cluster.tick(id);
+                cluster.stabilize();
+            }
+            assert!(has_moved(&cluster), "node {lost} was wiped after {steps} steps");
+            assert!(cluster.checks.violations.is_empty());
+        }
+    }
+}

@@ -155,6 +155,9 @@ fn recover<E: Env>(
 /// Passes the target of an activated catalog to Raft. One of two voters can recover from the other only while
 /// their configuration is the first one, so a keyspace or a domain must not replace that.
 pub(crate) fn set_target(raft: &mut Raft, group: ShardId, members: &Catalog) {
+    if members.placement().is_some() {
+        raft.keep_three_voters();
+    }
     if members.is_founding_pair() {
         raft.set_founding_target(members.target_of(group));
     } else if members.is_moving(group) && members.row(group).arriving().count() > 1 {

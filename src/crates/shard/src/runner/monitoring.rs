@@ -93,7 +93,7 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
         let (kind, duty) = (replica.service.kind(), duty_in(status.shard));
         // A planned demotion is no loss, and a keyspace may be newer than the move.
         let has_forgotten = kind != GroupKind::Etcd && !replica.was_voter();
-        // A holder that was down is demoted before its successor votes. Two voters survive no loss.
+        // A voter that has lost its data leaves two, which survive no further loss.
         let is_missed = status.is_learner && status.configuration.voters().count() < 3;
         let has_lost_vote = duty.vote == Vote::UntilReplaced && (has_forgotten || is_missed);
         if !duty.is_required && !has_lost_vote {
