@@ -12,7 +12,8 @@
 //! node reads the policy for each request, and the second one needs every node's confirmation of the first.
 //!
 //! A voter has caught up. With placement, most replicas never vote, so confirmations name their replica. One
-//! that has applied its own id also has every change from before it existed.
+//! that has applied its own id also has every change from before it existed. A replica of the founding needs
+//! no such proof: `auth enable` has always waited for it.
 //!
 //! Invariants:
 //! - The policy of a running node never goes back to an older one.
@@ -43,6 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of one attempt to reset the password of root.
 const RESET_TIMEOUT: Duration = Duration::from_secs(10);
+/// The id of the replicas with which a cluster was founded. Every later one draws another.
+const FOUNDING_REPLICA: u64 = 0;
 
 /// The task that polls the policy.
 pub struct PolicyPoller<E: Env> {
@@ -160,6 +163,9 @@ impl<E: Env> PolicyPoller<E> {
                 return true;
             }
             let Some(id) = self.placed_id() else { return false };
+            if id == FOUNDING_REPLICA {
+                return true;
+            }
             match self.policies().has_confirmation_of(id).await {
                 Err(AccessError::Failed(_)) => self.env.sleep(RETRY_INTERVAL).await,
                 found => return found == Ok(true),
