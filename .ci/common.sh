@@ -135,6 +135,7 @@ cargo_test() {
   cargo test --locked "$@" 2>&1 | tee "$output" | tee -a "$log" || {
     # A later test program may have pushed the reason far up.
     sed -n '/^failures:$/,/^test result:/p' "$output" | cut -c -300 | tail -n 150
+    grep -A 3 ' panicked at ' "$output" | cut -c -600 | tail -n 20 || true
     fail "cargo test $* failed"
   }
   grep -qE '^test result: ok\. [1-9]' "$output" || fail "no test has run: cargo test $*"
