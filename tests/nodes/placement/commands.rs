@@ -9,10 +9,10 @@ use crate::processes::stored::noise;
 use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Process, QUICK_FLAGS, SHARDS, key_of, put};
 
-/// The first object that a successful command prints.
+/// Repeats a command until it succeeds, and returns the first object that it prints.
 async fn json_of(cluster: &Cluster, line: &str) -> Value {
-    let exit = cluster.kvctl(&format!("--output json {line}")).await;
-    exit.assert_prints(&[]);
+    let line = format!("--output json {line}");
+    let exit = wait_until(&line, async || cluster.kvctl(&line).await.observe(0, "")).await;
     exit.output.lines().find_map(|line| serde_json::from_str(line).ok()).expect("an object")
 }
 
@@ -44,7 +44,8 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
         assert_eq!(answer.expect_err("the number is invalid").code(), Code::InvalidArgument);
     }
     let lost = "no longer certain to survive the loss of 2 members";
-    cluster.kvctl("member remove 5 --dry-run").await.assert_prints(&[lost]);
+    // A dry run is refused until the followers of a new leader have caught up.
+    wait_for(&cluster, "member remove 5 --dry-run", 0, lost).await;
     let dry_run = cluster.kvctl("placement set --replicas 3 --dry-run").await;
     dry_run.assert_prints(&["resize", "survives the loss of 1 member, or of a zone.", lost]);
     assert_eq!(json_of(&cluster, "placement").await["revision"], 0);

@@ -110,8 +110,12 @@ async fn a_dead_holder_is_replaced_and_gets_its_share_when_it_returns() {
     let mut cluster = Cluster::placed(4).await;
     let clerk = clerk_of(&cluster);
     fill(&clerk, MIB).await;
-    cluster.kvctl("snapshot").await.assert_prints(&[]);
-    assert!(cluster.stored_bytes(1) >= MIB / 2);
+    // A follower may not have applied the last puts yet.
+    wait_until("node 1 stores its half", async || {
+        cluster.kvctl("snapshot").await.assert_prints(&[]);
+        observe(cluster.stored_bytes(1), |bytes| *bytes >= MIB / 2)
+    })
+    .await;
     cluster.set_dead_after(Duration::from_secs(2)).await;
 
     cluster.kill(1);

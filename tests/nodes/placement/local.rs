@@ -8,6 +8,7 @@ use distribkv::tls::{ClientTls, Files};
 use distribkv::wire::v1;
 
 use super::zone_of;
+use crate::processes::permit::ClusterPermit;
 use crate::processes::wait::{WAIT, observe};
 use crate::processes::{KVSERVER, Process, SHARDS, WAIT_MAX, free_port, key_of, new_dir};
 
@@ -19,6 +20,7 @@ fn base_port(count: u16) -> u16 {
 
 /// Starts a cluster twice, and appends to a key of each shard.
 async fn start_twice(nodes: u16, has_tls: bool) {
+    let _permit = ClusterPermit::wait(u32::from(nodes));
     let (dir, port) = (new_dir(), base_port(nodes));
     for expected in ["x", "xx"] {
         let mut command = Command::new(KVSERVER);

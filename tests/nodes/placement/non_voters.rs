@@ -79,9 +79,14 @@ async fn a_non_voter_serves_the_etcd_api_and_is_ready_with_its_votes_after_a_wip
 
     // No call shows when the new replica has recorded its id in the system group.
     let shard = holders.iter().position(|nodes| nodes.contains(&id)).expect("it holds three quarters");
-    let line = format!("--timeout 5s get --stale {}", key_of(shard as u32, "k"));
+    let line = format!("get --stale {}", key_of(shard as u32, "k"));
+    cluster.kvctl_flags = "--timeout 5s".into();
+    let mut pause = Duration::ZERO;
     wait_until("it serves alone after a restart", async || {
         cluster.start_all().await;
+        cluster.wait_until_ready(id).await;
+        tokio::time::sleep(pause).await;
+        pause += Duration::from_secs(1);
         cluster.running().into_iter().for_each(|id| cluster.kill(id));
         cluster.start(id);
         observe(cluster.kvctl_at(id, &line).await, |it| it.output.contains("no such key"))
