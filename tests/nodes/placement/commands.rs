@@ -44,7 +44,6 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
         assert_eq!(answer.expect_err("the number is invalid").code(), Code::InvalidArgument);
     }
     let lost = "no longer certain to survive the loss of 2 members";
-    // A dry run is refused until the followers of a new leader have caught up.
     wait_for(&cluster, "member remove 5 --dry-run", 0, lost).await;
     let dry_run = cluster.kvctl("placement set --replicas 3 --dry-run").await;
     dry_run.assert_prints(&["resize", "survives the loss of 1 member, or of a zone.", lost]);

@@ -117,8 +117,18 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
 
     /// The catalog as it would be after a change. Nothing is written.
     pub async fn preview(&self, change: &Change) -> Result<Catalog, MemberError> {
-        let stored = self.read(Consistency::Linearizable).await?;
-        self.changed(&*self.activated(&stored).await?, change).await
+        // It is as patient as the change itself, which would otherwise pass after a refused dry run.
+        let mut refuse_at = None;
+        loop {
+            let stored = self.read(Consistency::Linearizable).await?;
+            let outcome = self.changed(&*self.activated(&stored).await?, change).await;
+            let until = self.deadline.min(*refuse_at.get_or_insert(self.env.now() + PATIENCE));
+            let may_pass = matches!(&outcome, Err(MemberError::Refused(why)) if why.may_pass());
+            if !may_pass || self.env.now() + 2 * RETRY_INTERVAL >= until {
+                return outcome;
+            }
+            self.env.sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Changes the placement, and returns the new catalog. A dry run writes nothing.
