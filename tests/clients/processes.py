@@ -1,7 +1,6 @@
 """Commands, waits and processes for the tests in Python. A process ends by its process id."""
 
 import http.client
-import os
 import random
 import signal
 import socket
@@ -24,9 +23,7 @@ REQUEST_SECONDS = 10
 SHORT_PAUSE = 0.02
 REPORT_CHARS_MAX = 4000
 # These lie below the ephemeral range, so that no client takes a port while its server restarts.
-# Runs at the same time need ranges of their own.
-PORT_RANGE = range(*map(int, os.environ.get("TEST_PORTS", "20000-32000").split("-")))
-PORTS = cycle(random.sample(PORT_RANGE, len(PORT_RANGE)))
+PORTS = cycle(random.sample(range(20000, 32000), 12000))
 
 T = TypeVar("T")
 
