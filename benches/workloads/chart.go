@@ -33,14 +33,15 @@ var panels = []panel{
 	{"overwritten-put", "Puts", "# keys, 4,096 calls in flight *", allStores, "valkey-put"},
 	{"overwritten-get", "Gets", "# keys, 4,096 calls in flight *", allStores, "valkey-get"},
 	{"80mb-update", "Updates with the etcd API", "# Kubernetes objects of 4 KiB, 96 in flight", etcdStores, ""},
-	{"light-put", "CPU time of a put (less is better)", "etcd API, 1,000 keys, # puts a second", etcdStores, ""},
+	{"light-put", "A node's CPU time for a put (less is better)", "etcd API, 1,000 keys, # puts a second", etcdStores, ""},
 }
 
 var chartNotes = []string{
-	"distribKV's Clerk batches concurrent calls, and the clients of ZooKeeper and Valkey pipeline them.",
+	"Servers and client share one host. Values have 256 B. Kubernetes objects compress to half, in distribKV only.",
+	"distribKV's Clerk batches concurrent calls. ZooKeeper and Valkey get pipelines of 64 or 256 from minimal clients.",
 	"etcd's client does not batch: it sends one request for each key. Txns of many keys are faster.",
 	"All sync a put on two servers. Valkey has no consensus. Its gets and ZooKeeper's are not linearizable.",
-	"* One store after the other. distribKV has 4 GiB and one executor a node, and runs amid merges.",
+	"* Not alternating. distribKV has 4 GiB and one executor a node, and runs amid merges. Valkey has all keys in memory.",
 }
 
 func chartRows() (names []string) {
@@ -87,7 +88,7 @@ func writeChart(opts *options, all results) error {
 		y = max(c.panel(margin, y, pair[0]), c.panel(margin+panelWidth, y, pair[1])) + margin
 	}
 	y = c.text(margin, y, noteStyle, fmt.Sprintf(
-		"Medians and ranges of %d alternating runs, with values of 256 B and no TLS. Each panel has its own scale.",
+		"Medians and ranges of %d alternating runs, without TLS. Each panel has its own scale.",
 		c.pairs))
 	y = c.text(margin, y, noteStyle, chartNotes...)
 	return c.write(opts.chartFile, 2*panelWidth+margin, y)
@@ -115,6 +116,7 @@ func writeNodesChart(opts *options, all results) error {
 	y = c.text(margin, y, noteStyle,
 		fmt.Sprintf("Medians and ranges of %d runs. Three replicas, %s keys.", c.pairs, formatCount(size)),
 		fmt.Sprintf("Each node has %d %% of a core and %d calls in flight.", quotaPercent, inFlightPerNode),
+		"The shards stay 8, so their batches grow with the nodes.",
 		"All nodes share one host and its disk.")
 	return c.write(opts.nodesChartFile, panelWidth+2*margin, y)
 }
