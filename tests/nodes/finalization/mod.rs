@@ -13,7 +13,7 @@ use crate::access::support::code_of;
 use crate::clerk_calls::{connect, write_and_read};
 use crate::expiry::upgrade::{assert_expiry_is_refused, assert_expiry_is_served};
 use crate::processes::tools::fixture;
-use crate::processes::wait::wait_until;
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, Node, QUICK_FLAGS, sample};
 use crate::shard_batch::SHARD_BATCH;
 
@@ -31,7 +31,9 @@ pub async fn assert_level(cluster: &Cluster, level: Level) {
         let (expected, others) = FEATURES.split_at(level.enabled().iter().map(|it| it.features.len()).sum());
         assert!(enabled == expected && pending == others, "node {}: {enabled:?}, {pending:?}", node.id);
         let code = if expected.is_empty() { Code::Unimplemented } else { Code::Ok };
-        assert_eq!(code_of(node, "", SHARD_BATCH, &()).await, code, "node {}", node.id);
+        // A probe gets UNKNOWN while its node cannot reach the leader of the system group.
+        let probe = async || observe(code_of(node, "", SHARD_BATCH, &()).await, |it| *it != Code::Unknown);
+        assert_eq!(wait_until("the node knows its level", probe).await, code, "node {}", node.id);
     }
 }
 
