@@ -9,13 +9,16 @@ use tonic::Code;
 use super::{assert_level, restored, restored_from_fixture};
 use crate::access::support::code_of;
 use crate::clerk_calls::{connect, write_and_read};
+use crate::processes::wait::{observe, wait_until};
 use crate::processes::{Cluster, get};
 use crate::shard_batch::{SHARD_BATCH, shard_batch};
 
 #[tokio::test]
 async fn a_frozen_member_refuses_the_finalization_while_its_links_are_open() {
     let cluster = restored(Cluster::new_elastic(3, &["--shards", "1"]), "backup-1").await;
-    let leader = cluster.groups(1).await.last().expect("the system group").leader;
+    // The first leader hands over to the preferred one, so a ready node may know none for a moment.
+    let known = async || cluster.groups(1).await.last().expect("the system group").leader;
+    let leader = wait_until("node 1 knows the leader", async || observe(known().await, |it| *it != 0)).await;
     let frozen = leader % 3 + 1;
     cluster.node(frozen).process().signal("STOP");
     let refused = cluster.node(leader).maintenance().finalize(v1::FinalizeRequest {}).await;
