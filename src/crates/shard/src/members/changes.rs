@@ -13,9 +13,9 @@ use super::placement::{Placement, PlacementRefusal};
 
 /// The most voters, once all changes are done.
 const VOTERS_MAX: usize = crate::config::CLUSTER_NODES_MAX;
-/// The most voters and learners.
+/// The most voters and learners, once all changes are done. So a full cluster can replace a member.
 const MEMBERS_MAX: usize = crate::config::MEMBERS_MAX;
-/// The same with the removed members that keep their links.
+/// The same with the leaving members, and the removed ones that keep their links.
 const NODES_MAX: usize = 2 * MEMBERS_MAX;
 /// The limits of a member's texts. With them, the largest catalog fits its format.
 const NAME_BYTES_MAX: usize = 255;
@@ -327,14 +327,18 @@ impl Catalog {
 
     /// The number of full members, once all changes are done.
     pub(super) fn future_voters(&self) -> usize {
+        self.staying().filter(|it| it.state.is_wanted_voter() || it.state == MemberState::Joining).count()
+    }
+
+    /// The members once all changes are done.
+    fn staying(&self) -> impl Iterator<Item = &Member> {
         let is_replaced = |it: &Member| self.listed().any(|new| new.replaces == Some(it.id.0));
-        let will_vote = |it: &&Member| it.state.is_wanted_voter() || it.state == MemberState::Joining;
-        self.listed().filter(will_vote).filter(|it| !is_replaced(it)).count()
+        self.listed().filter(move |it| it.state != MemberState::Leaving && !is_replaced(it))
     }
 
     fn check_size(self) -> Result<Self, ChangeError> {
         let fits = (self.has_replica_count() || self.future_voters() <= VOTERS_MAX)
-            && self.listed().count() <= MEMBERS_MAX;
+            && self.staying().count() <= MEMBERS_MAX;
         let is_stored = Self::decode(&self.encode()).is_some() && self.members.len() <= NODES_MAX;
         if fits && is_stored { Ok(self) } else { Err(ChangeError::TooMany) }
     }

@@ -219,6 +219,17 @@ fn impossible_changes_are_refused() {
 }
 
 #[test]
+fn a_full_cluster_replaces_a_member() {
+    let mut cluster = Cluster::placed("abca", 8);
+    cluster.grow(&"abc".repeat(4));
+    cluster.settle();
+    assert_eq!(cluster.add('b', Some(NodeId(2))), Ok(()));
+    assert_eq!(cluster.add('a', None), Err(ChangeError::TooMany));
+    cluster.settle();
+    assert_eq!((cluster.catalog.members.len(), cluster.catalog.member(NodeId(2))), (16, None));
+}
+
+#[test]
 fn only_the_report_of_its_own_revision_ends_a_move() {
     let mut cluster = Cluster::placed("abc", 8);
     cluster.grow("a");
