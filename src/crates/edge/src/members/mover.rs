@@ -43,7 +43,8 @@ impl Mover {
         let settled = settled_revisions(env, store, placement).await;
         let (announced, now) = (store.announced(), env.now());
         let passed = now.since(self.observed_at.replace(now).unwrap_or(now));
-        let overdue = self.timers.observe(&adopted, &announced, passed, store.planted());
+        let are_shared_led = adopted.groups_on_all_nodes().all(|group| store.leader(group).is_serving);
+        let overdue = self.timers.observe(&adopted, &announced, are_shared_led, passed, store.planted());
         let observed = Observed { announced, settled, overdue, are_members_steady };
         let Some(next) = adopted.moved(&observed, store.planted()) else {
             let is_behind = observed.announced.values().any(|it| it.adopted < adopted.revision);

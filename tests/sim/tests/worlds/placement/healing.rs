@@ -101,6 +101,33 @@ fn healing_avoids_a_destination_without_progress() {
 }
 
 #[test]
+fn the_shared_votes_avoid_a_destination_without_progress() {
+    let story = begin(&["a", "b", "c", "a", "a"], 1, None);
+    let group = system_group(1);
+    let voters = |it: &Scenario| it.catalog().row(group).wanted.iter().map(|it| it.node).collect::<Vec<_>>();
+    let in_zone = [1, 4, 5].map(NodeId);
+    let (dead, spares): (Vec<_>, Vec<_>) = in_zone.into_iter().partition(|it| voters(&story).contains(it));
+    // Until the votes begin to move, neither spare gets the entries of one shared group.
+    let block = |blocked: Vec<NodeId>| {
+        story.cluster.drop_parcels(move |to, it| {
+            blocked.contains(&to) && matches!(it, Parcel::Raft { shard, .. } if *shard == group)
+        });
+    };
+    block(spares.clone());
+    for node in &spares {
+        story.cluster.crash(*node, Crash::Process);
+        story.cluster.boot(*node);
+    }
+    story.cluster.crash(dead[0], Crash::Power);
+    story.wait(|it| !voters(it).contains(&dead[0]));
+    let (first, second): (Vec<_>, Vec<_>) = spares.into_iter().partition(|it| voters(&story).contains(it));
+    block(first.clone());
+    story.wait(|it| it.catalog().placement().is_some_and(|placement| placement.has_stalled(first[0])));
+    story.wait(|it| !is_listed(it, dead[0]));
+    assert!(voters(&story).contains(&second[0]));
+}
+
+#[test]
 fn a_copy_keeps_the_reserve_of_a_disk_that_shrinks_meanwhile() {
     let story = begin(&[""; 4], 1, None);
     let (from, to) = (story.holders(SHARD)[1], story.non_holder(SHARD));

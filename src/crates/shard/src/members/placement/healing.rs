@@ -60,11 +60,12 @@ fn advance<K: Ord + Copy>(
 }
 
 impl Timers {
-    /// `passed` is the time since the last call.
+    /// `passed` is the time since the last call. `are_shared_led`: whether each shared group has a leader.
     pub fn observe(
         &mut self,
         catalog: &Catalog,
         announced: &Announcements,
+        are_shared_led: bool,
         passed: Duration,
         planted: Planted,
     ) -> Overdue {
@@ -78,7 +79,8 @@ impl Timers {
         let unfit = members().filter(|node| announced.get(node).is_none_or(|it| it.room_bytes == 0));
         let lagging = members().filter_map(|node| {
             let own = announced.get(&node)?;
-            let is_copying = own.arrival.is_some() && placement.has_source(node, announced);
+            let gets_votes = are_shared_led && placement.shared().arriving().any(|it| it == node);
+            let is_copying = own.arrival.is_some() && (gets_votes || placement.has_source(node, announced));
             (is_copying || own.adopted < catalog.revision).then_some((node, own.adopted, own.arrival))
         });
         for rest in self.resting.values_mut() {

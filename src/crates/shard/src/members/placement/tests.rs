@@ -451,8 +451,13 @@ impl Cluster {
     fn wait(&mut self, seconds: u32) {
         let (mut timers, mut observed) = (Timers::default(), self.observed());
         for _ in 0..=seconds {
-            observed.overdue =
-                timers.observe(&self.catalog, &observed.announced, Duration::from_secs(1), Planted::NONE);
+            observed.overdue = timers.observe(
+                &self.catalog,
+                &observed.announced,
+                true,
+                Duration::from_secs(1),
+                Planted::NONE,
+            );
         }
         self.catalog = self.catalog.moved(&observed, Planted::NONE).unwrap_or_else(|| self.catalog.clone());
         self.settle();

@@ -30,9 +30,13 @@ impl<E: Env> Replica<E> {
         })
     }
 
-    /// Its applied index, if a move is bringing it here and it has not caught up.
+    /// Its applied index, if it has not caught up while a move brings it here, or brings its vote.
     pub(crate) fn lagging_arrival(&self, config: &Config) -> Option<u64> {
-        if self.raft.is_voter() || !config.has_arrival(self.shard, |node| node == config.node()) {
+        if self.raft.is_voter() {
+            return None;
+        }
+        let catalog = config.members.get();
+        if catalog.placement().is_none() || catalog.row(self.shard).arriving().all(|it| it != config.node()) {
             return None;
         }
         let applied = self.service.state().applied().min(self.raft.persisted_index());
