@@ -227,9 +227,9 @@ pub struct RestoreArgs {
     #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
     #[arg(conflicts_with_all = ["without_keyspace", "without_native_keys"])]
     pub from_data_dir: Vec<PathBuf>,
-    /// With --from-data-dir: also accept the copy of a shard that a former holder has kept.
+    /// With --from-data-dir: also accept the copy of a former holder, or an older copy for a damaged one.
     ///
-    /// It lacks all writes after that holder was replaced. The command names the shards that it takes so.
+    /// It lacks all later writes. The command names the shards that it takes so.
     #[arg(long, conflicts_with = "from")]
     pub allow_outdated_shards: bool,
     /// With --from-data-dir: continue without the keys of damaged tables and of lanes without a manifest.

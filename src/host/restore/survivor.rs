@@ -25,7 +25,7 @@ use distribkv_log::metadata::two_copy_file::{Copies, TwoCopyFile, TwoCopyKind};
 use distribkv_log::read::read_only::{
     ReadOnlyLane, ShardLog, is_old_copy, read_features, read_identity, read_members,
 };
-use distribkv_log::{Identity, OpenError, TableRef, table_name};
+use distribkv_log::{Identity, OpenError, PeerDirectory, TableRef, table_name};
 use distribkv_raft::Standing;
 use distribkv_shard::config::Settings;
 use distribkv_shard::members::placement::{CopyRole, ReplicaCopy};
@@ -195,7 +195,10 @@ impl Survivor {
             CopyRole::Voter
         };
         let end = replay_end(lane.and_then(|lane| lane.manifest.tables.get(&group)), log);
-        ReplicaCopy { node, mark, role, is_lane_damaged: lane.is_none_or(|it| !it.damages.is_empty()), end }
+        let Identity { directory, recovered_at, .. } = self.identity;
+        let directory = Some(PeerDirectory { directory, recovered_at });
+        let is_lane_damaged = lane.is_none_or(|it| !it.damages.is_empty());
+        ReplicaCopy { node, directory, mark, role, is_lane_damaged, end }
     }
 }
 
@@ -222,6 +225,13 @@ fn replay_end(table: Option<&TableRef>, log: &ShardLog) -> (Term, Index) {
 }
 
 impl FoundCopy {
+    /// The last entry that its node has recorded as committed.
+    pub(super) fn committed(&self, shard: ShardId) -> (Term, Index) {
+        let table = self.lane.as_ref().ok().and_then(|lane| lane.manifest.tables.get(&shard));
+        let logged = self.log.term_at(self.log.commit).map(|term| (term, self.log.commit));
+        logged.max(table.map(|table| (table.term, table.index))).unwrap_or_default()
+    }
+
     /// Reads all blocks of the tables.
     pub(super) async fn verify<E: Env>(
         &self,

@@ -33,7 +33,7 @@ pub struct SourceDirectories {
     pub paths: Vec<PathBuf>,
     /// Whether to continue without the keys of damaged tables and of lanes without a manifest.
     pub skip_damaged: bool,
-    /// Whether the copy of a shard's former holder may be used.
+    /// Whether the copy of a former holder, or an older copy in place of a damaged one, may be used.
     pub allow_outdated: bool,
 }
 

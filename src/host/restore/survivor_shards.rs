@@ -90,6 +90,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Takes the newest copy. If its tables are damaged, the newest complete and intact one replaces it.
+    /// That one counts as outdated if it lacks a committed entry of the damaged one.
     pub(super) async fn take<E: Env>(
         &self,
         env: &E,
@@ -105,14 +106,21 @@ impl<'a> Candidates<'a> {
             }
             Ok::<_, RestoreError>((copy.summary, verified))
         };
-        let mut taken = verify(&self.copies[self.ranked[0]]).await?;
+        let newest = &self.copies[self.ranked[0]];
+        let committed = newest.committed(self.group);
+        let mut taken = verify(newest).await?;
         for copy in self.ranked[1..].iter().map(|at| &self.copies[*at]) {
-            if taken.1.is_lossy && self.is_complete(&copy.summary) {
-                let other = verify(copy).await?;
-                if !other.1.is_lossy {
-                    taken = other;
-                }
+            if !taken.1.is_lossy || !self.is_complete(&copy.summary) {
+                continue;
             }
+            let other = verify(copy).await?;
+            if other.1.is_lossy {
+                continue;
+            }
+            if copy.summary.end < committed && !self.rules.allows_outdated {
+                return Err(self.older_copy_refusal(&newest.summary, &copy.summary));
+            }
+            taken = other;
         }
         let (summary, VerifiedCopy { mut source, damage, is_lossy }) = taken;
         if is_lossy && !self.rules.allows_damaged {
@@ -125,10 +133,23 @@ impl<'a> Candidates<'a> {
         Ok((summary.node, source))
     }
 
+    fn older_copy_refusal(&self, damaged: &ReplicaCopy, intact: &ReplicaCopy) -> RestoreError {
+        refusal(format!(
+            "{} is damaged on node {}, where it reaches entry {}. The intact copy of node {} ends at entry \
+             {}, and lacks committed entries: `kvserver restore --allow-outdated-shards` accepts it",
+            name_of(self.group, self.rules),
+            damaged.node,
+            damaged.end.1,
+            intact.node,
+            intact.end.1
+        ))
+    }
+
     /// Without placement, a replica lacks its vote only while it joins or recovers.
     fn is_complete(&self, copy: &ReplicaCopy) -> bool {
         let is_placed = self.rules.catalog.is_some_and(|it| it.placement().is_some());
-        copy.role == CopyRole::Voter || (is_placed && self.rules.lack_of(self.group, copy).is_none())
+        let lack = self.rules.lack_of(self.group, copy);
+        copy.role == CopyRole::Voter || (is_placed && matches!(lack, None | Some(Lack::Outdated)))
     }
 
     fn warnings(&self, taken: &ReplicaCopy) -> Vec<String> {

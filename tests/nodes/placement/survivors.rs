@@ -166,3 +166,32 @@ async fn intact_copies_replace_damaged_ones_but_only_of_the_same_cluster() {
         restored.assert_prints(&["8 shards, 8 keys", prefix]);
     }
 }
+
+#[tokio::test]
+async fn an_older_copy_replaces_a_damaged_one_only_with_a_flag() {
+    let mut cluster = Cluster::with_small_files(3, "", &QUICK_FLAGS);
+    cluster.start_all().await;
+    put_all(&cluster, "old").await;
+    cluster.wait_until_converged().await;
+    cluster.terminate(2).await;
+    put_all(&cluster, "new").await;
+    for shard in 0..SHARDS {
+        let line = format!("get --stale {}", key_of(shard, "key"));
+        wait_until("node 1 has it", async || cluster.kvctl_at(1, &line).await.observe(0, "new")).await;
+    }
+    cluster.node(1).maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("it flushes");
+    retire(&mut cluster);
+    for file in lane_files(&cluster.dir().join("old/1"), "table-") {
+        fs::remove_file(file).expect("it exists");
+    }
+
+    cluster.found(1);
+    for flags in ["", "--skip-damaged"] {
+        let refused = restore(&cluster, "1 2", flags).await;
+        refused.assert_error(1, &["The intact copy of node 2 ends at entry", "--allow-outdated-shards"]);
+    }
+    let restored = restore(&cluster, "1 2", "--allow-outdated-shards").await;
+    restored.assert_prints(&["shard 0 is taken from node 2. The newer copy of node 1"]);
+    cluster.start_all().await;
+    assert_values(&cluster, |_| "old").await;
+}

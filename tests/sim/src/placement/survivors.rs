@@ -199,5 +199,5 @@ fn copy_of(node: NodeId, replica: &ReplicaStatus, adopted: &Catalog) -> Option<R
     };
     let mark = Some(adopted.held_since(replica.shard, node)?);
     let end = (replica.commit_term?, replica.commit_index);
-    Some(ReplicaCopy { node, mark, role, is_lane_damaged: false, end })
+    Some(ReplicaCopy { node, directory: None, mark, role, is_lane_damaged: false, end })
 }

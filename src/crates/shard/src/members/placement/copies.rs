@@ -9,6 +9,8 @@
 //! | a shard | that of a wanted or leaving holder, if its mark is the holder's `since`, and it has a vote |
 //! | a shared group | that of a voter, or of a non-voter that has received data |
 //!
+//! With placement, no copy counts if its node is dead or removed, or has continued in another directory.
+//!
 //! Invariant: each shard is either chosen or reported as lacking.
 
 use std::cmp::Reverse;
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use distribkv_base::ids::{Index, NodeId, ShardId, Term};
 use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_log::PeerDirectory;
 
 use crate::members::catalog::Catalog;
 
@@ -23,6 +26,8 @@ use crate::members::catalog::Catalog;
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaCopy {
     pub node: NodeId,
+    /// The directory that has the copy, if it is known.
+    pub directory: Option<PeerDirectory>,
     /// The revision of the group's mark, or 0. `None`: the manifest is lost.
     pub mark: Option<u64>,
     pub role: CopyRole,
@@ -71,6 +76,16 @@ pub struct CopyChoice {
     pub lacking: BTreeMap<Lack, Vec<ShardId>>,
 }
 
+impl ReplicaCopy {
+    /// Whether the cluster has continued without its directory. The rows do not show that: a dead holder
+    /// stays listed while its replacement is blocked, and a recovered one keeps its `since`.
+    fn is_former_in(&self, catalog: &Catalog) -> bool {
+        let Some(member) = catalog.member(self.node) else { return true };
+        catalog.placement().is_some_and(|placement| placement.is_dead(self.node))
+            || self.directory.is_some_and(|directory| member.other_directory(directory).is_some())
+    }
+}
+
 impl CopyRules<'_> {
     /// Ranks the copies of all shards, and of the other given groups. Equal copies keep their order.
     #[must_use]
@@ -103,9 +118,13 @@ impl CopyRules<'_> {
     pub fn lack_of(&self, group: ShardId, copy: &ReplicaCopy) -> Option<Lack> {
         let placed = self.catalog.filter(|catalog| catalog.placement().is_some());
         let (is_voter, has_data) = (copy.role == CopyRole::Voter, copy.end.1 > Index(0));
+        let is_former = placed.is_some_and(|catalog| copy.is_former_in(catalog));
         if group.0 >= self.shards {
             let counts = placed.is_none() || is_voter || (copy.role == CopyRole::NonVoter && has_data);
-            return (!counts).then_some(Lack::Damaged);
+            if !counts {
+                return Some(Lack::Damaged);
+            }
+            return (is_former && has_data).then_some(Lack::Outdated);
         }
         // A founder that never held the shard has an empty log, and no record that denies its vote.
         let unlisted = |otherwise| if is_voter && has_data { Lack::Outdated } else { otherwise };
@@ -115,9 +134,7 @@ impl CopyRules<'_> {
         };
         let row = catalog.row(group);
         let Some(holder) = row.holder(copy.node) else { return Some(unlisted(Lack::NotHeld)) };
-        // A dead holder stays listed while its replacement is blocked.
-        let is_dead = catalog.placement().is_some_and(|placement| placement.is_dead(copy.node));
-        if is_dead || copy.mark.is_some_and(|mark| mark != holder.since) {
+        if is_former || copy.mark.is_some_and(|mark| mark != holder.since) {
             Some(unlisted(Lack::Incomplete))
         } else if is_voter {
             None

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribkv_base::ids::{ClusterId, DirectoryId, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, DirectoryId, NodeId, ShardId, Term};
 use distribkv_base::planted::Planted;
 use distribkv_log::{PeerDirectory, RecoveredAt};
 use proptest::prelude::*;
@@ -498,4 +498,40 @@ fn the_plan_names_the_members_whose_zone_lacks_room_for_their_replicas() {
     announced.entry(NodeId(4)).and_modify(|it| Arc::make_mut(it).room_bytes = 20);
     assert_eq!(cluster.catalog.plan(&announced).expect("it is placed").irreplaceable, [NodeId(3), NodeId(1)]);
     assert_eq!(Cluster::placed("abc", 8).plan().irreplaceable, []);
+}
+
+#[test]
+fn a_copy_is_outdated_once_the_cluster_has_continued_without_its_directory() {
+    let directory = |id, at| PeerDirectory { directory: DirectoryId(id), recovered_at: RecoveredAt(at) };
+    let lack = |catalog: &Catalog, group, node, directory| {
+        let (catalog, planted, role) = (Some(catalog), Planted::NONE, CopyRole::Voter);
+        let rules = CopyRules { catalog, shards: 8, allows_outdated: false, allows_damaged: false, planted };
+        let (node, directory, end) =
+            (NodeId(node), Some(directory), (Term(1), distribkv_base::ids::Index(9)));
+        rules.lack_of(
+            group,
+            &ReplicaCopy { node, directory, mark: Some(0), role, is_lane_damaged: false, end },
+        )
+    };
+    let (mut cluster, shared) = (Cluster::placed("abcab", 8), ShardId(8));
+    let start = Start {
+        name: None,
+        address: String::new(),
+        client_urls: None,
+        directory: directory(33, 5),
+        port_offset: 0,
+    };
+    cluster.catalog = cluster.catalog.started(NodeId(3), &start).expect("it has recovered");
+    for group in [ShardId(0), shared] {
+        assert_eq!(lack(&cluster.catalog, group, 3, directory(3, 0)), Some(Lack::Outdated));
+        assert_eq!(lack(&cluster.catalog, group, 3, directory(33, 5)), None);
+        assert_eq!(lack(&cluster.catalog, group, 3, directory(34, 6)), None, "a later recovery");
+    }
+    assert_eq!(lack(&cluster.catalog, shared, 1, directory(1, 0)), None);
+    cluster.down.insert(NodeId(1));
+    cluster.wait(900);
+    assert_eq!(lack(&cluster.catalog, shared, 1, directory(1, 0)), Some(Lack::Outdated), "dead");
+    cluster.remove(1).expect("it holds nothing");
+    cluster.settle();
+    assert_eq!(lack(&cluster.catalog, shared, 1, directory(1, 0)), Some(Lack::Outdated), "removed");
 }
