@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use distribkv::wire::v1;
+use distribkv_base::ids::ShardId;
+use distribkv_base::slot::slots_of;
 use tokio::task::JoinHandle;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -132,6 +134,13 @@ async fn a_shard_without_a_quorum_stops_only_its_own_keys() {
         let count = async || count_fixed(&mut kv, Stale, WAIT_MAX).await.is_ok_and(|count| count == 4);
         wait_until("the last holders serve a stale scan", count).await;
     }
+    let slots = stopped.iter().map(|shard| slots_of(ShardId(*shard), SHARDS));
+    let slots: Vec<_> = slots.map(|it| format!("{}-{}", it.start().0, it.end().0)).collect();
+    let text = format!("the keys of slots {} are unavailable", slots.join(","));
+    cluster.kvctl_flags = "--timeout 2s".into();
+    let status = async || cluster.kvctl_at(2, "status").await.observe(1, &text);
+    let status = wait_until("the status names the slots", status).await;
+    assert!(status.output.contains("recovery/lost-majority.md"), "{}", status.output);
     cluster.start_ready(&[1, 3]).await;
     for id in cluster.running() {
         write_and_read(&cluster, id, &stopped).await;
