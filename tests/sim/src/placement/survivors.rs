@@ -1,7 +1,7 @@
 //! Lets the product choose among the replicas of some nodes, as a restore from their directories would. Each
 //! node is lost, survives as it is, or has stopped earlier. The history of the run then shows whether:
 //! - each shard is chosen or named as lacking;
-//! - no chosen replica was unlisted or declared dead by a catalog that these nodes know;
+//! - no chosen replica was unlisted, removed or declared dead by a catalog that these nodes know;
 //! - a chosen replica has the entries from before its arrival;
 //! - no voter that is still listed has committed more.
 //!
@@ -159,7 +159,9 @@ impl Survivors {
             allows_damaged: false,
             planted,
         };
-        let is_dead = |node| catalog.placement().is_some_and(|placement| placement.is_dead(node));
+        // The first rows may list a member that was removed just before.
+        let is_gone =
+            |node| catalog.member(node).is_none() || catalog.placement().is_some_and(|it| it.is_dead(node));
         let choice = rules.choose(&copies);
         for shard in self.shards() {
             let holders: Vec<_> = survivors.iter().filter(|it| it.copies.contains_key(&shard)).collect();
@@ -171,7 +173,7 @@ impl Survivors {
             let taken = chosen.map(|it| it.copies[&shard]);
             if let Some((stopped, tenure)) = chosen.zip(taken.as_ref().and_then(tenure_of)) {
                 if tenure.ended.is_some_and(|ended| ended <= catalog.revision)
-                    || is_dead(stopped.copies[&shard].node)
+                    || is_gone(stopped.copies[&shard].node)
                 {
                     return Err(format!("takes an outdated copy of shard {shard}: {taken:?}"));
                 }
@@ -181,7 +183,7 @@ impl Survivors {
             }
             for copy in holders.iter().map(|it| &it.copies[&shard]).filter(|it| it.role == CopyRole::Voter) {
                 let is_listed = tenure_of(copy).is_some_and(|it| it.ended.is_none());
-                if is_listed && !is_dead(copy.node) && taken.is_none_or(|taken| taken.end.1 < copy.end.1) {
+                if is_listed && !is_gone(copy.node) && taken.is_none_or(|taken| taken.end.1 < copy.end.1) {
                     return Err(format!("takes {taken:?} for shard {shard}, in place of {copy:?}"));
                 }
             }
