@@ -20,7 +20,7 @@ const REGRESSIONS: [(Mark, &str, u64); 6] = [
     (NewOperatorMissed, "--tenants --full-disks --access", 10_001),
     (LoadingMirrorKeptLostPuts, "--mirrors", 78),
     (NodeRecovered, "--placement", 7_200_018),
-    (StampOutlivedReplica, "--placement", 8_500_559),
+    (MemberRemoved, "--placement", 9_500_034),
 ];
 
 /// What each half of the fixed range must reach.
