@@ -16,6 +16,8 @@ use crate::members::catalog::Catalog;
 
 /// The balancing moves that one step considers: several for each member.
 const BALANCING_MAX: usize = 64;
+/// The fewest holders that survive the loss of one.
+const HOLDERS_MIN: usize = 3;
 
 /// What the controller knows beside the catalog. It may be outdated.
 #[derive(Clone, Debug, Default)]
@@ -37,13 +39,14 @@ impl Catalog {
         new.record_sites(self, &observed.announced);
         new.record_overdue(self, &observed.overdue, &observed.announced, planted);
         let Overdue { unfit, stalled, .. } = &observed.overdue;
+        let has_failed = |node: NodeId| unfit.contains(&node) || stalled.contains(&node);
         new.awaits_members &= !observed.are_members_steady;
         for (shard, row) in (0..).map(ShardId).zip(&mut new.rows).filter(|(_, row)| row.is_moving()) {
             let settled = observed.settled.get(&shard).filter(|_| shard.0 < self.founding.shards);
             if settled.is_some_and(|settled| row.has_settled(*settled, planted)) {
                 row.end_move(revision);
-            } else if row.arriving().any(|node| unfit.contains(&node) || stalled.contains(&node)) {
-                row.cancel_move(self);
+            } else if row.arriving().any(has_failed) {
+                row.cancel_move(self, has_failed);
             }
         }
         // A destination has to adopt these changes before a move can follow them.
@@ -138,16 +141,23 @@ impl Row {
     }
 
     /// Lets the arriving holders leave, and wants those again that have last made way for them.
-    fn cancel_move(&mut self, catalog: &Catalog) {
+    ///
+    /// After a rescue, a row can have more arrivals than leaving holders. Some arrivals then stay, because
+    /// the group would settle on two voters, while all nodes are ready for a wipe. At least one leaves.
+    fn cancel_move(&mut self, catalog: &Catalog, has_failed: impl Fn(NodeId) -> bool) {
         self.revision = catalog.revision + 1;
-        for _ in 0..self.arriving().count() {
+        let mut kept: Vec<_> = self.arriving().collect();
+        for _ in 0..kept.len() {
             let may_vote = |it: &Holder| catalog.member(it.node).is_some_and(|it| it.state.may_vote());
             let with_copy = self.leaving.iter().rposition(|it| may_vote(it) && it.arrives_in.is_none());
             if let Some(at) = with_copy.or_else(|| self.leaving.iter().rposition(may_vote)) {
                 self.wanted.push(Holder { arrives_in: None, ..self.leaving.remove(at) });
             }
         }
-        self.dismiss(|holder| holder.arrives_in.is_some());
+        let lacking = HOLDERS_MIN.saturating_sub(self.wanted.len() - kept.len());
+        kept.sort_by_key(|node| has_failed(*node));
+        kept.truncate(lacking.min(kept.len() - 1));
+        self.dismiss(|holder| holder.arrives_in.is_some() && !kept.contains(&holder.node));
     }
 
     /// Makes wanted holders leave.

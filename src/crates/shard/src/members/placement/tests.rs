@@ -263,6 +263,32 @@ fn a_stalled_move_is_cancelled_and_waits_for_a_fit_destination() {
 }
 
 #[test]
+fn a_cancelled_rescue_keeps_three_holders() {
+    for failed in [&[4][..], &[1], &[1, 4]] {
+        let mut cluster = Cluster::placed("    ", 1);
+        let mut placement = cluster.catalog.placement().expect("it is placed").clone();
+        let holder = |node| Holder { node: NodeId(node), since: 0, arrives_in: None };
+        placement.rows[0].wanted = [1, 2, 3].map(holder).into();
+        // The second move takes back the source of the first.
+        for (from, to) in [(1, 4), (3, 1)] {
+            let (from, to) = (vec![NodeId(from)], vec![NodeId(to)]);
+            placement.begin(
+                &Move { shard: Some(ShardId(0)), from, to, purpose: Purpose::Drain },
+                &cluster.catalog,
+            );
+        }
+        cluster.catalog = cluster.catalog.edited(|next| next.set_placement(placement));
+        let unfit: BTreeSet<_> = failed.iter().copied().map(NodeId).collect();
+        while cluster.rows()[0].arriving().any(|node| unfit.contains(&node)) {
+            let overdue = Overdue { unfit: unfit.clone(), ..Overdue::default() };
+            let observed = Observed { overdue, settled: BTreeMap::new(), ..cluster.observed() };
+            cluster.catalog = cluster.catalog.moved(&observed, Planted::NONE).expect("it is cancelled");
+            assert_eq!(cluster.rows()[0].wanted.len(), 3, "{failed:?}: {:?}", cluster.rows()[0]);
+        }
+    }
+}
+
+#[test]
 fn a_replacement_gets_the_holdings() {
     let mut cluster = Cluster::placed("abcabc", 8);
     let held = |cluster: &Cluster, node| -> Vec<bool> {
