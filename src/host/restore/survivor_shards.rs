@@ -90,7 +90,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Takes the newest copy. If its tables are damaged, the newest complete and intact one replaces it.
-    /// That one counts as outdated if it lacks a committed entry of the damaged one.
+    /// The taken copy counts as outdated if any other one, allowed or not, has a later committed entry.
     pub(super) async fn take<E: Env>(
         &self,
         env: &E,
@@ -106,25 +106,24 @@ impl<'a> Candidates<'a> {
             }
             Ok::<_, RestoreError>((copy.summary, verified))
         };
-        let newest = &self.copies[self.ranked[0]];
-        let committed = newest.committed(self.group);
-        let mut taken = verify(newest).await?;
+        let mut taken = verify(&self.copies[self.ranked[0]]).await?;
         for copy in self.ranked[1..].iter().map(|at| &self.copies[*at]) {
             if !taken.1.is_lossy || !self.is_complete(&copy.summary) {
                 continue;
             }
             let other = verify(copy).await?;
-            if other.1.is_lossy {
-                continue;
+            if !other.1.is_lossy {
+                taken = other;
             }
-            if copy.summary.end < committed && !self.rules.allows_outdated {
-                return Err(self.older_copy_refusal(&newest.summary, &copy.summary));
-            }
-            taken = other;
         }
         let (summary, VerifiedCopy { mut source, damage, is_lossy }) = taken;
         if is_lossy && !self.rules.allows_damaged {
             return Err(RestoreError::Damaged(damage.unwrap_or_default()));
+        }
+        let is_ahead =
+            |it: &&FoundCopy| it.summary.node != summary.node && it.committed(self.group) > summary.end;
+        if let Some(newer) = self.copies.iter().find(is_ahead).filter(|_| !self.rules.allows_outdated) {
+            return Err(self.older_copy_refusal(&newer.summary, &summary));
         }
         if source.lane.is_some() && !self.is_complete(&summary) {
             source.losses.push(Loss::UnknownEnd);
@@ -133,15 +132,19 @@ impl<'a> Candidates<'a> {
         Ok((summary.node, source))
     }
 
-    fn older_copy_refusal(&self, damaged: &ReplicaCopy, intact: &ReplicaCopy) -> RestoreError {
+    fn older_copy_refusal(&self, newer: &ReplicaCopy, older: &ReplicaCopy) -> RestoreError {
+        let (state, choice) = match self.rules.lack_of(self.group, newer) {
+            Some(Lack::Outdated) => ("has a former or dead holder's copy", "takes the newer one"),
+            _ => ("is damaged or incomplete", "accepts it"),
+        };
         refusal(format!(
-            "{} is damaged on node {}, where it reaches entry {}. The intact copy of node {} ends at entry \
-             {}, and lacks committed entries: `kvserver restore --allow-outdated-shards` accepts it",
+            "{} {state} on node {}, where it reaches entry {}. The copy of node {} ends at entry {}, and \
+             lacks committed entries: `kvserver restore --allow-outdated-shards` {choice}",
             name_of(self.group, self.rules),
-            damaged.node,
-            damaged.end.1,
-            intact.node,
-            intact.end.1
+            newer.node,
+            newer.end.1,
+            older.node,
+            older.end.1
         ))
     }
 

@@ -36,6 +36,24 @@ fn retire(cluster: &mut Cluster) {
     }
 }
 
+/// Stops a node, and copies its directory to `old/NAME`.
+async fn stop_and_copy(cluster: &mut Cluster, id: u32, name: &str) {
+    cluster.terminate(id).await;
+    fs::create_dir_all(cluster.dir().join("old")).expect("it is writable");
+    let copied =
+        cluster.tool("cp").arg("-r").arg(&cluster.node(id).data_dir).arg(format!("old/{name}")).status();
+    assert!(copied.expect("cp runs").success());
+}
+
+/// Waits until node 1 has applied the values, and has them in its tables.
+async fn flush_first_node(cluster: &Cluster, value: &str) {
+    for shard in 0..SHARDS {
+        let line = format!("get --stale {}", key_of(shard, "key"));
+        wait_until("node 1 has it", async || cluster.kvctl_at(1, &line).await.observe(0, value)).await;
+    }
+    cluster.node(1).maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("it flushes");
+}
+
 fn restore_command(cluster: &Cluster, id: u32, sources: &str, flags: &str) -> Command {
     let mut command = cluster.restore_command(id, flags);
     command.args(sources.split(' ').map(|name| format!("--from-data-dir=old/{name}")));
@@ -103,10 +121,7 @@ async fn the_copy_of_a_former_holder_needs_a_flag() {
     cluster.start_all().await;
     put_all(&cluster, "old").await;
     cluster.wait_until_converged().await;
-    cluster.terminate(1).await;
-    fs::create_dir(cluster.dir().join("old")).expect("it is writable");
-    let copied = cluster.tool("cp").arg("-r").arg(&cluster.node(1).data_dir).arg("old/early").status();
-    assert!(copied.expect("cp runs").success());
+    stop_and_copy(&mut cluster, 1, "early").await;
     cluster.start_ready(&[1]).await;
     cluster.place("3").await;
     // Without the node of the third zone, each write needs both other holders.
@@ -174,12 +189,11 @@ async fn an_older_copy_replaces_a_damaged_one_only_with_a_flag() {
     put_all(&cluster, "old").await;
     cluster.wait_until_converged().await;
     cluster.terminate(2).await;
-    put_all(&cluster, "new").await;
-    for shard in 0..SHARDS {
-        let line = format!("get --stale {}", key_of(shard, "key"));
-        wait_until("node 1 has it", async || cluster.kvctl_at(1, &line).await.observe(0, "new")).await;
+    // A whole log would replace the tables. The second round makes the release of its start durable.
+    for value in ["newer", "newest"] {
+        put_all(&cluster, value).await;
+        flush_first_node(&cluster, value).await;
     }
-    cluster.node(1).maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("it flushes");
     retire(&mut cluster);
     for file in lane_files(&cluster.dir().join("old/1"), "table-") {
         fs::remove_file(file).expect("it exists");
@@ -188,10 +202,35 @@ async fn an_older_copy_replaces_a_damaged_one_only_with_a_flag() {
     cluster.found(1);
     for flags in ["", "--skip-damaged"] {
         let refused = restore(&cluster, "1 2", flags).await;
-        refused.assert_error(1, &["The intact copy of node 2 ends at entry", "--allow-outdated-shards"]);
+        refused.assert_error(1, &["The copy of node 2 ends at entry", "--allow-outdated-shards"]);
     }
     let restored = restore(&cluster, "1 2", "--allow-outdated-shards").await;
     restored.assert_prints(&["shard 0 is taken from node 2. The newer copy of node 1"]);
     cluster.start_all().await;
     assert_values(&cluster, |_| "old").await;
+}
+
+#[tokio::test]
+async fn a_lagging_holder_does_not_hide_the_newer_copy_of_a_former_one() {
+    let mut cluster = Cluster::placed(4).await;
+    put_all(&cluster, "old").await;
+    stop_and_copy(&mut cluster, 2, "lagging").await;
+    put_all(&cluster, "new").await;
+    flush_first_node(&cluster, "new").await;
+    cluster.start_ready(&[2]).await;
+    stop_and_copy(&mut cluster, 1, "former").await;
+    cluster.wipe(1);
+    cluster.start_with(1, "--recover");
+    cluster.wait_until_ready(1).await;
+    cluster.settle().await;
+    // Node 4 has the newest catalog, and the shards that node 1 does not hold.
+    cluster.terminate(4).await;
+    retire(&mut cluster);
+
+    cluster.found(1);
+    let refused = restore(&cluster, "former lagging 4", "").await;
+    refused.assert_error(1, &["former or dead holder's copy on node 1", "--allow-outdated-shards"]);
+    restore(&cluster, "former lagging 4", "--allow-outdated-shards").await.assert_prints(&[]);
+    cluster.start_all().await;
+    assert_values(&cluster, |_| "new").await;
 }
