@@ -79,7 +79,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
 
     cluster.kvctl("placement set --dead-after 72h").await.assert_prints(&["after 259200 s of silence"]);
     cluster.kill(3);
-    wait_for(&cluster, "placement", 0, "already down: 3.").await;
+    wait_for(&cluster, "placement", 0, "count as such losses: 3.").await;
     for id in [4, 5, 2] {
         cluster.kill(id);
     }

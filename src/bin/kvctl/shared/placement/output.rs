@@ -93,7 +93,7 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
             list_of(&ids_of(placement, |member| member.down))
         );
     } else if !down.is_empty() {
-        text = format!("{text} That includes the members that are already down: {}.", list_of(&down));
+        text = format!("{text} The members that are down count as such losses: {}.", list_of(&down));
     }
     let before = before.unwrap_or_default();
     let members = if before.members > after.members { before.members } else { 0 };
