@@ -70,7 +70,8 @@ func againstPeers(target string, inFlight int) func(*trial, string) (sample, err
 		}
 		if t.server.name == etcdName {
 			start := time.Now()
-			s, err := t.runNative(flags+"etcd"+spread, verb, spans)
+			// Under this load etcd at times refuses calls. The rate omits them, and the note has their number.
+			s, err := t.runNative(flags+"etcd --errors-max-percent 20"+spread, verb, spans)
 			// A call can take a second, and loadgen's rate omits those that end after its window.
 			s.Rate, s.Note = max(s.Rate, float64(s.Calls)/time.Since(start).Seconds()), "within the window "+s.Note
 			return s, err
