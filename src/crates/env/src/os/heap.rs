@@ -1,16 +1,10 @@
 //! Heap memory of `kvserver`: freed memory stays with the process, and some may be prefaulted at the start.
 //!
 //! The kernel clears a page at its first access, with huge pages 2 MiB at once, and in a virtual machine
-//! the host may have to allocate it first. Meanwhile the executor stands still with all its shards. This
-//! was measured with three nodes on two cores at 68,000 puts per second, in the periods in which an
-//! executor did not check its disk for more than 4 ms: clearing pages took 59 % of that time, and 82 % with
-//! freed memory kept (`perf record`, between `sched_switch` events). By default, mimalloc returns memory
-//! that has been unused for a second. A shard frees its changes with each table, and would then fault the
-//! same memory in again.
-//!
-//! At that rate, [`keep`] and 512 MiB of [`make_ready`] reduced the p99.9 of puts from 19 to 12 ms (medians
-//! of twelve alternating runs of 10 s in fresh clusters). The highest rate rose by 13 %, with half the p99.
-//! TigerBeetle and Seastar allocate all their memory at the start.
+//! the host may have to allocate it first. Meanwhile the executor stands still with all its shards. Under
+//! load, that is the main cause of its pauses. By default, mimalloc returns memory that has been unused for
+//! a second. A shard frees its changes with each table, and would then fault the same memory in again.
+//! [`keep`] and [`make_ready`] therefore shorten the slowest puts.
 //!
 //! Only a program that has mimalloc as its allocator calls the public functions of this module.
 
