@@ -227,7 +227,8 @@ pub struct RestoreArgs {
     #[arg(conflicts_with_all = ["to_time", "to_revision", "from_keyspace", "timeline"])]
     #[arg(conflicts_with_all = ["without_keyspace", "without_native_keys"])]
     pub from_data_dir: Vec<PathBuf>,
-    /// With --from-data-dir: also accept the copy of a former holder, or an older copy for a damaged one.
+    /// With --from-data-dir: also accept the copy of a former holder, or an older copy for a damaged or
+    /// incomplete one.
     ///
     /// It lacks all later writes. The command names the shards that it takes so.
     #[arg(long, conflicts_with = "from")]

@@ -225,11 +225,18 @@ fn replay_end(table: Option<&TableRef>, log: &ShardLog) -> (Term, Index) {
 }
 
 impl FoundCopy {
-    /// The last entry that its node has recorded as committed.
-    pub(super) fn committed(&self, shard: ShardId) -> (Term, Index) {
+    /// Whether its node has recorded a later entry as committed. Damage may have taken that entry's term.
+    pub(super) fn has_committed_after(&self, shard: ShardId, end: (Term, Index)) -> bool {
         let table = self.lane.as_ref().ok().and_then(|lane| lane.manifest.tables.get(&shard));
         let logged = self.log.term_at(self.log.commit).map(|term| (term, self.log.commit));
-        logged.max(table.map(|table| (table.term, table.index))).unwrap_or_default()
+        let replayed = Some(self.summary.end).filter(|(_, index)| *index <= self.log.commit);
+        let known = logged.max(replayed).max(table.map(|table| (table.term, table.index)));
+        self.log.commit > end.1 || known > Some(end)
+    }
+
+    /// The last entry that it has, or that it had committed before a damage.
+    pub(super) fn last_index(&self) -> Index {
+        self.summary.end.1.max(self.log.commit)
     }
 
     /// Reads all blocks of the tables.
@@ -291,5 +298,38 @@ impl ShardSource {
             });
         }
         damage.map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::ids::NodeId;
+
+    use super::*;
+
+    /// A copy whose damaged log has no term for its commit index.
+    fn damaged_copy(end: (u64, u64), commit: u64) -> FoundCopy {
+        let mut log = ShardLog::default();
+        log.commit = Index(commit);
+        let summary = ReplicaCopy {
+            node: NodeId(1),
+            directory: None,
+            mark: None,
+            role: CopyRole::Voter,
+            is_lane_damaged: true,
+            end: (Term(end.0), Index(end.1)),
+        };
+        FoundCopy { summary, lane: Err(String::new()), log }
+    }
+
+    #[test]
+    fn a_damaged_log_proves_committed_entries_by_its_index_or_its_last_term() {
+        let is_after =
+            |copy: FoundCopy, term, index| copy.has_committed_after(ShardId(0), (Term(term), Index(index)));
+        assert!(is_after(damaged_copy((1, 40), 100), 1, 50));
+        assert!(!is_after(damaged_copy((1, 40), 100), 1, 100));
+        // A deposed leader has a longer log of an older term.
+        assert!(is_after(damaged_copy((2, 95), 100), 1, 120));
+        assert!(!is_after(damaged_copy((2, 95), 90), 1, 120));
     }
 }

@@ -120,10 +120,10 @@ impl<'a> Candidates<'a> {
         if is_lossy && !self.rules.allows_damaged {
             return Err(RestoreError::Damaged(damage.unwrap_or_default()));
         }
-        let is_ahead =
-            |it: &&FoundCopy| it.summary.node != summary.node && it.committed(self.group) > summary.end;
-        if let Some(newer) = self.copies.iter().find(is_ahead).filter(|_| !self.rules.allows_outdated) {
-            return Err(self.older_copy_refusal(&newer.summary, &summary));
+        if !self.rules.allows_outdated
+            && let Some(newer) = self.furthest_ahead_of(&summary)
+        {
+            return Err(self.older_copy_refusal(newer, &summary));
         }
         if source.lane.is_some() && !self.is_complete(&summary) {
             source.losses.push(Loss::UnknownEnd);
@@ -132,17 +132,26 @@ impl<'a> Candidates<'a> {
         Ok((summary.node, source))
     }
 
-    fn older_copy_refusal(&self, newer: &ReplicaCopy, older: &ReplicaCopy) -> RestoreError {
-        let (state, choice) = match self.rules.lack_of(self.group, newer) {
-            Some(Lack::Outdated) => ("has a former or dead holder's copy", "takes the newer one"),
-            _ => ("is damaged or incomplete", "accepts it"),
+    /// A node can have two directories: its old disk, and the one that it has recovered.
+    fn furthest_ahead_of(&self, taken: &ReplicaCopy) -> Option<&FoundCopy> {
+        let is_other = |it: &ReplicaCopy| (it.node, it.directory) != (taken.node, taken.directory);
+        let others = self.copies.iter().filter(|it| is_other(&it.summary));
+        others.filter(|it| it.has_committed_after(self.group, taken.end)).max_by_key(|it| it.last_index())
+    }
+
+    fn older_copy_refusal(&self, newer: &FoundCopy, older: &ReplicaCopy) -> RestoreError {
+        let (state, choice) = match self.rules.lack_of(self.group, &newer.summary) {
+            Some(Lack::Outdated) if newer.summary.end > older.end => {
+                ("has a former or dead holder's copy", "takes the newer one")
+            }
+            _ => ("is damaged or incomplete", "takes the older one"),
         };
         refusal(format!(
             "{} {state} on node {}, where it reaches entry {}. The copy of node {} ends at entry {}, and \
              lacks committed entries: `kvserver restore --allow-outdated-shards` {choice}",
             name_of(self.group, self.rules),
-            newer.node,
-            newer.end.1,
+            newer.summary.node,
+            newer.last_index(),
             older.node,
             older.end.1
         ))
@@ -157,21 +166,22 @@ impl<'a> Candidates<'a> {
 
     fn warnings(&self, taken: &ReplicaCopy) -> Vec<String> {
         let start = format!("{} is taken from node {}", name_of(self.group, self.rules), taken.node);
-        let (mut all, mut warnings) = (self.copies.iter().map(|it| it.summary), Vec::new());
+        let mut warnings = Vec::new();
         if self.rules.lack_of(self.group, taken) == Some(Lack::Outdated) {
             warnings.push(format!(
                 "{start}, a former or dead holder: it lacks any writes since its failure or move"
             ));
         }
-        if let Some(newer) = all.clone().filter(|it| it.end > taken.end).max_by_key(|it| it.end) {
-            let reason = match self.rules.lack_of(self.group, &newer) {
+        let longer = self.copies.iter().filter(|it| it.summary.end > taken.end);
+        if let Some(newer) = longer.max_by_key(|it| it.summary.end).or(self.furthest_ahead_of(taken)) {
+            let reason = match self.rules.lack_of(self.group, &newer.summary) {
                 Some(Lack::Outdated) if !self.rules.allows_outdated => "needs --allow-outdated-shards",
                 _ => "is damaged or incomplete",
             };
-            let (node, index) = (newer.node, newer.end.1);
+            let (node, index) = (newer.summary.node, newer.last_index());
             warnings.push(format!("{start}. The newer copy of node {node}, up to entry {index}, {reason}"));
         }
-        if self.is_complete(taken) && !all.any(|it| it.role == CopyRole::Voter) {
+        if self.is_complete(taken) && !self.copies.iter().any(|it| it.summary.role == CopyRole::Voter) {
             warnings.push(format!("{start}, which had no vote in it, and may not have caught up"));
         }
         warnings

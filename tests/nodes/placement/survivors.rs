@@ -54,6 +54,19 @@ async fn flush_first_node(cluster: &Cluster, value: &str) {
     cluster.node(1).maintenance().snapshot(v1::SnapshotRequest::default()).await.expect("it flushes");
 }
 
+/// Writes newer values, which node 1 then loses with its tables.
+async fn retire_without_first_tables(cluster: &mut Cluster) {
+    // A whole log would replace the tables. The second round makes the release of its start durable.
+    for value in ["newer", "newest"] {
+        put_all(cluster, value).await;
+        flush_first_node(cluster, value).await;
+    }
+    retire(cluster);
+    for file in lane_files(&cluster.dir().join("old/1"), "table-") {
+        fs::remove_file(file).expect("it exists");
+    }
+}
+
 fn restore_command(cluster: &Cluster, id: u32, sources: &str, flags: &str) -> Command {
     let mut command = cluster.restore_command(id, flags);
     command.args(sources.split(' ').map(|name| format!("--from-data-dir=old/{name}")));
@@ -189,15 +202,7 @@ async fn an_older_copy_replaces_a_damaged_one_only_with_a_flag() {
     put_all(&cluster, "old").await;
     cluster.wait_until_converged().await;
     cluster.terminate(2).await;
-    // A whole log would replace the tables. The second round makes the release of its start durable.
-    for value in ["newer", "newest"] {
-        put_all(&cluster, value).await;
-        flush_first_node(&cluster, value).await;
-    }
-    retire(&mut cluster);
-    for file in lane_files(&cluster.dir().join("old/1"), "table-") {
-        fs::remove_file(file).expect("it exists");
-    }
+    retire_without_first_tables(&mut cluster).await;
 
     cluster.found(1);
     for flags in ["", "--skip-damaged"] {
@@ -208,6 +213,25 @@ async fn an_older_copy_replaces_a_damaged_one_only_with_a_flag() {
     restored.assert_prints(&["shard 0 is taken from node 2. The newer copy of node 1"]);
     cluster.start_all().await;
     assert_values(&cluster, |_| "old").await;
+}
+
+#[tokio::test]
+async fn the_old_disk_of_a_node_replaces_its_damaged_one_only_with_a_flag() {
+    let mut cluster = Cluster::with_small_files(3, "", &QUICK_FLAGS);
+    cluster.start_all().await;
+    put_all(&cluster, "old").await;
+    cluster.wait_until_converged().await;
+    stop_and_copy(&mut cluster, 1, "former").await;
+    cluster.wipe(1);
+    cluster.start_with(1, "--recover");
+    cluster.wait_until_ready(1).await;
+    retire_without_first_tables(&mut cluster).await;
+
+    cluster.found(1);
+    let refused = restore(&cluster, "1 former", "").await;
+    refused.assert_error(1, &["The copy of node 1 ends at entry", "takes the older one"]);
+    let restored = restore(&cluster, "1 former", "--allow-outdated-shards").await;
+    restored.assert_prints(&["8 shards, 8 keys", "shard 0 is taken from node 1. The newer copy of node 1"]);
 }
 
 #[tokio::test]
