@@ -110,8 +110,8 @@ async fn archive_last_writes(cluster: &Cluster, archiver: Process) {
     let stop = async |mut archiver: Process| {
         archiver.signal("TERM");
         let exit = archiver.wait_for_exit().await;
-        exit.assert_prints(&["stopped"]);
-        !exit.output.contains("may lack the native writes")
+        assert!(matches!(exit.code, Some(0 | 3)), "{}", exit.output);
+        exit.code == Some(0) && !exit.output.contains("may lack the native writes")
     };
     if !stop(archiver).await {
         println!("the last backup did not fit into the stop");
