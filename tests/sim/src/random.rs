@@ -202,6 +202,15 @@ impl Choices {
         matches!(&*self.source.borrow(), Source::Random(_))
     }
 
+    /// The number of choices that a script has made so far.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        match &*self.source.borrow() {
+            Source::Random(_) => 0,
+            Source::Script(script) => script.taken.len(),
+        }
+    }
+
     /// The script that follows the one just run; `None` after the last one, or if the choices are random.
     #[must_use]
     pub fn next_script(&self) -> Option<Vec<usize>> {

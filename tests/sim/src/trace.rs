@@ -109,13 +109,7 @@ impl Trace {
 /// Hashes bytes, for event kinds and for events that carry data.
 #[must_use]
 pub fn hash_bytes(bytes: &[u8]) -> u64 {
-    let mut hash = bytes.len() as u64;
-    for chunk in bytes.chunks(8) {
-        let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
-        hash = mix(hash.rotate_left(5) ^ u64::from_le_bytes(word));
-    }
-    hash
+    xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
 /// Formats an event as text.

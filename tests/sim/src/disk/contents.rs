@@ -71,14 +71,17 @@ impl Contents {
         if pos >= end {
             return Vec::new();
         }
-        let first = pos / SECTOR;
-        let mut bytes = Vec::with_capacity(usize_of(end - pos) + 2 * SECTOR_BYTES);
-        for sector in first..end.div_ceil(SECTOR) {
-            bytes.extend_from_slice(&self.sector(sector));
+        let mut bytes = Vec::with_capacity(usize_of(end - pos));
+        let stored_end = usize_of(end).min(self.durable.len());
+        bytes.extend_from_slice(self.durable.get(usize_of(pos)..stored_end).unwrap_or_default());
+        bytes.resize(usize_of(end - pos), 0);
+        for (sector, versions) in self.cached.range(pos / SECTOR..end.div_ceil(SECTOR)) {
+            let Some(newest) = versions.last() else { continue };
+            let start = sector * SECTOR;
+            let (from, to) = (start.max(pos), (start + SECTOR).min(end));
+            bytes[usize_of(from - pos)..usize_of(to - pos)]
+                .copy_from_slice(&newest.bytes[usize_of(from - start)..usize_of(to - start)]);
         }
-        let skipped = usize_of(pos - first * SECTOR);
-        bytes.drain(..skipped);
-        bytes.truncate(usize_of(end - pos));
         bytes
     }
 
@@ -164,12 +167,11 @@ impl Contents {
     /// Writes data and length durably.
     pub(super) fn write_durable(&mut self, pos: u64, data: &[u8]) {
         assert!(pos.is_multiple_of(SECTOR), "a write at {pos} is not sector-aligned");
-        for (number, bytes) in data.chunks_exact(SECTOR_BYTES).enumerate() {
-            let sector = pos / SECTOR + number as u64;
-            self.cached.remove(&sector);
-            self.store_sector(sector, bytes);
-        }
         let end = pos + data.len() as u64;
+        let sectors = pos / SECTOR..end / SECTOR;
+        self.cached.extract_if(sectors.clone(), |_, _| true).for_each(drop);
+        self.bad.extract_if(sectors.clone(), |_| true).for_each(drop);
+        self.set_sectors(sectors.start, &data[..data.len() - data.len() % SECTOR_BYTES]);
         self.len = self.len.max(end);
         self.set_durable_len(end);
     }
@@ -177,15 +179,15 @@ impl Contents {
     /// Writes a durable sector. A bad sector is remapped by the write and becomes readable.
     fn store_sector(&mut self, sector: u64, bytes: &[u8]) {
         self.bad.remove(&sector);
-        self.set_sector(sector, bytes);
+        self.set_sectors(sector, bytes);
     }
 
-    fn set_sector(&mut self, sector: u64, bytes: &[u8]) {
-        let start = usize_of(sector * SECTOR);
-        if self.durable.len() < start + SECTOR_BYTES {
-            self.durable.resize(start + SECTOR_BYTES, 0);
+    fn set_sectors(&mut self, first: u64, bytes: &[u8]) {
+        let start = usize_of(first * SECTOR);
+        if self.durable.len() < start + bytes.len() {
+            self.durable.resize(start + bytes.len(), 0);
         }
-        self.durable[start..start + SECTOR_BYTES].copy_from_slice(bytes);
+        self.durable[start..start + bytes.len()].copy_from_slice(bytes);
     }
 
     /// Extends the durable length. A power cut can no longer leave a shorter file.
@@ -259,7 +261,7 @@ impl Contents {
         bytes[within] ^= 1 << bit;
         match self.cached.get_mut(&sector).and_then(|versions| versions.last_mut()) {
             Some(version) => *version.bytes = bytes,
-            None => self.set_sector(sector, &bytes),
+            None => self.set_sectors(sector, &bytes),
         }
     }
 
@@ -280,7 +282,7 @@ impl Contents {
             let mut whole = self.sector(sector);
             if whole[..part.len()] != *part {
                 whole[..part.len()].copy_from_slice(part);
-                self.set_sector(sector, &whole);
+                self.set_sectors(sector, &whole);
             }
         }
     }

@@ -3,6 +3,7 @@
 
 // The deliberate faults exist only in builds with debug assertions.
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -271,10 +272,16 @@ async fn small(env: SimEnv, run: Rc<RefCell<Run>>) {
     lane.close();
 }
 
+/// The names below `/data`, and the files of the lane.
+type Image = (Option<Vec<String>>, Vec<(String, Vec<u8>)>);
+
 /// Executes the small run with a crash at a point, then again in a process that continues from the recovered
 /// state, and once more after a power failure. Compares the contents at each start. Returns the number of
 /// points of the first run.
-fn crashed_at(point: u64, crash: Crash, choices: &Choices) -> u64 {
+///
+/// Many choices leave the same bytes, such as a kept and a lost block of zeros. `checked` has the images of
+/// this point from which the later processes have run already, without any further choice.
+fn crashed_at(point: u64, crash: Crash, choices: &Choices, checked: &mut BTreeSet<Image>) -> u64 {
     let world = World::new(WorldConfig { order: Order::Fifo, ..WorldConfig::seeded(1) });
     let latencies = Latencies::exactly(100);
     // Killing a process never leaves garbage in a sector.
@@ -288,8 +295,16 @@ fn crashed_at(point: u64, crash: Crash, choices: &Choices) -> u64 {
     world.spawn(group, small(machine.env(CoreId(0)), Rc::clone(&run)));
     world.run_for(Duration::from_millis(60));
     let points = machine.disk().points();
-    for last in [Crash::Power, Crash::Process] {
-        machine.crash(last);
+    machine.crash(Crash::Power);
+    let image = (machine.disk().names(Path::new("/data")), machine.disk().files(Path::new(DIR)));
+    if checked.contains(&image) {
+        return points;
+    }
+    let choices_before = choices.count();
+    for is_last in [false, true] {
+        if is_last {
+            machine.crash(Crash::Process);
+        }
         machine.disk().crash_at(u64::MAX, Crash::Process);
         let group = machine.boot();
         world.spawn(group, small(machine.env(CoreId(0)), Rc::clone(&run)));
@@ -301,6 +316,9 @@ fn crashed_at(point: u64, crash: Crash, choices: &Choices) -> u64 {
             "crash {crash:?} at point {point}: all appends complete without a crash"
         );
     }
+    if choices.count() == choices_before {
+        checked.insert(image);
+    }
     points
 }
 
@@ -309,14 +327,15 @@ fn crashed_at(point: u64, crash: Crash, choices: &Choices) -> u64 {
 /// and after the write.
 #[test]
 fn every_crash_of_a_small_run_is_safe() {
-    let points = crashed_at(u64::MAX, Crash::Process, &Choices::scripted(Vec::new()));
+    let points = crashed_at(u64::MAX, Crash::Process, &Choices::scripted(Vec::new()), &mut BTreeSet::new());
     assert!(points > 100, "a small run has {points} points");
     let mut runs = 0;
     for (crash, point) in
         [Crash::Process, Crash::Power].into_iter().flat_map(|crash| (1..=points).map(move |p| (crash, p)))
     {
+        let mut checked = BTreeSet::new();
         let ended = exhaust(LEFT_MAX, |choices| {
-            crashed_at(point, crash, choices);
+            crashed_at(point, crash, choices, &mut checked);
         });
         let Exhausted::All(tried) = ended else {
             panic!("crash {crash:?} at point {point} leaves more than {LEFT_MAX} states");
