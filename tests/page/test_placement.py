@@ -9,7 +9,7 @@ from pathlib import Path
 from playwright.sync_api import Locator, Page, expect
 
 from fleet import Fleet, Node
-from processes import COMMAND_SECONDS
+from processes import COMMAND_SECONDS, wait_for
 from test_page import MARKUP, edit_status, fact, visit
 
 KEYS = 40
@@ -23,6 +23,11 @@ def put(node: Node, key: str, value: bytes) -> None:
     """Writes a native key, whose value may be too large for a command line."""
     command = [node.store.program.with_name("kvctl"), f"--endpoints={node.address}", "put", key, "-"]
     subprocess.run(command, input=value, check=True, timeout=COMMAND_SECONDS)
+
+
+def wait_for_absence(node: Node) -> None:
+    """The page shows a refused connection at once, but moves begin for two more election timeouts."""
+    wait_for("a member that is down", lambda: node.kvctl("placement"), lambda text: ",down" in text)
 
 
 def test_the_page_follows_the_moves(cluster: Fleet, page: Page, tmp_path: Path) -> None:
@@ -48,6 +53,8 @@ def test_the_page_follows_the_moves(cluster: Fleet, page: Page, tmp_path: Path) 
     second = cluster.nodes[1]
     second.stop()
     expect(column(page, 2)).to_have_text(["Node 1", "Node 4", "Node 2 down", "Node 3"])
+    for node in first, cluster.nodes[2]:
+        wait_for_absence(node)
     first.kvctl("placement", "resume")
     expect(page.locator("#verdict")).to_contain_text("2 blocked moves: member 2 is down.")
     cells = page.locator("#moves tr:first-child td")
