@@ -302,13 +302,13 @@ impl ShardSource {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use distribkv_base::ids::NodeId;
 
     use super::*;
 
     /// A copy whose damaged log has no term for its commit index.
-    fn damaged_copy(end: (u64, u64), commit: u64) -> FoundCopy {
+    pub(in crate::host::restore) fn damaged_copy(end: (u64, u64), commit: u64) -> FoundCopy {
         let mut log = ShardLog::default();
         log.commit = Index(commit);
         let summary = ReplicaCopy {

@@ -144,7 +144,7 @@ impl<'a> Candidates<'a> {
             Some(Lack::Outdated) if newer.summary.end > older.end => {
                 ("has a former or dead holder's copy", "takes the newer one")
             }
-            _ => ("is damaged or incomplete", "takes the older one"),
+            _ => ("is damaged or incomplete", "accepts the loss"),
         };
         refusal(format!(
             "{} {state} on node {}, where it reaches entry {}. The copy of node {} ends at entry {}, and \
@@ -173,7 +173,7 @@ impl<'a> Candidates<'a> {
             ));
         }
         let longer = self.copies.iter().filter(|it| it.summary.end > taken.end);
-        if let Some(newer) = longer.max_by_key(|it| it.summary.end).or(self.furthest_ahead_of(taken)) {
+        if let Some(newer) = longer.chain(self.furthest_ahead_of(taken)).max_by_key(|it| it.last_index()) {
             let reason = match self.rules.lack_of(self.group, &newer.summary) {
                 Some(Lack::Outdated) if !self.rules.allows_outdated => "needs --allow-outdated-shards",
                 _ => "is damaged or incomplete",
@@ -185,5 +185,32 @@ impl<'a> Candidates<'a> {
             warnings.push(format!("{start}, which had no vote in it, and may not have caught up"));
         }
         warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use distribkv_base::planted::Planted;
+
+    use super::*;
+    use crate::host::restore::survivor::tests::damaged_copy;
+
+    #[test]
+    fn the_warning_names_the_highest_entry_of_any_newer_copy() {
+        let rules = CopyRules {
+            catalog: None,
+            shards: 1,
+            allows_outdated: true,
+            allows_damaged: false,
+            planted: Planted::NONE,
+        };
+        for (commit, expected) in [(20, "node 3, up to entry 20"), (12, "node 2, up to entry 15")] {
+            let mut copies =
+                [damaged_copy((1, 10), 10), damaged_copy((1, 15), 10), damaged_copy((1, 5), commit)];
+            (1..).zip(&mut copies).for_each(|(id, copy)| copy.summary.node = NodeId(id));
+            let candidates = Candidates { group: ShardId(0), rules, copies: &copies, ranked: vec![0] };
+            let warnings = candidates.warnings(&copies[0].summary);
+            assert!(warnings[0].contains(expected), "{warnings:?}");
+        }
     }
 }

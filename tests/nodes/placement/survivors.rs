@@ -229,7 +229,7 @@ async fn the_old_disk_of_a_node_replaces_its_damaged_one_only_with_a_flag() {
 
     cluster.found(1);
     let refused = restore(&cluster, "1 former", "").await;
-    refused.assert_error(1, &["The copy of node 1 ends at entry", "takes the older one"]);
+    refused.assert_error(1, &["The copy of node 1 ends at entry", "accepts the loss"]);
     let restored = restore(&cluster, "1 former", "--allow-outdated-shards").await;
     restored.assert_prints(&["8 shards, 8 keys", "shard 0 is taken from node 1. The newer copy of node 1"]);
 }
