@@ -3,6 +3,8 @@
 mod at_limits;
 mod tenant;
 
+use std::sync::Arc;
+
 use distribkv::wire::etcdserverpb as pb;
 use distribkv::wire::v3electionpb::election_client::ElectionClient;
 use distribkv::wire::v3electionpb::{CampaignRequest, ProclaimRequest};
@@ -21,6 +23,7 @@ use crate::http2;
 use crate::long_calls::{all, create, in_time, wait_for_metric};
 use crate::processes::Cluster;
 use crate::processes::etcd::{assert_fails, delete_prefix, get, prefix, put, put_op};
+use crate::processes::wait::wait_until;
 use tenant::{RANGE, SNAPSHOT, Tenant, WATCH, sorted, watch_of};
 
 /// One node with 16 MiB for large answers and 32 MiB in flight, and two tenants with 2 MB each.
@@ -103,9 +106,19 @@ async fn unread_json_leaves_memory_for_a_neighbour() {
 }
 
 #[tokio::test]
-async fn connections_with_stuck_requests_are_closed() {
+async fn the_oldest_connection_with_stuck_requests_is_closed() {
     let (cluster, greedy, neighbour) = two_tenants().await;
-    let _stuck = greedy.unread_streams(24, 4, WATCH, &stream::repeat(create(vec![7; 1000])));
+    let open = |request: Arc<_>| {
+        greedy.unread_streams(1, 4, WATCH, &stream::repeat(request).map(Arc::unwrap_or_clone))
+    };
+    // A client holds its request until its connection is closed.
+    let oldest = Arc::new(create(vec![7; 1000]));
+    let mut stuck = vec![open(Arc::clone(&oldest))];
+    wait_until("the oldest connection is closed", async || {
+        stuck.push(open(Arc::new(create(vec![7; 1000]))));
+        Arc::strong_count(&oldest) == 1
+    })
+    .await;
     cluster.node(1).process().wait_for_line("too many clients of a keyspace do not read").await;
     neighbour.kv().put(put("k", vec![7; 1_000_000])).await.expect("its connections are not affected");
 }

@@ -302,7 +302,7 @@ where
             context.waker().wake_by_ref();
         }
         let bytes = unread.min(unread_before) + backlog::weight_of_output(session.output().len());
-        let fits = self.backlog.resize(bytes, self.scope.limits().core_bytes_max / 4);
+        let fits = self.backlog.resize(bytes, self.scope.limits().core_bytes_max / 4, context.waker());
         if !fits {
             self.scope.log_refusal("too many clients of a keyspace do not read: closing their connections");
         }

@@ -1,6 +1,6 @@
 //! The state that all services of one core share for one etcd keyspace.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use distribkv_env::Env;
@@ -9,6 +9,7 @@ use distribkv_env::occupancy::Occupancy;
 use super::drain::Drain;
 use crate::access::Access;
 use crate::keyspace::{Keyspace, Store};
+use crate::limits::backlog::Backlogs;
 use crate::limits::budget::CoreBudget;
 use crate::limits::meter::Meter;
 
@@ -28,7 +29,7 @@ pub(crate) struct ServedKeyspace<E: Env, S: Store> {
     pub(crate) connections: Occupancy,
     pub(crate) http_connections: Occupancy,
     /// The bytes that are stuck in its connections.
-    pub(crate) backlog: Rc<Cell<usize>>,
+    pub(crate) backlog: Rc<RefCell<Backlogs>>,
 }
 
 /// A created keyspace.
