@@ -2,6 +2,7 @@
 
 pub(crate) mod connections;
 mod contract;
+mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,13 +37,16 @@ enum Twist {
     Ignore,
 }
 
-/// A fake node: one shard, a map of values, and the answers stored for sessions.
+/// A fake node: one or two shards, a map of values, and the answers stored for sessions.
 #[derive(Default)]
 struct Node {
     address: String,
     /// The address in the routing table, if it is not `address`.
     advertised: Option<String>,
     is_finalized: bool,
+    has_two_shards: bool,
+    /// The session and the shard of the next answers to Open.
+    opened: VecDeque<(u64, u32)>,
     /// Nodes with another number belong to another cluster.
     cluster: u64,
     /// The other members in the routing table.
@@ -161,7 +165,14 @@ impl Node {
         vec![match method {
             "Shards" => frame(&self.shards()),
             "Identify" => frame(&v1::IdentifyResponse { instance: 1 + self.cluster, ..Default::default() }),
-            "Open" => frame(&v1::OpenSessionResponse { session: 77, ttl_ms: 60_000, shard: 0 }),
+            "Open" => {
+                let (session, shard) = self.opened.pop_front().unwrap_or((77, 0));
+                frame(&v1::OpenSessionResponse { session, ttl_ms: 60_000, shard })
+            }
+            "Features" => {
+                let enabled = vec!["ordered-session-ends".into()];
+                frame(&v1::FeaturesResponse { enabled, ..Default::default() })
+            }
             "Close" => frame(&v1::CloseSessionResponse {}),
             "Status" => frame(&v1::StatusResponse { node_id: 1, version: "9".into(), ..Default::default() }),
             "Check" => frame(&HealthCheckResponse { status: ServingStatus::Serving.into() }),
@@ -265,7 +276,12 @@ impl Node {
         let address = self.advertised.clone().unwrap_or_else(|| self.address.clone());
         let node = v1::NodeInfo { node_id: 1, address };
         let peers = (2..).zip(self.peers.clone()).map(|(node_id, address)| v1::NodeInfo { node_id, address });
-        v1::ShardsResponse { shards: vec![info], nodes: peers.chain([node]).collect() }
+        let mut shards = vec![info.clone()];
+        if self.has_two_shards {
+            shards[0].last_slot = 8191;
+            shards.push(v1::ShardInfo { shard: 1, first_slot: 8192, ..info });
+        }
+        v1::ShardsResponse { shards, nodes: peers.chain([node]).collect() }
     }
 }
 

@@ -189,8 +189,9 @@ impl Driver {
     /// Records the meaning of an event for its session, before the policy gets it.
     fn follow_session(&mut self, tracker: &mut Tracker, event: &Event<BoxedReply>, evidence: Evidence) {
         match event {
+            // The policy ignores a session of another shard, and an attempt that it has given up.
             Event::Answered { attempt, answer: Answer::Opened { session, shard, .. } }
-                if tracker.policy.awaits(*attempt) =>
+                if tracker.policy.purpose_of(*attempt) == Some(Purpose::Open(*shard)) =>
             {
                 let adoptions = self.channels.adoptions();
                 self.sessions

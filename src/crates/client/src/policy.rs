@@ -298,11 +298,6 @@ impl<P: Clone, A> Policy<P, A> {
         id
     }
 
-    /// Whether an attempt is neither answered nor given up.
-    pub(crate) fn awaits(&self, attempt: AttemptId) -> bool {
-        self.attempts.contains_key(&attempt)
-    }
-
     /// Adds a fact to the next event of an attempt.
     pub(crate) fn note(&mut self, attempt: AttemptId, note: Note) {
         if let Some(attempt) = self.attempts.get_mut(&attempt) {
