@@ -57,6 +57,8 @@ struct Returned {
     method: &'static str,
     shard: Option<ShardId>,
     purpose: Purpose,
+    /// The client's adoptions before the call. After a further one, either cluster may have answered.
+    adoptions: u64,
     ended: Ended,
 }
 
@@ -160,14 +162,14 @@ impl Driver {
 
     /// Reports the end of an attempt to the policy.
     fn call_ended(&mut self, tracker: &mut Tracker, returned: Returned) {
-        let Returned { target, address, method, shard, purpose, ended } = returned;
+        let Returned { target, address, method, shard, purpose, adoptions, ended } = returned;
         if let Some(is_proof) = ended.is_proof {
             self.proven.insert(target, is_proof);
         }
         let cause = ended.cause();
         match ended.end {
             End::Event(event) => {
-                self.follow_session(tracker, &event, ended.evidence);
+                self.follow_session(tracker, &event, ended.evidence, adoptions);
                 let mismatch = self.first_contact.record(&address, &event, ended.is_mismatch);
                 tracker.policy.event(self.now, self.random, event);
                 if let Some(failed) = mismatch {
@@ -187,13 +189,18 @@ impl Driver {
     }
 
     /// Records the meaning of an event for its session, before the policy gets it.
-    fn follow_session(&mut self, tracker: &mut Tracker, event: &Event<BoxedReply>, evidence: Evidence) {
+    fn follow_session(
+        &mut self,
+        tracker: &mut Tracker,
+        event: &Event<BoxedReply>,
+        evidence: Evidence,
+        adoptions: u64,
+    ) {
         match event {
             // The policy ignores a session of another shard, and an attempt that it has given up.
             Event::Answered { attempt, answer: Answer::Opened { session, shard, .. } }
                 if tracker.policy.purpose_of(*attempt) == Some(Purpose::Open(*shard)) =>
             {
-                let adoptions = self.channels.adoptions();
                 self.sessions
                     .insert(*shard, Opened { id: *session, adoptions, has_token: evidence.has_token });
             }
@@ -238,9 +245,9 @@ impl Driver {
             is_proven: self.proven.get(&target) == Some(&true),
             is_repeatable: kind != Some(Kind::WriteOnce),
         };
-        let shared = Arc::clone(&self.shared);
+        let (shared, adoptions) = (Arc::clone(&self.shared), self.channels.adoptions());
         self.calls.spawn(async move {
-            Returned { target, address, method, shard, purpose, ended: call.run(&shared).await }
+            Returned { target, address, method, shard, purpose, adoptions, ended: call.run(&shared).await }
         });
     }
 
