@@ -14,6 +14,7 @@ use h2::server::SendResponse;
 use http::{HeaderMap, HeaderValue, Response};
 use prost::Message;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Notify;
 
 use crate::clerk::{Clerk, Options, Writes};
 use crate::error::{Cause, Error, ErrorKind, Reason};
@@ -33,6 +34,8 @@ enum Twist {
     Proxy(i32),
     /// Answers with a status whose trailer has these bytes.
     Trailer(i32, Vec<u8>),
+    /// Executes it, and answers after a notification.
+    Delay(Arc<Notify>),
     /// Never answers.
     Ignore,
 }
@@ -112,13 +115,16 @@ async fn answer(request: http::Request<h2::RecvStream>, mut respond: SendRespons
         let twist = node.twists.get_mut(method.as_str()).and_then(VecDeque::pop_front);
         let lacks_method = method == "ShardBatch" && !node.is_finalized;
         let twist = twist.or(lacks_method.then_some(Twist::Refuse(12, v1::Reason::Unspecified)));
-        let serves = matches!(twist, None | Some(Twist::ServeAndReset));
+        let serves = matches!(twist, None | Some(Twist::ServeAndReset | Twist::Delay(_)));
         let answers = if serves { node.serve(&method, message.freeze()) } else { Vec::new() };
         (twist, answers)
     };
+    if let Some(Twist::Delay(release)) = &twist {
+        release.notified().await;
+    }
     let head = Response::builder().header("content-type", "application/grpc");
     match twist {
-        None => {
+        None | Some(Twist::Delay(_)) => {
             let head = head.body(()).expect("it is complete");
             let mut stream = respond.send_response(head, false).expect("the client waits");
             answers.into_iter().for_each(|answer| stream.send_data(answer, false).expect("it is open"));
