@@ -19,6 +19,8 @@ from ._native import Local, sleep, thread_id
 # A fork cancels the attempts that have not ended after this time. Their lanes repeat them.
 CANCEL_DELAY = 0.5
 DRAIN_TIME_MAX = 10.0
+# Another gRPC client of the program keeps grpcio running, so a fork waits at most this long after a close.
+SHUTDOWN_TIME_MAX = 1.0
 POLL_PAUSE = 0.001
 REMEDY = 'make the first call after the fork, or use multiprocessing.get_context("spawn")'
 
@@ -60,6 +62,7 @@ class Process:
         self._canary: Canary | None = parent._canary if parent else None
         self._uses_asyncio = False
         self._is_drained = False
+        self._shutdown_deadline = 0.0
 
     def child(self) -> Process:
         return self._children.setdefault(os.getpid(), Process(self))
@@ -101,6 +104,10 @@ class Process:
             return False
         return True
 
+    def remove(self, closed: Channel) -> None:
+        self._shutdown_deadline = monotonic() + SHUTDOWN_TIME_MAX
+        self.channels.discard(closed)
+
     def drain(self) -> None:
         self._is_drained = False
         start = monotonic()
@@ -116,6 +123,9 @@ class Process:
         for channel in self.channels.copy():
             channel.forget_calls()
         self._is_drained = True
+        # After its last channel, grpcio shuts down in the background. A child would inherit a locked mutex.
+        while not self.channels and monotonic() < self._shutdown_deadline and _grpcio.may_have_threads():
+            sleep(POLL_PAUSE)
 
 
 _current = Process(None)

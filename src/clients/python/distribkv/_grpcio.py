@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import cache
 from inspect import unwrap
 from operator import attrgetter
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -27,6 +28,7 @@ READY = grpc.ChannelConnectivity.READY.value[0]
 # The default starts a `threading.Thread` for each stream, which gevent turns into a greenlet.
 STREAMS_WITHOUT_THREAD = ("SingleThreadedUnaryStream", 1)
 FORKS_BY_DEFAULT = [1, 80]
+THREAD_NAMES = (b"event_engine", b"grpc_", b"lifeguard", b"timer_manager")
 TRIAL_PATH = "/distribkv.Trial/Call"
 TRIAL_TIMEOUT = 0.1
 
@@ -79,6 +81,15 @@ def can_fork() -> bool:
     version = [int(number) for number in re.findall(r"\d+", grpc.__version__)]
     is_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no")
     return version >= FORKS_BY_DEFAULT and not is_off
+
+
+def may_have_threads() -> bool:
+    try:
+        threads = Path("/proc/self/task").iterdir()
+        return any((thread / "comm").read_bytes().startswith(THREAD_NAMES) for thread in threads)
+    except OSError:
+        # The system is not Linux, or a thread has just ended.
+        return True
 
 
 def is_ready(channel: Any) -> bool:

@@ -119,7 +119,7 @@ class PublicChannel:
     def try_close(self) -> bool:
         self._is_closed = True
         self._channel.close()
-        self._process.channels.discard(self)
+        self._process.remove(self)
         return True
 
     def forget_calls(self) -> None:

@@ -50,6 +50,11 @@ def test_forks_amid_increments(address, env):
 
 
 @both_versions
+def test_forks_right_after_a_close(address, env):
+    run("fork_after_close.py", address, env)
+
+
+@both_versions
 def test_a_child_works_or_gets_the_remedy(address, env):
     assert run("fork_once.py", address, env) == "2\n"
     if env.pop(FORK_SUPPORT, None) is None:
