@@ -62,6 +62,8 @@ class Process:
         self._canary: Canary | None = parent._canary if parent else None
         self._uses_asyncio = False
         self._is_drained = False
+        # Inherited channels keep grpcio running.
+        self._may_shut_down: bool = parent is None or (parent._may_shut_down and not parent.channels)
         self._shutdown_deadline = 0.0
 
     def child(self) -> Process:
@@ -105,7 +107,8 @@ class Process:
         return True
 
     def remove(self, closed: Channel) -> None:
-        self._shutdown_deadline = monotonic() + SHUTDOWN_TIME_MAX
+        if self._may_shut_down:
+            self._shutdown_deadline = monotonic() + SHUTDOWN_TIME_MAX
         self.channels.discard(closed)
 
     def drain(self) -> None:

@@ -49,7 +49,8 @@ def test_forks_amid_increments(address, env):
     run("forks.py", address, env)
 
 
-@both_versions
+# The oldest grpcio ends the child if the close has interrupted a handshake.
+@pytest.mark.parametrize("env", ["current"], indirect=True)
 def test_forks_right_after_a_close(address, env):
     run("fork_after_close.py", address, env)
 

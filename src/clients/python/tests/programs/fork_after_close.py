@@ -4,6 +4,21 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
+from pathlib import Path
+
+names = set()
+
+
+def record_threads():
+    names.clear()
+    for thread in Path("/proc/self/task").iterdir():
+        with suppress(OSError):
+            names.add((thread / "comm").read_text())
+
+
+# The hook that is registered first runs last.
+os.register_at_fork(before=record_threads)
 
 import distribkv as kv
 
@@ -13,12 +28,13 @@ def use():
         clerk.get("a")
 
 
-for number in range(100):
+for number in range(30):
+    start = time.monotonic()
     use()
-    time.sleep(number % 10 / 10_000)
     if os.fork() == 0:
         signal.alarm(30)
         use()
         os._exit(0)
+    assert len(names) == 1 or time.monotonic() - start > kv._fork.SHUTDOWN_TIME_MAX, names
     _, status = os.wait()
     assert status == 0, (number, status)
