@@ -20,6 +20,8 @@ const DEAD: &str = "distribkv_table_dead_bytes";
 
 /// The keys take several times the cache, and their heads fit.
 const SMALL_CACHE: &str = "block_cache_bytes = 2097152\n";
+/// The heads also fit twice, as between an overwrite and its merge, and beside the output of that merge.
+const CACHE_FOR_OVERWRITES: &str = "block_cache_bytes = 3145728\n";
 const KEYS: &str = "--target clerk --in-flight 256 --keys 20000";
 const LONG: Duration = Duration::from_secs(300);
 
@@ -73,7 +75,7 @@ pub async fn fill_memory(cluster: &Cluster) {
 
 #[tokio::test]
 async fn puts_read_no_block_after_flushes_or_a_restart_and_each_get_counts_once() {
-    let mut cluster = Cluster::with_small_files(1, SMALL_CACHE, &[]);
+    let mut cluster = Cluster::with_small_files(1, CACHE_FOR_OVERWRITES, &[]);
     cluster.start_all().await;
     load(&cluster, KEYS).await;
     load(&cluster, &format!("{KEYS} --value-size 1024")).await;
