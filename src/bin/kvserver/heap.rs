@@ -109,6 +109,7 @@ pub fn follow_growth(settings: &Settings, cores: u32, budget: MemoryBudget) {
                 bytes = measure();
             }
             budget.follow_process(bytes, bytes_max);
+            budget.set_heap_full(bytes > full_bytes);
             heap_level::set_full(bytes > full_bytes);
             let until_full =
                 Duration::from_millis((full_bytes.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);

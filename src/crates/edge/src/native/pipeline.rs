@@ -198,13 +198,10 @@ impl<O: PipelineOrder> PipelineState<O> {
         };
         let lacks_memory = heap_level::is_full()
             && (self.backlog.borrow().len() >= KEPT_ANSWERS_MIN || self.budget.is_overdrawn());
-        if lacks_memory && is_long(&outcome) {
-            // Its value stays in the cache, in the place of an old one that the backlog may still pin.
-            let mut backlog = self.backlog.borrow_mut();
-            if let Some((_, oldest)) = backlog.iter_mut().skip(KEPT_ANSWERS_MIN).find(|it| is_long(&it.1)) {
-                *oldest = Err(dropped());
-            }
-            return Some((number, Err(dropped())));
+        if lacks_memory && outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT) {
+            // Not even a read is refused, because later operations may have been applied.
+            let text = "the operation was executed, but the node has no memory for more unread answers";
+            return Some((number, Err(Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, text))));
         }
         Some((number, outcome))
     }
@@ -247,16 +244,6 @@ impl<O: PipelineOrder> PipelineState<O> {
         }
         Poll::Pending
     }
-}
-
-fn is_long(outcome: &Result<v1::OperationResult, Status>) -> bool {
-    outcome.as_ref().is_ok_and(|result| result.encoded_len() > ANSWER_BYTES_SHORT)
-}
-
-/// Not even a read is refused, because later operations may have been applied.
-fn dropped() -> Status {
-    let text = "the operation was executed, but the node has no memory for more unread answers";
-    Status::new(Code::Unknown, v1::Reason::OutcomeUnknown, text)
 }
 
 /// Sends answers as they become available, until all are sent.

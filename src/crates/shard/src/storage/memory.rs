@@ -14,7 +14,7 @@
 //! applies.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use distribkv_base::ids::CoreId;
 use distribkv_env::{Env, Instant};
@@ -74,6 +74,7 @@ pub struct MemoryBudget {
     answer_excess: Arc<AtomicUsize>,
     /// The part that the caches leave to the rest of the process.
     withheld: Arc<AtomicUsize>,
+    pub(super) is_heap_full: Arc<AtomicBool>,
     unflushed: Arc<Unflushed>,
     /// See [`Self::fix_head_memory`]. `usize::MAX`: it is not fixed.
     for_heads: Arc<AtomicUsize>,
@@ -93,6 +94,7 @@ impl MemoryBudget {
             unflushed: Arc::new(Unflushed::new(bytes)),
             answer_excess: Arc::default(),
             withheld: Arc::default(),
+            is_heap_full: Arc::default(),
             for_heads: Arc::new(usize::MAX.into()),
         }
     }
@@ -114,6 +116,12 @@ impl MemoryBudget {
             before.saturating_sub((process_bytes_max - process_bytes) / REGROWTH_DIVISOR)
         };
         self.withheld.store(withheld.min(self.bytes), Ordering::Relaxed);
+    }
+
+    /// Keeps further values out of the caches while the heap is almost full.
+    #[doc(hidden)]
+    pub fn set_heap_full(&self, is_full: bool) {
+        self.is_heap_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Reduces a size for each core, so that its sum over the cores with data is at most that of eight.

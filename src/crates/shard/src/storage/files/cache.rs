@@ -15,6 +15,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
@@ -44,6 +46,9 @@ pub struct BlockCache {
     bytes_max: usize,
     /// Whether it has room for all files of the core.
     pub(crate) fits_all: bool,
+    /// While this is set, a new value evicts one but does not enter. An unread answer may pin the evicted
+    /// one, and the heap would grow by up to the size of the cache.
+    pub(crate) is_heap_full: Arc<AtomicBool>,
     /// Those of blocks, and those of values.
     lookups: [Lookups; 2],
     pub(crate) planted: Planted,
@@ -69,13 +74,15 @@ pub type SharedCache = Rc<RefCell<BlockCache>>;
 impl BlockCache {
     pub fn new(bytes_max: usize) -> SharedCache {
         let (blocks, values) = (ClockMap::new(), ClockMap::new());
-        let (heads, lookups, planted) = Default::default();
-        Rc::new(RefCell::new(Self { blocks, values, heads, bytes_max, fits_all: true, lookups, planted }))
+        let (heads, is_heap_full, lookups, planted) = Default::default();
+        let cache = Self { blocks, values, heads, bytes_max, fits_all: true, is_heap_full, lookups, planted };
+        Rc::new(RefCell::new(cache))
     }
 
     /// Inserts a block or a value of a group, and evicts others if the cache is full.
     pub fn insert(&mut self, shard: ShardId, block: Block) {
         match block.handle().value_id() {
+            Some(_) if self.is_heap_full.load(Ordering::Relaxed) => _ = self.values.evict(),
             Some(id) => self.values.insert((shard, id), block, false),
             None => self.blocks.insert(block.handle(), block, false),
         }
@@ -390,6 +397,23 @@ mod tests {
         blocks.iter().chain(&values).for_each(|block| cache.insert(SHARD, block.clone()));
         assert!(blocks.iter().all(|block| cache.get(SHARD, &block.handle()).is_some()));
         assert_eq!(values.iter().filter_map(|value| cache.get(SHARD, &value.handle())).count(), 4);
+    }
+
+    #[test]
+    fn values_only_leave_while_the_heap_is_full() {
+        let (blocks, values) = (blocks(7, 1), values(2, 1));
+        let cache = BlockCache::new(1 << 20);
+        let mut cache = cache.borrow_mut();
+        cache.insert(SHARD, values[0].clone());
+        for is_full in [true, false] {
+            cache.is_heap_full.store(is_full, Ordering::Relaxed);
+            let found = [&blocks[0], &values[1]].map(|block| {
+                cache.insert(SHARD, block.clone());
+                cache.get(SHARD, &block.handle()).is_some()
+            });
+            assert_eq!(found, [true, !is_full]);
+            assert!(cache.get(SHARD, &values[0].handle()).is_none());
+        }
     }
 
     #[test]
