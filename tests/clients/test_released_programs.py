@@ -1,4 +1,4 @@
-"""The programs in the manual of 0.5.0 run unchanged with the current Clerks and server."""
+"""The programs in the manuals of earlier releases run unchanged with the current Clerks and server."""
 
 import json
 import re
@@ -11,8 +11,10 @@ import pytest
 from fleet import NativeNode, Store
 from pages import ROOT, blocks
 from processes import run
+from releases import COMMITS
 
-RELEASE = "13db69d7"
+# The number of each release's own cases for its programs in Go and Python.
+CASES = {"0.5.0": 8, "0.6.0": 10}
 # These commands may have to compile much.
 LONG_SECONDS = 1800
 RUST_FRAGMENTS = """
@@ -26,12 +28,17 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 """
 
 
+@pytest.fixture(scope="module", params=COMMITS)
+def version(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
 @pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def release(version: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout with the pages and tests of the release, and the current source."""
     path = tmp_path_factory.mktemp("release")
     archive = path / "release.tar"
-    run("git", "-C", ROOT, "archive", "-o", archive, RELEASE, "README.md", "proto", "tests/clients")
+    run("git", "-C", ROOT, "archive", "-o", archive, COMMITS[version], "README.md", "proto", "tests")
     run("tar", "-xf", archive, "-C", path)
     (path / "src").symlink_to(ROOT / "src")
     return path
@@ -45,12 +52,12 @@ def run_long(directory: Path, *command: str) -> str:
     return done.stdout
 
 
-def test_released_programs_in_go_and_python(release: Path, pytestconfig: pytest.Config) -> None:
+def test_released_programs_in_go_and_python(version: str, release: Path, pytestconfig: pytest.Config) -> None:
     """The release's own tests run each block of its pages, and check the results."""
     options = [f"{name}={pytestconfig.getoption(name)}" for name in ["--kvserver", "--installed"]]
     cases = ["test_examples.py", "test_recipes.py", "-k", "not doctest"]
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", *cases, *options]
-    assert "8 passed" in run_long(release / "tests" / "clients", *command)
+    assert f"{CASES[version]} passed" in run_long(release / "tests" / "clients", *command)
 
 
 def rust_libraries() -> list[str]:
@@ -66,10 +73,12 @@ def rust_libraries() -> list[str]:
     return sorted(set(flags))
 
 
-def test_released_programs_in_rust(release: Path, kvserver: Store, directory: Path, tmp_path: Path) -> None:
+def test_released_programs_in_rust(
+    version: str, release: Path, kvserver: Store, directory: Path, tmp_path: Path
+) -> None:
     first, *fragments = blocks(release / "proto" / "rust.md", "rust")
     libraries = rust_libraries()
-    with NativeNode("released", kvserver, directory) as node:
+    with NativeNode(f"released-{version}", kvserver, directory) as node:
         node.start()
 
         def output_of(source: str) -> list[str]:

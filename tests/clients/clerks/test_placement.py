@@ -1,4 +1,4 @@
-"""A cluster of 0.5.0 is upgraded, grows to six nodes and shrinks to three, under the clients of 0.5.0.
+"""A cluster of a release is upgraded, grows to six nodes and shrinks to three, under that release's clients.
 
 `.ci/long placement` runs it. EARLIER_KVSERVER names the server of that release, beside its kvctl and loadgen.
 """
@@ -19,6 +19,7 @@ import pytest
 
 from fleet import Node, Store
 from processes import WAIT_SECONDS, Process, kill_all, run, start_all, wait_for
+from releases import COMMITS
 
 from .checker import OK
 from .cluster import SLOTS
@@ -27,7 +28,6 @@ from .worker import HERE, Clerks
 from .workload import COUNTER, EXPIRING, PAUSE, Workload, check, expect
 from .zoned_cluster import SHARDS, ZonedCluster, shards_with_files
 
-RELEASE = "13db69d7"
 EARLIER = Path(os.environ.get("EARLIER_KVSERVER", ""))
 # They never change, and give each shard about 1.5 MiB.
 FIXED_KEYS = 400 * SHARDS
@@ -37,6 +37,10 @@ PLAIN_LOAD = "--target kv --workload mixed:50 --errors-max-percent 100"
 CLERK_LOAD = "--target clerk --workload increment --errors-max-percent 0 --timeout 120s"
 
 pytestmark = pytest.mark.skipif(not EARLIER.name, reason="`.ci/long placement` runs it")
+
+
+def earlier_version() -> str:
+    return run(EARLIER, "--version").split()[1]
 
 
 @pytest.fixture
@@ -49,7 +53,8 @@ def cluster(directory: Path) -> Iterator[ZonedCluster]:
 def clerks(cluster: ZonedCluster, tmp_path: Path) -> Clerks:
     """The released workers with the released Clerks. loadgen has that of Rust."""
     archive, workers = tmp_path / "release.tar", "tests/clients/clerks/workers"
-    run("git", "-C", HERE.parents[2], "archive", "-o", archive, RELEASE, "src/clients", workers)
+    commit = COMMITS[earlier_version()]
+    run("git", "-C", HERE.parents[2], "archive", "-o", archive, commit, "src/clients", workers)
     run("tar", "-xf", archive, "-C", tmp_path)
     go_worker = tmp_path / "go-worker"
     run("go", "-C", tmp_path / "src/clients/go", "build", "-o", go_worker, tmp_path / workers / "main.go")
@@ -131,8 +136,10 @@ def upgrade(cluster: ZonedCluster, kvserver: Path, load: Workload) -> None:
         cluster.give_zone(node)
         node.restart()
         load.wait_for_all(OK)
-    with pytest.raises(AssertionError, match="finalized"):
-        cluster.kvctl("placement set --replicas 3")
+    # A cluster of a later release has placement from its founding on.
+    if earlier_version() == "0.5.0":
+        with pytest.raises(AssertionError, match="finalized"):
+            cluster.kvctl("placement set --replicas 3")
     cluster.kvctl("cluster finalize")
     cluster.kvctl("placement set --replicas 3")
 

@@ -1,0 +1,3 @@
+"""The releases whose clients and programs still have to work. The tests read them from the history in git."""
+
+COMMITS = {"0.5.0": "13db69d7", "0.6.0": "21702c3d"}
