@@ -188,7 +188,8 @@ func (o *options) addDataSetFlags() {
 }
 
 func (o *options) addCheckoutFlags() {
-	flag.StringVar(&o.otherCheckout, "other-checkout", "", "`directory` of the old Clerks in checkout-*")
+	flag.StringVar(&o.otherCheckout, "other-checkout", "",
+		"`directory` of the old Clerks in checkout-*, and of the baseline's Clerk in fleet-*")
 	flag.StringVar(&o.otherLoadgen, "other-loadgen", "", "`path` of its loadgen (default in target/release)")
 }
 

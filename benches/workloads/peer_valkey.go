@@ -41,8 +41,13 @@ func isValkeyReady(n *node) bool {
 	return strings.Contains(info, "aof_rewrite_in_progress:0") && !strings.Contains(info, "link_status:down")
 }
 
-// runValkey adds the CPU time of the child processes that rewrite the logs, and waits for their end.
 func runValkey(t *trial, verb string, inFlight, spans int) (sample, error) {
+	d := pipelined(connectValkey, inFlight)
+	return t.withRewrites(func() (sample, error) { return d.run(t, verb, t.span(spans)) })
+}
+
+// withRewrites adds the CPU time of the child processes that rewrite Valkey's logs, and waits for their end.
+func (t *trial) withRewrites(run func() (sample, error)) (sample, error) {
 	ofChildren := func() (mean time.Duration) {
 		for _, n := range t.cluster.nodes {
 			mean += n.process.childrenCPUTime() / time.Duration(len(t.cluster.nodes))
@@ -50,7 +55,7 @@ func runValkey(t *trial, verb string, inFlight, spans int) (sample, error) {
 		return mean
 	}
 	before := ofChildren()
-	s, err := pipelined(connectValkey, inFlight).run(t, verb, t.span(spans))
+	s, err := run()
 	if err == nil {
 		err = t.cluster.awaitReady(t.ctx)
 	}

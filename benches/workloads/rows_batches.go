@@ -40,7 +40,7 @@ var batchScenarios = []scenario{
 		putsAndGets("python-%s", "%ss of Python in Batches of 100", runPython)),
 	batchScenario(scenario{load: txnDriver.load},
 		putsAndGets("txn-%s", "%ss of the etcd API in Txns of 100", runTxns)),
-	batchScenario(scenario{load: loadOwnAPI, hasPeers: true},
+	batchScenario(scenario{load: loadOwnAPI, peers: []string{valkeyName, zooKeeperName}},
 		putsAndGets("program-%s", "%ss of the Clerk, 4,096 in flight", againstPeers("clerk", deep)),
 		putsAndGets("shallow-%s", "%ss of the Clerk, 256 in flight", againstPeers("clerk", shallow)),
 		[]row{{name: "program-get-many", title: "get_many of 128 keys, 4,096 keys in flight, # keys",
@@ -66,6 +66,14 @@ func putsAndGets(name, title string, run func(t *trial, verb string) (sample, er
 			cost: costRate, moreCosts: []cost{costCPU, costClient},
 			run: func(t *trial) (sample, error) { return run(t, verb) },
 		})
+	}
+	return rows
+}
+
+// oursOnly marks rows that etcd cannot run.
+func oursOnly(rows []row) []row {
+	for i := range rows {
+		rows[i].oursOnly = true
 	}
 	return rows
 }

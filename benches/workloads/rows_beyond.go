@@ -67,8 +67,8 @@ func beyondScenarios() []scenario {
 			rateRow("follower", "puts while a follower restarts", coldFollower),
 			rateRow("failover", "YCSB B after the kill of a node", coldLeaders)),
 		// Three servers of Valkey need about 12 GiB, so they do not run beside the nodes.
-		{size: beyondKeys, followers: 2, hasPeers: true, only: valkeyName, keepsServers: true,
-			rows: putsAndGets("valkey-%s", "%ss of Valkey", againstPeers("clerk", deep))},
+		{size: beyondKeys, followers: 2, peers: []string{valkeyName}, only: valkeyName,
+			keepsServers: true, rows: putsAndGets("valkey-%s", "%ss of Valkey", againstPeers("clerk", deep))},
 	}
 }
 

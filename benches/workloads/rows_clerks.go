@@ -5,6 +5,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
@@ -84,23 +85,34 @@ func sourcePath(path string) string {
 	return filepath.Join(file, "../../..", path)
 }
 
-// checkout returns a path in the checkout of the trial's side.
+// checkout returns a path in the checkout of the trial's side. The baseline has --other-checkout, if given.
 func (t *trial) checkout(path string) string {
-	if t.server.name == checkoutName {
+	if t.server.name == checkoutName || t.server.name == baselineName && t.opts.otherCheckout != "" {
 		return filepath.Join(t.opts.otherCheckout, path)
 	}
 	return sourcePath(path)
 }
 
-// runGoProgram builds clerk_load in the module of the side's Clerk.
 func runGoProgram(t *trial, verb string) (sample, error) {
+	return t.runClerkLoad(fmt.Sprint("--callers ", callers), verb)
+}
+
+// runClerkLoad builds clerk_load in the module of the side's Clerk, or in this module for another store.
+func (t *trial) runClerkLoad(shape, verb string) (sample, error) {
 	program, _ := filepath.Abs(filepath.Join(t.dir, t.server.name+".bin")) // Without it, the start fails.
 	build := exec.Command("go", "-C", t.checkout("src/clients/go"), "build", "-o", program,
 		sourcePath("benches/workloads/clerk_load/main.go"))
-	if _, err := t.run(build); err != nil {
-		return sample{}, err
+	if t.server.name == etcdName || t.server.name == valkeyName {
+		build = exec.Command("go", "-C", sourcePath("benches/workloads/clerk_load"), "build", "-o", program)
+		shape += " --target " + t.server.name
 	}
-	return t.runClient(exec.Command(program), fmt.Sprint("--in-flight ", callers), verb)
+	// All pairs use the first build, even if the checkout changes.
+	if _, err := os.Stat(program); err != nil {
+		if _, err := t.run(build); err != nil {
+			return sample{}, err
+		}
+	}
+	return t.runClient(exec.Command(program), shape, verb)
 }
 
 // newClerk returns a Clerk that the caller closes.

@@ -23,14 +23,14 @@ type scenario struct {
 	size      int  // the large size; 0 if the rows have no size
 	bothSizes bool // the ordinary set implies it
 	followers int
-	memoryMiB int    // memory_bytes of kvserver; etcd has no such setting
-	args      string // more flags for kvserver
-	settings  string // lines for the table [node] of kvserver
-	hasZones  bool   // the nodes take turns in three zones
-	isSecure  bool   // TLS for clients and peers, and access control
-	keyspaces bool   // the load creates some, so it needs their ports
-	hasPeers  bool   // Valkey and ZooKeeper run it too
-	only      string // the name of the only server that runs it
+	memoryMiB int      // memory_bytes of kvserver; etcd has no such setting
+	args      string   // more flags for kvserver
+	settings  string   // lines for the table [node] of kvserver
+	hasZones  bool     // the nodes take turns in three zones
+	isSecure  bool     // TLS for clients and peers, and access control
+	keyspaces bool     // the load creates some, so it needs their ports
+	peers     []string // the names of those that run it too
+	only      string   // the name of the only server that runs it
 	// The name of a second run of --kvserver, which replaces etcd and the baseline, and its flags.
 	control, controlArgs string
 	load                 func(*trial) error
@@ -89,7 +89,7 @@ func (s scenario) servers(opts *options) (sides []server) {
 		switch {
 		case s.only != "" && srv.name != s.only, s.data != nil && srv.name == etcdName:
 			continue
-		case peers[srv.name] != nil && !s.hasPeers:
+		case peers[srv.name] != nil && !slices.Contains(s.peers, srv.name):
 			continue
 		case s.control == "" && srv.name == etcdName:
 			sides = append(sides, srv)
@@ -117,6 +117,7 @@ func allScenarios(opts *options) (all []scenario) {
 	add("keyspaces", keyspaceScenarios)
 	add("batches", batchScenarios)
 	add("clerks", clerkScenarios)
+	add("fleets", fleetScenarios)
 	add("checkouts", checkoutScenarios("plain", false), checkoutScenarios("secure", true))
 	add("expiry", expiryScenarios)
 	add("groups", groupScenarios)
