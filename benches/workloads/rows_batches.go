@@ -35,7 +35,9 @@ var batchScenarios = []scenario{
 	batchScenario(scenario{load: loadNative}, []row{
 		{name: "clerk-lone", title: "a lone put of the Clerk", cost: costMedian,
 			moreCosts: []cost{costCPU, costClient}, oursOnly: true, run: lonePuts},
-	}),
+	},
+		oursOnly(putsAndGets("lone-%s", "unary native %ss, one in flight", native("kv", 1))),
+		oursOnly(putsAndGets("few-%s", "%ss of the Clerk, 32 in flight", native("clerk", 32)))),
 	batchScenario(scenario{control: unaryName, load: loadNative},
 		putsAndGets("python-%s", "%ss of Python in Batches of 100", runPython)),
 	batchScenario(scenario{load: txnDriver.load},
@@ -50,6 +52,10 @@ var batchScenarios = []scenario{
 		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
 			moreCosts: []cost{costCPU, costPeak, costRestart}, oursOnly: true, run: sustainedPuts},
 	}),
+	{size: 300_000, followers: 2, settings: "block_cache_bytes = 1048576", load: loadFlushed,
+		keepsServers: true, rows: oursOnly([]row{
+			rateRow("uncached-get", "gets of the Clerk, 4,096 in flight, # keys, 1 MiB of cache", deepGets),
+		})},
 }
 
 func batchScenario(s scenario, rows ...[]row) scenario {
@@ -86,6 +92,17 @@ func loadNative(t *trial) error {
 	return preload("--keys # --target pipeline --in-flight 1024")(t)
 }
 
+// loadFlushed leaves no key in a memtable.
+func loadFlushed(t *trial) error {
+	if err := preload("--keys # " + deepClerk)(t); err != nil {
+		return err
+	}
+	return t.retry(func() error {
+		_, err := t.kvctl("snapshot --timeout 1m")
+		return err
+	})
+}
+
 // grantNativeKeys gives the keys of loadgen to the user, if there is one.
 func (t *trial) grantNativeKeys() error {
 	if t.user == "" {
@@ -108,6 +125,12 @@ func (t *trial) runNative(flags, verb string, multiple int) (sample, error) {
 	return t.runLoad(t.cluster.urls(), flags, multiple)
 }
 
+// native takes a target of loadgen.
+func native(target string, inFlight int) func(*trial, string) (sample, error) {
+	flags := fmt.Sprintf("--target %s --in-flight %d", target, inFlight)
+	return func(t *trial, verb string) (sample, error) { return t.runNative(flags, verb, batchSpans) }
+}
+
 // againstPipeline takes a target of loadgen.
 func againstPipeline(target string) func(*trial, string) (sample, error) {
 	return func(t *trial, verb string) (sample, error) {
@@ -121,6 +144,10 @@ func againstPipeline(target string) func(*trial, string) (sample, error) {
 // getMany fails on a baseline whose Clerk lacks that method.
 func getMany(t *trial) (sample, error) {
 	return againstPeers("clerk --batch-size 128", deep)(t, "get")
+}
+
+func deepGets(t *trial) (sample, error) {
+	return t.runNative(deepClerk, "get", batchSpans)
 }
 
 func lonePuts(t *trial) (sample, error) {

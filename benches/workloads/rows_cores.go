@@ -34,6 +34,9 @@ var coreScenarios = []scenario{
 	{followers: 2, args: sixteenCores, pause: 5, rows: []row{
 		{name: "idle-16", title: "idle node, 16 executors", cost: costShare, run: idle},
 	}},
+	{followers: 2, pause: 5, keepsServers: true, rows: []row{
+		{name: "idle-node", title: "idle node", cost: costShare, run: idle},
+	}},
 	saturatedScenario("etcd"),
 	saturatedScenario("kv"),
 	{followers: 2, pause: 1, rows: []row{
