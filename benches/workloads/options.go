@@ -20,6 +20,7 @@ type options struct {
 	python     string
 	savedFiles []string
 
+	noControls    bool
 	otherCheckout string
 	otherLoadgen  string
 
@@ -68,6 +69,8 @@ func parseOptions() (*options, error) {
 	kvserverArgs := flag.String("kvserver-args", "", "more `flags` for kvserver, separated by spaces")
 	baseline := flag.String("baseline", "", "`path` of another kvserver to compare with")
 	baselineArgs := flag.String("baseline-args", "", "more `flags` for the baseline")
+	flag.BoolVar(&o.noControls, "no-controls", false,
+		"compare with the baseline in the rows that otherwise have a control, such as neighbour-*")
 	etcd := flag.String("etcd", "", "`path` of etcd")
 	valkeyPath := flag.String("valkey", "", "`path` of valkey-server, for the rows with other stores")
 	zooKeeperJars := flag.String("zookeeper", "", "`directory` of ZooKeeper's jars, likewise; needs java")
@@ -126,6 +129,9 @@ func parseOptions() (*options, error) {
 	}
 	if o.loadOnly && (o.dataSets == "" || *kvserver == "") {
 		return nil, errors.New("--load-only needs --data-sets and --kvserver")
+	}
+	if o.noControls && *etcd != "" {
+		return nil, errors.New("etcd cannot run the rows with a control: omit --no-controls or --etcd")
 	}
 	o.tools = cmp.Or(o.tools, filepath.Dir(*kvserver))
 	java := ""

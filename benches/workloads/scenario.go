@@ -107,6 +107,9 @@ func allScenarios(opts *options) (all []scenario) {
 		for _, s := range slices.Concat(lists...) {
 			s.set = set
 			s.size = int(math.Ceil(float64(s.size) * opts.scale))
+			if opts.noControls {
+				s.control = ""
+			}
 			all = append(all, s)
 		}
 	}
