@@ -3,9 +3,9 @@
 //! It often shares the machine with the server under test, so it has its own HTTP/2 client (see
 //! [`protocol`]): a general library needs several times as much CPU per call. Each thread runs one
 //! [`engine`]: a single future that polls its connections, without a task or an allocation per call. It takes
-//! its operations from the [`workload`]. [`run`] supervises the engines, and [`report`] presents the result,
-//! which includes loadgen's own CPU time. [`kubernetes`] is a workload in phases, with its own event loop and
-//! report.
+//! its operations from the [`workload`], and passes them to its [clients](engine::clients). [`run`]
+//! supervises the engines, and [`report`] presents the result, which includes loadgen's own CPU time.
+//! [`kubernetes`] is a workload in phases, with its own event loop and report.
 //!
 //! Invariants:
 //! - In a closed loop (`--in-flight`) latency counts from the start of a call. In an open loop (`--rate`) it
@@ -31,6 +31,7 @@ mod engine;
 mod interrupt;
 mod kubernetes;
 mod multi_run;
+mod open_files;
 mod output;
 mod protocol;
 mod report;

@@ -21,6 +21,7 @@ use crate::engine::shared::Shared;
 use crate::engine::transport::ConnectionCount;
 use crate::engine::{Engine, schedule_of};
 use crate::interrupt;
+use crate::open_files;
 use crate::output;
 use crate::protocol::control::{Control, ControlError, ServerInfo};
 use crate::protocol::method::Method;
@@ -42,6 +43,8 @@ use crate::workload::etcd_activity::Activity;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// Minimum pause between two requests for it, however many refreshes the engines ask for.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+/// Threads for the lookups and certificate checks of an engine's `--clients`. Each dial would start one.
+const DIAL_THREADS_MAX: usize = 4;
 
 /// The run failed, see [`Report::verdict`].
 pub const EXIT_FAILED: u8 = 1;
@@ -115,9 +118,17 @@ impl RunError {
     }
 }
 
-/// Creates the runtime of the supervisor or of an engine.
+/// Creates a runtime on the current thread.
 pub fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
+}
+
+/// Like [`runtime`], for an engine.
+fn engine_runtime(settings: &Settings) -> io::Result<Runtime> {
+    match settings.clients {
+        Some(_) => Builder::new_current_thread().enable_all().max_blocking_threads(DIAL_THREADS_MAX).build(),
+        None => runtime(),
+    }
 }
 
 /// Writes the results to standard output and to the files.
@@ -273,7 +284,12 @@ async fn run_engines(
     routing: Routing,
     has_pending_writes: bool,
 ) -> Result<Measurement, RunError> {
+    let nodes = routing.nodes.len();
     let shared = Arc::new(Shared::new(routing));
+    // A Clerk also connects to the endpoints, which may be other names of the nodes.
+    let addresses =
+        if settings.target == Target::Clerk { shared.addresses(&settings.endpoints).len() } else { nodes };
+    open_files::reserve(settings, addresses).map_err(RunError::Io)?;
     let preparing = async { Activity::prepare(settings).await.map_err(RunError::Activity) };
     let mut activity = unless_interrupted(preparing).await?;
     let mut engines = Engines::start(settings, &shared).map_err(RunError::Io)?;
@@ -408,7 +424,7 @@ impl Engines {
         let mut sum = ConnectionCount::default();
         for _ in 0..self.threads.len() {
             let engine = self.reports.recv().await.unwrap_or(Ok(ConnectionCount::default()))?;
-            sum = ConnectionCount { up: sum.up + engine.up, total: sum.total + engine.total };
+            sum = sum.plus(engine);
         }
         Ok(sum)
     }
@@ -443,7 +459,7 @@ fn drive(
     report: mpsc::Sender<io::Result<ConnectionCount>>,
     mut started: watch::Receiver<Option<u64>>,
 ) -> io::Result<()> {
-    let connected = runtime().and_then(|runtime| {
+    let connected = engine_runtime(settings).and_then(|runtime| {
         let engine = runtime.block_on(connect(settings, thread, shared, record))?;
         Ok((runtime, engine))
     });

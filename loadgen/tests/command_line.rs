@@ -272,3 +272,18 @@ fn the_untagged_lines_of_the_interval_log_hold_the_measured_calls() {
     assert!((measured.max() as f64 / 1000.0 - max_us).abs() < 1.0, "{} ns, {max_us} us", measured.max());
     std::fs::remove_file(log).expect("it is ours");
 }
+
+#[test]
+fn a_fleet_raises_the_soft_limit_on_open_files_and_names_a_hard_one() {
+    let line = "--target health --clients 100 --rate 500 --duration 200ms --warmup 0s --output json";
+    let run = |limit: &str| shell(&format!("ulimit {limit} 64; $LOADGEN {line} --endpoints {}", healthy()));
+    let raised = run("-Sn");
+    let result: serde_json::Value = serde_json::from_slice(&raised.stdout).expect("valid JSON");
+    assert_eq!((&result["settings"]["clients"], &result["connections_down"]), (&100.into(), &0.into()));
+    let refused = run("-n");
+    let printed = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        refused.status.code() == Some(1) && printed.contains("open files, but the limit is 64"),
+        "{printed}"
+    );
+}

@@ -39,6 +39,7 @@ Examples:
   loadgen --endpoints localhost:10001 --workload ycsb-a --preload --rate 5000 --html run.html
   loadgen --endpoints localhost:10001 --workload mixed:50 --audit
   loadgen --endpoints localhost:10001 --workload insert --ttl 5s --audit
+  loadgen --endpoints localhost:10001 --target clerk --clients 64 --in-flight 64
   loadgen --endpoints localhost:10001 --find-max 'p99<5ms'
   loadgen --endpoints localhost:10001 --in-flight 256 --compare etcd@localhost:2379
   loadgen --endpoints localhost:10001 --target clerk --in-flight 1024 --compare pipeline@localhost:10001
@@ -49,6 +50,7 @@ const EXIT_STATUS: &str = "\
 Exit status:
   0  success
   1  no measured operation succeeded, or the failures exceed --errors-max-percent;
+     --clients needs more open files than the limit allows;
      --load or --preload could not write a key;
      --audit found a wrong response, had nothing to check, or could not read the final values;
      --find-max found no rate within the limits;
@@ -98,10 +100,26 @@ pub struct Args {
     #[arg(help_heading = "Connection")]
     pub route: RouteTo,
 
-    /// Connections to each node [default: one per thread]
+    /// Independent clients, each with its own connections or its own Clerk [default: one per thread]
     ///
-    /// They are divided among the threads. One per thread is what gRPC clients use. One core of a node serves
-    /// a connection, with up to 1024 concurrent calls; more calls wait in loadgen. Not for --target clerk.
+    /// --in-flight or --rate is divided among them, so with --clients 64 --in-flight 64 each makes one call
+    /// at a time, like 64 programs. No write to a socket, no batch and no session has calls of two clients.
+    /// With --rate the clients take turns, and one whose share of --in-flight is outstanding is skipped.
+    ///
+    /// The clients are divided among the threads. Their number must be at least --threads and at most
+    /// --in-flight, whose default grows to it. With --rate or --find-max it must be a multiple of --threads.
+    #[arg(long, value_name = "N", help_heading = "Connection")]
+    pub clients: Option<usize>,
+
+    /// Connections to each node, which share the calls; for many programs, use --clients [default: one per
+    /// thread or client]
+    ///
+    /// More connections are not more clients: up to 16 calls that are ready together go to the same
+    /// connection, and leave in one write. Separate programs cannot do that, so they cost the server more.
+    ///
+    /// The connections are divided among the threads; with --clients, each client has this many. One is what
+    /// gRPC clients use. One core of a node serves a connection, with up to 1024 concurrent calls; more calls
+    /// wait in loadgen. Not for --target clerk.
     #[arg(long, value_name = "N", help_heading = "Connection")]
     pub connections: Option<usize>,
 
@@ -209,7 +227,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Workload")]
     pub seed: u64,
 
-    /// Concurrent calls over all connections [default: 64]; with --rate, their maximum [default: 1024]
+    /// Concurrent calls of all clients together [default: 64]; with --rate, their maximum [default: 1024]
     #[arg(long, value_name = "N", help_heading = "Rate and duration")]
     pub in_flight: Option<usize>,
 
@@ -273,7 +291,7 @@ pub struct Args {
     #[arg(default_value_if("workload", "kubernetes", "60s"), help_heading = "Rate and duration")]
     pub timeout: Duration,
 
-    /// Number of threads, each with its own connections
+    /// Number of threads, each with its own connections or its share of --clients
     #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Rate and duration")]
     pub threads: usize,
 

@@ -77,7 +77,9 @@ pub struct Settings {
     pub route: RouteTo,
     /// The trace of [`Workload::Trace`].
     pub trace: Option<TraceSettings>,
-    /// Connections to each node.
+    /// Number of independent clients; `None` if each thread is one.
+    pub clients: Option<usize>,
+    /// Connections to each node: of each client with [`Self::clients`], otherwise of all threads together.
     pub connections: usize,
     /// Maximum number of operations in a call of [`Target::Batch`] or [`Target::Clerk`].
     pub batch_size: usize,
@@ -167,6 +169,7 @@ impl Settings {
             return compare::checked(&args, against);
         }
         check_ranges(&args)?;
+        check_clients(&args)?;
         check_target(&args)?;
         let workload = workload_of(&args)?;
         check_ttl_and_increments(&args, workload)?;
@@ -174,7 +177,7 @@ impl Settings {
         let in_flight = args.in_flight.unwrap_or(default_in_flight(&args));
         let find_max = args.find_max.clone().map(|limits| FindMax {
             limits,
-            in_flight: args.in_flight.unwrap_or(IN_FLIGHT_OPEN.max(args.threads)),
+            in_flight: args.in_flight.unwrap_or(IN_FLIGHT_OPEN.max(clients_of(&args))),
             pause: PAUSE,
         });
         let trace = match &args.trace {
@@ -199,7 +202,8 @@ impl Settings {
             compact: args.compact,
             route: args.route,
             trace,
-            connections: args.connections.unwrap_or(args.threads),
+            clients: args.clients,
+            connections: connections_of(&args),
             batch_size: args.batch_size.unwrap_or(if args.target == Target::Clerk { 1 } else { BATCH_SIZE }),
             in_flight,
             rate: args.rate,
@@ -231,7 +235,7 @@ impl Settings {
 
     /// The settings of the preload: every key is written once, without audit, output files or warm-up.
     pub fn for_preload(&self) -> Self {
-        let closed = IN_FLIGHT_CLOSED.max(self.threads).min(self.in_flight);
+        let closed = IN_FLIGHT_CLOSED.max(self.clients.unwrap_or(self.threads)).min(self.in_flight);
         let in_flight = if self.rate.is_some() { closed } else { self.in_flight };
         let preload = false;
         let audit = false;
@@ -259,7 +263,15 @@ fn default_in_flight(args: &Args) -> usize {
         (None, Some(_)) => IN_FLIGHT_CEILING,
         (Some(_), _) => IN_FLIGHT_OPEN,
     };
-    calls.max(args.threads)
+    calls.max(clients_of(args))
+}
+
+fn clients_of(args: &Args) -> usize {
+    args.clients.unwrap_or(args.threads)
+}
+
+fn connections_of(args: &Args) -> usize {
+    args.connections.unwrap_or(if args.clients.is_some() { 1 } else { args.threads })
 }
 
 /// Opens an output file without truncating it; its content is replaced when the report is ready.
@@ -273,9 +285,10 @@ fn open_for_writing(path: PathBuf) -> Result<ReportFile, clap::Error> {
 /// Checks that all numbers are within their limits.
 fn check_ranges(args: &Args) -> Result<(), clap::Error> {
     let in_flight = args.in_flight.unwrap_or(args.threads);
-    let connections = args.connections.unwrap_or(args.threads);
+    let connections = connections_of(args);
     let ranges = [
         ("--threads", args.threads as u64, 1, THREADS_MAX as u64),
+        ("--clients", clients_of(args) as u64, 1, IN_FLIGHT_MAX as u64),
         ("--connections", connections as u64, 1, CONNECTIONS_MAX as u64),
         ("--in-flight", in_flight as u64, 1, IN_FLIGHT_MAX as u64),
         ("--batch-size", args.batch_size.unwrap_or(1) as u64, 1, batch::OPERATIONS_MAX as u64),
@@ -288,7 +301,7 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
             return Err(usage_error(&format!("{name} {value} is outside the range {min} to {max}")));
         }
     }
-    if args.threads > connections || args.threads > in_flight {
+    if args.clients.is_none() && args.threads > connections.min(in_flight) {
         return Err(usage_error("--threads exceeds --connections or --in-flight: each thread needs one"));
     }
     if args.duration.min(args.timeout) < Duration::from_millis(1) {
@@ -306,6 +319,28 @@ fn check_ranges(args: &Args) -> Result<(), clap::Error> {
     Ok(())
 }
 
+/// Checks that the calls and the threads can be divided among `--clients`.
+fn check_clients(args: &Args) -> Result<(), clap::Error> {
+    let (Some(clients), threads) = (args.clients, args.threads) else { return Ok(()) };
+    if let Some(in_flight) = args.in_flight.filter(|in_flight| *in_flight < clients) {
+        return Err(usage_error(&format!(
+            "--clients {clients} exceeds --in-flight {in_flight}: each client needs a call"
+        )));
+    }
+    if threads > clients {
+        return Err(usage_error(&format!(
+            "--threads {threads} exceeds --clients {clients}: each thread needs a client"
+        )));
+    }
+    if (args.rate.is_some() || args.find_max.is_some()) && !clients.is_multiple_of(threads) {
+        return Err(usage_error(&format!(
+            "with --rate or --find-max, --clients {clients} must be a multiple of --threads {threads}: each \
+             thread sends the same share of the rate"
+        )));
+    }
+    Ok(())
+}
+
 /// Refuses the options that have no effect on the target.
 fn check_target(args: &Args) -> Result<(), clap::Error> {
     if !matches!(args.target, Target::Batch | Target::Clerk) && args.batch_size.is_some() {
@@ -313,8 +348,8 @@ fn check_target(args: &Args) -> Result<(), clap::Error> {
     }
     if args.target == Target::Clerk && (args.connections.is_some() || args.route == RouteTo::Any) {
         return Err(usage_error(
-            "--target clerk cannot be combined with --connections or --route any: the Clerk of each thread \
-             chooses its nodes and opens its connections",
+            "--target clerk cannot be combined with --connections or --route any: each Clerk chooses \
+             its nodes and opens its connections",
         ));
     }
     Ok(())
@@ -466,6 +501,34 @@ mod tests {
         };
         assert_eq!(wanted("--find-max p99<5ms --arrivals poisson"), (256, 1024, "p99<5ms".into()));
         assert_eq!(wanted("--find-max p99<5ms --in-flight 9"), (9, 9, "p99<5ms".into()));
+    }
+
+    #[test]
+    fn every_client_gets_a_call_and_a_connection_by_default() {
+        let settings = check("--clients 100 --threads 3").expect("a fleet");
+        assert_eq!((settings.in_flight, settings.connections), (100, 1));
+        assert_eq!(check("--clients 8").expect("a fleet").in_flight, 64);
+        let search = check("--clients 2000 --find-max p99<5ms").expect("a search");
+        assert_eq!((search.in_flight, search.find_max.expect("--find-max is set").in_flight), (2000, 2000));
+        let comparison = check("--clients 8 --connections 2 --compare clerk@b:1").expect("a comparison");
+        let other = comparison.compare.expect("--compare is set").other;
+        assert_eq!((comparison.connections, other.clients, other.connections), (2, Some(8), 1));
+    }
+
+    #[test]
+    fn impossible_fleets_are_refused() {
+        let cases = [
+            ("--clients 0", "--clients 0 is outside the range"),
+            ("--clients 65537", "--clients 65537 is outside the range"),
+            ("--clients 9 --in-flight 8", "--clients 9 exceeds --in-flight 8"),
+            ("--clients 2 --threads 3", "--threads 3 exceeds --clients 2"),
+            ("--clients 3 --threads 2 --rate 9", "a multiple of --threads 2"),
+            ("--clients 3 --threads 2 --find-max p99<5ms", "a multiple of --threads 2"),
+        ];
+        for (line, message) in cases {
+            let refused = check(line).expect_err(line);
+            assert!(refused.exit_code() == 2 && refused.to_string().contains(message), "{line}: {refused}");
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub enum Target {
     Pipeline,
     /// The key-value store, with one Batch call for the ready operations of a shard; no scans.
     Batch,
-    /// The key-value store, through the client library: one Clerk per thread, which retries until --timeout.
+    /// The key-value store, through the client library: one Clerk per client, which retries until --timeout.
     Clerk,
     /// The standard health check, `grpc.health.v1.Health/Check`, at the given endpoints only.
     Health,

@@ -112,5 +112,7 @@ mod tests {
         assert!(!page.contains("CI</th>") && !page.contains("NaN") && !page.contains("inf"));
         let page = of(&comparison("--rounds 6", &[[800, 100]; 6]));
         assert!(page.contains("96.9 % CI</th>"), "the interval is missing");
+        let page = of(&comparison("--clients 16", &[[800, 100]]));
+        assert!(page.contains("64 in flight, 16 client(s)"), "the clients are missing");
     }
 }

@@ -6,11 +6,12 @@
 //!
 //! The Clerk routes, retries and opens its sessions by itself. Only the result of a call is visible here.
 
+use std::cell::RefCell;
 use std::future::ready;
 use std::io;
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::args::Settings;
 use crate::engine::call::{Call, Route, Sending};
 use crate::engine::clerk_batches::ClerkBatches;
 use crate::engine::completions::Completions;
-use crate::engine::ready::ReadyList;
+use crate::engine::ready::Wakers;
 use crate::engine::transport::{ConnectionCount, Transport};
 use crate::output;
 use crate::protocol::message::Message;
@@ -57,16 +58,45 @@ impl From<v1::PutResponse> for Answer {
     }
 }
 
-/// The Clerk of one thread, and its calls.
+/// Logs the first error of each kind among the Clerks of a thread. The report has only their counts, without
+/// the cause.
+#[derive(Clone, Default)]
+pub struct ErrorLog(Rc<RefCell<Logged>>);
+
+#[derive(Default)]
+struct Logged {
+    kinds: Vec<ClerkError>,
+    has_contact: bool,
+}
+
+impl ErrorLog {
+    /// Classifies the error of a call, and logs the first one of its kind.
+    fn failure_of(&self, error: &Error) -> Failure {
+        let (kind, kinds) = (ClerkError::of(error), &mut self.0.borrow_mut().kinds);
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+            output::log(format!("the first {}: {error}", ErrorKind::Clerk(kind)));
+        }
+        Failure::of(ErrorKind::Clerk(kind))
+    }
+
+    fn contact_failed(&self, error: &Error) {
+        if !std::mem::replace(&mut self.0.borrow_mut().has_contact, true) {
+            output::log(format!("the Clerk cannot read the routing table: {error}"));
+        }
+    }
+}
+
+/// The Clerk of one client, and its calls.
 pub struct ClerkCalls {
     clerk: Rc<Clerk>,
     ttl: Option<Duration>,
     contact: Contact,
-    /// By the index of the call.
+    /// By the index of the call, counted from `first_index`.
     entries: Vec<Entry>,
+    first_index: u32,
     batches: ClerkBatches,
-    /// The kinds of errors that were logged. The report has only their counts, without the cause.
-    logged: Vec<ClerkError>,
+    errors: ErrorLog,
 }
 
 struct Entry {
@@ -82,22 +112,27 @@ enum Contact {
 }
 
 impl ClerkCalls {
-    /// Starts a Clerk on the current runtime, for at most `calls_max` concurrent calls.
-    pub fn new(settings: &Settings, calls_max: u32, ready: &Arc<ReadyList>) -> io::Result<Self> {
+    /// Starts a Clerk on the current runtime, for the calls with these indexes.
+    pub fn new(
+        settings: &Settings,
+        indexes: Range<u32>,
+        wakers: Wakers,
+        errors: ErrorLog,
+    ) -> io::Result<Self> {
         let options = Options { timeout: settings.timeout, ..Options::default() };
         let security = settings.security.clone().with_credentials(settings.login.credentials());
         let clerk =
             Clerk::connect_secure(&settings.endpoints, options, security).map_err(io::Error::other)?;
-        let (asking, waker) = (clerk.with_timeout(CONTACT_TIME_MAX), ready.waker(CONTACT_WAKER));
-        waker.wake_by_ref();
+        let (asking, waker) = (clerk.with_timeout(CONTACT_TIME_MAX), wakers.waker(CONTACT_WAKER));
         let clerk = Rc::new(clerk);
         Ok(Self {
-            batches: ClerkBatches::new(Rc::clone(&clerk), settings.batch_size, Arc::clone(ready), calls_max),
+            batches: ClerkBatches::new(Rc::clone(&clerk), settings.batch_size, wakers.clone(), indexes.end),
             clerk,
             ttl: settings.ttl,
             contact: Contact::Asking(Box::pin(async move { asking.shards().await }), waker),
-            entries: (0..calls_max).map(|index| Entry { waker: ready.waker(index), call: None }).collect(),
-            logged: Vec::new(),
+            first_index: indexes.start,
+            entries: indexes.map(|index| Entry { waker: wakers.waker(index), call: None }).collect(),
+            errors,
         })
     }
 
@@ -107,7 +142,7 @@ impl ClerkCalls {
             Poll::Pending => {}
             Poll::Ready(Ok(_)) => self.contact = Contact::Answered,
             Poll::Ready(Err(error)) => {
-                output::log(format!("the Clerk cannot read the routing table: {error}"));
+                self.errors.contact_failed(&error);
                 self.contact = Contact::Failed;
             }
         }
@@ -122,7 +157,7 @@ impl ClerkCalls {
                 }
                 Ok(reply)
             }
-            Err(error) => Err(self.failure_of(&error)),
+            Err(error) => Err(self.errors.failure_of(&error)),
         };
         completions.end(index, outcome);
     }
@@ -137,16 +172,6 @@ impl ClerkCalls {
                 self.end(index, result, completions);
             }
         }
-    }
-
-    /// Classifies an error, and logs the first one of its kind.
-    fn failure_of(&mut self, error: &Error) -> Failure {
-        let kind = ClerkError::of(error);
-        if !self.logged.contains(&kind) {
-            self.logged.push(kind);
-            output::log(format!("the first {}: {error}", ErrorKind::Clerk(kind)));
-        }
-        Failure::of(ErrorKind::Clerk(kind))
     }
 }
 
@@ -165,7 +190,7 @@ impl Transport for ClerkCalls {
         if self.batches.add(sending) {
             return Some(route);
         }
-        let entry = &mut self.entries[sending.index as usize];
+        let entry = &mut self.entries[(sending.index - self.first_index) as usize];
         let mut call = start(Rc::clone(&self.clerk), &sending.message, self.ttl);
         if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(&entry.waker)) {
             // A call may complete only in `poll`.
@@ -180,15 +205,19 @@ impl Transport for ClerkCalls {
         self.batches.start_with(1);
     }
 
+    fn poll_due(&mut self, _completions: &mut Completions<'_>) {
+        self.poll_contact();
+    }
+
     fn cancel(&mut self, route: Route) {
-        self.entries[route.stream as usize].call = None;
+        self.entries[(route.stream - self.first_index) as usize].call = None;
     }
 
     fn poll(&mut self, number: u32, completions: &mut Completions<'_>) {
         if number == CONTACT_WAKER {
             return self.poll_contact();
         }
-        let Some(entry) = self.entries.get_mut(number as usize) else {
+        let Some(entry) = self.entries.get_mut((number - self.first_index) as usize) else {
             return self.poll_batch(number, completions);
         };
         let Some(call) = &mut entry.call else { return };

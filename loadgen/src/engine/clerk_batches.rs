@@ -6,14 +6,13 @@
 use std::mem::take;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use distribkv_client::{Clerk, Error};
 
 use crate::engine::call::Sending;
 use crate::engine::clerk::Answer;
-use crate::engine::ready::ReadyList;
+use crate::engine::ready::Wakers;
 use crate::protocol::method::Method;
 
 /// The tag and the result of each operation of a call.
@@ -27,7 +26,7 @@ pub struct ClerkBatches {
     /// The tags and the arguments of the next calls.
     gets: (Vec<u64>, Vec<Vec<u8>>),
     puts: (Vec<u64>, Vec<KeyValue>),
-    ready: Arc<ReadyList>,
+    wakers: Wakers,
     /// The number of the first slot's waker.
     first_waker: u32,
     slots: Vec<(Waker, Option<Calling>)>,
@@ -38,9 +37,9 @@ type KeyValue = (Vec<u8>, Vec<u8>);
 
 impl ClerkBatches {
     /// Uses the wakers from the number `first_waker` on.
-    pub fn new(clerk: Rc<Clerk>, keys_max: usize, ready: Arc<ReadyList>, first_waker: u32) -> Self {
+    pub fn new(clerk: Rc<Clerk>, keys_max: usize, wakers: Wakers, first_waker: u32) -> Self {
         let (gets, puts) = Default::default();
-        Self { clerk, keys_max, gets, puts, ready, first_waker, slots: Vec::new(), free: Vec::new() }
+        Self { clerk, keys_max, gets, puts, wakers, first_waker, slots: Vec::new(), free: Vec::new() }
     }
 
     /// Queues an operation. Returns false if it needs a call of its own.
@@ -72,7 +71,7 @@ impl ClerkBatches {
     fn start(&mut self, call: Calling) {
         let index = self.free.pop().unwrap_or(self.slots.len());
         if index == self.slots.len() {
-            self.slots.push((self.ready.waker(self.first_waker + index as u32), None));
+            self.slots.push((self.wakers.waker(self.first_waker + index as u32), None));
         }
         let (waker, slot) = &mut self.slots[index];
         *slot = Some(call);

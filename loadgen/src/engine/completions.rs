@@ -3,6 +3,8 @@
 //! Invariant: a call completes once, at the time when the socket read that brought its last bytes returned.
 //! Work on other bytes of the same read does not count towards its latency.
 
+use std::ops::Range;
+
 use crate::engine::call::{Call, Route};
 use crate::engine::shared::Shared;
 use crate::protocol::http2::Event;
@@ -25,6 +27,8 @@ pub struct Completed {
 pub struct Completions<'a> {
     /// The entries of all calls.
     pub calls: &'a mut [Call],
+    /// The entries of the client that is polled. A [`Route`] is unique only among them.
+    pub entries: Range<u32>,
     /// The completed calls, in order.
     pub ended: &'a mut Vec<Completed>,
     /// Provides the clock.
@@ -59,9 +63,9 @@ impl Completions<'_> {
 
     /// Fails all operations of a Pipeline whose stream has ended.
     pub fn fail_pipelined(&mut self, route: Route, failure: Failure) {
-        for index in 0..self.calls.len() {
-            if self.calls[index].route() == Some(route) {
-                self.end(index as u32, Err(failure));
+        for index in self.entries.clone() {
+            if self.calls[index as usize].route() == Some(route) {
+                self.end(index, Err(failure));
             }
         }
     }
@@ -78,5 +82,25 @@ pub fn pipeline_failure(status: Option<Result<(), Failure>>) -> Failure {
     match status {
         Some(Err(failure)) => failure,
         Some(Ok(())) | None => Failure::of(ErrorKind::ConnectionLost),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::routing::Routing;
+
+    #[test]
+    fn a_failed_pipeline_ends_no_call_of_another_client() {
+        let route = Route { link: 0, stream: 1 };
+        let mut calls = [0, 1, 2].map(Call::new);
+        for call in &mut calls {
+            call.begin(call.op, 0, 0, 0);
+            call.sent(route, 0);
+        }
+        let (shared, ended) = (&Shared::new(Routing::any_of(&[])), &mut Vec::new());
+        let mut completions = Completions { calls: &mut calls, entries: 1..2, ended, shared, now_ns: 0 };
+        completions.fail_pipelined(route, pipeline_failure(None));
+        assert_eq!(calls.map(|call| call.is_idle()), [false, true, false]);
     }
 }

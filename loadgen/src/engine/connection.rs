@@ -66,7 +66,7 @@ pub struct Link {
     address: Rc<str>,
     security: Security,
     members: Members,
-    /// Index among the connections of the engine.
+    /// Index among the connections of the client.
     number: u32,
     headers: Rc<RequestHeaders>,
     stream_mode: StreamMode,
@@ -447,7 +447,8 @@ mod tests {
         let shared = Shared::new(Routing::any_of(&[]));
         let (mut pauses, mut ended, mut now_ns) = (Vec::new(), Vec::new(), 0);
         for _ in 0..7 {
-            let mut completions = Completions { calls: &mut [], ended: &mut ended, shared: &shared, now_ns };
+            let mut completions =
+                Completions { calls: &mut [], entries: 0..0, ended: &mut ended, shared: &shared, now_ns };
             while link.poll(&mut completions) != LinkChange::WentDown {
                 tokio::task::yield_now().await;
             }

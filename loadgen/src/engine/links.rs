@@ -1,4 +1,4 @@
-//! All connections of one engine, grouped by node, and the routing of calls to them.
+//! All connections of one client, grouped by node, and the routing of calls to them.
 //!
 //! A call goes to the leader of its shard. If the leader is unknown or disconnected, or if any node may serve
 //! it, the call goes to the next node, which forwards it. The connections of a node take turns, each for a
@@ -8,7 +8,6 @@
 //! A node that leaves the routing table gets no new calls, and is not redialled. Its connections keep their
 //! indexes, so that the calls in flight can end.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_client::Security;
@@ -17,7 +16,7 @@ use crate::args::RouteTo;
 use crate::engine::call::{Route, Sending};
 use crate::engine::completions::Completions;
 use crate::engine::connection::{BadAddress, Link, LinkChange, StreamMode};
-use crate::engine::ready::ReadyList;
+use crate::engine::ready::Wakers;
 use crate::engine::transport::{ConnectionCount, Transport};
 use crate::output;
 use crate::protocol::login::Login;
@@ -26,7 +25,7 @@ use crate::protocol::routing::Routing;
 /// Calls per turn that a connection takes before the next one is used.
 const CALLS_IN_A_ROW_MAX: usize = 16;
 
-/// The connections of an engine.
+/// The connections of a client.
 pub struct Links {
     links: Vec<Link>,
     nodes: Vec<NodeLinks>,
@@ -59,8 +58,8 @@ pub struct LinkOptions {
     pub route: RouteTo,
     /// Timeout of a call, sent to the server.
     pub timeout: Duration,
-    /// The list that their wakers add them to.
-    pub ready: Arc<ReadyList>,
+    /// The source of their wakers.
+    pub wakers: Wakers,
 }
 
 struct NodeLinks {
@@ -89,7 +88,8 @@ impl Links {
             routing: Routing::any_of(&[]),
             routed: Vec::new(),
             current: Vec::new(),
-            next_node: 0,
+            // Clients that take turns must not all choose the same node.
+            next_node: options.wakers.client,
             dirty: Vec::new(),
             collecting: Vec::new(),
             options,
@@ -106,7 +106,7 @@ impl Links {
         }
         let first = self.links.len();
         for index in first..first + self.options.per_node {
-            let waker = self.options.ready.waker(index as u32);
+            let waker = self.options.wakers.waker(index as u32);
             let (stream_mode, timeout) = (self.options.stream_mode, self.options.timeout);
             match Link::new(
                 address,

@@ -6,8 +6,9 @@
 //! Turns repeat until no connection is ready. Then the engine sleeps until a socket or the alarm wakes it.
 //! All calls that one turn starts on a connection leave in one write.
 //!
-//! Calls are kept in a table with `--in-flight` entries (see [`Call`]) and identified by their index. A
-//! [`Transport`] carries them; with `--target clerk` the future of each call takes the place of a connection.
+//! Calls are kept in a table with `--in-flight` entries (see [`Call`]) and identified by their index. Each
+//! entry belongs to one of the [`Clients`], whose [`transport`] carries its calls; with `--target clerk` the
+//! future of each call takes the place of a connection.
 //!
 //! Invariants:
 //! - An entry is free, backing off after a failure, or in use. An entry whose call waits for a connection is
@@ -23,6 +24,7 @@ pub mod batches;
 pub mod call;
 pub mod clerk;
 pub mod clerk_batches;
+pub mod clients;
 pub mod completions;
 pub mod connection;
 pub mod links;
@@ -33,6 +35,7 @@ pub mod transport;
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -42,15 +45,13 @@ use bytes::Bytes;
 use crate::args::{Arrivals, Settings, Target, Workload};
 use crate::audit::Recorder;
 use crate::engine::call::{Call, Sending};
-use crate::engine::clerk::ClerkCalls;
+use crate::engine::clients::{CONNECTING_MAX, Clients};
 use crate::engine::completions::{Completed, Completions};
-use crate::engine::connection::StreamMode;
-use crate::engine::links::{LinkOptions, Links};
-use crate::engine::ready::ReadyList;
+use crate::engine::ready::{Ready, ReadyList};
 use crate::engine::shared::{CHECK_EVERY_NS, Shared};
 use crate::engine::timer::Alarm;
-use crate::engine::transport::{ConnectionCount, Transport};
-use crate::protocol::batch::BatchLimits;
+use crate::engine::transport::ConnectionCount;
+use crate::interrupt;
 use crate::protocol::message::Message;
 use crate::protocol::response::Reply;
 use crate::protocol::routing::Routing;
@@ -66,7 +67,7 @@ use crate::workload::{Op, Source, size_max};
 
 /// Turns before the engine yields, so that the runtime can poll its sockets.
 const TURNS_MAX: usize = 64;
-/// Failed attempts to send waiting calls before a turn gives up on the rest.
+/// Failed attempts to send waiting calls, for each client, before a turn gives up on the rest.
 const FAILED_SENDS_MAX: usize = 16;
 /// Interval between two measurements of the thread's CPU usage.
 const USAGE_EVERY_NS: u64 = 500_000_000;
@@ -74,7 +75,7 @@ const USAGE_EVERY_NS: u64 = 500_000_000;
 const GRACE_NS: u64 = 500_000_000;
 /// Pause of a closed-loop entry after a failure, so that a cluster without a leader is not flooded.
 const FAILURE_PAUSE_NS: u64 = 10_000_000;
-/// Time limit for the initial connections.
+/// Time limit for the initial connections of [`CONNECTING_MAX`] clients.
 const CONNECT_NS_MAX: u64 = 5_000_000_000;
 /// A connection that is down for this long is reported as lost.
 const LOST_NS_MAX: u64 = 1_000_000_000;
@@ -88,10 +89,9 @@ pub struct Engine {
     record: SharedRecord,
     ready: Arc<ReadyList>,
     alarm: Alarm,
-    transport: Box<dyn Transport>,
+    clients: Clients,
     routing_version: u64,
     calls: Vec<Call>,
-    free: Vec<u32>,
     /// Entries whose call failed, with the end of their pause, in order.
     backing_off: VecDeque<(u64, u32)>,
     /// Entries whose call waits for a connection with a free stream.
@@ -120,7 +120,7 @@ pub struct Engine {
     /// Records operations for the audit, if there is one.
     recorder: Option<Recorder>,
     /// Reused buffers for the ready connections and the completed calls.
-    ready_links: Vec<u32>,
+    ready_links: Vec<Ready>,
     ended: Vec<Completed>,
 }
 
@@ -136,43 +136,6 @@ struct LateCalls {
     measured_no_stream: u64,
 }
 
-/// This thread's share of `whole`.
-fn share(whole: usize, thread: EngineThread) -> usize {
-    let EngineThread { number, threads } = thread;
-    whole / threads + usize::from(number < whole % threads)
-}
-
-/// Creates the transport of a thread for the target.
-fn transport_of(
-    settings: &Settings,
-    thread: EngineThread,
-    routing: Routing,
-    ready: &Arc<ReadyList>,
-) -> io::Result<Box<dyn Transport>> {
-    let stream_mode = match settings.target {
-        Target::Clerk => {
-            let calls_max = share(settings.in_flight, thread) as u32;
-            return Ok(Box::new(ClerkCalls::new(settings, calls_max, ready)?));
-        }
-        Target::Kv | Target::Health | Target::Etcd => StreamMode::Unary,
-        Target::Pipeline => StreamMode::Pipeline,
-        Target::Batch => StreamMode::Batch(BatchLimits {
-            operations_max: settings.batch_size,
-            value_bytes_max: size_max(settings) as usize,
-        }),
-    };
-    let options = LinkOptions {
-        security: settings.security.clone(),
-        login: settings.login.clone(),
-        per_node: share(settings.connections, thread),
-        stream_mode,
-        route: settings.route,
-        timeout: settings.timeout,
-        ready: Arc::clone(ready),
-    };
-    Ok(Box::new(Links::new(routing, options)))
-}
-
 impl Engine {
     /// Creates the engine of thread `(number, threads)`. Must be called inside the runtime that polls it.
     pub fn new(
@@ -182,22 +145,20 @@ impl Engine {
         record: SharedRecord,
     ) -> io::Result<Self> {
         let ready = Arc::new(ReadyList::default());
-        let per_node = share(settings.connections, thread);
         // The operations of a Pipeline carry no deadline that the server could enforce.
         let grace_ns = if settings.target == Target::Pipeline { 0 } else { GRACE_NS };
         let (routing, routing_version) = match shared.routing_after(0) {
             Some((routing, version)) => (Routing::clone(&routing), version),
             None => (Routing::any_of(&settings.endpoints), 0),
         };
-        let in_flight = share(settings.in_flight, thread) as u32;
-        assert!(per_node > 0 && in_flight > 0, "a thread with {per_node} connections and {in_flight} calls");
+        let clients = Clients::new(settings, thread, &routing, &ready)?;
+        let in_flight = clients.free_count() as u32;
         let random = Random::of(settings.seed, thread.number);
         Ok(Self {
             alarm: Alarm::new()?,
-            transport: transport_of(settings, thread, routing, &ready)?,
+            clients,
             routing_version,
             calls: (0..in_flight).map(Call::new).collect(),
-            free: (0..in_flight).rev().collect(),
             backing_off: VecDeque::with_capacity(in_flight as usize),
             waiting: VecDeque::with_capacity(in_flight as usize),
             source: Source::new(settings, random.clone(), thread),
@@ -225,17 +186,20 @@ impl Engine {
 
     /// Number of connections that are up, and of all connections.
     pub fn links_up(&self) -> ConnectionCount {
-        self.transport.up()
+        self.clients.up()
     }
 
     /// Connects. Ready when every connection is up or has failed once.
     pub fn poll_connect(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let count = self.clients.count();
+        let groups = if interrupt::has_arrived() { 1 } else { count.div_ceil(CONNECTING_MAX) };
         for _ in 0..TURNS_MAX {
             let now_ns = self.shared.now_ns();
-            self.dial_due(now_ns);
+            let first = self.clients.first_unsettled().unwrap_or(count);
+            self.dial_due(first..count.min(first + CONNECTING_MAX), now_ns);
             self.poll_links(now_ns);
-            self.transport.flush();
-            if self.transport.is_settled() || now_ns > CONNECT_NS_MAX {
+            self.clients.flush();
+            if self.clients.first_unsettled().is_none() || now_ns > CONNECT_NS_MAX * groups as u64 {
                 return Poll::Ready(Ok(()));
             }
             if self.ready.sleep(context) {
@@ -258,7 +222,7 @@ impl Engine {
             if self.is_over(now_ns) {
                 self.sweep(now_ns);
                 self.end_meter(now_ns);
-                record::lock(&self.record).total.lost = self.transport.count_lost(now_ns) as u64;
+                record::lock(&self.record).total.lost = self.clients.count_lost(now_ns) as u64;
                 if let Some(recorder) = self.recorder.take() {
                     recorder.finish();
                 }
@@ -272,12 +236,12 @@ impl Engine {
         Poll::Pending
     }
 
-    /// Releases what the transport holds in the cluster, after [`Engine::poll_run`].
+    /// Releases what the clients hold in the cluster, after [`Engine::poll_run`].
     pub async fn close(&mut self) {
         let is_interrupted = self.shared.stopped_ns().is_some();
         let limit_ns = if is_interrupted { INTERRUPTED_NS_MAX } else { self.call_time_max_ns };
         // Sessions that stay open expire.
-        let _ = tokio::time::timeout(Duration::from_nanos(limit_ns), self.transport.close()).await;
+        let _ = tokio::time::timeout(Duration::from_nanos(limit_ns), self.clients.close()).await;
     }
 
     /// Sets the alarm and returns `Pending`.
@@ -299,25 +263,28 @@ impl Engine {
         }
         self.poll_links(now_ns);
         self.retry_waiting(now_ns);
-        while self.backing_off.front().is_some_and(|(until_ns, _)| *until_ns <= now_ns) {
-            self.free.extend(self.backing_off.pop_front().map(|(_, index)| index));
+        while let Some(&(until_ns, index)) = self.backing_off.front()
+            && until_ns <= now_ns
+        {
+            self.backing_off.pop_front();
+            self.clients.release(index);
         }
         self.start_due();
-        self.transport.flush();
+        self.clients.flush();
         now_ns
     }
 
     /// Whether there is nothing left to start and no call outstanding.
     fn is_over(&self, now_ns: u64) -> bool {
         let done = self.source.is_exhausted() || self.schedule.due(now_ns) == Due::Over;
-        done && self.free.len() + self.backing_off.len() == self.calls.len()
+        done && self.clients.free_count() + self.backing_off.len() == self.calls.len()
     }
 
     /// The latest time at which the engine has to wake up.
     fn wake_ns(&self, now_ns: u64) -> u64 {
         let backoff_end_ns = self.backing_off.front().map_or(u64::MAX, |(until_ns, _)| *until_ns);
         let due_ns = match self.schedule.due(now_ns) {
-            Due::At(at_ns) if !self.free.is_empty() => self.coalescer.wake_ns(at_ns),
+            Due::At(at_ns) if self.clients.free_count() > 0 => self.coalescer.wake_ns(at_ns),
             // All entries are in use: the end of a call wakes the engine. A closed loop with a free entry has
             // already started a call.
             Due::At(_) | Due::Now(_) | Due::Over => u64::MAX,
@@ -328,18 +295,23 @@ impl Engine {
     /// Reads from the ready connections.
     fn poll_links(&mut self, now_ns: u64) {
         self.ready.take(&mut self.ready_links);
-        while let Some(index) = self.ready_links.pop() {
-            let (calls, ended) = (&mut self.calls[..], &mut self.ended);
-            let mut completions = Completions { calls, ended, shared: &self.shared, now_ns };
-            self.transport.poll(index, &mut completions);
+        while let Some(Ready { client, number }) = self.ready_links.pop() {
+            let (calls, ended, entries) =
+                (&mut self.calls[..], &mut self.ended, self.clients.entries(client));
+            let mut completions = Completions { calls, entries, ended, shared: &self.shared, now_ns };
+            self.clients.transport(client).poll(number, &mut completions);
         }
         self.finish_ended();
     }
 
-    /// Dials the connections whose backoff is over.
-    fn dial_due(&mut self, now_ns: u64) {
-        let (calls, ended) = (&mut self.calls[..], &mut self.ended);
-        self.transport.poll_due(&mut Completions { calls, ended, shared: &self.shared, now_ns });
+    /// Dials the connections of these clients whose backoff is over.
+    fn dial_due(&mut self, clients: Range<usize>, now_ns: u64) {
+        for client in clients {
+            let (calls, ended, entries) =
+                (&mut self.calls[..], &mut self.ended, self.clients.entries(client));
+            let mut completions = Completions { calls, entries, ended, shared: &self.shared, now_ns };
+            self.clients.transport(client).poll_due(&mut completions);
+        }
     }
 
     /// Records the calls that the connections have completed.
@@ -373,7 +345,7 @@ impl Engine {
         assert!(now_ns >= sent_ns && sent_ns >= start_ns, "{start_ns}, sent {sent_ns}, ended {now_ns}");
         let (latency_ns, service_ns) = (now_ns - start_ns, now_ns - sent_ns);
         let measured = self.schedule.measures(start_ns);
-        if self.free.is_empty() {
+        if self.clients.free_count() == 0 {
             self.last_full_ns = now_ns;
         }
         match outcome {
@@ -387,7 +359,7 @@ impl Engine {
                 } else {
                     record.warmup.succeed(latency_ns, service_ns);
                 }
-                self.free.push(index);
+                self.clients.release(index);
             }
             Err(failure) => {
                 record.interval.fail(failure.kind, 1);
@@ -396,7 +368,7 @@ impl Engine {
                 }
                 self.handle_failure(index, failure, now_ns, record);
                 if self.schedule.is_open() {
-                    self.free.push(index);
+                    self.clients.release(index);
                 } else {
                     self.backing_off.push_back((now_ns + FAILURE_PAUSE_NS, index));
                 }
@@ -419,7 +391,7 @@ impl Engine {
     fn handle_failure(&mut self, index: u32, failure: Failure, now_ns: u64, record: &mut Record) {
         let call = &self.calls[index as usize];
         if failure.leader != 0 {
-            self.transport.hint(call.shard, failure.leader);
+            self.clients.transport_of_entry(index).hint(call.shard, failure.leader);
         }
         if failure.needs_routing_refresh() {
             self.shared.refresh.notify_one();
@@ -438,20 +410,21 @@ impl Engine {
     /// Starts the calls that are due, as long as there are free entries. All of them count as sent at the
     /// same time, so that a call's latency includes the time spent on sending those before it.
     fn start_due(&mut self) {
-        if self.free.is_empty() {
+        if self.clients.free_count() == 0 {
             return;
         }
         let now_ns = self.shared.now_ns();
-        while !self.free.is_empty() {
+        while self.clients.free_count() > 0 {
             let start_ns = match self.schedule.due(now_ns) {
                 Due::Now(start_ns) => start_ns,
                 Due::At(_) | Due::Over => return,
             };
             let Some(op) = self.source.next(now_ns) else { return };
-            let Some(index) = self.free.pop() else { return };
+            let Some(index) = self.clients.acquire() else { return };
             self.schedule.advance();
             self.coalescer.started(now_ns);
-            let shard = self.transport.shard_of(self.source.key(&op, &mut [0; KEY_BYTES]));
+            let transport = self.clients.transport_of_entry(index);
+            let shard = transport.shard_of(self.source.key(&op, &mut [0; KEY_BYTES]));
             let deadline_ns = now_ns + self.call_time_max_ns;
             self.calls[index as usize].begin(op, shard, start_ns, deadline_ns);
             self.calls[index as usize].had_no_place = start_ns <= self.last_full_ns;
@@ -481,8 +454,8 @@ impl Engine {
     }
 
     /// Sends waiting calls, before any new ones. A call that cannot be sent moves to the end of the queue, so
-    /// that a saturated node does not delay the calls to others. After [`FAILED_SENDS_MAX`] failures the turn
-    /// stops trying, because probably no node has capacity.
+    /// that a saturated node does not delay the calls to others. After [`FAILED_SENDS_MAX`] failures for
+    /// each client the turn stops trying, because probably no node has capacity.
     fn retry_waiting(&mut self, now_ns: u64) {
         let mut failed_sends = 0;
         for _ in 0..self.waiting.len() {
@@ -500,7 +473,7 @@ impl Engine {
             } else {
                 self.waiting.push_back(index);
                 failed_sends += 1;
-                if failed_sends == FAILED_SENDS_MAX {
+                if failed_sends == FAILED_SENDS_MAX * self.clients.count() {
                     return;
                 }
             }
@@ -529,7 +502,8 @@ impl Engine {
         }
         let key = self.source.key(&op, &mut key_buffer);
         let message = Message { method: op.method, key, value, number: op.number };
-        match self.transport.send(call.shard, &Sending { message, tag: call.tag(), index }) {
+        let transport = self.clients.transport_of_entry(index);
+        match transport.send(call.shard, &Sending { message, tag: call.tag(), index }) {
             Some(route) => {
                 call.sent(route, now_ns);
                 true
@@ -546,7 +520,7 @@ impl Engine {
     /// Periodic work: dials, deadlines, CPU usage, new routing tables, interruption.
     fn sweep(&mut self, now_ns: u64) {
         self.sweep_ns = now_ns + CHECK_EVERY_NS;
-        self.dial_due(now_ns);
+        self.dial_due(0..self.clients.count(), now_ns);
         self.finish_ended();
         if self.schedule.measures(now_ns) {
             self.meter.begin(now_ns, self.operations);
@@ -554,7 +528,7 @@ impl Engine {
             self.end_meter(now_ns);
         }
         if let Some((routing, version)) = self.shared.routing_after(self.routing_version) {
-            self.transport.set_routing(Routing::clone(&routing));
+            self.clients.set_routing(&routing);
             self.routing_version = version;
         }
         let mut give_up = None;
@@ -572,7 +546,7 @@ impl Engine {
         let dropped = self.schedule.drop_due_before(expired_ns, || source.skip());
         record.total.fail(ErrorKind::Dropped, dropped, now_ns - expired_ns);
         record.interval.fail(ErrorKind::Dropped, dropped);
-        record.total.lost = self.transport.count_lost(now_ns.saturating_sub(LOST_NS_MAX)) as u64;
+        record.total.lost = self.clients.count_lost(now_ns.saturating_sub(LOST_NS_MAX)) as u64;
         let late = std::mem::take(&mut self.late);
         record.interval.late += late.all;
         record.total.late += late.measured;
@@ -596,7 +570,7 @@ impl Engine {
             let overdue = match call.route() {
                 None => ErrorKind::NoConnection,
                 Some(route) => {
-                    self.transport.cancel(route);
+                    self.clients.transport_of_entry(index as u32).cancel(route);
                     ErrorKind::Timeout
                 }
             };

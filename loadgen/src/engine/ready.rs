@@ -22,22 +22,46 @@ struct Inner {
     engine: Option<Waker>,
 }
 
+/// An entry of the list.
+#[derive(Clone, Copy, Debug)]
+pub struct Ready {
+    /// Index of the client in its engine.
+    pub client: usize,
+    /// The number that the client's transport has given to the waker.
+    pub number: u32,
+}
+
+/// Creates the wakers of one client.
+#[derive(Clone, Debug)]
+pub struct Wakers {
+    list: Arc<ReadyList>,
+    /// Index of the client in its engine.
+    pub client: usize,
+}
+
+impl Wakers {
+    /// Creates the waker that adds this number to the list.
+    pub fn waker(&self, number: u32) -> Waker {
+        let (link, list) = (Ready { client: self.client, number }, Arc::clone(&self.list));
+        Waker::from(Arc::new(LinkWaker { link, is_listed: AtomicBool::new(false), list }))
+    }
+}
+
 #[derive(Debug)]
 struct LinkWaker {
-    /// Index of the connection.
-    link: u32,
+    link: Ready,
     is_listed: AtomicBool,
     list: Arc<ReadyList>,
 }
 
 impl ReadyList {
-    /// Creates the waker that adds a connection to the list.
-    pub fn waker(self: &Arc<Self>, link: u32) -> Waker {
-        Waker::from(Arc::new(LinkWaker { link, is_listed: AtomicBool::new(false), list: Arc::clone(self) }))
+    /// The source of a client's wakers.
+    pub fn wakers(self: &Arc<Self>, client: usize) -> Wakers {
+        Wakers { list: Arc::clone(self), client }
     }
 
     /// Moves the entries of the list to the end of `links`.
-    pub fn take(&self, links: &mut Vec<u32>) {
+    pub fn take(&self, links: &mut Vec<Ready>) {
         let mut inner = self.lock();
         for waker in inner.ready.drain(..) {
             waker.is_listed.store(false, Ordering::Release);
@@ -87,13 +111,13 @@ mod tests {
     fn taken(list: &ReadyList) -> Vec<u32> {
         let mut links = Vec::new();
         list.take(&mut links);
-        links
+        links.iter().map(|link| link.number).collect()
     }
 
     #[test]
     fn a_connection_is_listed_once_until_taken() {
         let list = Arc::new(ReadyList::default());
-        let (one, other) = (list.waker(3), list.waker(4));
+        let (one, other) = (list.wakers(0).waker(3), list.wakers(0).waker(4));
         one.wake_by_ref();
         one.wake_by_ref();
         other.wake_by_ref();
@@ -108,7 +132,7 @@ mod tests {
         let list = Arc::new(ReadyList::default());
         let context = Context::from_waker(Waker::noop());
         assert!(list.sleep(&context));
-        list.waker(1).wake();
+        list.wakers(0).waker(1).wake();
         assert!(!list.sleep(&context));
     }
 }

@@ -19,7 +19,14 @@ pub struct ConnectionCount {
     pub total: usize,
 }
 
-/// Carries the calls of an engine. The provided methods suit a transport that routes and dials by itself.
+impl ConnectionCount {
+    /// The sum of two counts.
+    pub fn plus(self, other: Self) -> Self {
+        Self { up: self.up + other.up, total: self.total + other.total }
+    }
+}
+
+/// Carries the calls of a client. The provided methods suit a transport that routes and dials by itself.
 pub trait Transport {
     /// Whether every connection has been up, or has failed, at least once.
     fn is_settled(&self) -> bool;

@@ -41,10 +41,6 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
     let file = |file: &Option<ReportFile>| {
         file.as_ref().map_or("none".to_owned(), |file| file.path.display().to_string())
     };
-    let connections = match settings.target {
-        Target::Clerk => format!("those of one Clerk on each of {} thread(s)", settings.threads),
-        _ => format!("{} to each node, on {} thread(s)", settings.connections, settings.threads),
-    };
     vec![
         ("host", host.name.clone().unwrap_or_else(unknown)),
         ("kernel", host.kernel.clone().unwrap_or_else(unknown)),
@@ -55,7 +51,8 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
         ("pace", pace(settings)),
         ("time", time(settings)),
         ("timeout", format!("{:?}", settings.timeout)),
-        ("connections", connections),
+        ("clients", clients(settings)),
+        ("connections", connections(settings)),
         ("route", route(settings).to_owned()),
         ("audit", if settings.audit { "of a sample of the keys" } else { "none" }.to_owned()),
         ("keys", keys(settings)),
@@ -67,6 +64,23 @@ pub fn rows(settings: &Settings, host: &Host) -> Vec<(&'static str, String)> {
         ("html", file(&settings.html)),
         ("errors max", format!("{} %", settings.errors_max_percent)),
     ]
+}
+
+fn clients(settings: &Settings) -> String {
+    match settings.clients {
+        Some(clients) => format!("{clients}, on {} thread(s)", settings.threads),
+        None => "one for each thread".to_owned(),
+    }
+}
+
+fn connections(settings: &Settings) -> String {
+    let Settings { connections, threads, .. } = settings;
+    match (settings.target, settings.clients) {
+        (Target::Clerk, Some(_)) => "those of one Clerk for each client".to_owned(),
+        (Target::Clerk, None) => format!("those of one Clerk on each of {threads} thread(s)"),
+        (_, Some(_)) => format!("{connections} from each client to each node"),
+        (_, None) => format!("{connections} to each node, on {threads} thread(s)"),
+    }
 }
 
 fn target(settings: &Settings) -> String {
@@ -185,6 +199,11 @@ mod tests {
         }
         assert!(
             header_of("--rate 500 --gather 0").contains("500/s, constant arrivals, at most 1024 outstanding")
+        );
+        let fleet = header_of("--clients 64 --threads 2");
+        assert!(
+            fleet.contains("clients      64, on 2 thread(s)\n  connections  1 from each client"),
+            "{fleet}"
         );
         assert!(header_of("").contains("closed loop, 64 in flight\n"));
         let search = header_of("--find-max p99<5ms --arrivals poisson --gather 0");

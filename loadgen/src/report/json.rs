@@ -34,7 +34,8 @@
 //! compaction_s         with --compact, else null: time until the server reported the end of the compaction
 //! server               name, version, profile; null if the server does not report them
 //! host                 machine that generated the load: name, kernel, cpu, cpus, cpus_usable, memory_bytes
-//! settings             all settings by name
+//! settings             all settings by name; clients is null without --clients, and with it, connections
+//!                      counts those of one client
 //! series               [ { from_s, to_s, warmup, operations, errors, timeouts, late,
 //!                          latency_us: { p50, p90, p99, p99_9, max }, service_us: the same } ]
 //! ```
@@ -119,6 +120,7 @@ pub fn settings(settings: &Settings) -> Vec<(&'static str, Value)> {
         ("arrivals", settings.rate.map(|_| arrivals(settings.arrivals)).into()),
         ("gather_us", settings.rate.map(|_| settings.gather.as_secs_f64() * 1e6).into()),
         ("in_flight", settings.in_flight.into()),
+        ("clients", settings.clients.into()),
         ("connections", settings.connections.into()),
         ("batch_size", settings.has_batches().then_some(settings.batch_size).into()),
         ("threads", settings.threads.into()),

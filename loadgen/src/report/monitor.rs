@@ -191,8 +191,9 @@ pub fn title(settings: &Settings) -> String {
 
 /// A short description of the loop type.
 pub fn pace(settings: &Settings) -> String {
+    let clients = settings.clients.map(|clients| format!(", {clients} client(s)")).unwrap_or_default();
     match settings.rate {
-        None => format!("closed loop, {} in flight", settings.in_flight),
-        Some(rate) => format!("open loop, {rate}/s"),
+        None => format!("closed loop, {} in flight{clients}", settings.in_flight),
+        Some(rate) => format!("open loop, {rate}/s{clients}"),
     }
 }

@@ -10,6 +10,7 @@ mod clerk_tests;
 mod compare_tests;
 mod saturation_tests;
 mod engine_tests;
+mod fleet_tests;
 mod kubernetes_tests;
 
 pub use engine_tests::settings;

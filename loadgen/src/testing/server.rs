@@ -49,6 +49,8 @@ pub struct Inner {
     pub pages: Vec<etcd::Page>,
     /// The keys of the operations of each Batch.
     pub batches: Vec<Vec<Bytes>>,
+    /// The connections that have carried calls of the load, by the client's port.
+    pub connections: BTreeMap<u16, ConnectionUse>,
     sessions_opened: u64,
     pub sessions_closed: u64,
     /// The answers to the writes with a `RequestId`, by session and sequence.
@@ -60,6 +62,31 @@ pub struct Inner {
     snapshot: (BTreeMap<Bytes, StoredValue>, u64),
     /// Answers are delayed until this time.
     stalled_until: Option<Instant>,
+}
+
+/// The calls of the load on one connection.
+#[derive(Default)]
+pub struct ConnectionUse {
+    /// Includes the operations of a Pipeline.
+    pub calls: u64,
+    in_flight: u64,
+    /// The most calls that were unanswered at once, without the operations of a Pipeline.
+    pub in_flight_max: u64,
+}
+
+impl ServerState {
+    fn call_begins(&self, port: u16) {
+        let mut inner = self.inner.lock().expect("no test panics while it holds the lock");
+        let used = inner.connections.entry(port).or_default();
+        used.calls += 1;
+        used.in_flight += 1;
+        used.in_flight_max = used.in_flight_max.max(used.in_flight);
+    }
+
+    fn call_ends(&self, port: u16) {
+        let mut inner = self.inner.lock().expect("no test panics while it holds the lock");
+        inner.connections.entry(port).or_default().in_flight -= 1;
+    }
 }
 
 /// A stored value.
@@ -123,8 +150,8 @@ impl TestServer {
         let state = Arc::new(ServerState { inner, address: address.clone() });
         let served = Arc::clone(&state);
         tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                tokio::spawn(connection(socket, Arc::clone(&served)));
+            while let Ok((socket, peer)) = listener.accept().await {
+                tokio::spawn(connection(socket, peer.port(), Arc::clone(&served)));
             }
         });
         Self { address, state }
@@ -146,21 +173,26 @@ impl TestServer {
     }
 }
 
-async fn connection(socket: TcpStream, state: Arc<ServerState>) {
+async fn connection(socket: TcpStream, port: u16, state: Arc<ServerState>) {
     socket.set_nodelay(true).expect("a socket option");
     let mut builder = h2::server::Builder::new();
     builder.max_concurrent_streams(STREAMS_MAX);
     let mut connection = builder.handshake(socket).await.expect("loadgen uses HTTP/2");
     while let Some(Ok((request, respond))) = connection.accept().await {
-        tokio::spawn(stream(request, respond, Arc::clone(&state)));
+        tokio::spawn(stream(request, respond, port, Arc::clone(&state)));
     }
 }
 
-async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, state: Arc<ServerState>) {
+async fn stream(
+    request: Request<RecvStream>,
+    respond: SendResponse<Bytes>,
+    port: u16,
+    state: Arc<ServerState>,
+) {
     let (head, mut body) = request.into_parts();
     assert_eq!(head.headers["content-type"], "application/grpc");
     if head.uri.path() == "/distribkv.v1.KV/Pipeline" {
-        return pipeline(body, respond, state).await;
+        return pipeline(body, respond, port, state).await;
     }
     if head.uri.path() == "/etcdserverpb.Watch/Watch" {
         return watch(body, respond, state).await;
@@ -177,6 +209,11 @@ async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, stat
         let pages = pages(&message, &state).into_iter().flat_map(framed).collect();
         return answer(Ok(pages), respond);
     }
+    let is_counted =
+        is_load && !["Cluster/", "Session/", "ShardBatch"].iter().any(|it| head.uri.path().contains(it));
+    if is_counted {
+        state.call_begins(port);
+    }
     let (reply, stalled_until) = match head.uri.path() {
         "/distribkv.v1.KV/Batch" => batch(message, &state),
         "/distribkv.v1.KV/ShardBatch" => (Err((12, v1::Reason::Unspecified)), None),
@@ -184,6 +221,9 @@ async fn stream(request: Request<RecvStream>, respond: SendResponse<Bytes>, stat
     };
     if let Some(stalled_until) = stalled_until {
         tokio::time::sleep_until(stalled_until).await;
+    }
+    if is_counted {
+        state.call_ends(port);
     }
     answer(reply.map(framed), respond);
 }
@@ -225,7 +265,12 @@ fn is_supervisor_call(path: &str) -> bool {
 }
 
 /// Answers the operations of a Pipeline. A refusal is an answer too.
-async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state: Arc<ServerState>) {
+async fn pipeline(
+    mut body: RecvStream,
+    mut respond: SendResponse<Bytes>,
+    port: u16,
+    state: Arc<ServerState>,
+) {
     let response = Response::builder().header("content-type", "application/grpc");
     let response = response.body(()).expect("a response");
     // The client may have closed the connection, which is not an error of the server.
@@ -241,7 +286,9 @@ async fn pipeline(mut body: RecvStream, mut respond: SendResponse<Bytes>, state:
             }
             let message = bytes.split_to(5 + len as usize).freeze().split_off(5);
             let request = v1::PipelineRequest::decode(message).expect("loadgen sends valid requests");
+            state.call_begins(port);
             let answer = framed(execute_piped(request, &state).encode_to_vec());
+            state.call_ends(port);
             if out.send_data(answer, false).is_err() {
                 return;
             }
