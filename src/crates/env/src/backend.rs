@@ -3,8 +3,8 @@
 //! | | io_uring | epoll |
 //! |---|---|---|
 //! | tasks | glommio | a single-threaded runtime of tokio |
-//! | sleeps | one timerfd, and a watchdog | one timerfd |
-//! | files | requests to the ring | system calls on other threads |
+//! | sockets, the timer, wake-ups | polls in one ring | epoll |
+//! | reads and writes of files | requests to that ring | system calls on other threads |
 //!
 //! Files, sockets and sleeps follow the executor of their thread, so the server is compiled once. The limit
 //! on locked memory may allow only some of the rings of a process. Its later executors then use epoll.
@@ -70,24 +70,4 @@ pub fn fallback_reason() -> Option<&'static str> {
 
 pub(crate) fn fall_back(reason: String) {
     FALLBACK_REASON.get_or_init(|| reason);
-}
-
-/// The backends that this host allows.
-#[cfg(test)]
-pub(crate) fn available() -> Vec<Backend> {
-    if let Err(error) = crate::os::uring::probe() {
-        skip(&format!("no io_uring: {error}"));
-        return vec![Backend::Epoll];
-    }
-    vec![Backend::IoUring, Backend::Epoll]
-}
-
-/// Reports a check that this host cannot run. With `FAIL_ON_SKIP=1`, the test fails.
-#[cfg(test)]
-pub(crate) fn skip(reason: &str) {
-    let is_failure = std::env::var_os("FAIL_ON_SKIP").is_some_and(|value| !value.is_empty() && value != "0");
-    assert!(!is_failure, "FAIL_ON_SKIP is set, and this machine cannot run the test: {reason}");
-    // The test harness would capture `eprintln!`.
-    let line = format!("SKIPPED, {reason}\n");
-    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("standard error is open");
 }

@@ -12,7 +12,7 @@
 //!  asleep ──► other tasks run ──► none is ready ──► the last waits were short? ──no──► asleep
 //!                    ▲                                         │ yes
 //!                    │ one has run                             ▼
-//!                    └──────────────────── sched_yield, then a turn of the reactor ◄─┐
+//!                    └──────────────────── sched_yield, then a look at the kernel ◄──┐
 //!                                                              │ └─ none has run ────┘
 //!                                                              ▼
 //!                                 the limit has passed, or another thread used the CPU: asleep
@@ -24,15 +24,14 @@
 //! - Before each turn it yields to the other threads of its CPU, which then have more work ready for that
 //!   turn. If one of them did real work, the executor sleeps: a CPU with work does not halt, and a thread
 //!   that yields again and again falls behind in the scheduler's account.
-//! - Reads, writes and syncs of files are submitted before it yields.
+//! - Reads and writes of files are submitted before it yields, because the round of their task has ended.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use crate::backend::Backend;
+use crate::executor::next_turn;
 use crate::os::cpu;
 use crate::signal::Signal;
 
@@ -44,22 +43,12 @@ const SHORT_WAITS_MIN: u32 = 32;
 /// or polling.
 const REAL_WORK_MIN: Duration = Duration::from_micros(60);
 
-/// The time after which a timer is due when the reactor looks at its timers next.
-const NEXT_TURN: Duration = Duration::from_nanos(500);
-
 thread_local! {
     /// Polls of tasks on this thread's executor, but for the task of this module.
     static POLLS: Cell<u64> = const { Cell::new(0) };
     /// Raised by the first poll after [`IS_ASLEEP`] was set.
     static WOKEN: Signal = Signal::default();
     static IS_ASLEEP: Cell<bool> = const { Cell::new(false) };
-    /// Whether a task has made a request that the kernel does not have yet.
-    static HAS_REQUESTS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Notes a request for the disk: it is submitted before this thread yields.
-pub(super) fn note_request() {
-    HAS_REQUESTS.set(true);
 }
 
 /// Runs a task so that this module notices when it is polled.
@@ -88,11 +77,9 @@ pub(super) async fn run(limit: Duration) {
         while history.predicts_short_wait() {
             match poll_for(limit).await {
                 Found::Work => others_done().await,
-                // Each yield to a thread that never waits costs a whole time slice.
-                Found::BusyCpu => history.note(false),
-                // Give up after a fruitless poll. Work that always arrives a little later would otherwise
-                // keep this polling forever.
-                Found::Nothing => history.note(false),
+                // Each yield to a thread that never waits costs a whole time slice. And work that always
+                // arrives a little after the limit would keep this polling forever.
+                Found::BusyCpu | Found::Nothing => history.note(false),
             }
         }
     }
@@ -127,14 +114,12 @@ enum Found {
 async fn poll_for(limit: Duration) -> Found {
     let (began, polls) = (Instant::now(), POLLS.get());
     while began.elapsed() < limit {
-        if !HAS_REQUESTS.replace(false) {
-            let yielded = Instant::now();
-            cpu::yield_now();
-            if yielded.elapsed() >= REAL_WORK_MIN {
-                return Found::BusyCpu;
-            }
+        let yielded = Instant::now();
+        cpu::yield_now();
+        if yielded.elapsed() >= REAL_WORK_MIN {
+            return Found::BusyCpu;
         }
-        reactor_turn().await;
+        next_turn().await;
         if POLLS.get() != polls {
             return Found::Work;
         }
@@ -142,64 +127,33 @@ async fn poll_for(limit: Duration) -> Found {
     Found::Nothing
 }
 
-/// Submits all requests and takes all completions.
-pub(super) async fn reactor_turn() {
-    if Backend::of_thread() == Backend::Epoll {
-        return tokio::task::yield_now().await;
-    }
-    // A timer that has expired before its first poll does not wait for the reactor.
-    let mut time = NEXT_TURN;
-    while !wait_for_timer(time).await {
-        time *= 2;
-    }
-}
-
-/// Returns whether the timer was pending. It is polled once, and ends by expiring: it needs no removal, see
-/// `timers`.
-async fn wait_for_timer(time: Duration) -> bool {
-    let mut is_set = false;
-    let mut timer = pin!(glommio::timer::sleep(time));
-    poll_fn(|context| {
-        if is_set || timer.as_mut().poll(context).is_ready() {
-            return Poll::Ready(is_set);
-        }
-        is_set = true;
-        Poll::Pending
-    })
-    .await
-}
-
 /// Waits until no other task is ready.
 async fn others_done() {
-    let mut polls = POLLS.get();
-    let mut is_first = true;
-    poll_fn(|context| {
-        let now = POLLS.get();
-        if now == polls && !is_first {
-            return Poll::Ready(());
-        }
-        (polls, is_first) = (now, false);
+    let mut polls = None;
+    while polls.replace(POLLS.get()) != Some(POLLS.get()) {
         // Behind all tasks that are ready now.
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+        futures_lite::future::yield_now().await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::Backend;
     use crate::executor::spawn;
 
     /// Runs a task that is not counted, as [`run`] is not.
     fn run_uncounted(test: impl AsyncFn() + Copy + 'static) {
-        for backend in crate::backend::available() {
+        for backend in crate::testing::backends() {
             backend.set_for_thread();
+            let test = Box::pin(async move { test().await });
             match backend {
-                Backend::IoUring => glommio::LocalExecutor::default().run(test()),
+                Backend::IoUring => {
+                    crate::uring::Executor::new("test", false).expect("it is available").run(test)
+                }
                 Backend::Epoll => {
-                    let (executor, _) = crate::epoll::Executor::new().expect("every kernel has epoll");
-                    executor.run(async move { test().await }).expect("the test does not panic");
+                    let executor = crate::epoll::Executor::new().expect("every kernel has epoll");
+                    executor.run(test).expect("the test does not panic");
                 }
             }
         }

@@ -2,22 +2,16 @@
 //!
 //! - Tasks have no budget. With one, a socket or a channel that is ready could return `Pending`.
 //! - A panic in a task ends the executor.
-//! - Sleeps use a [timerfd](crate::timers).
 
-use std::future::Future;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
-use std::task::{Context, Poll};
 
 use futures_lite::FutureExt as _;
-use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::task::coop::unconstrained;
 
 use crate::pool::Pool;
 use crate::signal::Signal;
-use crate::{Instant, timers};
 
 thread_local! {
     static PANICKED: Signal = Signal::default();
@@ -26,16 +20,15 @@ thread_local! {
 pub(super) struct Executor(LocalRuntime);
 
 impl Executor {
-    pub(super) fn new() -> io::Result<(Self, Timer)> {
+    pub(super) fn new() -> io::Result<Self> {
         // Completed writes of the log come from other threads, and must not wait behind many local tasks.
         let mut builder = Builder::new_current_thread();
         let runtime = builder.enable_io().global_queue_interval(2).build_local(LocalOptions::default())?;
-        let timer = runtime.block_on(async { Timer::new() })?;
         // A pool needs its first thread before the process may reach its limit.
         for pool in [Pool::General, Pool::Reads, Pool::DurableWrites] {
             pool.detach(|| ());
         }
-        Ok((Self(runtime), timer))
+        Ok(Self(runtime))
     }
 
     /// Runs a task to its end. `None`: a task has panicked.
@@ -57,30 +50,4 @@ pub(super) fn schedule(task: std::pin::Pin<Box<dyn Future<Output = ()>>>) {
             PANICKED.with(Signal::raise);
         }
     }));
-}
-
-/// The timer of one task.
-pub(super) struct Timer {
-    file: AsyncFd<OwnedFd>,
-    /// [`Instant::MAX`] if it is not set.
-    expires_at: Instant,
-}
-
-impl Timer {
-    fn new() -> io::Result<Self> {
-        let file = crate::os::net::register(timers::create()?).map_err(|(_, error)| error)?;
-        Ok(Self { file, expires_at: Instant::MAX })
-    }
-
-    /// Makes sure that the task is woken at `due` or before. `due` is after `now`.
-    pub(super) fn wake_by(&mut self, due: Instant, now: Instant, context: &mut Context<'_>) {
-        while let Poll::Ready(Ok(mut expired)) = self.file.poll_read_ready(context) {
-            expired.clear_ready();
-            self.expires_at = Instant::MAX;
-        }
-        if due < self.expires_at {
-            timers::set(&self.file, due.since(now));
-            self.expires_at = due;
-        }
-    }
 }

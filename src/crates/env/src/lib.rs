@@ -15,8 +15,8 @@
 //! - The clock also counts the time in which the host is suspended. To a node that is the same as a process
 //!   that was stopped: the time jumps, and all sleeps that are overdue end.
 //!
-//! Only this crate uses glommio. `requests.rs`, `timers.rs` and `file/uring.rs` describe the faults that it
-//! avoids. The crate also has the [`metrics`] of a node.
+//! Only this crate uses glommio, and only its executor and its buffers: `uring` has the reason. The crate
+//! also has the [`metrics`] of a node.
 
 use std::future::Future;
 use std::io;
@@ -36,18 +36,21 @@ pub mod backend;
 pub mod copies;
 pub mod journal;
 mod epoll;
+mod uring;
 mod file;
 mod pool;
 mod busy_poll;
 mod sleeps;
 mod timers;
-mod watchdog;
-mod requests;
+mod uncancelled;
+mod watched;
 pub mod socket;
 pub mod executor;
 mod removal;
 pub mod os;
 pub mod metrics;
+#[cfg(test)]
+mod testing;
 
 /// The size and alignment of all log writes: a constant of the format.
 pub const BLOCK_BYTES: usize = 4096;

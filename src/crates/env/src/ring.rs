@@ -1,7 +1,6 @@
 //! The production [`Env`]: files, tasks and clock of one executor, on either [backend](crate::backend).
 //!
-//! Calls that glommio does not have, or runs one at a time (list, create, rename, remove, the sync of a
-//! directory), run on threads of their own, see [`blocking`].
+//! Calls on directories and names run on other threads, see [`blocking`].
 //!
 //! Each core has one; it belongs to the executor's thread. Cores share only the origin of the clock.
 //!
@@ -9,7 +8,6 @@
 
 use std::cell::Cell;
 use std::fs;
-use std::future::Future;
 use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -18,12 +16,10 @@ use std::time::Duration;
 
 use glommio::io::DmaBuffer;
 
-use crate::backend::Backend;
-use crate::executor::spawn;
+use crate::executor::{next_turn, spawn};
 pub use crate::file::RingFile;
 use crate::os::{cpu, disk};
 pub use crate::pool::blocking;
-use crate::requests::uncancelled;
 use crate::sleeps::{self, Sleeps};
 use crate::{BLOCK_BYTES, Env, Instant, OpenMode, removal};
 
@@ -81,7 +77,7 @@ impl Env for RingEnv {
     }
 
     fn poll_io(&self) -> impl Future<Output = ()> + 'static {
-        crate::busy_poll::reactor_turn()
+        next_turn()
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
@@ -96,14 +92,11 @@ impl Env for RingEnv {
 
     fn dirty_buf(&self, len: usize) -> DmaBuffer {
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "a buffer of {len} bytes is not whole blocks");
-        match Backend::of_thread() {
-            Backend::IoUring => glommio::allocate_dma_buffer(len),
-            Backend::Epoll => glommio::allocate_dma_buffer_global(len),
-        }
+        glommio::allocate_dma_buffer_global(len)
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RingFile> {
-        uncancelled(RingFile::open(path.to_path_buf(), mode)).await
+        RingFile::open(path.to_path_buf(), mode).await
     }
 
     async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -168,9 +161,10 @@ mod tests {
     use tokio::sync::RwLock;
 
     use super::*;
-    use crate::executor::{CorePlacement, ExecutorError, ExecutorOptions, start_executor, start_on};
+    use crate::executor::{CorePlacement, ExecutorError, ExecutorOptions, start_executor};
     use crate::file::READ_BYTES_MAX;
     use crate::pool::{Pool, READ_THREADS_MAX};
+    use crate::testing::{backends, run_on};
     use crate::{File, MapOptions};
 
     /// Runs a test on each backend, with a new directory in `parent`.
@@ -178,11 +172,11 @@ mod tests {
         test: impl FnOnce(RingEnv, tempfile::TempDir) -> F + Send + Copy + 'static,
         parent: impl AsRef<Path>,
     ) {
-        for backend in crate::backend::available() {
+        for backend in backends() {
             let dir = tempfile::tempdir_in(&parent).expect("a temporary directory");
-            let options = ExecutorOptions::new("env-test", CorePlacement::Anywhere);
-            let core = start_on(Some(backend), options, async move || test(RingEnv::new()?, dir).await);
-            core.expect("it is available").join().expect("the test did not panic").expect("its IO worked");
+            run_on(backend, move |env| test(env, dir))
+                .expect("the test did not panic")
+                .expect("its IO worked");
         }
     }
 

@@ -1,6 +1,6 @@
 //! The sleeps of one executor: which task waits for which point in time.
 //!
-//! All sleeps share the [timers](crate::timers) of the backend, which wake one task for the earliest of them.
+//! All sleeps share one [timer](crate::timers), which wakes one task for the earliest of them.
 //!
 //! Invariant: a pending sleep has one entry, however often it is polled; a dropped sleep has none.
 
@@ -17,6 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::Instant;
 use crate::signal::Signal;
+use crate::timers::Timer;
 
 /// The origin of the clock of all cores of this process, in microseconds since the boot.
 static ORIGIN: OnceLock<u64> = OnceLock::new();
@@ -40,8 +41,8 @@ fn micros_since_boot() -> u64 {
 pub(super) struct Sleeps {
     pending: RefCell<BTreeMap<(Instant, u64), Waker>>,
     next_number: Cell<u64>,
-    /// Raised when a sleep becomes the earliest one, or a timer of io_uring has expired.
-    pub(super) changed: Signal,
+    /// Raised when a sleep becomes the earliest one.
+    changed: Signal,
 }
 
 impl Sleeps {
@@ -61,18 +62,14 @@ impl Sleeps {
     }
 
     /// Wakes each sleep when it is due. Runs as a task of the executor for as long as that exists.
-    /// `wake_by` gets the earliest end of a sleep, and the current time.
-    pub(super) async fn run_timer(
-        self: Rc<Self>,
-        mut wake_by: impl FnMut(Instant, Instant, &mut Context<'_>),
-    ) {
+    pub(super) async fn run_timer(self: Rc<Self>, mut timer: Timer) {
         poll_fn(|context| {
             // Clears the signal, and waits for the next one.
             while pin!(self.changed.wait()).poll(context).is_ready() {}
             let now = now();
             self.wake_due(now);
             let earliest = self.pending.borrow().first_key_value().map_or(Instant::MAX, |((due, _), _)| *due);
-            wake_by(earliest, now, context);
+            timer.wake_by(earliest, now, context);
             Poll::Pending
         })
         .await

@@ -1,6 +1,6 @@
 //! Shares a core between its keyspaces.
 //!
-//! An executor submits log writes and notices sockets only when it has no task left to run. A put needs
+//! An executor notices sockets and completed writes only after its runnable tasks have run. A put needs
 //! several such polls, so each would wait for all the work that a busy neighbour has queued. Here that work
 //! runs in slices, with a poll between two of them:
 //!

@@ -91,8 +91,8 @@ const DISCARD_BYTES: usize = 8 << 10;
 const WARM_CONNECTIONS_MAX: usize = 256;
 /// Reads before the executor's other tasks run.
 const READS_PER_TURN_MAX: usize = 4;
-/// Turns with that many reads before the executor polls for IO. While a task is runnable, it does so only
-/// every 100 ms, so a flood of refused requests would starve the log, the timers and all other sockets.
+/// Turns with that many reads before the connection waits for a poll for IO. An executor polls less often
+/// while a task is runnable, so a flood of refused requests would delay the log and all other sockets.
 const FULL_TURNS_MAX: usize = 4;
 
 /// A connection between two calls, without its socket.
@@ -382,7 +382,6 @@ where
             true => self.transport.poll_read(context),
             false => Poll::Ready(Ok(ReadOutcome::Paused)),
         };
-        // Only directly after a read does no request wait for the socket.
         if matches!(read, Poll::Ready(Ok(ReadOutcome::Data))) && self.begin_move() {
             return read;
         }

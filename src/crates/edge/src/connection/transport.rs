@@ -71,8 +71,8 @@ impl TcpIo {
         self.accepted = accepted;
     }
 
-    /// Detaches the connection from this executor. It comes back unchanged if its socket
-    /// [cannot move now](Socket::hand_over).
+    /// Detaches the connection from this executor. It comes back unchanged if the process has no free
+    /// descriptor.
     pub(super) fn detach(mut self) -> Result<(MovingIo, Option<Accepted>), Box<Self>> {
         let Some(socket) = self.stream.get_mut().hand_over() else { return Err(Box::new(self)) };
         let (_, session) = self.stream.into_parts();

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -79,14 +79,6 @@ pub fn is_open_here_alone(file: &File) -> io::Result<bool> {
 pub(crate) fn close(file: File) -> io::Result<()> {
     // SAFETY: `file` alone owned the descriptor, and gives it up here.
     let result = unsafe { libc::close(std::os::fd::IntoRawFd::into_raw_fd(file)) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// Makes a descriptor refer to `file`, and closes what it referred to before.
-pub(crate) fn redirect(descriptor: BorrowedFd<'_>, file: &File) -> io::Result<()> {
-    // SAFETY: both descriptors are open while they are borrowed. The replacement is atomic, so the owner of
-    // `descriptor` keeps an open one, and still is the only one to close it.
-    let result = unsafe { libc::dup3(file.as_raw_fd(), descriptor.as_raw_fd(), libc::O_CLOEXEC) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 

@@ -160,9 +160,7 @@ mod tests {
 
     use super::*;
     use crate::pool::blocking;
-
-    #[global_allocator]
-    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+    use crate::testing::{assert_passes, own_program};
 
     #[test]
     fn the_option_has_the_right_number() {
@@ -187,10 +185,7 @@ mod tests {
 
     /// Runs an ignored test in a process of its own, because other tests change the resident memory.
     fn run_alone(name: &str) {
-        let program = std::env::current_exe().expect("this runs");
-        let arguments = ["--ignored", "--exact", &format!("os::heap::tests::{name}")];
-        let output = std::process::Command::new(program).args(arguments).output().expect("it starts");
-        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        assert_passes(own_program().args(["--ignored", "--exact", &format!("os::heap::tests::{name}")]));
     }
 
     fn resident() -> u64 {

@@ -12,7 +12,7 @@
 //! - [`ring_memory`] allocates the registered buffers of executors.
 //! - [`signal`] handles the signals that request a stop.
 //! - [`time`] is the local time of day.
-//! - [`uring`] checks whether io_uring may be used.
+//! - [`uring`] is the ring of an executor, and checks whether io_uring may be used.
 //! - [`usage`] reads the CPU time, the memory and the open files of this process.
 
 #![allow(unsafe_code, reason = "this is the place for it: each block says why it is sound")]
@@ -28,6 +28,8 @@ pub mod net;
 pub mod process;
 pub mod ring_memory;
 pub mod signal;
+#[cfg(test)]
+pub(crate) mod test_allocator;
 pub mod time;
 pub mod uring;
 pub mod usage;

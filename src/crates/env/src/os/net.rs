@@ -67,6 +67,9 @@ impl BoundSocket {
 }
 
 /// Converts a connection into one of the glommio executor on this thread.
+///
+/// On an executor of [`start_executor`](crate::executor::start_executor), its reads and writes would wait
+/// forever, and each call leaks a request. Convert `stream` into a [`Socket`](crate::socket::Socket) instead.
 #[must_use]
 pub fn adopt(stream: TcpStream) -> glommio::net::TcpStream {
     // SAFETY: the descriptor is a socket that `stream` alone owned and gives up here.

@@ -1,50 +1,53 @@
 //! The connections and listeners of an executor, on either [backend](crate::backend).
 //!
+//! A socket asks its executor only when it will be ready, and then calls the kernel itself.
+//!
 //! Invariants:
 //! - A dropped socket is shut down, which the peer notices at once, unless another executor has taken it.
 //! - A write calls the kernel first, and waits only if the socket has no room.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::{self, Shutdown, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use glommio::io::PollableFd;
-use socket2::SockRef;
+use futures_lite::future::or;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::{Domain, SockRef, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::backend::Backend;
-use crate::executor::cause;
+use crate::executor::next_turn;
 use crate::os;
-use crate::requests::uncancelled;
-use epoll::Registered;
-use uring::UringSocket;
+use crate::sleeps::Sleeps;
+use crate::watched::{Direction, Watched};
 
-mod epoll;
-mod uring;
+#[cfg(test)]
+mod tests;
 
 /// A TCP connection of the executor on this thread. It has no buffer.
 pub struct Socket {
-    connection: Connection,
+    watched: Watched,
     is_handed_over: bool,
-}
-
-enum Connection {
-    Uring(UringSocket),
-    Epoll(Registered),
 }
 
 impl Socket {
     /// Connects to an address, or fails after `timeout`.
     pub async fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
-        let connection = match Backend::of_thread() {
-            Backend::IoUring => Connection::Uring(UringSocket::connect(address, timeout).await?),
-            Backend::Epoll => Connection::Epoll(Registered::connect(address, timeout).await?),
+        let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+        match socket.connect(&address.into()) {
+            Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
+            _ => {}
+        }
+        let socket = Self::from(net::TcpStream::from(socket));
+        let late = async {
+            Sleeps::of_thread().sleep(timeout).await;
+            Err(io::ErrorKind::TimedOut.into())
         };
-        Ok(Self { connection, is_handed_over: false })
+        or(wait_for(&socket.watched, Direction::Write, PollFlags::OUT), late).await?;
+        socket.socket().take_error()?.map_or(Ok(socket), Err)
     }
 
     /// Turns Nagle's algorithm off.
@@ -53,35 +56,41 @@ impl Socket {
     }
 
     /// Returns the connection for another executor. The caller must drop this socket without using it again.
+    /// The kernel keeps the unread bytes.
     ///
-    /// `None`: the last read or write still waits for the socket, or the process has no free descriptor.
+    /// `None`: the process has no free descriptor.
     pub fn hand_over(&mut self) -> Option<net::TcpStream> {
-        if matches!(&self.connection, Connection::Uring(socket) if socket.has_request()) {
-            return None;
-        }
         let copy = self.socket().try_clone().ok()?;
         self.is_handed_over = true;
         Some(copy.into())
     }
 
     fn socket(&self) -> SockRef<'_> {
-        match &self.connection {
-            Connection::Uring(socket) => socket.socket(),
-            Connection::Epoll(socket) => socket.socket(),
+        SockRef::from(&self.watched)
+    }
+}
+
+/// Waits until a socket has an event or an error, which the caller cannot learn from a failed system call.
+async fn wait_for(socket: &Watched, direction: Direction, event: PollFlags) -> io::Result<()> {
+    loop {
+        poll_fn(|context| socket.poll_ready(direction, context)).await?;
+        let polled = || poll(&mut [PollFd::new(socket, event)], Some(&Timespec::default()));
+        if rustix::io::retry_on_intr(polled)? > 0 {
+            return Ok(());
         }
+        socket.clear_ready(direction);
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
         if !self.is_handed_over {
-            // An error means that the connection has ended already, and its requests with it.
+            // A poll may keep the descriptor open for a while. An error means that the connection has ended.
             let _ = self.socket().shutdown(Shutdown::Both);
         }
     }
 }
 
-/// Convert a stream before the task that made it waits. Otherwise its first request is cancelled.
 impl From<glommio::net::TcpStream> for Socket {
     fn from(stream: glommio::net::TcpStream) -> Self {
         os::net::release(stream).into()
@@ -90,11 +99,7 @@ impl From<glommio::net::TcpStream> for Socket {
 
 impl From<net::TcpStream> for Socket {
     fn from(stream: net::TcpStream) -> Self {
-        let connection = match Backend::of_thread() {
-            Backend::IoUring => Connection::Uring(UringSocket::new(stream.into())),
-            Backend::Epoll => Connection::Epoll(Registered::new(stream.into())),
-        };
-        Self { connection, is_handed_over: false }
+        Self { watched: Watched::new(stream.into()), is_handed_over: false }
     }
 }
 
@@ -106,13 +111,24 @@ impl AsRawFd for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.connection {
-            Connection::Uring(socket) => socket.poll_read(context, buf),
-            Connection::Epoll(socket) => socket.poll_read(context, buf),
+        loop {
+            ready!(self.watched.poll_ready(Direction::Read, context))?;
+            match os::net::receive(&self.socket(), buf) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.watched.clear_ready(Direction::Read);
+                }
+                received => {
+                    // A short read has emptied the socket, which saves the next call.
+                    if received? > 0 && buf.remaining() > 0 {
+                        self.watched.clear_ready(Direction::Read);
+                    }
+                    return Poll::Ready(Ok(()));
+                }
+            }
         }
     }
 }
@@ -121,9 +137,9 @@ impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match os::net::send(self.as_raw_fd(), buf) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                match &self.connection {
-                    Connection::Uring(socket) => socket.wake_when_writable(context.waker()),
-                    Connection::Epoll(socket) => socket.wake_when_writable(context)?,
+                self.watched.clear_ready(Direction::Write);
+                if self.watched.poll_ready(Direction::Write, context)?.is_ready() {
+                    context.waker().wake_by_ref();
                 }
                 Poll::Pending
             }
@@ -141,51 +157,31 @@ impl AsyncWrite for Socket {
 }
 
 /// A listener of the executor on this thread. Dropping it also ends the listening of its clones.
-pub struct Listener(Listening);
-
-enum Listening {
-    Uring(Rc<PollableFd<net::TcpListener>>),
-    Epoll(Registered),
-}
+pub struct Listener(Watched);
 
 impl Listener {
     /// Takes a listener that does not block. It may have the descriptor of a Unix socket.
     pub fn new(listener: net::TcpListener) -> Self {
-        Self(match Backend::of_thread() {
-            Backend::IoUring => Listening::Uring(Rc::new(uring::pollable(listener))),
-            Backend::Epoll => Listening::Epoll(Registered::new(listener.into())),
-        })
+        Self(Watched::new(listener.into()))
     }
 
-    /// Waits until a connection can be accepted.
+    /// Waits until a connection can be accepted. Other tasks run first, also if there is one already.
     pub async fn readable(&self) -> io::Result<()> {
-        match &self.0 {
-            Listening::Uring(socket) => {
-                let socket = Rc::clone(socket);
-                uncancelled(async move { socket.readable().await }).await.map_err(cause)
-            }
-            Listening::Epoll(socket) => socket.readable().await,
-        }
+        next_turn().await;
+        wait_for(&self.0, Direction::Read, PollFlags::IN).await
     }
 
     /// Accepts a connection, or fails with [`io::ErrorKind::WouldBlock`]. One of a Unix socket has no
     /// address.
     pub fn accept(&self) -> io::Result<(Socket, Option<SocketAddr>)> {
-        let (stream, from) = self.socket().accept()?;
+        let (stream, from) = SockRef::from(&self.0).accept()?;
         Ok((net::TcpStream::from(stream).into(), from.as_socket()))
-    }
-
-    fn socket(&self) -> SockRef<'_> {
-        match &self.0 {
-            Listening::Uring(socket) => socket.get_ref().into(),
-            Listening::Epoll(socket) => socket.socket(),
-        }
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // It fails only if the socket does not listen, and then no request waits.
-        let _ = self.socket().shutdown(Shutdown::Both);
+        // It fails only if the socket does not listen.
+        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
