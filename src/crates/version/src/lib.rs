@@ -17,7 +17,7 @@ const VARIABLE: &str = "DISTRIBKV_COMMIT";
 /// `git archive` writes the commit into this file.
 const EXPORTED: &str = include_str!("../commit.txt");
 
-/// A `&'static str` such as `0.7.0 (4f93bde3a1c0)`, or `0.5.0` if the commit is unknown.
+/// A `&'static str` such as `0.7.0 (4f93bde3a1c0)`, or `0.7.0` if the commit is unknown.
 #[proc_macro]
 pub fn with_commit(_: TokenStream) -> TokenStream {
     let [given, package, mut text] =
