@@ -52,6 +52,15 @@ const CLOCKS: [&str; 3] = ["Instant::now", "SystemTime", "std::time::Instant"];
 /// simulator.
 const CLOCK_PLACES: [&str; 5] =
     ["src/crates/env/", "src/crates/archive/", "src/crates/client/", "src/bin/", "loadgen/"];
+/// The items of glommio that `env` may use, and in which files. Its timers, sockets and files would wait
+/// forever, and so would a task that the driver does not count.
+const GLOMMIO_USES: [(&str, &str); 4] = [
+    ("io::DmaBuffer allocate_dma_buffer_global", ""),
+    ("GlommioError LocalExecutor LocalExecutorBuilder Placement", "uring/mod.rs"),
+    ("TaskQueueHandle spawn_local_into", "uring/tasks.rs"),
+    // Only the conversions from and to the standard library's stream.
+    ("net::TcpStream", "os/net.rs socket/mod.rs"),
+];
 
 #[test]
 fn clocks_are_read_only_by_env() {
@@ -60,11 +69,15 @@ fn clocks_are_read_only_by_env() {
 
 #[test]
 fn glommio_is_used_only_by_env() {
-    check("only the crate env may use glommio: see its faults in requests.rs there", |source, found| {
-        if !source.path.starts_with("src/crates/env/") && source.path.starts_with("src/") {
-            source.find("glommio::", found);
-        }
-    });
+    check("only the crate env may use glommio, and nothing that needs its reactor", use_glommio);
+}
+
+#[test]
+fn the_reactor_of_glommio_is_found() {
+    let text = "use glommio::io::DmaFile;\nfn a() { glommio::timer::sleep(b); }\n";
+    assert_eq!(lines_found("src/crates/env/src/a.rs", text, use_glommio), [1, 2]);
+    assert_eq!(lines_found("src/crates/env/src/a.rs", "use glommio::io::DmaBuffer;\n", use_glommio), [0; 0]);
+    assert_eq!(lines_found("src/host/a.rs", "use glommio::io::DmaBuffer;\n", use_glommio), [1]);
 }
 
 #[test]
@@ -81,6 +94,22 @@ fn pure_modules_are_pure() {
     check("raft, state, route and codecs are pure: see PURE and IMPURE here", |source, found| {
         impurities(source, &crates, found);
     });
+}
+
+fn use_glommio(source: &Source, found: &mut Found) {
+    let Some(file) = source.path.strip_prefix("src/crates/env/src/") else {
+        return source.find("glommio::", found);
+    };
+    for (number, path) in named(source) {
+        let Some(item) = path.strip_prefix("glommio::") else { continue };
+        let is_allowed = |(items, places): &(&str, &str)| {
+            items.split(' ').any(|it| format!("{item}::").starts_with(&format!("{it}::")))
+                && places.split(' ').any(|place| file.starts_with(place))
+        };
+        if !GLOMMIO_USES.iter().any(is_allowed) {
+            found.push((number, path));
+        }
+    }
 }
 
 fn read_clocks(source: &Source, found: &mut Found) {

@@ -1,7 +1,7 @@
 //! Starts an executor on a thread of its own, and reports why one could not start.
 //!
-//! Executors are glommio's, with one ring for their IO. If the host denies io_uring, an executor falls back to
-//! epoll: see [`crate::backend`].
+//! Executors are glommio's, with one ring for their IO. If the host denies io_uring, an executor falls back
+//! to epoll: see [`crate::backend`].
 //!
 //! Invariants:
 //! - [`start_executor`] returns once the executor runs: an error is known before any part of the node acts.
@@ -217,8 +217,8 @@ impl<T> CoreThread<T> {
 
 /// Starts an executor on a new thread, which runs the task that `make_task` returns to its end.
 ///
-/// Tasks have to use [`RingEnv`](crate::ring::RingEnv) and this crate's sockets. glommio's reactor never runs,
-/// so a task would wait forever for glommio's own timers, sockets, files or tasks.
+/// Tasks have to use [`RingEnv`](crate::ring::RingEnv) and this crate's sockets. glommio's reactor never
+/// runs, so a task would wait forever for glommio's own timers, sockets, files or tasks.
 ///
 /// # Errors
 ///
