@@ -12,11 +12,12 @@ use super::memory::{cores_with_lanes, needed_bytes};
 use super::open_files::OpenFiles;
 use super::pace::{Pace, SLOT_US};
 
-/// The oldest kernel that nodes run on. They open files as `/proc/self/fd/N` through io_uring, whose workers
-/// are threads of the process only from this version on.
+/// The oldest kernel whose io_uring workers are threads of the process.
 const KERNEL_MIN: (u64, u64) = (5, 12);
 /// The oldest kernel that reports a read error while it populates a mapping, see [`distribkv_env::os::map`].
 const KERNEL_WANTED: (u64, u64) = (5, 14);
+/// The oldest kernel with `IORING_ENTER_NO_IOWAIT`.
+const KERNEL_WITHOUT_IOWAIT: (u64, u64) = (6, 15);
 /// The memory that each executor locks, as in [`distribkv_env::executor`].
 pub const LOCKED_BYTES_PER_CORE: u64 = 288 << 10;
 /// The limit below which no executor starts.
@@ -118,11 +119,12 @@ fn io_uring(host: &Host, settings: &Settings) -> Finding {
     Finding::of("io_uring", state, found, "works").or_change(change)
 }
 
-/// The kernel counts a thread that sleeps in io_uring as waiting for IO, and glommio cannot pass
-/// `IORING_ENTER_NO_IOWAIT`. That is no fault of the host, so the finding only explains it.
+/// Older kernels count a thread that sleeps in io_uring as waiting for IO. That is no fault of the host, so
+/// the finding only explains it.
 fn iowait(host: &Host, settings: &Settings) -> Option<Finding> {
     let requirements = [kernel(host), io_uring(host, settings), locked_memory(host)];
-    if requirements.iter().any(|finding| finding.state == Assessment::Needed) {
+    let is_counted = version_of(&host.kernel).is_none_or(|version| version < KERNEL_WITHOUT_IOWAIT);
+    if !is_counted || requirements.iter().any(|finding| finding.state == Assessment::Needed) {
         return None;
     }
     let found = "with io_uring, a node's idle CPUs count as iowait";

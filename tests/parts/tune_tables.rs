@@ -239,13 +239,14 @@ fn a_host_that_no_profile_fits_is_not_advised_to_write_one() {
 }
 
 #[test]
-fn iowait_is_explained_only_if_the_node_uses_io_uring() {
+fn iowait_is_explained_only_if_an_idle_node_shows_it() {
     let explains = |host: &Host, settings: &Settings| {
         findings(host, settings, &Measured::default()).iter().any(|finding| finding.what == "iowait")
     };
     let mut settings = Settings::default();
     assert!(explains(&good_host(), &settings));
     assert!(!explains(&Host { kernel: "5.10.0-33-amd64".into(), ..good_host() }, &settings));
+    assert!(!explains(&Host { kernel: "6.15.0".into(), ..good_host() }, &settings));
     settings.node.io = Io::Epoll;
     assert!(!explains(&good_host(), &settings));
 }
