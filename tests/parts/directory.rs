@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{ClusterId, DirectoryId, Index, LaneId, NodeId, Sequence, ShardId, Term};
+use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::{Env, File as _, OpenMode};
 use distribkv_log::metadata::identity::FreshIdentity;
@@ -304,6 +305,23 @@ pub fn placed_directory() -> Directory {
     append(&env, &lane, Append { entries: entries(SHARDS[0], 7..=7), ..of(SHARDS[0], 5) });
     assert_eq!(env.run(lane.mark_shard(SHARDS[0], 5)), Some(()));
     append(&env, &lane, Append { entries: entries(SHARDS[0], 1..=1), ..of(SHARDS[0], 0) });
+    end(&env, &lane);
+    Directory::of(&env)
+}
+
+/// [`placed_directory`] at level 2, after the first shard has entered an epoch of sessions.
+pub fn directory_of_level_2() -> Directory {
+    let env = placed_directory().env();
+    let its = env.clone();
+    env.run(async move {
+        let opened = IdentityStore::open_or_create(its, Path::new("/"), fresh(3)).await;
+        let (mut store, _) = opened.expect("the directory is intact");
+        store.raise_level(Level::PLACEMENT).await.expect("the identity is written");
+    });
+    let lane = begin(&env);
+    let data = encoded(&Command::EnterEpoch(kv::SessionEpoch { id: 0xe90c, revision: 3 }));
+    let entries = vec![Entry { index: Index(2), term: Term(2), data }];
+    append(&env, &lane, Append { entries, ..of(SHARDS[0], 0) });
     end(&env, &lane);
     Directory::of(&env)
 }

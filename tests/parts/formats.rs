@@ -12,6 +12,7 @@
 //! | `directory-5` | the same directory after a change of the members, of version 5 |
 //! | `directory-7` | a spread directory with four lanes for two shards, of version 7 |
 //! | `directory-16` | a finalized directory with a batch and its stored answer, of version 16 |
+//! | `directory-16-level-2` | a directory of level 2, with a placement and the start of an epoch |
 //! | `manifest-2` | a manifest with the mark of a shard |
 //! | `backup-4` | a backup of the first shard of that directory |
 //! | `commands-expiry`, `table-expiry` | the entries of keys that expire, and the table with their result |
@@ -20,8 +21,8 @@
 //! | `link-1.15` | a frame with the hints of a finalization to level 2 |
 //! | `link-1.15-sign` | a frame with a sign of life and its announcement |
 //!
-//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` are
-//! restored by the tests with processes. `events-1` is read by those of archives.)
+//! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` and
+//! `backup-4-level-2` are restored by the tests with processes. `events-1` is read by those of archives.)
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -47,9 +48,9 @@ use distribkv_shard::route::sign::{Sign, Version};
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
-    Directory, SHARDS, SPREAD_GROUPS, batch_commands, commands, directory_with_members, finalized_directory,
-    membership, new_directory, open_identity, open_lane, open_lane_of, open_table, placed_directory,
-    spread_directory, table,
+    Directory, SHARDS, SPREAD_GROUPS, batch_commands, commands, directory_of_level_2, directory_with_members,
+    finalized_directory, membership, new_directory, open_identity, open_lane, open_lane_of, open_table,
+    placed_directory, spread_directory, table,
 };
 use crate::kv_tables::{base_of, base_of_query};
 
@@ -89,6 +90,7 @@ fn a_new_directory_equals_the_newest_fixture() {
         (directory_with_members(), "directory-5"),
         (spread_directory(), "directory-7"),
         (finalized_directory(), "directory-16"),
+        (directory_of_level_2(), "directory-16-level-2"),
     ] {
         if is_update() {
             created.write(&fixture(name));
@@ -217,6 +219,18 @@ fn a_finalized_directory_can_be_verified_and_opened() {
     let config = kv::Config::new(SHARDS[0], Limits::DEFAULT);
     let state = KvState::from_table(config, table.index, &table.sessions).expect("the table is intact");
     assert_eq!((state.applied(), state.revision()), (Index(2), Revision(5)));
+}
+
+#[test]
+fn a_directory_of_level_2_can_be_verified_and_opened() {
+    let kept = Directory::read(&fixture("directory-16-level-2"));
+    let (report, text) = (verify(&kept).expect("the directory can be read"), dumped(&kept));
+    assert_eq!(report.code(), 0, "{report:?}");
+    assert!(text.contains("ordered-session-ends,placement") && text.contains("enter-epoch"), "{text}");
+    let env = kept.env();
+    open_identity(&env, 3).expect("the identity is intact");
+    let (_, recovery) = open_lane(&env).expect("the lane is intact");
+    assert_eq!(recovery.shards[&SHARDS[0]].last_index, Index(2));
 }
 
 #[test]

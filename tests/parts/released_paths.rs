@@ -1,5 +1,5 @@
-//! Every path that was public before the library became several crates. This file compiles only while all of
-//! them exist.
+//! The public paths of the releases up to 0.6.0, without the items that were hidden one by one. This file
+//! compiles only while all of them exist.
 
 /// Imports the names of each module in a block of its own, because some names occur in several modules.
 macro_rules! released {
@@ -179,6 +179,25 @@ released! {
     tune::page { COLUMNS Ink advice_text bytes_text disk_table findings_table paragraph profile_text summary }
     wire { DESCRIPTORS authpb etcdserverpb health mvccpb reflection reflection_alpha v1 v3electionpb v3lockpb
         }
+}
+
+// The paths that 0.6.0 has in addition.
+released! {
+    client { ErrorKind FailedAttempt Lock LockError }
+    client::error { ErrorKind FailedAttempt }
+    client::keyspace { Keyspaces Members Parts Snapshot }
+    client::tls { Authority ClientTls Expiry Files HANDSHAKE_PREFIX Issued NodeOptions NodeTls
+        PLAIN_TEXT_ALERT PeerPolicy REQUIRED_HEADER Remote Session Stream Subject TlsArgs TlsError
+        start_reloading }
+    client::wire { DESCRIPTORS authpb etcdserverpb health mvccpb reflection reflection_alpha v1 v3electionpb
+        v3lockpb }
+    client::wire::batch { OPERATIONS_MAX SHARD_BYTES_MAX SHARD_OPERATIONS_MAX answer_margin }
+    inspect { Problem group_named }
+    inspect::finding { Problem }
+    tune { OpenFiles }
+    tune::advice { built_in }
+    tune::page { Style }
+    wire { batch }
 }
 
 #[test]

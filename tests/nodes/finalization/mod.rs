@@ -108,7 +108,7 @@ async fn no_new_directory_finalizes_an_old_cluster() {
 }
 
 #[tokio::test]
-async fn a_backup_of_the_previous_release_restores_only_its_features() {
+async fn a_backup_of_level_1_restores_only_its_features() {
     let cluster = restored_from_fixture(1, "backup-4").await;
     assert_level(&cluster, Level::SHARD_BATCHES).await;
     cluster.kvctl("get log").await.assert_prints(&["appended"]);
@@ -118,6 +118,16 @@ async fn a_backup_of_the_previous_release_restores_only_its_features() {
     cluster.kvctl("status").await.assert_prints(&["so ordered-session-ends, placement are off"]);
     cluster.kvctl("cluster finalize").await.assert_prints(&[&FEATURES.join(",")]);
     assert_level(&cluster, Level::LATEST).await;
+}
+
+/// The programs of 0.6.0 have made this backup. Its shard has entered an epoch of sessions.
+#[tokio::test]
+async fn a_backup_of_level_2_restores_its_keys_and_features() {
+    let cluster = restored_from_fixture(1, "backup-4-level-2").await;
+    wait_until("level 2 follows", async || features(cluster.node(1)).await.enabled.len() > 1).await;
+    assert_level(&cluster, Level::PLACEMENT).await;
+    cluster.kvctl("get log").await.assert_prints(&["appended"]);
+    cluster.kvctl("--keyspace etcd get shared").await.assert_prints(&["kept"]);
 }
 
 #[tokio::test]
