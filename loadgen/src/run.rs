@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::args::{Output, Settings, Target, Workload};
 use crate::audit;
+use crate::engine::Engine;
 use crate::engine::shared::Shared;
 use crate::engine::transport::ConnectionCount;
-use crate::engine::{Engine, schedule_of};
 use crate::interrupt;
 use crate::open_files;
 use crate::output;
@@ -475,7 +475,7 @@ fn drive(
     runtime.block_on(async {
         let start_ns = started.wait_for(Option::is_some).await.map_or(None, |start| *start);
         let Some(start_ns) = start_ns else { return Ok(()) };
-        engine.begin(schedule_of(settings, thread, start_ns));
+        engine.begin(settings, start_ns);
         unconstrained(poll_fn(|context| engine.poll_run(context))).await?;
         engine.close().await;
         Ok(())

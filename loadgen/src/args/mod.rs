@@ -104,10 +104,11 @@ pub struct Args {
     ///
     /// --in-flight or --rate is divided among them, so with --clients 64 --in-flight 64 each makes one call
     /// at a time, like 64 programs. No write to a socket, no batch and no session has calls of two clients.
-    /// With --rate the clients take turns, and one whose share of --in-flight is outstanding is skipped.
+    /// With --rate each client has its own schedule. If its share of --in-flight is outstanding, its calls
+    /// wait, and their latency includes the wait.
     ///
     /// The clients are divided among the threads. Their number must be at least --threads and at most
-    /// --in-flight, whose default grows to it. With --rate or --find-max it must be a multiple of --threads.
+    /// --in-flight, whose default grows to it.
     #[arg(long, value_name = "N", help_heading = "Connection")]
     pub clients: Option<usize>,
 

@@ -332,12 +332,6 @@ fn check_clients(args: &Args) -> Result<(), clap::Error> {
             "--threads {threads} exceeds --clients {clients}: each thread needs a client"
         )));
     }
-    if (args.rate.is_some() || args.find_max.is_some()) && !clients.is_multiple_of(threads) {
-        return Err(usage_error(&format!(
-            "with --rate or --find-max, --clients {clients} must be a multiple of --threads {threads}: each \
-             thread sends the same share of the rate"
-        )));
-    }
     Ok(())
 }
 
@@ -522,8 +516,6 @@ mod tests {
             ("--clients 65537", "--clients 65537 is outside the range"),
             ("--clients 9 --in-flight 8", "--clients 9 exceeds --in-flight 8"),
             ("--clients 2 --threads 3", "--threads 3 exceeds --clients 2"),
-            ("--clients 3 --threads 2 --rate 9", "a multiple of --threads 2"),
-            ("--clients 3 --threads 2 --find-max p99<5ms", "a multiple of --threads 2"),
         ];
         for (line, message) in cases {
             let refused = check(line).expect_err(line);

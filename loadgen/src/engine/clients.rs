@@ -1,12 +1,15 @@
-//! The clients of one engine. Each owns a range of the engine's call entries, and a [`Transport`].
+//! The clients of one engine. Each owns a range of the engine's call entries, a [`Schedule`] and a
+//! [`Transport`].
 //!
 //! Without `--clients`, each thread is one client. Otherwise client i runs on thread i modulo `--threads`.
 //!
 //! Invariants:
 //! - A call uses only the transport of the client that owns its entry, so no socket is shared.
-//! - The clients with a free entry take turns, which divides the calls of an open loop among them.
+//! - A scheduled call belongs to one client, and waits until that client has a free entry. If another client
+//!   took it over, the latencies would hide the stall of a connection.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
@@ -22,6 +25,7 @@ use crate::engine::transport::{ConnectionCount, Transport};
 use crate::protocol::batch::BatchLimits;
 use crate::protocol::routing::Routing;
 use crate::workload::engine_thread::EngineThread;
+use crate::workload::schedule::{Due, Schedule};
 use crate::workload::size_max;
 
 /// Clients that connect at the same time before a run. The handshakes of a whole fleet would time out.
@@ -32,8 +36,11 @@ pub struct Clients {
     clients: Vec<Client>,
     /// The client of each entry.
     owners: Vec<usize>,
-    /// The clients with a free entry, in the order of their turns.
-    turns: VecDeque<usize>,
+    /// The clients with a free entry, each with its turn: the scheduled time of its next call, or in a closed
+    /// loop the value of `started` when it was queued.
+    turns: BinaryHeap<Reverse<(u64, usize)>>,
+    /// Number of calls that all clients have started.
+    started: u64,
     /// Number of free entries of all clients.
     free_count: usize,
     /// The clients that may have something to write; may contain duplicates.
@@ -44,6 +51,11 @@ struct Client {
     transport: Box<dyn Transport>,
     entries: Range<u32>,
     free: Vec<u32>,
+    /// Its position among the clients of all threads.
+    position: EngineThread,
+    schedule: Schedule,
+    /// Last time at which a call ended while all of its entries were in use.
+    last_full_ns: u64,
 }
 
 impl Clients {
@@ -72,10 +84,71 @@ impl Clients {
                 }
                 _ => Box::new(Links::new(routing.clone(), link_options(settings, per_node, wakers))),
             };
-            clients.push(Client { transport, free: entries.clone().rev().collect(), entries });
+            clients.push(Client {
+                transport,
+                free: entries.clone().rev().collect(),
+                entries,
+                position: EngineThread { number: position, threads: total },
+                schedule: Schedule::closed(0, 0),
+                last_full_ns: 0,
+            });
         }
-        let turns = (0..clients.len()).collect();
-        Ok(Self { clients, free_count: owners.len(), owners, turns, dirty: Vec::new() })
+        let turns = (0..clients.len()).map(|client| Reverse((0, client))).collect();
+        Ok(Self { clients, free_count: owners.len(), owners, turns, started: 0, dirty: Vec::new() })
+    }
+
+    /// Gives each client the schedule for its position.
+    pub fn begin(&mut self, schedule_of: impl Fn(EngineThread) -> Schedule) {
+        for client in &mut self.clients {
+            client.schedule = schedule_of(client.position);
+        }
+        self.update_turns();
+    }
+
+    /// Ends all schedules early.
+    pub fn end_at(&mut self, end_ns: u64) {
+        for client in &mut self.clients {
+            client.schedule.end_at(end_ns);
+        }
+    }
+
+    /// The sum of [`Schedule::drop_due_before`].
+    pub fn drop_due_before(&mut self, before_ns: u64, mut skip: impl FnMut() -> bool) -> u64 {
+        let mut dropped = 0;
+        for client in &mut self.clients {
+            dropped += client.schedule.drop_due_before(before_ns, &mut skip);
+        }
+        self.update_turns();
+        dropped
+    }
+
+    fn update_turns(&mut self) {
+        let mut turns = std::mem::take(&mut self.turns).into_vec();
+        for Reverse((turn, client)) in &mut turns {
+            *turn = self.clients[*client].schedule.due_ns().unwrap_or(*turn);
+        }
+        self.turns = turns.into();
+    }
+
+    /// Whether a call with this start time is measured. All clients have the same window.
+    pub fn measures(&self, start_ns: u64) -> bool {
+        self.clients[0].schedule.measures(start_ns)
+    }
+
+    /// Whether the clients run an open loop.
+    pub fn is_open(&self) -> bool {
+        self.clients[0].schedule.is_open()
+    }
+
+    /// Whether no client has a call left to start.
+    pub fn is_over(&self, now_ns: u64) -> bool {
+        self.clients.iter().all(|client| client.schedule.due(now_ns) == Due::Over)
+    }
+
+    /// When the next call of a client with a free entry starts; `None` if all entries are in use.
+    pub fn due(&self, now_ns: u64) -> Option<Due> {
+        let Reverse((_, client)) = self.turns.peek()?;
+        Some(self.clients[*client].schedule.due(now_ns))
     }
 
     /// Number of clients.
@@ -88,26 +161,34 @@ impl Clients {
         self.free_count
     }
 
-    /// Takes a free entry of the client whose turn it is.
+    /// Takes an entry for the call that [`Self::due`] reports, and advances its client's schedule.
     pub fn acquire(&mut self) -> Option<u32> {
-        let client = self.turns.pop_front()?;
-        let free = &mut self.clients[client].free;
-        if free.len() > 1 {
-            self.turns.push_back(client);
+        let Reverse((_, number)) = self.turns.pop()?;
+        let client = &mut self.clients[number];
+        client.schedule.advance();
+        self.started += 1;
+        if client.free.len() > 1 {
+            self.turns.push(Reverse((client.schedule.due_ns().unwrap_or(self.started), number)));
         }
         self.free_count -= 1;
-        free.pop()
+        client.free.pop()
     }
 
     /// Returns an entry to its client.
-    pub fn release(&mut self, index: u32) {
-        let client = self.owners[index as usize];
-        let free = &mut self.clients[client].free;
-        if free.is_empty() {
-            self.turns.push_back(client);
+    pub fn release(&mut self, index: u32, now_ns: u64) {
+        let number = self.owners[index as usize];
+        let client = &mut self.clients[number];
+        if client.free.is_empty() {
+            client.last_full_ns = now_ns;
+            self.turns.push(Reverse((client.schedule.due_ns().unwrap_or(self.started), number)));
         }
         self.free_count += 1;
-        free.push(index);
+        client.free.push(index);
+    }
+
+    /// Whether the owner of this entry has lacked a free entry at or after this time.
+    pub fn was_full_since(&self, index: u32, since_ns: u64) -> bool {
+        since_ns <= self.clients[self.owners[index as usize]].last_full_ns
     }
 
     /// The entries of a client.

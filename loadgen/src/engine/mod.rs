@@ -97,7 +97,6 @@ pub struct Engine {
     /// Entries whose call waits for a connection with a free stream.
     waiting: VecDeque<u32>,
     source: Source,
-    schedule: Schedule,
     coalescer: Coalescer,
     values: Bytes,
     timeout_ns: u64,
@@ -108,8 +107,6 @@ pub struct Engine {
     sweep_ns: u64,
     /// Calls that were sent late and are not in the record yet.
     late: LateCalls,
-    /// Last time at which a call ended while all entries were in use.
-    last_full_ns: u64,
     /// Operations that have ended, measured or not.
     operations: u64,
     /// CPU usage in the measured window.
@@ -130,7 +127,7 @@ struct LateCalls {
     /// All of them, measured or not.
     all: u64,
     measured: u64,
-    /// Measured, and all entries were in use at the scheduled time.
+    /// Measured, and all entries of the client were in use at the scheduled time.
     measured_no_place: u64,
     /// Measured, and no connection had a free stream once the call had an entry.
     measured_no_stream: u64,
@@ -162,7 +159,6 @@ impl Engine {
             backing_off: VecDeque::with_capacity(in_flight as usize),
             waiting: VecDeque::with_capacity(in_flight as usize),
             source: Source::new(settings, random.clone(), thread),
-            schedule: Schedule::closed(0, 0),
             coalescer: Coalescer::new(nanos(settings.gather)),
             values: value_pool(size_max(settings), random),
             timeout_ns: nanos(settings.timeout),
@@ -170,7 +166,6 @@ impl Engine {
             key_ns_max: nanos(settings.key_time_max),
             sweep_ns: 0,
             late: LateCalls::default(),
-            last_full_ns: 0,
             operations: 0,
             meter: Meter::default(),
             recent: Meter::default(),
@@ -210,9 +205,9 @@ impl Engine {
         Poll::Pending
     }
 
-    /// Sets the schedule for [`Engine::poll_run`].
-    pub fn begin(&mut self, schedule: Schedule) {
-        self.schedule = schedule;
+    /// Sets the schedules for [`Engine::poll_run`], from `start_ns` on.
+    pub fn begin(&mut self, settings: &Settings, start_ns: u64) {
+        self.clients.begin(|position| schedule_of(settings, position, start_ns));
     }
 
     /// Runs the schedule. Ready when it is over and every call has ended.
@@ -267,7 +262,7 @@ impl Engine {
             && until_ns <= now_ns
         {
             self.backing_off.pop_front();
-            self.clients.release(index);
+            self.clients.release(index, now_ns);
         }
         self.start_due();
         self.clients.flush();
@@ -276,18 +271,18 @@ impl Engine {
 
     /// Whether there is nothing left to start and no call outstanding.
     fn is_over(&self, now_ns: u64) -> bool {
-        let done = self.source.is_exhausted() || self.schedule.due(now_ns) == Due::Over;
-        done && self.clients.free_count() + self.backing_off.len() == self.calls.len()
+        let is_idle = self.clients.free_count() + self.backing_off.len() == self.calls.len();
+        is_idle && (self.source.is_exhausted() || self.clients.is_over(now_ns))
     }
 
     /// The latest time at which the engine has to wake up.
     fn wake_ns(&self, now_ns: u64) -> u64 {
         let backoff_end_ns = self.backing_off.front().map_or(u64::MAX, |(until_ns, _)| *until_ns);
-        let due_ns = match self.schedule.due(now_ns) {
-            Due::At(at_ns) if self.clients.free_count() > 0 => self.coalescer.wake_ns(at_ns),
+        let due_ns = match self.clients.due(now_ns) {
+            Some(Due::At(at_ns)) => self.coalescer.wake_ns(at_ns),
             // All entries are in use: the end of a call wakes the engine. A closed loop with a free entry has
             // already started a call.
-            Due::At(_) | Due::Now(_) | Due::Over => u64::MAX,
+            None | Some(Due::Now(_) | Due::Over) => u64::MAX,
         };
         self.sweep_ns.min(backoff_end_ns).min(due_ns)
     }
@@ -344,14 +339,11 @@ impl Engine {
         let (start_ns, sent_ns) = (call.start_ns, call.sent_ns());
         assert!(now_ns >= sent_ns && sent_ns >= start_ns, "{start_ns}, sent {sent_ns}, ended {now_ns}");
         let (latency_ns, service_ns) = (now_ns - start_ns, now_ns - sent_ns);
-        let measured = self.schedule.measures(start_ns);
-        if self.clients.free_count() == 0 {
-            self.last_full_ns = now_ns;
-        }
+        let measured = self.clients.measures(start_ns);
         match outcome {
             Ok(reply) => {
                 record.interval.succeed(latency_ns, service_ns);
-                record.total.finished += u64::from(self.schedule.measures(now_ns));
+                record.total.finished += u64::from(self.clients.measures(now_ns));
                 if measured {
                     record.total.succeed(call.op.row(), latency_ns, service_ns);
                     record.total.not_found += u64::from(reply == Reply::Absent);
@@ -359,7 +351,7 @@ impl Engine {
                 } else {
                     record.warmup.succeed(latency_ns, service_ns);
                 }
-                self.clients.release(index);
+                self.clients.release(index, now_ns);
             }
             Err(failure) => {
                 record.interval.fail(failure.kind, 1);
@@ -367,8 +359,8 @@ impl Engine {
                     record.total.fail(failure.kind, 1, latency_ns);
                 }
                 self.handle_failure(index, failure, now_ns, record);
-                if self.schedule.is_open() {
-                    self.clients.release(index);
+                if self.clients.is_open() {
+                    self.clients.release(index, now_ns);
                 } else {
                     self.backing_off.push_back((now_ns + FAILURE_PAUSE_NS, index));
                 }
@@ -414,20 +406,15 @@ impl Engine {
             return;
         }
         let now_ns = self.shared.now_ns();
-        while self.clients.free_count() > 0 {
-            let start_ns = match self.schedule.due(now_ns) {
-                Due::Now(start_ns) => start_ns,
-                Due::At(_) | Due::Over => return,
-            };
+        while let Some(Due::Now(start_ns)) = self.clients.due(now_ns) {
             let Some(op) = self.source.next(now_ns) else { return };
             let Some(index) = self.clients.acquire() else { return };
-            self.schedule.advance();
             self.coalescer.started(now_ns);
             let transport = self.clients.transport_of_entry(index);
             let shard = transport.shard_of(self.source.key(&op, &mut [0; KEY_BYTES]));
             let deadline_ns = now_ns + self.call_time_max_ns;
             self.calls[index as usize].begin(op, shard, start_ns, deadline_ns);
-            self.calls[index as usize].had_no_place = start_ns <= self.last_full_ns;
+            self.calls[index as usize].had_no_place = self.clients.was_full_since(index, start_ns);
             self.record_for_audit(index);
             if self.send(index, now_ns) {
                 self.count_late(index, now_ns, false);
@@ -442,11 +429,11 @@ impl Engine {
     fn count_late(&mut self, index: u32, now_ns: u64, has_waited: bool) {
         let call = &self.calls[index as usize];
         let (start_ns, had_no_place) = (call.start_ns, call.had_no_place);
-        if now_ns - start_ns <= LATE_NS || !self.schedule.is_open() {
+        if now_ns - start_ns <= LATE_NS || !self.clients.is_open() {
             return;
         }
         self.late.all += 1;
-        if self.schedule.measures(start_ns) {
+        if self.clients.measures(start_ns) {
             self.late.measured += 1;
             self.late.measured_no_place += u64::from(had_no_place);
             self.late.measured_no_stream += u64::from(has_waited && !had_no_place);
@@ -522,7 +509,7 @@ impl Engine {
         self.sweep_ns = now_ns + CHECK_EVERY_NS;
         self.dial_due(0..self.clients.count(), now_ns);
         self.finish_ended();
-        if self.schedule.measures(now_ns) {
+        if self.clients.measures(now_ns) {
             self.meter.begin(now_ns, self.operations);
         } else {
             self.end_meter(now_ns);
@@ -534,7 +521,7 @@ impl Engine {
         let mut give_up = None;
         let mut expired_ns = now_ns.saturating_sub(self.timeout_ns);
         if let Some(stop_ns) = self.shared.stopped_ns() {
-            self.schedule.end_at(stop_ns);
+            self.clients.end_at(stop_ns);
             if now_ns > stop_ns + INTERRUPTED_NS_MAX {
                 give_up = Some(ErrorKind::Unanswered);
                 expired_ns = now_ns;
@@ -543,7 +530,7 @@ impl Engine {
         let record = Arc::clone(&self.record);
         let mut record = record::lock(&record);
         let source = &mut self.source;
-        let dropped = self.schedule.drop_due_before(expired_ns, || source.skip());
+        let dropped = self.clients.drop_due_before(expired_ns, || source.skip());
         record.total.fail(ErrorKind::Dropped, dropped, now_ns - expired_ns);
         record.interval.fail(ErrorKind::Dropped, dropped);
         record.total.lost = self.clients.count_lost(now_ns.saturating_sub(LOST_NS_MAX)) as u64;
@@ -588,8 +575,8 @@ impl Engine {
     }
 }
 
-/// The schedule of thread `(number, threads)`, from `start_ns` on.
-pub fn schedule_of(settings: &Settings, thread: EngineThread, start_ns: u64) -> Schedule {
+/// The schedule of the client at this position, from `start_ns` on.
+fn schedule_of(settings: &Settings, position: EngineThread, start_ns: u64) -> Schedule {
     let measure_from_ns = start_ns + nanos(settings.warmup);
     let end_ns = measure_from_ns + nanos(settings.duration);
     if settings.workload == Workload::Load {
@@ -597,9 +584,9 @@ pub fn schedule_of(settings: &Settings, thread: EngineThread, start_ns: u64) -> 
     }
     match settings.rate {
         Some(rate) if settings.arrivals == Arrivals::Poisson => {
-            Schedule::poisson(rate, settings.seed, thread, start_ns, measure_from_ns, end_ns)
+            Schedule::poisson(rate, settings.seed, position, start_ns, measure_from_ns, end_ns)
         }
-        Some(rate) => Schedule::open(rate, thread, start_ns, measure_from_ns, end_ns),
+        Some(rate) => Schedule::open(rate, position, start_ns, measure_from_ns, end_ns),
         None => Schedule::closed(measure_from_ns, end_ns),
     }
 }

@@ -90,10 +90,13 @@ pub fn of_run(settings: &Settings, total: &Total) -> Vec<String> {
         ));
     }
     if no_place > LATE_PERCENT_MAX {
+        let calls = match settings.clients {
+            Some(_) => "all calls of a client's share".to_owned(),
+            None => format!("all {} calls", settings.in_flight),
+        };
         warnings.push(format!(
             "the target rate was not reached: {no_place:.1} % of the calls were sent more than 1 ms late \
-             because all {} calls of --in-flight were outstanding; their latency includes the wait",
-            settings.in_flight
+             because {calls} of --in-flight were outstanding; their latency includes the wait"
         ));
     }
     if no_stream > LATE_PERCENT_MAX {

@@ -9,8 +9,8 @@ use clap::Parser as _;
 use hdrhistogram::Histogram;
 
 use crate::args::{Args, Settings};
+use crate::engine::Engine;
 use crate::engine::shared::Shared;
-use crate::engine::{Engine, schedule_of};
 use crate::protocol::routing::Routing;
 use crate::protocol::status::ErrorKind;
 use crate::report::record::{self, Measurement, SharedRecord};
@@ -409,7 +409,7 @@ async fn an_engine_wakes_once_per_batch_of_sends() {
         .expect("a timer");
     poll_fn(|context| engine.poll_connect(context)).await.expect("the engine connects");
     let start_ns = shared.now_ns();
-    engine.begin(schedule_of(&settings, EngineThread::ONLY, start_ns));
+    engine.begin(&settings, start_ns);
     let mut polls = 0;
     let run = poll_fn(|context| {
         polls += u64::from(shared.now_ns() < start_ns + 100_000_000);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::protocol::status::ErrorKind;
 use crate::testing::engine_tests::{run, tempfile};
 use crate::testing::server::{ConnectionUse, Fault, TestServer};
 
@@ -47,10 +48,30 @@ async fn each_client_has_the_given_connections() {
 async fn the_clients_share_a_rate_equally() {
     for target in ["health", "pipeline", "clerk"] {
         let server = TestServer::start().await;
-        let line = "--clients 6 --threads 2 --rate 600 --duration 200ms --warmup 0s --timeout 60s";
+        let line = "--clients 6 --threads 4 --rate 600 --duration 200ms --warmup 0s --timeout 60s";
         run(&server, &format!("--target {target} {line}")).await;
         assert_eq!(of_connections(&server, |it| it.calls), [20; 6], "{target}");
     }
+}
+
+#[tokio::test]
+async fn the_calls_of_a_stalled_client_wait_for_it() {
+    let server = TestServer::faulty(Fault::DelayFirst(Duration::from_secs(1))).await;
+    let line = "--target health --clients 8 --in-flight 8 --rate 800 --duration 1s --warmup 0s --timeout 60s";
+    let total = run(&server, line).await.total;
+    // Half of that client's calls are due at least 500 ms before the stall ends.
+    let slow = total.latency_ns().count_between(500_000_000, u64::MAX);
+    assert!(slow >= 50 && total.late_no_place >= 50, "{slow} slow, {} late", total.late_no_place);
+    assert_eq!(of_connections(&server, |it| it.calls), [100; 8]);
+}
+
+#[tokio::test]
+async fn only_a_stalled_client_drops_its_calls() {
+    let server = TestServer::faulty(Fault::DelayFirst(Duration::from_secs(60))).await;
+    let line = "--target health --clients 4 --in-flight 4 --rate 200 --duration 200ms --warmup 0s";
+    let total = run(&server, &format!("{line} --timeout 2s")).await.total;
+    assert_eq!(of_connections(&server, |it| it.calls), [1, 10, 10, 10]);
+    assert_eq!(total.errors, [(ErrorKind::Timeout, 1), (ErrorKind::Dropped, 9)].into());
 }
 
 #[tokio::test]

@@ -119,6 +119,8 @@ pub enum Fault {
     DoubleEvery(u64),
     /// Executes every n-th call, but reports its outcome as unknown.
     UnknownEvery(u64),
+    /// Delays only the answer to the first call, by this span.
+    DelayFirst(Duration),
     /// Delays the answers to call number `at` (counted from 1) and to all calls in the `span` after it, until
     /// the end of the span.
     Stall {
@@ -412,6 +414,9 @@ fn reply(path: &str, message: Bytes, state: &ServerState) -> (Reply, Option<Inst
             drop(store_once(path, message, &mut inner));
             return (Err((2, v1::Reason::OutcomeUnknown)), None);
         }
+        Some(Fault::DelayFirst(span)) if inner.calls == 1 => {
+            return (store_once(path, message, &mut inner), Some(Instant::now() + span));
+        }
         Some(Fault::Stall { at, span }) if inner.calls == at => {
             inner.stalled_until = Some(Instant::now() + span)
         }
@@ -564,6 +569,7 @@ impl Inner {
                 | Fault::LoseAllAtRead
                 | Fault::NoBatch
                 | Fault::NoInstance { .. }
+                | Fault::DelayFirst(_)
                 | Fault::Stall { .. },
             )
             | None => false,

@@ -9,7 +9,7 @@
 //! - Nothing delays the schedule of an open loop. With constant arrivals, call n is due `n / rate` after the
 //!   start, and thread i of m makes the calls whose numbers are i modulo m. With Poisson arrivals, each
 //!   thread has its own process with its share of the rate, determined by the seed; together they form one
-//!   Poisson process of the full rate.
+//!   Poisson process of the full rate. With `--clients`, each client takes the place of a thread.
 //! - Every scheduled call is started or counted as dropped.
 //! - A thread that sleeps until [`Coalescer::wake_ns`] starts each call at most one span late, and on time if
 //!   no other call started within the span before it.
@@ -35,7 +35,7 @@ pub enum Due {
     Over,
 }
 
-/// The schedule of one thread.
+/// The schedule of one client.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pace: Pace,
@@ -50,7 +50,7 @@ enum Pace {
     /// As soon as the previous call has ended.
     Closed,
     /// At constant intervals.
-    Constant { start_ns: u64, rate: u64, next: u64, step: u64 },
+    Constant { start_ns: u64, rate: u64, next: u64, step: u64, next_ns: u64 },
     /// At the times of a Poisson process.
     Poisson(Poisson),
 }
@@ -77,7 +77,7 @@ impl Pace {
     fn due_ns(&self) -> Option<u64> {
         match self {
             Self::Closed => None,
-            Self::Constant { start_ns, rate, next, .. } => Some(start_ns + span_ns(*rate, *next)),
+            Self::Constant { start_ns, next_ns, .. } => Some(start_ns + next_ns),
             Self::Poisson(process) => Some(process.start_ns + process.next_ns as u64),
         }
     }
@@ -94,7 +94,8 @@ impl Schedule {
     pub fn open(rate: u64, thread: EngineThread, start_ns: u64, measure_from_ns: u64, end_ns: u64) -> Self {
         let EngineThread { number, threads } = thread;
         assert!(rate > 0 && number < threads, "rate {rate}, thread {number} of {threads}");
-        let pace = Pace::Constant { start_ns, rate, next: number as u64, step: threads as u64 };
+        let (next, step) = (number as u64, threads as u64);
+        let pace = Pace::Constant { start_ns, rate, next, step, next_ns: span_ns(rate, next) };
         Self { pace, measure_from_ns, end_ns }
     }
 
@@ -121,6 +122,11 @@ impl Schedule {
         self.end_ns = self.end_ns.min(end_ns);
     }
 
+    /// The scheduled time of the next call; `None` in a closed loop.
+    pub fn due_ns(&self) -> Option<u64> {
+        self.pace.due_ns()
+    }
+
     /// When the next call starts.
     pub fn due(&self, now_ns: u64) -> Due {
         let at_ns = self.pace.due_ns().unwrap_or(now_ns);
@@ -137,7 +143,10 @@ impl Schedule {
     pub fn advance(&mut self) {
         match &mut self.pace {
             Pace::Closed => {}
-            Pace::Constant { next, step, .. } => *next += *step,
+            Pace::Constant { rate, next, step, next_ns, .. } => {
+                *next += *step;
+                *next_ns = span_ns(*rate, *next);
+            }
             Pace::Poisson(process) => process.advance(),
         }
     }
