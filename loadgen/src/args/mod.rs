@@ -263,8 +263,9 @@ pub struct Args {
     /// Batch the calls that become due within this time
     ///
     /// For --rate and --find-max; up to 1ms, and 0 sends each call on its own. Latency includes the wait,
-    /// service time does not. Calls that are further apart do not wait.
+    /// service time does not. Calls that are further apart do not wait. With --clients the default is 0.
     #[arg(long, default_value = "100us", value_parser = parse_span, requires = "schedule")]
+    #[arg(default_value_if("clients", clap::builder::ArgPredicate::IsPresent, "0"))]
     #[arg(value_name = "SPAN", help_heading = "Rate and duration")]
     pub gather: Duration,
 

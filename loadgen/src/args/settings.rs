@@ -478,6 +478,8 @@ mod tests {
         let gather = |line: &str| check(line).expect(line).gather;
         assert_eq!(gather("--rate 10"), Duration::from_micros(100));
         assert_eq!(gather("--rate 10 --gather 0"), Duration::ZERO);
+        assert_eq!(gather("--rate 10 --clients 2"), Duration::ZERO);
+        assert_eq!(gather("--rate 10 --clients 2 --gather 50us"), Duration::from_micros(50));
         assert_eq!(gather("--rate 10 --gather 1ms --arrivals poisson"), Duration::from_millis(1));
         assert_eq!(gather("--find-max p99<5ms --gather 200us"), Duration::from_micros(200));
         let (one, other) = ("--rate 10 --gather 50us", "--compare b:1");
