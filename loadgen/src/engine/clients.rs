@@ -221,6 +221,15 @@ impl Clients {
         self.clients.iter().position(|client| !client.transport.is_settled())
     }
 
+    /// The clients that may dial before the run: [`CONNECTING_MAX`] from the first unsettled one that has no
+    /// connection up, or the last ones. A silent node thus does not hold back the later clients.
+    pub fn connecting(&self) -> Range<usize> {
+        let is_connecting = |client: &Client| !client.transport.is_settled() && client.transport.up().up == 0;
+        let first = self.clients.iter().position(is_connecting).unwrap_or(self.count());
+        let end = self.count().min(first + CONNECTING_MAX);
+        end.saturating_sub(CONNECTING_MAX)..end
+    }
+
     /// The number of connections that are up, and of all.
     pub fn up(&self) -> ConnectionCount {
         let counts = self.clients.iter().map(|client| client.transport.up());

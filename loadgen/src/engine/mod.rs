@@ -27,6 +27,8 @@ pub mod clerk_batches;
 pub mod clients;
 pub mod completions;
 pub mod connection;
+#[cfg(test)]
+mod dial_tests;
 pub mod links;
 pub mod ready;
 pub mod shared;
@@ -190,8 +192,7 @@ impl Engine {
         let groups = if interrupt::has_arrived() { 1 } else { count.div_ceil(CONNECTING_MAX) };
         for _ in 0..TURNS_MAX {
             let now_ns = self.shared.now_ns();
-            let first = self.clients.first_unsettled().unwrap_or(count);
-            self.dial_due(first..count.min(first + CONNECTING_MAX), now_ns);
+            self.dial_due(self.clients.connecting(), now_ns);
             self.poll_links(now_ns);
             self.clients.flush();
             if self.clients.first_unsettled().is_none() || now_ns > CONNECT_NS_MAX * groups as u64 {
