@@ -205,8 +205,9 @@ impl Transport for ClerkCalls {
         self.batches.start_with(1);
     }
 
-    fn poll_due(&mut self, _completions: &mut Completions<'_>) {
+    fn poll_due(&mut self, _completions: &mut Completions<'_>) -> bool {
         self.poll_contact();
+        false
     }
 
     fn cancel(&mut self, route: Route) {

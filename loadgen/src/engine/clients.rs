@@ -28,7 +28,8 @@ use crate::workload::engine_thread::EngineThread;
 use crate::workload::schedule::{Due, Schedule};
 use crate::workload::size_max;
 
-/// Clients that connect at the same time before a run. The handshakes of a whole fleet would time out.
+/// Clients that connect at the same time before a run, or begin to in one sweep. The handshakes of a whole
+/// fleet would time out.
 pub const CONNECTING_MAX: usize = 32;
 
 /// The clients of an engine, numbered from 0.

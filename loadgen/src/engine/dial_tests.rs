@@ -37,3 +37,25 @@ async fn all_clients_wait_for_a_silent_node_together() {
     }
     assert_eq!(engine.clients.first_unsettled(), Some(0), "the first dial ended before the last began");
 }
+
+#[tokio::test]
+async fn a_sweep_dials_a_limited_number_of_clients_in_rotation() {
+    let (node, address) = silent_node().await;
+    let mut engine = fleet(&address);
+    // The sweeps are further apart than any backoff, so every client is due in each of them.
+    for now_ns in [10, 20, 30].map(|seconds| seconds * 1_000_000_000) {
+        engine.sweep(now_ns);
+        let (mut dials, mut quiet_polls) = (0, 0);
+        while dials < CONNECTING_MAX || quiet_polls < 20 {
+            engine.poll_links(now_ns);
+            // Dropping the socket fails the dial.
+            match tokio::time::timeout(Duration::from_millis(10), node.accept()).await {
+                Ok(_) => (dials, quiet_polls) = (dials + 1, 0),
+                Err(_) => quiet_polls += 1,
+            }
+            assert!(quiet_polls < 1000, "only {dials} dials");
+        }
+        assert_eq!(dials, CONNECTING_MAX);
+    }
+    assert_eq!(engine.clients.first_unsettled(), None, "a client was never dialled");
+}

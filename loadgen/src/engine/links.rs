@@ -227,13 +227,16 @@ impl Transport for Links {
         }
     }
 
-    fn poll_due(&mut self, completions: &mut Completions<'_>) {
+    fn poll_due(&mut self, completions: &mut Completions<'_>) -> bool {
+        let mut has_dialled = false;
         for index in &self.current {
             let link = &mut self.links[*index];
             if link.dial_ns().is_some_and(|dial_ns| dial_ns <= completions.now_ns) {
                 link.poll(completions);
+                has_dialled = true;
             }
         }
+        has_dialled
     }
 
     fn count_lost(&mut self, since_ns: u64) -> usize {

@@ -37,7 +37,6 @@ pub mod transport;
 
 use std::collections::VecDeque;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -107,6 +106,8 @@ pub struct Engine {
     /// Time limit for writing one key of a load.
     key_ns_max: u64,
     sweep_ns: u64,
+    /// The client with which the dials of the next sweep begin.
+    next_redial: usize,
     /// Calls that were sent late and are not in the record yet.
     late: LateCalls,
     /// Operations that have ended, measured or not.
@@ -167,6 +168,7 @@ impl Engine {
             call_time_max_ns: nanos(settings.timeout) + grace_ns,
             key_ns_max: nanos(settings.key_time_max),
             sweep_ns: 0,
+            next_redial: 0,
             late: LateCalls::default(),
             operations: 0,
             meter: Meter::default(),
@@ -192,7 +194,9 @@ impl Engine {
         let groups = if interrupt::has_arrived() { 1 } else { count.div_ceil(CONNECTING_MAX) };
         for _ in 0..TURNS_MAX {
             let now_ns = self.shared.now_ns();
-            self.dial_due(self.clients.connecting(), now_ns);
+            for client in self.clients.connecting() {
+                self.dial_due(client, now_ns);
+            }
             self.poll_links(now_ns);
             self.clients.flush();
             if self.clients.first_unsettled().is_none() || now_ns > CONNECT_NS_MAX * groups as u64 {
@@ -300,13 +304,22 @@ impl Engine {
         self.finish_ended();
     }
 
-    /// Dials the connections of these clients whose backoff is over.
-    fn dial_due(&mut self, clients: Range<usize>, now_ns: u64) {
-        for client in clients {
-            let (calls, ended, entries) =
-                (&mut self.calls[..], &mut self.ended, self.clients.entries(client));
-            let mut completions = Completions { calls, entries, ended, shared: &self.shared, now_ns };
-            self.clients.transport(client).poll_due(&mut completions);
+    /// Dials the connections of a client whose backoff is over. Returns whether there was one.
+    fn dial_due(&mut self, client: usize, now_ns: u64) -> bool {
+        let (calls, ended, entries) = (&mut self.calls[..], &mut self.ended, self.clients.entries(client));
+        let mut completions = Completions { calls, entries, ended, shared: &self.shared, now_ns };
+        self.clients.transport(client).poll_due(&mut completions)
+    }
+
+    /// Dials for at most [`CONNECTING_MAX`] clients. The next call continues behind them.
+    fn redial(&mut self, now_ns: u64) {
+        let mut dialled = 0;
+        for _ in 0..self.clients.count() {
+            dialled += usize::from(self.dial_due(self.next_redial, now_ns));
+            self.next_redial = (self.next_redial + 1) % self.clients.count();
+            if dialled == CONNECTING_MAX {
+                return;
+            }
         }
     }
 
@@ -508,7 +521,7 @@ impl Engine {
     /// Periodic work: dials, deadlines, CPU usage, new routing tables, interruption.
     fn sweep(&mut self, now_ns: u64) {
         self.sweep_ns = now_ns + CHECK_EVERY_NS;
-        self.dial_due(0..self.clients.count(), now_ns);
+        self.redial(now_ns);
         self.finish_ended();
         if self.clients.measures(now_ns) {
             self.meter.begin(now_ns, self.operations);

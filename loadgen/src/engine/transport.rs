@@ -46,8 +46,8 @@ pub trait Transport {
     /// Writes the queued calls.
     fn flush(&mut self) {}
 
-    /// Dials the connections whose backoff is over.
-    fn poll_due(&mut self, _completions: &mut Completions<'_>) {}
+    /// Dials the connections whose backoff is over. Returns whether there was one.
+    fn poll_due(&mut self, _completions: &mut Completions<'_>) -> bool;
 
     /// Number of connections that were lost before `since_ns` and are still down, or were so in an earlier
     /// call.
