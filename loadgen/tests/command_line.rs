@@ -104,6 +104,25 @@ fn each_side_of_a_comparison_has_its_own_tls() -> std::io::Result<()> {
 }
 
 #[test]
+fn a_fleet_logs_a_bad_certificate_once_for_each_thread() -> std::io::Result<()> {
+    let dir = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fleet-{}", std::process::id()));
+    let ca = Authority::new("ca")?;
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join("ca.crt"), ca.pem())?;
+    let node = |host| -> std::io::Result<String> {
+        ca.issue(Subject { name: "a", hosts: &[host], days: 1 })?.write(&dir, "a")?;
+        let clients = Files { cert: Some(dir.join("a.crt")), key: Some(dir.join("a.key")), ca: None };
+        Ok(served_with(NodeTls::load(NodeOptions { clients, ..NodeOptions::default() })?).0)
+    };
+    let (good, bad) = (node("127.0.0.1")?, node("other.example")?);
+    let line = "--target health --clients 10 --threads 2 --rate 100 --warmup 0 --duration 100ms";
+    let done = shell(&format!("cd {dir:?} && \"$LOADGEN\" {line} --cacert ca.crt --endpoints {good},{bad}"));
+    let printed = String::from_utf8_lossy(&done.stderr);
+    assert_eq!(printed.matches(&format!("loadgen: {bad}: ")).count(), 2, "{printed}");
+    std::fs::remove_dir_all(dir)
+}
+
+#[test]
 fn help_tells_of_the_audit_and_of_exit_codes() {
     let done = loadgen("--help");
     let said = String::from_utf8_lossy(&done.stdout).into_owned();

@@ -18,7 +18,7 @@ use std::task::Poll;
 
 use crate::args::{Settings, Target};
 use crate::engine::clerk::{ClerkCalls, ErrorLog};
-use crate::engine::connection::StreamMode;
+use crate::engine::connection::{LinkLog, StreamMode};
 use crate::engine::links::{LinkOptions, Links};
 use crate::engine::ready::{ReadyList, Wakers};
 use crate::engine::transport::{ConnectionCount, Transport};
@@ -68,6 +68,7 @@ impl Clients {
         ready: &Arc<ReadyList>,
     ) -> io::Result<Self> {
         let (mut clients, mut owners, errors) = (Vec::new(), Vec::new(), ErrorLog::default());
+        let log = if settings.clients.is_some() { LinkLog::deduplicated() } else { LinkLog::default() };
         let total = settings.clients.unwrap_or(thread.threads);
         let per_node = match settings.clients {
             Some(_) => settings.connections,
@@ -83,7 +84,10 @@ impl Clients {
                 Target::Clerk => {
                     Box::new(ClerkCalls::new(settings, entries.clone(), wakers, errors.clone())?)
                 }
-                _ => Box::new(Links::new(routing.clone(), link_options(settings, per_node, wakers))),
+                _ => Box::new(Links::new(
+                    routing.clone(),
+                    link_options(settings, per_node, wakers, log.clone()),
+                )),
             };
             clients.push(Client {
                 transport,
@@ -265,7 +269,7 @@ fn share(whole: usize, position: usize, total: usize) -> usize {
     whole / total + usize::from(position < whole % total)
 }
 
-fn link_options(settings: &Settings, per_node: usize, wakers: Wakers) -> LinkOptions {
+fn link_options(settings: &Settings, per_node: usize, wakers: Wakers, log: LinkLog) -> LinkOptions {
     let stream_mode = match settings.target {
         Target::Kv | Target::Health | Target::Etcd | Target::Clerk => StreamMode::Unary,
         Target::Pipeline => StreamMode::Pipeline,
@@ -282,5 +286,6 @@ fn link_options(settings: &Settings, per_node: usize, wakers: Wakers) -> LinkOpt
         route: settings.route,
         timeout: settings.timeout,
         wakers,
+        log,
     }
 }

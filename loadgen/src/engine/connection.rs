@@ -15,6 +15,8 @@
 //!
 //! Retries and the choice of the node are not handled here.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -61,6 +63,27 @@ pub enum StreamMode {
     Batch(BatchLimits),
 }
 
+/// Logs the errors of connections. The default logs all of them.
+#[derive(Clone, Default)]
+pub struct LinkLog {
+    subjects: Option<Rc<RefCell<HashSet<String>>>>,
+}
+
+impl LinkLog {
+    /// A log that, together with its clones, writes one line for each subject.
+    pub fn deduplicated() -> Self {
+        Self { subjects: Some(Rc::default()) }
+    }
+
+    /// Logs a line. Its subject is the text before the first `": "`, and names the address.
+    pub fn write(&self, line: &str) {
+        let subject = line.split_once(": ").map_or(line, |(subject, _)| subject);
+        if self.subjects.as_ref().is_none_or(|seen| seen.borrow_mut().insert(subject.to_owned())) {
+            output::log(line);
+        }
+    }
+}
+
 /// One connection, up or not.
 pub struct Link {
     address: Rc<str>,
@@ -81,6 +104,7 @@ pub struct Link {
     lost_ns: Option<u64>,
     /// Whether it has ever been down for longer than the limit.
     counted_lost: bool,
+    log: LinkLog,
 }
 
 enum ConnectionState {
@@ -136,7 +160,13 @@ impl Link {
             refused: false,
             lost_ns: None,
             counted_lost: false,
+            log: LinkLog::default(),
         })
+    }
+
+    /// Replaces the log of its errors.
+    pub fn with_log(self, log: LinkLog) -> Self {
+        Self { log, ..self }
     }
 
     /// Dials or reads. Pending writes wait for [`Link::flush`].
@@ -163,7 +193,7 @@ impl Link {
                     let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<Rejection>());
                     if self.backoff_ns == BACKOFF_NS_MIN && (is_rejected || TlsError::of_io(&error).is_some())
                     {
-                        output::log(format!("{}: {error}", self.address));
+                        self.log.write(&format!("{}: {error}", self.address));
                     }
                     return self.disconnect(completions);
                 }
@@ -184,7 +214,7 @@ impl Link {
             }
             Err(end) => {
                 if let End::Broken(violation) = end {
-                    output::log(format!("{} violated the protocol: {violation}", self.address));
+                    self.log.write(&format!("{} violated the protocol: {violation}", self.address));
                 }
                 self.disconnect(completions)
             }

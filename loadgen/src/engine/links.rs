@@ -15,10 +15,9 @@ use distribkv_client::Security;
 use crate::args::RouteTo;
 use crate::engine::call::{Route, Sending};
 use crate::engine::completions::Completions;
-use crate::engine::connection::{BadAddress, Link, LinkChange, StreamMode};
+use crate::engine::connection::{BadAddress, Link, LinkChange, LinkLog, StreamMode};
 use crate::engine::ready::Wakers;
 use crate::engine::transport::{ConnectionCount, Transport};
-use crate::output;
 use crate::protocol::login::Login;
 use crate::protocol::routing::Routing;
 
@@ -60,6 +59,8 @@ pub struct LinkOptions {
     pub timeout: Duration,
     /// The source of their wakers.
     pub wakers: Wakers,
+    /// Receives their errors.
+    pub log: LinkLog,
 }
 
 struct NodeLinks {
@@ -117,9 +118,9 @@ impl Links {
                 timeout,
                 waker,
             ) {
-                Ok(link) => self.links.push(link),
+                Ok(link) => self.links.push(link.with_log(self.options.log.clone())),
                 Err(BadAddress) => {
-                    output::log(format!("ignoring a node with the invalid address '{address}'"));
+                    self.options.log.write(&format!("ignoring a node with the invalid address '{address}'"));
                     return None;
                 }
             }
