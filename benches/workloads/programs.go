@@ -143,12 +143,17 @@ type loadCalls struct {
 	Latency    struct{ P50, P99, Max float64 } `json:"latency_us"`
 }
 
-// finishLoad waits for the report. The CPU time and the memory are those of the first cluster.
+// finishLoad waits for the report.
 func (t *trial) finishLoad(l load) (sample, error) {
 	output, err := t.wait(l.process)
 	if err != nil {
 		return sample{}, err
 	}
+	return t.sampleOf(l, output)
+}
+
+// sampleOf parses a report. The CPU time and the memory are those of the first cluster, until now.
+func (t *trial) sampleOf(l load, output []byte) (sample, error) {
 	var report struct {
 		loadCalls
 		Rate   float64 `json:"throughput_per_s"`

@@ -172,11 +172,15 @@ func (t *trial) runPythonAs(shape, verb string) (sample, error) {
 	}
 	cmd := exec.Command(t.opts.python, sourcePath("benches/workloads/grpcio_load.py"))
 	cmd.Args = append(cmd.Args, "--package", t.checkout("src/clients/python"))
-	return t.runClient(cmd, shape, verb)
+	l, err := t.startProgram(cmd, shape, verb)
+	if err != nil {
+		return sample{}, err
+	}
+	return t.finishLoad(l)
 }
 
-// runClient runs grpcio_load.py or clerk_load.
-func (t *trial) runClient(cmd *exec.Cmd, shape, verb string) (sample, error) {
+// startProgram starts grpcio_load.py or clerk_load.
+func (t *trial) startProgram(cmd *exec.Cmd, shape, verb string) (load, error) {
 	if t.user != "" {
 		shape += fmt.Sprintf(" --cacert %s --user %s", t.cluster.caFile, t.user)
 	}
@@ -184,11 +188,7 @@ func (t *trial) runClient(cmd *exec.Cmd, shape, verb string) (sample, error) {
 	flags := fmt.Sprintf("%s --endpoints %s --workload %s --keys %d --seconds %f",
 		shape, endpoints, verb, t.size, t.span(batchSpans).Seconds())
 	cmd.Args = append(cmd.Args, strings.Fields(flags)...)
-	l, err := t.startClient(cmd, connectedLine)
-	if err != nil {
-		return sample{}, err
-	}
-	return t.finishLoad(l)
+	return t.startClient(cmd, connectedLine)
 }
 
 func runTxns(t *trial, verb string) (sample, error) {

@@ -10,6 +10,9 @@ import (
 	"path/filepath"
 	"runtime"
 	"strconv"
+	"strings"
+	"syscall"
+	"time"
 
 	"distribkv.example/distribkv"
 	"google.golang.org/grpc"
@@ -112,7 +115,25 @@ func (t *trial) runClerkLoad(shape, verb string) (sample, error) {
 			return sample{}, err
 		}
 	}
-	return t.runClient(exec.Command(program), shape, verb)
+	l, err := t.startProgram(exec.Command(program), shape, verb)
+	if err != nil {
+		return sample{}, err
+	}
+	return t.finishClerkLoad(l)
+}
+
+// finishClerkLoad takes the sample before clerk_load closes its sessions.
+func (t *trial) finishClerkLoad(l load) (sample, error) {
+	sleep(t.ctx, t.span(batchSpans)) // Polling would take CPU time from the measurement.
+	hasReported := func() bool { return strings.Contains(l.log(), "\n  reported; ") }
+	if err := t.await(l.process, time.Millisecond, hasReported); err != nil {
+		return sample{}, err
+	}
+	output, readErr := os.ReadFile(l.logPath + ".out")
+	s, err := t.sampleOf(l, output)
+	l.signal(syscall.SIGTERM)
+	_, exitErr := t.wait(l.process)
+	return s, cmp.Or(readErr, err, exitErr)
 }
 
 // newClerk returns a Clerk that the caller closes.

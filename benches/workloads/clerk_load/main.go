@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"log"
 	mathrand "math/rand/v2"
+	"os"
+	"os/signal"
 	"slices"
 	"strings"
 	"sync"
@@ -39,11 +41,12 @@ var (
 type client struct {
 	put func(key string, value []byte)
 	get func(key string) (valueBytes int)
+	// close ends the sessions. It is nil for a store without them.
+	close func() error
 }
 
 var targets = map[string]func(addresses []string) client{"clerk": connectClerk}
 
-// connectClerk never closes the Clerk, because the runner would count the CPU time that ends its sessions.
 func connectClerk(addresses []string) client {
 	config := distribkv.Config{Endpoints: addresses, User: *user, Password: *user}
 	if *caFile != "" {
@@ -51,8 +54,9 @@ func connectClerk(addresses []string) client {
 	}
 	ctx, clerk := context.Background(), must(distribkv.New(config))
 	return client{
-		put: func(key string, value []byte) { must(clerk.Put(ctx, key, value)) },
-		get: func(key string) int { return len(must(clerk.Get(ctx, key)).Value) },
+		put:   func(key string, value []byte) { must(clerk.Put(ctx, key, value)) },
+		get:   func(key string) int { return len(must(clerk.Get(ctx, key)).Value) },
+		close: clerk.Close,
 	}
 }
 
@@ -99,6 +103,20 @@ func main() {
 	})
 	elapsed, cpu := time.Since(start), cpuMicroseconds()-cpuBefore
 	report(slices.Concat(latencies...), elapsed, cpu)
+	closeAtSignal(fleet)
+}
+
+// closeAtSignal lets the runner read the nodes' CPU time first. Open sessions would expire in a later row.
+func closeAtSignal(fleet []client) {
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGTERM, os.Interrupt)
+	log.Print("\n  reported; SIGTERM or Ctrl-C closes the clients")
+	<-signals
+	for _, c := range fleet {
+		if c.close != nil {
+			must(0, c.close())
+		}
+	}
 }
 
 // eachCaller runs a function in all goroutines of all clients, and waits for them.
