@@ -195,7 +195,8 @@ func (o *options) addDataSetFlags() {
 
 func (o *options) addCheckoutFlags() {
 	flag.StringVar(&o.otherCheckout, "other-checkout", "",
-		"`directory` of the old Clerks in checkout-*, and of the baseline's Clerk in fleet-*")
+		"`directory` of the old Clerks: for the control of checkout-*, and for the baseline in every row\n"+
+			"that runs clerk_load or a Python Clerk, such as fleet-* or, with --no-controls, checkout-*")
 	flag.StringVar(&o.otherLoadgen, "other-loadgen", "", "`path` of its loadgen (default in target/release)")
 }
 
