@@ -1,7 +1,7 @@
 //! Upgrades from earlier versions. The simulator has further cases.
 //!
 //! The ignored tests need an earlier `kvserver` in `EARLIER_KVSERVER`, with its `kvctl` next to it. Those
-//! with `between_versions` in their names need 0.5.0, and those with `older` one before it.
+//! with `between_versions` in their names need 0.5.0 or later, and those with `older` one before it.
 //! `.ci/long upgrade` builds every release and runs the tests that fit it.
 
 use std::path::{Path, PathBuf};

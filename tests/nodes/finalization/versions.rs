@@ -1,10 +1,11 @@
-//! Upgrades from the previous release under audited loads: there, back, and to the finalization.
+//! Upgrades from 0.5.0 and later releases under audited loads: there, back, and to the finalization.
 
 use std::path::Path;
+use std::process::Command;
 
 use distribkv::client::Credentials;
 use distribkv::tls::Authority;
-use distribkv_base::level::Level;
+use distribkv_base::level::{Level, RELEASES};
 use tokio::task::LocalSet;
 
 use super::{FEATURES, REMINDER, assert_level, features, founders, restored};
@@ -34,7 +35,18 @@ async fn earlier_kvctl(cluster: &Cluster, line: &str) -> Exit {
     Process::run(command).await
 }
 
-/// Three nodes of the previous release, with TLS and access control.
+/// The highest level that the earlier version knows.
+async fn earlier_level() -> Level {
+    let mut command = Command::new(earlier_kvserver());
+    command.arg("--version");
+    let output = Process::run(command).await.output;
+    let numbers = |version: &str| Vec::from_iter(version.split('.').flat_map(str::parse::<u32>));
+    let version = numbers(output.split_whitespace().nth(1).expect(&output));
+    let known = RELEASES.iter().filter(|release| numbers(release.version) <= version).count();
+    Level::new(known as u8).expect("each row is a level")
+}
+
+/// Three nodes of the earlier release, with TLS and access control.
 async fn earlier_cluster(is_finalized: bool) -> Cluster {
     let mut cluster = Cluster::new_elastic(0, if is_finalized { &[] } else { &["--shards", "1"] });
     cluster.kvserver = earlier_kvserver();
@@ -54,6 +66,7 @@ async fn earlier_cluster(is_finalized: bool) -> Cluster {
 
 async fn upgrade_under_load(was_finalized: bool) {
     let (earlier, current) = (&earlier_kvserver(), Path::new(KVSERVER));
+    let has_new_level = earlier_level().await < Level::LATEST;
     let mut cluster = earlier_cluster(was_finalized).await;
     let root = || Some(Credentials::new("root", "secret"));
     let load = Load::with_clerk(cluster.clerk(1, root()), 32);
@@ -68,11 +81,13 @@ async fn upgrade_under_load(was_finalized: bool) {
     assert_eq!(backup_format(&cluster.dir().join("before.backup")), if was_finalized { 4 } else { 2 });
     roll(&mut cluster, &[3, 2, 1], earlier, &load).await;
     roll(&mut cluster, &[1, 2], current, &load).await;
-    for id in [1, 3] {
-        let refused = cluster.kvctl_at(id, "cluster finalize").await;
-        refused.observe(2, "runs an earlier version").expect("it is refused");
+    if has_new_level {
+        for id in [1, 3] {
+            let refused = cluster.kvctl_at(id, "cluster finalize").await;
+            refused.observe(2, "runs an earlier version").expect("it is refused");
+        }
+        cluster.kvctl("status").await.assert_prints(&[REMINDER, "member 3 runs an earlier version"]);
     }
-    cluster.kvctl("status").await.assert_prints(&[REMINDER, "member 3 runs an earlier version"]);
     roll(&mut cluster, &[3], current, &load).await;
     if !was_finalized {
         assert_expiry_is_refused(&cluster, &clerk).await;
@@ -83,7 +98,11 @@ async fn upgrade_under_load(was_finalized: bool) {
     }
     write_and_read(&cluster.clerk(1, root()), "batched", 1000, 20).await;
     roll(&mut cluster, &[1, 2, 3], current, &load).await;
-    assert_earlier_version_opens_only_backups(&mut cluster).await;
+    if has_new_level {
+        assert_earlier_version_opens_only_backups(&mut cluster).await;
+    } else {
+        roll(&mut cluster, &[3, 2, 1], earlier, &load).await;
+    }
     load.wait_for_writes(500).await;
     load.stop_and_check().await;
     audited.stop_and_check().await;
@@ -118,6 +137,8 @@ async fn the_loads_of_an_unfinalized_cluster_pass_between_versions() {
 #[tokio::test]
 #[ignore = "needs the programs of an earlier version in EARLIER_KVSERVER"]
 async fn a_founding_between_versions_grants_only_the_common_features() {
+    let level = earlier_level().await;
+    let common = &FEATURES[..level.enabled().iter().map(|it| it.features.len()).sum::<usize>()];
     for earlier in [&[1][..], &[2, 3]] {
         let mut cluster = founders(3);
         for id in 1..=3 {
@@ -129,12 +150,12 @@ async fn a_founding_between_versions_grants_only_the_common_features() {
         }
         for node in &cluster.nodes {
             cluster.wait_until_ready(node.id).await;
-            wait_until("shard batches", async || features(node).await.enabled == FEATURES[..1]).await;
+            wait_until("the common features", async || features(node).await.enabled == common).await;
         }
         for &id in earlier {
             cluster.kill(id);
             cluster.start_ready(&[id]).await;
         }
-        assert_level(&cluster, Level::SHARD_BATCHES).await;
+        assert_level(&cluster, level).await;
     }
 }

@@ -108,7 +108,7 @@ async fn backups_and_archives_have_all_shards() {
 }
 
 #[tokio::test]
-#[ignore = "needs the programs of 0.5.0 in EARLIER_KVSERVER"]
+#[ignore = "needs the programs of 0.5.0 or later in EARLIER_KVSERVER"]
 async fn the_previous_release_makes_and_restores_them_too() {
     back_up_during_moves(earlier_kvserver().with_file_name("kvctl"), earlier_kvserver()).await;
 }

@@ -151,7 +151,7 @@ async fn the_commands_name_nodes_that_lack_placement() {
 }
 
 #[tokio::test]
-#[ignore = "needs the programs of 0.5.0 in EARLIER_KVSERVER"]
+#[ignore = "needs the programs of 0.5.0 or later in EARLIER_KVSERVER"]
 async fn the_released_kvctl_finds_a_placed_cluster_healthy() {
     let cluster = Cluster::placed(6).await;
     let run = async |line: &str| {

@@ -18,6 +18,7 @@ mod non_voters;
 mod plain_calls;
 mod spread;
 mod survivors;
+mod upgrade;
 
 /// Nodes 1 and 4 are in zone `a`, 2 and 5 in `b`, 3 and 6 in `c`.
 fn zone_of(id: u32) -> &'static str {
