@@ -1,8 +1,9 @@
 //! Twenty rounds of `kill -9` and restart under load, alternating between random nodes and leaders: no
 //! acknowledged write is lost and none is applied twice. The test also measures how long each shard
 //! acknowledges no writes, seen from outside and by callers of the Clerk.
+//! A second test audits a fleet of clients while nodes are killed and stopped.
 //!
-//! It takes some minutes and therefore runs only on request:
+//! They take some minutes and therefore run only on request:
 //! `cargo test --release --test nodes chaos:: -- --ignored --nocapture`. Times are printed, never asserted.
 
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use distribkv::wire::v1;
 use v1::kv_client::KvClient;
 
 use crate::processes::load::Load;
+use crate::processes::loadgen::{AuditedLoad, audit_of, result_of};
 use crate::processes::wait::WAIT;
 use crate::processes::{Cluster, SHARDS, key_of, put, within};
 
@@ -70,6 +72,39 @@ async fn rounds() {
     clerk.close().await;
     report("probes", outages);
     report("Clerk callers", clerk_outages);
+}
+
+#[ignore = "takes a minute"]
+#[tokio::test]
+async fn an_audited_fleet_with_tls_and_a_login_survives_kills_and_stops() {
+    for target in ["clerk", "kv"] {
+        let mut cluster = Cluster::elastic_with_tls(3, &[]).await;
+        let ca = cluster.dir().join("ca.crt").display().to_string();
+        let flags = format!(
+            "--target {target} --clients 64 --in-flight 64 --workload mixed:50 --keys 1000 \
+             --user root:secret --cacert"
+        );
+        let load = AuditedLoad::start(&cluster.endpoints(), flags.split(' ').chain([ca.as_str()])).await;
+        for victim in 1..=3 {
+            cluster.kill(victim);
+            load.wait_for_operations().await;
+            cluster.start_ready(&[victim]).await;
+            load.wait_for_operations().await;
+
+            // The restarted node is now needed for a quorum, and the clients have to connect to it again.
+            let stopped = cluster.node(victim % 3 + 1).process();
+            stopped.signal("STOP");
+            tokio::time::sleep(2 * ELECTION).await;
+            load.wait_for_operations().await;
+            stopped.signal("CONT");
+            load.wait_for_operations().await;
+        }
+        let exit = load.stop_and_check().await;
+        let result = result_of(&exit);
+        assert_eq!(result["settings"]["clients"], 64, "{}", exit.output);
+        assert_eq!(result["connections_down"], 0, "{}", exit.output);
+        println!("{target}: errors {}, audit {}", result["errors_by_kind"], audit_of(&exit));
+    }
 }
 
 async fn slowest_of(shards: Vec<tokio::task::JoinHandle<Duration>>) -> Duration {
