@@ -4,9 +4,8 @@
 //! virtual machine (an interrupt between CPUs, and an exit to the hypervisor), three or four times for each
 //! put. Polling avoids that.
 //!
-//! glommio's own setting for this (`spin_before_park`) polls without yielding, and only on pinned threads.
-//! Nodes that share their CPUs with each other, with clients and with the kernel's disk workers lose more
-//! by that than they gain. So this module polls in a task that runs only when no other task can:
+//! Nodes may share their CPUs with each other, with clients and with the kernel's disk workers. They would
+//! lose by polling without yielding. So this module polls in a task that runs only when no other task can:
 //!
 //! ```text
 //!  asleep ──► other tasks run ──► none is ready ──► the last waits were short? ──no──► asleep

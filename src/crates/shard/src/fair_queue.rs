@@ -15,8 +15,7 @@
 //! batches. Heavy ones get the core in the ratio of their weights. Votes, heartbeats, renewals of leases,
 //! the system group and the native API never wait. The latter has an account, so that it can be light.
 //!
-//! A second task queue of glommio would do the same only on io_uring, and without weights. Costs are
-//! estimates, so the simulator stays deterministic.
+//! Costs are estimates, so the simulator stays deterministic.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
