@@ -46,6 +46,8 @@ pub struct Clients {
     free_count: usize,
     /// The clients that may have something to write; may contain duplicates.
     dirty: Vec<usize>,
+    /// Number of clients that [`Self::admit`] has returned.
+    admitted: usize,
 }
 
 struct Client {
@@ -99,7 +101,8 @@ impl Clients {
             });
         }
         let turns = (0..clients.len()).map(|client| Reverse((0, client))).collect();
-        Ok(Self { clients, free_count: owners.len(), owners, turns, started: 0, dirty: Vec::new() })
+        let free_count = owners.len();
+        Ok(Self { clients, free_count, owners, turns, started: 0, dirty: Vec::new(), admitted: 0 })
     }
 
     /// Gives each client the schedule for its position.
@@ -226,13 +229,15 @@ impl Clients {
         self.clients.iter().position(|client| !client.transport.is_settled())
     }
 
-    /// The clients that may dial before the run: [`CONNECTING_MAX`] from the first unsettled one that has no
-    /// connection up, or the last ones. A silent node thus does not hold back the later clients.
-    pub fn connecting(&self) -> Range<usize> {
-        let is_connecting = |client: &Client| !client.transport.is_settled() && client.transport.up().up == 0;
-        let first = self.clients.iter().position(is_connecting).unwrap_or(self.count());
-        let end = self.count().min(first + CONNECTING_MAX);
-        end.saturating_sub(CONNECTING_MAX)..end
+    /// The clients that begin to connect now, before the run. At most [`CONNECTING_MAX`] are unsettled
+    /// without a connection that is up, so a silent node does not hold back the later ones.
+    pub fn admit(&mut self) -> Range<usize> {
+        let is_connecting =
+            |client: &&Client| !client.transport.is_settled() && client.transport.up().up == 0;
+        let first = self.admitted;
+        let connecting = self.clients[..first].iter().filter(is_connecting).count();
+        self.admitted = self.count().min(first + CONNECTING_MAX.saturating_sub(connecting));
+        first..self.admitted
     }
 
     /// The number of connections that are up, and of all.

@@ -194,10 +194,10 @@ impl Engine {
         let groups = if interrupt::has_arrived() { 1 } else { count.div_ceil(CONNECTING_MAX) };
         for _ in 0..TURNS_MAX {
             let now_ns = self.shared.now_ns();
-            for client in self.clients.connecting() {
+            self.poll_links(now_ns);
+            for client in self.clients.admit() {
                 self.dial_due(client, now_ns);
             }
-            self.poll_links(now_ns);
             self.clients.flush();
             if self.clients.first_unsettled().is_none() || now_ns > CONNECT_NS_MAX * groups as u64 {
                 return Poll::Ready(Ok(()));
