@@ -145,7 +145,7 @@ pub enum Problem {
     CopiesDisagree,
     #[error("valid checksum, but invalid contents")]
     Content,
-    #[error("format {found} is not supported, only formats up to {known}")]
+    #[error("a later version has written it, in format {found}")]
     Format { found: u16, known: u16 },
     #[error("no value file has the value with id {id}")]
     ValueMissing { id: u64 },

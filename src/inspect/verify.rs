@@ -85,6 +85,11 @@ impl Report {
         affected.into_iter().filter_map(|id| groups.legend(*id)).collect()
     }
 
+    fn is_of_later_version(&self) -> bool {
+        let mut serious = self.findings.iter().filter(|finding| finding.severity > Severity::Note).peekable();
+        serious.peek().is_some() && serious.all(|finding| matches!(finding.what, Problem::Format { .. }))
+    }
+
     /// A file that may not be read for lack of permission is an error, not damage.
     fn or_permission_denied(self) -> io::Result<Self> {
         let denied = io::ErrorKind::PermissionDenied;
@@ -104,6 +109,10 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_of_later_version() {
+            return f
+                .write_str("not verified: use the later version of kvserver that has written these files");
+        }
         let outcome = match self.worst() {
             Severity::Note => "clean",
             Severity::Copy => "damaged; the next start repairs it from the other copy",
@@ -129,6 +138,10 @@ pub fn verify(files: &impl Files) -> io::Result<Report> {
     let names = files.list("")?;
     let mut report = Report::default();
     let identity = read_identity(files, &names, &mut report);
+    // The other files may have records that this version would take for damage.
+    if report.is_of_later_version() {
+        return Ok(report);
+    }
     report.findings.extend(check_starts(files, identity.as_ref()));
     check_instance(files, identity.as_ref(), &mut report.findings);
     if let Some(identity) = &identity {

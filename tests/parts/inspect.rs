@@ -229,18 +229,26 @@ fn a_damaged_copy_is_repairable_and_two_are_not() {
 }
 
 #[test]
-fn an_unknown_format_is_fatal() {
-    let report = report_after(|directory| {
-        let bytes = directory.file("lane-0/manifest-a");
-        bytes[4] = 2;
-        let length = u32::from_le_bytes(bytes[16..20].try_into().expect("four bytes")) as usize;
-        let mut hasher = crc32fast::Hasher::new();
-        hasher.update(&bytes[..20]);
-        hasher.update(&bytes[24..24 + length]);
-        bytes[20..24].copy_from_slice(&hasher.finalize().to_le_bytes());
-    });
-    assert!(matches!(only_finding(&report).what, Problem::Format { found: 2, known: 1 }), "{report:?}");
-    assert_eq!(report.code(), 4);
+fn the_files_of_a_later_version_are_fatal_but_not_called_damaged() {
+    let edited = |files: &[&str], offset: usize, value: u8| {
+        report_after(|directory| {
+            for file in files {
+                let bytes = directory.file(file);
+                bytes[offset] = value;
+                let length = u32::from_le_bytes(bytes[16..20].try_into().expect("four bytes")) as usize;
+                let mut hasher = crc32fast::Hasher::new();
+                hasher.update(&bytes[..20]);
+                hasher.update(&bytes[24..24 + length]);
+                bytes[20..24].copy_from_slice(&hasher.finalize().to_le_bytes());
+            }
+        })
+    };
+    let manifest = edited(&["lane-0/manifest-a"], 4, 2);
+    assert!(matches!(only_finding(&manifest).what, Problem::Format { found: 2, known: 1 }), "{manifest:?}");
+    for report in [manifest, edited(&["identity-a", "identity-b"], 24, 17)] {
+        let text = format!("{}\n{report}", only_finding(&report));
+        assert!(report.code() == 4 && text.contains("later version") && !text.contains("damage"), "{text}");
+    }
 }
 
 #[test]
