@@ -16,6 +16,10 @@ replicas: 3
 zones: []
 # The label that has the zone of a host.
 zoneLabel: topology.kubernetes.io/zone
+# The resources of the idle pods that mark the zones. They must fit the LimitRange of the namespace.
+anchorResources:
+  requests: {cpu: 1m}
+  limits: {cpu: 100m, memory: 64Mi}
 # A pod with an empty volume founds a cluster (new) or joins one (existing).
 # The default is new in `helm install` and `helm template`, and existing in `helm upgrade`.
 initialClusterState: ""

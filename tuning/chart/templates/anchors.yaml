@@ -40,9 +40,9 @@ spec:
           image: {{ print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [sh, -c, "trap 'exit 0' TERM; sleep infinity & wait"]
-          resources:
-            requests: {cpu: 1m, memory: 8Mi}
-            limits: {cpu: 100m, memory: 32Mi}
+          {{- /* After --reuse-values, the values of an earlier chart lack the key. */}}
+          {{- $default := dict "requests" (dict "cpu" "1m") "limits" (dict "cpu" "100m" "memory" "64Mi") }}
+          resources: {{ include "distribkv.resources" (.Values.anchorResources | default $default) }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
