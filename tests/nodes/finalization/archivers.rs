@@ -1,11 +1,13 @@
 //! Finalizations beside archivers that may not read the new backups.
 
+use std::time::Duration;
+
 use distribkv::wire::v1;
 use distribkv_base::level::Level;
 
 use super::{assert_level, restored_from_fixture};
-use crate::processes::wait::wait_until;
-use crate::processes::{Cluster, Process};
+use crate::processes::wait::{WAIT, wait_until};
+use crate::processes::{Cluster, Process, WAIT_MAX};
 use crate::upgrade::earlier_kvserver;
 
 const RUN: &str = "archive run archive --interval 100ms --native-interval 100ms";
@@ -44,6 +46,20 @@ async fn an_earlier_archiver_is_no_obstacle_with_force_or_if_the_format_stays() 
         cluster.kvctl(line).await.assert_prints(&["ok finalized"]);
         assert_level(&cluster, Level::LATEST).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "a long form"]
+async fn an_archiver_that_has_ended_long_ago_is_no_obstacle_after_a_start() {
+    let mut cluster = restored_from_fixture(1, "backup-1").await;
+    report(&cluster, true).await;
+    cluster.kill(1);
+    tokio::time::sleep(Duration::from_secs(31)).await;
+    cluster.start_ready(&[1]).await;
+    let mut finalize = cluster.start_kvctl("cluster finalize");
+    finalize.wait_for_line("so the silent archiver to /old may still report").await;
+    WAIT.within(2 * WAIT_MAX).until("the wait ends", async || finalize.has_exited()).await;
+    finalize.wait_for_exit().await.assert_prints(&["ok finalized", UNCONFIRMED]);
 }
 
 #[tokio::test]

@@ -1,9 +1,11 @@
 //! `kvctl cluster`.
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use distribkv_base::level::Level;
-use distribkv_client::wire::v1::ListKeyspacesRequest;
 use distribkv_client::wire::v1::change_keyspace_request::{Change, Plain};
+use distribkv_client::wire::v1::{ArchiverStatus, ListKeyspacesRequest};
 use distribkv_client::{Error, ErrorKind, NodeStatus};
 use serde_json::json;
 
@@ -105,6 +107,20 @@ async fn check_versions(context: &Context, nodes: &[NodeStatus]) -> Result<usize
     }
 }
 
+/// The archivers of native keys that have not confirmed the coming format of backups, and that format.
+async fn outdated_archivers(
+    context: &Context,
+    nodes: &[NodeStatus],
+    enabled: usize,
+) -> Option<(Vec<ArchiverStatus>, u32)> {
+    let reports = newest_reports(context, nodes).await?;
+    // A node of 0.5.0 does not report the format of its finalization.
+    let first_format = if enabled == 0 { Level::SHARD_BATCHES.backup_format() } else { 0 };
+    let format = reports.pending_backup_format.max(first_format);
+    let outdated = reports.archivers.into_iter().filter(|it| it.backup_format < format);
+    Some((outdated.filter_map(|it| it.status).filter(|it| native_point(it).is_some()).collect(), format))
+}
+
 /// Refuses a new format of backups that a running archiver has not confirmed.
 async fn check_archivers(
     context: &Context,
@@ -112,8 +128,22 @@ async fn check_archivers(
     enabled: usize,
     is_forced: bool,
 ) -> Result<(), Failure> {
-    let reports = match newest_reports(context, nodes).await {
-        Some(reports) => reports,
+    let mut outdated = outdated_archivers(context, nodes, enabled).await;
+    // Shortly after a start of the nodes, a silent archiver may not have reached them yet.
+    let uptime_ms = nodes.iter().flat_map(|it| &it.status).map(|it| it.uptime_ms).min().unwrap_or(0);
+    let silent = outdated.iter().flat_map(|it| &it.0).find(|it| it.report_age_ms > SILENCE_MS_MAX);
+    if let Some(archiver) = silent.filter(|_| !is_forced && uptime_ms < SILENCE_MS_MAX) {
+        let wait_ms = SILENCE_MS_MAX - uptime_ms;
+        note(format_args!(
+            "waiting {} s: a node has just started, so the silent {} may still report; --force skips this",
+            wait_ms.div_ceil(1000),
+            name_of(archiver)
+        ));
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+        outdated = outdated_archivers(context, nodes, enabled).await;
+    }
+    let (archivers, format) = match outdated {
+        Some(outdated) => outdated,
         None if is_forced => return Ok(()),
         None => {
             return Err(Failure::unavailable(
@@ -121,18 +151,11 @@ async fn check_archivers(
             ));
         }
     };
-    // A node of 0.5.0 does not report the format of its finalization.
-    let first_format = if enabled == 0 { Level::SHARD_BATCHES.backup_format() } else { 0 };
-    let format = reports.pending_backup_format.max(first_format);
-    let outdated = reports.archivers.iter().filter(|it| it.backup_format < format);
-    let has_new_node = nodes.iter().flat_map(|it| &it.status).any(|it| it.uptime_ms <= SILENCE_MS_MAX);
     let mut obstacles = Vec::new();
-    for archiver in outdated.filter_map(|it| it.status.as_ref()).filter(|it| native_point(it).is_some()) {
+    for archiver in &archivers {
         let text =
             format!("the {} has not confirmed that it reads backups of format {format}", name_of(archiver));
-        // Shortly after a start of the nodes, a silent archiver may not have reached them yet.
-        let has_reported_end = archiver.report_age_ms <= SILENCE_MS_MAX;
-        if is_forced || (archiver.stopped && (has_reported_end || !has_new_node)) {
+        if is_forced || archiver.stopped {
             note(format_args!("warning: {text}; upgrade it, or it may save no native keys"));
         } else {
             obstacles.push(text);
