@@ -95,6 +95,23 @@ impl PlacementView<'_> {
             });
         }
         let mut named = BTreeSet::new();
+        // A node without a leader of the system group may itself be cut off.
+        let is_healing = placement.replicas.count().is_some() && self.leader(None).is_some();
+        for id in self.catalog.full_members().filter(|it| is_healing && self.is_down(*it)) {
+            if placement.is_dead(id) {
+                continue;
+            }
+            if !placement.is_in_lost_zone(id, self.catalog, self.announced) {
+                let text = format!("member {id} is down, and the others cannot take over its replicas");
+                warnings.extend(plan.irreplaceable.contains(&id).then_some(text));
+            } else if named.insert(self.zone(id)) {
+                warnings.push(format!(
+                    "zone {} is down, so the replicas of its members are not replaced; start them, or see \
+                     tuning/recovery/lost-zone.md",
+                    self.zone(id)
+                ));
+            }
+        }
         for id in plan.irreplaceable.iter().filter(|it| !self.is_down(**it)) {
             let zone = self.zone(*id);
             if named.insert(zone) {

@@ -153,7 +153,8 @@ impl Placement {
 
     /// Whether all members of its zone are absent, and the cluster has at most three zones. That time does
     /// not count, so the first member that returns does not get the replicas of the others.
-    fn is_in_lost_zone(&self, node: NodeId, catalog: &Catalog, announced: &Announcements) -> bool {
+    #[must_use]
+    pub fn is_in_lost_zone(&self, node: NodeId, catalog: &Catalog, announced: &Announcements) -> bool {
         let zone_of = |node| self.site(node).map(|site| &site.zone).filter(|zone| !zone.is_empty());
         let zones: BTreeSet<_> = catalog.full_members().filter_map(zone_of).collect();
         let mut present = catalog.full_members().filter(|it| announced.contains_key(it));
