@@ -29,6 +29,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 /// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
 /// archiver, with the age of its last restorable points, and a warning if its backup of the native keys is
 /// overdue. With placement, it also gets the number of native keys, and a warning for blocked moves.
+/// Those come from the member that reaches the most others.
 #[derive(Debug, Default, clap::Args)]
 pub struct Args {
     /// Also prints the status of every replica and every lane, and all archived keyspaces
@@ -62,7 +63,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         let nodes = context.statuses().await?;
         let problems = Problems::read(&context.clerk, &nodes).await;
         let placement = Placement::read(context, &nodes).await;
-        let has_outage = problems.has_outage() || placement.iter().any(|it| !it.leaderless().is_empty());
+        let has_outage = problems.has_outage() || placement.iter().any(Placement::has_outage);
         let may_improve = has_outage || has_dialed_peer_port(context, &nodes).await;
         if !may_improve || Instant::now() + STATUS_INTERVAL >= until {
             break (nodes, problems, placement, has_outage);
@@ -74,8 +75,9 @@ pub async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let objects = nodes.iter().map(|node| {
         let mut object = output::json_of_status(node, &groups, &problems);
         archivers.add_to(&mut object, node);
-        if let Some(placement) = placement.as_ref().filter(|_| node.status.is_ok()) {
-            object["placement"] = placement.json();
+        if let Some(placement) = placement.as_ref().filter(|_| node.status.is_ok()).and_then(Placement::json)
+        {
+            object["placement"] = placement;
         }
         object
     });

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use crate::shared::context::Context;
 use crate::shared::groups::sum_over_shards;
-use crate::shared::placement::output::{obstacles_of, summary_of, warnings_of};
+use crate::shared::placement::output::{leaderless_of, obstacles_of, summary_of, warnings_of};
+use crate::shared::placement::view::best_view;
+use crate::shared::placement::zones;
 use crate::shared::table::list_of;
 
 pub struct Placement {
@@ -18,21 +20,22 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Asks the first node that has reported its status. `None`: it reports no placement.
+    /// `None`: no node reports a placement.
     pub async fn read(context: &Context, nodes: &[NodeStatus]) -> Option<Self> {
-        let first = nodes.iter().find(|node| node.status.is_ok())?;
-        let clerk = context.clerk.with_timeout(context.timeout * 2 / 5);
-        let view = clerk.members().placement_at(&first.address).await.ok()?;
-        view.placed.then(|| Self { view, native_keys: sum_over_shards(nodes, |replica| replica.keys) })
+        let view = best_view(context, nodes).await?;
+        Some(Self { view, native_keys: sum_over_shards(nodes, |replica| replica.keys) })
     }
 
-    /// The shards without a leader.
-    pub fn leaderless(&self) -> Vec<u32> {
-        (0..).zip(&self.view.shards).filter(|(_, row)| row.leader == 0).map(|(shard, _)| shard).collect()
+    /// Whether a shard has no leader. Without placement, the problems of the nodes show that.
+    pub fn has_outage(&self) -> bool {
+        self.view.placed && !leaderless_of(&self.view).is_empty()
     }
 
     fn warnings(&self) -> Vec<String> {
-        let (mut warnings, leaderless) = (obstacles_of(&self.view), self.leaderless());
+        if !self.view.placed {
+            return zones::warnings_of(&self.view);
+        }
+        let (mut warnings, leaderless) = (obstacles_of(&self.view), leaderless_of(&self.view));
         if !leaderless.is_empty() {
             warnings.push(format!("no leader in shards {}", list_of(&leaderless)));
             let slots = leaderless.iter().map(|it| slots_of(ShardId(*it), self.view.shards.len() as u32));
@@ -50,13 +53,16 @@ impl Placement {
     pub fn notes(&self) -> Vec<String> {
         let summary = format!("placement: {}, {} native keys", summary_of(&self.view), self.native_keys);
         let warnings = self.warnings().into_iter().map(|text| format!("warning: {text}"));
-        std::iter::once(summary).chain(warnings).collect()
+        self.view.placed.then_some(summary).into_iter().chain(warnings).collect()
     }
 
-    pub fn json(&self) -> Value {
-        json!({
-            "native_keys": self.native_keys, "moves": self.view.moves.len(), "paused": self.view.paused,
-            "warnings": self.warnings(),
+    /// `None` without placement.
+    pub fn json(&self) -> Option<Value> {
+        self.view.placed.then(|| {
+            json!({
+                "native_keys": self.native_keys, "moves": self.view.moves.len(), "paused": self.view.paused,
+                "warnings": self.warnings(),
+            })
         })
     }
 }

@@ -1,6 +1,8 @@
 //! Follows the moves of shards, and prints dry runs.
 
 pub mod output;
+pub mod view;
+pub mod zones;
 
 use std::time::{Duration, Instant};
 

@@ -7,6 +7,8 @@ use distribkv_client::wire::v1::placement_move::State;
 use distribkv_client::wire::v1::{PlacementMember, PlacementMove, PlacementResponse, PlacementRow, Survival};
 use serde_json::{Value, json};
 
+use super::view::rows_of;
+use super::zones;
 use crate::shared::escape::escape;
 use crate::shared::table::{Table, list_of};
 
@@ -64,8 +66,8 @@ fn dead_after_ms(placement: &PlacementResponse) -> Option<u64> {
 }
 
 pub fn healing_of(placement: &PlacementResponse) -> Option<String> {
-    dead_after_ms(placement)
-        .map(|ms| format!("A holder is replaced after {} s of silence.", ms as f64 / 1000.0))
+    let seconds = dead_after_ms(placement)? as f64 / 1000.0;
+    Some(format!("A holder is replaced after {seconds} s of silence, if others can take its replicas."))
 }
 
 pub fn summary_of(placement: &PlacementResponse) -> String {
@@ -83,15 +85,10 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
         Some(losses) => format!("{subject} survives the loss {losses}."),
         None => format!("{subject} needs all its voters."),
     };
-    let is_needed =
-        |id| placement.shards.iter().chain(&placement.shared).any(|row| row.planned.contains(&id));
+    let is_needed = |id| rows_of(placement).any(|row| row.planned.contains(&id));
     let down = ids_of(placement, |member| member.down && is_needed(member.node_id));
-    if placement.shards.iter().chain(&placement.shared).any(|row| may_lack_quorum(placement, row)) {
-        text = format!(
-            "Some groups have no leader, and these members are down: {}. If most holders are lost for good, \
-             see tuning/recovery/lost-majority.md.",
-            list_of(&ids_of(placement, |member| member.down))
-        );
+    if let Some(outage) = outage_of(placement) {
+        text = format!("Some groups have no leader, and {outage}.");
     } else if !down.is_empty() {
         text = format!("{text} The members that are down count as such losses: {}.", list_of(&down));
     }
@@ -103,6 +100,22 @@ pub fn survival_of(placement: &PlacementResponse, before: Option<Survival>) -> S
     }
 }
 
+/// The cause and the remedy, if a group has no leader and may lack its quorum.
+pub fn outage_of(placement: &PlacementResponse) -> Option<String> {
+    rows_of(placement).any(|row| may_lack_quorum(placement, row)).then(|| {
+        format!(
+            "these members are down: {}. If most holders are lost for good, see \
+             tuning/recovery/lost-majority.md",
+            list_of(&ids_of(placement, |member| member.down))
+        )
+    })
+}
+
+/// The shards without a leader.
+pub fn leaderless_of(placement: &PlacementResponse) -> Vec<u32> {
+    (0..).zip(&placement.shards).filter(|(_, row)| row.leader == 0).map(|(shard, _)| shard).collect()
+}
+
 /// Whether a group has no leader, and perhaps too few running voters. A row does not show which members vote.
 fn may_lack_quorum(placement: &PlacementResponse, row: &PlacementRow) -> bool {
     let down = ids_of(placement, |member| member.down && lists(row, member.node_id));
@@ -111,7 +124,8 @@ fn may_lack_quorum(placement: &PlacementResponse, row: &PlacementRow) -> bool {
 
 /// The warnings that concern no move.
 pub fn warnings_of(placement: &PlacementResponse) -> impl Iterator<Item = String> {
-    placement.warnings.iter().map(|text| cell(text)).chain(missing_zones_of(placement))
+    let of_zones = missing_zones_of(placement).into_iter().chain(zones::warnings_of(placement));
+    placement.warnings.iter().map(|text| cell(text)).chain(of_zones)
 }
 
 /// A warning if only some members have a zone, for example after a restart without the flag.
