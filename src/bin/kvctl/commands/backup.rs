@@ -31,8 +31,10 @@ use crate::shared::context::Context;
 use crate::shared::failure::{Failure, USAGE};
 use crate::shared::groups::Groups;
 use crate::shared::partial::Partial;
+use crate::shared::placement::output::{leaderless_of, outage_of};
+use crate::shared::placement::view::best_view;
 use crate::shared::print::{note, start_progress_at_terminal};
-use crate::shared::table::Table;
+use crate::shared::table::{Table, list_of};
 
 /// Writes a backup of the whole cluster to a file or to S3
 ///
@@ -128,12 +130,32 @@ async fn from_any(
             note(format_args!("{failure}; trying {address}"));
         }
         match attempt(address).await {
-            Err(failure @ (Failure::Call(..) | Failure::BadAnswer(_))) => failures.push(failure),
+            Err(failure @ (Failure::Call(..) | Failure::BadAnswer(_))) => {
+                if failure.code() != USAGE
+                    && let Some(outage) = find_outage(context, address).await
+                {
+                    return Err(Failure::unavailable(format!("backup failed: {outage}")));
+                }
+                failures.push(failure);
+            }
             ended => return ended,
         }
     }
     // A node that is down must not hide a refusal, such as a missing login.
     Err(failures.into_iter().max_by_key(|failure| failure.code() == USAGE).unwrap_or(Failure::Unreachable))
+}
+
+/// Names the groups without a quorum, after a node has failed. No other node can save them either.
+async fn find_outage(context: &Context, address: &str) -> Option<String> {
+    let client = context.clerk.with_timeout(context.timeout / 5).members();
+    outage_of(&client.placement_at(address).await.ok()?)?;
+    // That node may be cut off.
+    let view = best_view(context, &context.statuses().await.ok()?).await?;
+    let groups = match &leaderless_of(&view)[..] {
+        [] => "the system group".to_owned(),
+        shards => format!("shards {}", list_of(shards)),
+    };
+    Some(format!("no leader in {groups}, and {}", outage_of(&view)?))
 }
 
 async fn to_stdout(context: &Context, key: Option<&Key>) -> Result<Saved, Failure> {
