@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use distribkv::client::Config;
 
-use super::relay::{Relay, Speed};
 use super::{connect, put_all};
+use crate::processes::relay::{Relay, Speed};
 use crate::processes::stored::noise;
 
 /// The uploads take 6 s at 20 Mbit/s, which is three times the timeout of an attempt.

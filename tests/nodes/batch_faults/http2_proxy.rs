@@ -6,8 +6,8 @@ use h2::{RecvStream, SendStream};
 use http::{Request, Response};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::hide_node;
 use crate::processes::Cluster;
+use crate::processes::relay::hide_node;
 
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 

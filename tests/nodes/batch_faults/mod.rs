@@ -6,7 +6,6 @@ pub mod http2_proxy;
 mod heavy;
 mod memory;
 mod outcomes;
-mod relay;
 mod runtimes;
 mod scans;
 mod sessions;
@@ -15,21 +14,12 @@ mod slow_links;
 use distribkv::client::{Clerk, Config, Options};
 
 use crate::long_calls::in_time;
-use crate::processes::{Cluster, WAIT_MAX, free_port};
+use crate::processes::{Cluster, WAIT_MAX};
 
 /// A Clerk whose calls have enough time on a busy host.
 fn connect(address: &str, policy: Config) -> Clerk {
     let options = Options { timeout: WAIT_MAX, policy, ..Options::default() };
     Clerk::connect_with([address], options).expect("a valid address")
-}
-
-/// Makes a stopped node listen on a new address, and returns it. The node still advertises the old address,
-/// so neither a Clerk nor a peer can bypass a proxy there.
-fn hide_node(cluster: &mut Cluster, id: u32) -> String {
-    let hidden = format!("127.0.0.1:{}", free_port());
-    let peers = cluster.addresses().join(",");
-    cluster.node_mut(id).membership = Some(format!("--id {id} --peers {peers} --listen {hidden}"));
-    hidden
 }
 
 /// Runs each call in a task of its own. The results are in the order of completion.

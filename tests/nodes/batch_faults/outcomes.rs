@@ -5,9 +5,9 @@ use std::time::Duration;
 use distribkv::wire::v1;
 use v1::operation::Operation as Op;
 
-use super::relay::{Relay, Speed};
 use super::{assert_all_ok, fill};
 use crate::batch::{batch, run, value_of};
+use crate::processes::relay::{Relay, Speed};
 use crate::processes::{Cluster, SHARDS, WAIT_MAX, get, key_of, put};
 
 /// A healthy cluster with a round trip of at least 70 ms between its nodes.

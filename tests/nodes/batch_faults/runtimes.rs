@@ -9,8 +9,8 @@ use futures_lite::future::Boxed;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::relay::{Relay, Speed};
 use super::{assert_all_ok, connect, put_all};
+use crate::processes::relay::{Relay, Speed};
 use crate::processes::{Cluster, SHARDS, WAIT_MAX, key_of};
 
 /// A runtime that runs only during [`Self::run`], as in a synchronous program.

@@ -6,8 +6,8 @@ use distribkv::client::Config;
 use distribkv::wire::v1::{Operation, TxnRequest};
 use serde_json::json;
 
-use super::relay::{Relay, Speed};
 use super::{connect, fill};
+use crate::processes::relay::{Relay, Speed};
 use crate::processes::stored::noise;
 
 const VALUE_BYTES: usize = 500_000;

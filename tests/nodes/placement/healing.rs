@@ -37,7 +37,7 @@ pub async fn assert_filled(clerk: &Clerk, bytes: u64) {
     }
 }
 
-fn clerk_of(cluster: &Cluster) -> Clerk {
+pub fn clerk_of(cluster: &Cluster) -> Clerk {
     Clerk::connect(cluster.endpoints()).expect("the addresses are valid").with_timeout(WAIT_MAX)
 }
 
@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     /// Waits until `kvctl status` prints a text, with any exit status.
-    async fn wait_for_status(&self, text: &str) -> String {
+    pub(super) async fn wait_for_status(&self, text: &str) -> String {
         let status = async || observe(self.kvctl("status").await.output, |output| output.contains(text));
         WAIT.within(2 * WAIT_MAX).every_ms(250).until(text, status).await
     }

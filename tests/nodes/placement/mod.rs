@@ -10,6 +10,7 @@ use crate::processes::{Cluster, QUICK_FLAGS, SHARDS, WAIT_MAX};
 
 mod backup;
 mod commands;
+mod cut_links;
 mod drill;
 mod healing;
 mod local;
@@ -19,6 +20,7 @@ mod plain_calls;
 mod spread;
 mod survivors;
 mod upgrade;
+mod zones;
 
 /// Nodes 1 and 4 are in zone `a`, 2 and 5 in `b`, 3 and 6 in `c`.
 fn zone_of(id: u32) -> &'static str {

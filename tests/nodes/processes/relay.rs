@@ -1,23 +1,42 @@
-//! A TCP proxy at the advertised address of a node. It slows, freezes or closes connections.
+//! A TCP proxy at the advertised address of a node. It slows, freezes, closes or cuts connections.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::hide_node;
-use crate::processes::Cluster;
+use super::{Cluster, free_port};
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// A throttled relay catches up by this time after a late timer.
 const BURST: Duration = Duration::from_millis(50);
+
+/// Makes a stopped node listen on a new address, and returns it. The node still advertises the old address,
+/// so neither a Clerk nor a peer can bypass a proxy there.
+pub fn hide_node(cluster: &mut Cluster, id: u32) -> String {
+    let hidden = format!("127.0.0.1:{}", free_port());
+    let peers = cluster.addresses().join(",");
+    cluster.node_mut(id).membership = Some(format!("--id {id} --peers {peers} --listen {hidden}"));
+    hidden
+}
+
+/// Whether a process has the first end of a connection between two ports.
+fn is_from(process: u32, (from, to): (u16, u16)) -> bool {
+    let ends = [from, to].map(|port| format!(":{port:04X}"));
+    let sockets = fs::read_to_string("/proc/net/tcp").expect("/proc is mounted");
+    let mut sockets = sockets.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let inode = sockets.find(|it| it[1].ends_with(&ends[0]) && it[2].ends_with(&ends[1])).map(|it| it[9]);
+    let socket = format!("socket:[{}]", inode.unwrap_or_default());
+    let files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+    files.flat_map(|file| fs::read_link(file.path())).any(|target| target.as_os_str() == socket.as_str())
+}
 
 #[derive(Clone, Copy)]
 pub enum Speed {
@@ -36,6 +55,8 @@ pub struct Relay {
     moved_bytes: AtomicUsize,
     freeze: Notify,
     close: Notify,
+    /// The processes whose connections carry no bytes.
+    cut: watch::Sender<Vec<u32>>,
 }
 
 impl Relay {
@@ -51,6 +72,7 @@ impl Relay {
             moved_bytes: AtomicUsize::new(0),
             freeze: Notify::new(),
             close: Notify::new(),
+            cut: watch::Sender::default(),
         });
         tokio::spawn(Arc::clone(&relay).accept(listener));
         relay
@@ -74,6 +96,11 @@ impl Relay {
         self.close.notify_waiters();
     }
 
+    /// The current and all later connections from a process stay open, but carry no bytes.
+    pub fn cut_off(&self, process: u32) {
+        self.cut.send_modify(|processes| processes.push(process));
+    }
+
     pub fn moved_bytes(&self) -> usize {
         self.moved_bytes.load(Ordering::Relaxed)
     }
@@ -88,6 +115,9 @@ impl Relay {
         let mut node = TcpStream::connect(&self.backend).await?;
         client.set_nodelay(true)?;
         node.set_nodelay(true)?;
+        let (mut cut, ports) =
+            (self.cut.subscribe(), (client.peer_addr()?.port(), client.local_addr()?.port()));
+        let is_cut = async { cut.wait_for(|all| all.iter().any(|it| is_from(*it, ports))).await.is_ok() };
         let (requests, to_client) = client.split();
         let (answers, to_node) = node.split();
         let back = if matches!(self.speed, Speed::Delayed(_)) { Speed::Full } else { self.speed };
@@ -96,6 +126,7 @@ impl Relay {
             biased;
             () = self.close.notified() => Ok(()),
             () = self.freeze.notified() => std::future::pending().await,
+            true = is_cut => std::future::pending().await,
             ended = or(download, self.copy(requests, to_node, self.speed)) => ended,
         }
     }
