@@ -141,10 +141,14 @@ async fn a_shard_without_a_quorum_stops_only_its_own_keys() {
     let status = async || cluster.kvctl_at(2, "status").await.observe(1, &text);
     let status = wait_until("the status names the slots", status).await;
     assert!(status.output.contains("recovery/lost-majority.md"), "{}", status.output);
-    let backup = cluster.kvctl("backup outage.backup").await;
     let shards = Vec::from_iter(stopped.iter().map(u32::to_string)).join(",");
     let cause = format!("no leader in shards {shards}, and these members are down: 1,3.");
-    assert!(backup.code == Some(3) && backup.output.contains(&cause), "{backup:?}");
+    for line in ["backup outage.backup", "backup -"] {
+        let mut command = cluster.kvctl_command(line);
+        let output = command.output().expect("kvctl was built");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && errors.contains(&cause), "{line}: {errors}");
+    }
     cluster.start_ready(&[1, 3]).await;
     for id in cluster.running() {
         write_and_read(&cluster, id, &stopped).await;

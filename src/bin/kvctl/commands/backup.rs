@@ -134,7 +134,7 @@ async fn from_any(
                 if failure.code() != USAGE
                     && let Some(outage) = find_outage(context, address).await
                 {
-                    return Err(Failure::unavailable(format!("backup failed: {outage}")));
+                    return Err(outage);
                 }
                 failures.push(failure);
             }
@@ -146,16 +146,23 @@ async fn from_any(
 }
 
 /// Names the groups without a quorum, after a node has failed. No other node can save them either.
-async fn find_outage(context: &Context, address: &str) -> Option<String> {
+async fn find_outage(context: &Context, address: &str) -> Option<Failure> {
     let client = context.clerk.with_timeout(context.timeout / 5).members();
     outage_of(&client.placement_at(address).await.ok()?)?;
-    // That node may be cut off.
-    let view = best_view(context, &context.statuses().await.ok()?).await?;
+    // That node may be cut off, or the leftover of an earlier cluster.
+    let nodes = context.statuses().await.ok()?;
+    let view = best_view(context, &nodes).await?;
+    let answered = || nodes.iter().flat_map(|node| &node.status);
+    let is_down = |id| view.members.iter().any(|member| member.node_id == id && member.down);
+    let cluster_id = answered().next()?.cluster_id;
+    if answered().any(|status| status.cluster_id != cluster_id || is_down(status.node_id)) {
+        return None;
+    }
     let groups = match &leaderless_of(&view)[..] {
         [] => "the system group".to_owned(),
         shards => format!("shards {}", list_of(shards)),
     };
-    Some(format!("no leader in {groups}, and {}", outage_of(&view)?))
+    Some(Failure::unavailable(format!("backup failed: no leader in {groups}, and {}", outage_of(&view)?)))
 }
 
 async fn to_stdout(context: &Context, key: Option<&Key>) -> Result<Saved, Failure> {
@@ -169,6 +176,12 @@ async fn to_stdout(context: &Context, key: Option<&Key>) -> Result<Saved, Failur
         };
         match from_one(context, address, key, write).await {
             // Standard output cannot be rewound, so no other node is tried.
+            Err(failure @ Failure::Call(..)) if has_written => {
+                Err(match find_outage(context, address).await {
+                    Some(outage) => outage,
+                    None => Failure::Exit(failure.code(), failure.to_string()),
+                })
+            }
             Err(failure) if has_written => Err(Failure::Exit(failure.code(), failure.to_string())),
             ended => ended,
         }
