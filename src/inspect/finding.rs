@@ -145,7 +145,10 @@ pub enum Problem {
     CopiesDisagree,
     #[error("valid checksum, but invalid contents")]
     Content,
-    #[error("a later version has written it, in format {found}")]
+    #[error(
+        "a later version has written it, in format {found}{}",
+        if found == known { " with a new feature" } else { "" }
+    )]
     Format { found: u16, known: u16 },
     #[error("no value file has the value with id {id}")]
     ValueMissing { id: u64 },
