@@ -29,7 +29,8 @@ const EXCLUSIVE: [&str; 4] = [
     "access::failures access::logins cluster_calls:: conformance:: etcd_leases:: etcd_locks:: \
      failure_calls:: keyspace_clerk:: kvctl_keyspace:: mirror:: monitoring:: survivor:: suspend:: \
      tenants::commands batch_faults:: placement::backup placement::commands placement::local \
-     placement::non_voters placement::plain_calls placement::spread placement::upgrade",
+     placement::non_voters placement::plain_calls placement::spread placement::upgrade \
+     placement::zones",
     // They use the default ports.
     "etcd_settings::",
 ];

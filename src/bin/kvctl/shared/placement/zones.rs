@@ -32,7 +32,7 @@ pub fn warnings_of(placement: &PlacementResponse) -> Vec<String> {
     }
     if !needed.is_empty() {
         warnings.push(format!(
-            "the loss of zone {} would cost some groups their quorum; spread the voters over three zones",
+            "the loss of zone {} would stop some groups, because at least half of their voters are there",
             needed.join(" or ")
         ));
     }

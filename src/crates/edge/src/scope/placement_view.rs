@@ -95,15 +95,14 @@ impl PlacementView<'_> {
             });
         }
         let mut named = BTreeSet::new();
+        let alive = || self.catalog.full_members().filter(|it| !placement.is_dead(*it));
         // A node without a leader of the system group may itself be cut off.
-        let is_healing = placement.replicas.count().is_some() && self.leader(None).is_some();
-        for id in self.catalog.full_members().filter(|it| is_healing && self.is_down(*it)) {
-            if placement.is_dead(id) {
-                continue;
-            }
+        let replicas = placement.replicas.count().filter(|_| self.leader(None).is_some());
+        for id in alive().filter(|it| replicas.is_some() && self.is_down(*it)) {
             if !placement.is_in_lost_zone(id, self.catalog, self.announced) {
-                let text = format!("member {id} is down, and the others cannot take over its replicas");
-                warnings.extend(plan.irreplaceable.contains(&id).then_some(text));
+                if plan.irreplaceable.contains(&id) || Some(alive().count()) <= replicas {
+                    warnings.push(format!("member {id} is down, and no other can take over its replicas"));
+                }
             } else if named.insert(self.zone(id)) {
                 warnings.push(format!(
                     "zone {} is down, so the replicas of its members are not replaced; start them, or see \
