@@ -241,8 +241,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} shards of {{ $labels.job }} have a holder that is down."
-          description: Start that member, or replace it. `kvctl placement` names it.
+          summary: "{{ $value }} shards of {{ $labels.job }} have a holder without a vote."
+          description: It is down, stalled or lacks its data. `kvctl status` names it. Repair or replace it.
 
       - alert: DistribKVMoveBlocked
         expr: |

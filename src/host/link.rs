@@ -554,6 +554,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Export(export) => export.from == from,
         Parcel::ApplyLag(lag) => lag.from == from,
         Parcel::Hint(hint) => hint.from == from,
+        Parcel::Hearsay(hearsay) => hearsay.from == from,
         Parcel::Sign(sign) => sign.from == from,
         Parcel::Reply(_) | Parcel::TablePart(_) | Parcel::Members(_) => true,
     }

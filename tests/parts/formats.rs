@@ -20,6 +20,7 @@
 //! | `link-1.14` | a frame with the parcels that only a finalized node sends |
 //! | `link-1.15` | a frame with the hints of a finalization to level 2 |
 //! | `link-1.15-sign` | a frame with a sign of life and its announcement |
+//! | `link-1.16` | a frame with the health of a node, as hearsay, and the votes of a group |
 //!
 //! (`table-1`, a single table, is read by the tests of the state machine. `backup-1` to `backup-4` and
 //! `backup-4-level-2` are restored by the tests with processes. `events-1` is read by those of archives.)
@@ -37,14 +38,15 @@ use distribkv_base::level::Level;
 use distribkv_log::{Identity, PeerDirectory, RecoveredAt};
 use distribkv_raft::{self as raft, Entry, HardState, QuorumStatus, Standing};
 use distribkv_shard::admission::{self, HELLO_BYTES, Hello, VERDICT_BYTES, Verdict};
-use distribkv_shard::members::placement::{Announcement, LedShard, Site};
+use distribkv_shard::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
+use distribkv_shard::members::{GroupReport, Votes};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use distribkv_shard::route::hint::{Hint, HintKind};
 use distribkv_shard::route::parcel::{
     Call, CallId, Digest, DigestReport, Parcel, Rebuild, Reply, TableAsk, TableName, TablePart,
 };
 use distribkv_shard::route::place::Layout;
-use distribkv_shard::route::sign::{Sign, Version};
+use distribkv_shard::route::sign::{Hearsay, Sign, Version};
 use distribkv_state::kv::{self, Command, KvState, Limits, Query};
 
 use crate::directory::{
@@ -429,6 +431,37 @@ fn a_sign_of_life_can_be_read_and_written() {
     frame::encode(&mut [sign.clone()].into_iter(), &mut written);
     let mut kept = BytesMut::from(&matching_fixture("link-1.15-sign", &written)[..]);
     assert_eq!(frame::decode(&mut kept), Ok(Some(vec![sign])));
+}
+
+#[test]
+fn the_parcels_of_level_3_can_be_read_and_written() {
+    let (node, shard) = (NodeId(2), SHARDS[0]);
+    let kinds = [FaultKind::NoVote, FaultKind::NeedsTable, FaultKind::Stuck, FaultKind::Silent];
+    let health = Health {
+        cut_from: vec![NodeId(3)],
+        stalled_at: Some(4),
+        copied: 5,
+        is_copying: true,
+        faults: kinds.map(|kind| Fault { group: ShardId(6), node: NodeId(7), kind, since: 8 }).into(),
+        settled: vec![(ShardId(9), 10)],
+    };
+    let site = Site { zone: "a".into(), lanes: 11, is_spread: true };
+    let announcement = Announcement { health: Some(health), ..Announcement::new(site, 12, 13, Vec::new()) };
+    let version = Version { incarnation: 14, number: 15 };
+    let votes = Some(Votes { voters: vec![NodeId(16)], fit: vec![NodeId(17)] });
+    let body = Body::Members(GroupReport { settled: 18, ready: vec![NodeId(19)], votes });
+    let id = CallId { node, incarnation: 4, core: CoreId(1), number: 9 };
+    let parcels = vec![
+        Parcel::Hearsay(Hearsay { from: node, about: NodeId(1), version, announcement: announcement.into() }),
+        Parcel::Reply(Reply {
+            id,
+            outcome: Ok(Answered { node, shard, term: Term(2), revision: Revision(0), body }),
+        }),
+    ];
+    let mut written = Vec::new();
+    frame::encode(&mut parcels.clone().into_iter(), &mut written);
+    let mut kept = BytesMut::from(&matching_fixture("link-1.16", &written)[..]);
+    assert_eq!(frame::decode(&mut kept), Ok(Some(parcels)));
 }
 
 #[test]

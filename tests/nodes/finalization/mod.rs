@@ -18,7 +18,7 @@ use crate::processes::{Cluster, Node, QUICK_FLAGS, sample};
 use crate::shard_batch::SHARD_BATCH;
 
 const REMINDER: &str = "the upgrade is not finalized";
-const FEATURES: [&str; 3] = ["shard-batches", "ordered-session-ends", "placement"];
+const FEATURES: [&str; 4] = ["shard-batches", "ordered-session-ends", "placement", "replica-verdicts"];
 
 async fn features(node: &Node) -> v1::FeaturesResponse {
     node.cluster().features(v1::FeaturesRequest {}).await.expect("the node answers").into_inner()
@@ -115,7 +115,10 @@ async fn a_backup_of_level_1_restores_only_its_features() {
     assert!(!cluster.backup_has_groups(1).await, "the instance alone is no data");
     sample::grant(cluster.node(1), 1).await;
     assert!(cluster.backup_has_groups(1).await, "a lease alone is data");
-    cluster.kvctl("status").await.assert_prints(&["so ordered-session-ends, placement are off"]);
+    cluster
+        .kvctl("status")
+        .await
+        .assert_prints(&["so ordered-session-ends, placement, replica-verdicts are off"]);
     cluster.kvctl("cluster finalize").await.assert_prints(&[&FEATURES.join(",")]);
     assert_level(&cluster, Level::LATEST).await;
 }

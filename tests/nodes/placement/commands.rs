@@ -77,7 +77,7 @@ async fn a_dry_run_names_what_is_lost_and_the_commands_work_afterwards() {
     assert_refused(&cluster, &format!("transfer {remote} 1"), &format!("can lead shard {remote}")).await;
     wait_for(&cluster, &format!("transfer {remote} 4"), 0, "leader=4").await;
 
-    cluster.kvctl("placement set --dead-after 72h").await.assert_prints(&["after 259200 s of silence"]);
+    cluster.kvctl("placement set --dead-after 72h").await.assert_prints(&["after 259200 s without progress"]);
     cluster.kill(3);
     wait_for(&cluster, "placement", 0, "count as such losses: 3.").await;
     for id in [4, 5, 2] {

@@ -20,8 +20,8 @@ use crate::shared::print::note;
 /// Each blocked or stuck move has its reason. Without a quorum, the command prints the view of one node.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// First waits for all moves, for started members that join or leave, and for the leaders. The exit
-    /// status is 4 if they stay blocked for the time of --timeout
+    /// First waits for all moves, for members that join, leave or lack a vote, and for the leaders. The
+    /// exit status is 4 if they stay blocked for the time of --timeout
     #[arg(long)]
     wait: bool,
     #[command(subcommand)]
@@ -38,7 +38,7 @@ enum ChangeCommand {
         /// The number of holders of each shard
         #[arg(long, required_unless_present = "dead_after")]
         replicas: Option<Replicas>,
-        /// The silence after which the replicas of a member move to others, from 2s to 365d; initially 15m
+        /// The time without progress after which a holder is replaced, from 2s to 365d; initially 15m
         #[arg(long, value_parser = duration::parse, value_name = "TIME")]
         dead_after: Option<Duration>,
         /// Prints the plan, and changes nothing
@@ -47,7 +47,7 @@ enum ChangeCommand {
     },
     /// Lets no further move begin, also for a member that leaves; running moves continue
     Pause,
-    /// Lets moves begin again; also ends the wait of 30 s for further members after a join
+    /// Lets moves begin again; also ends the wait of 30 s after a member has joined or returned
     Resume,
 }
 

@@ -20,7 +20,7 @@ pub struct Release {
     pub features: &'static [&'static str],
 }
 
-pub const RELEASES: [Release; 2] = [
+pub const RELEASES: [Release; 3] = [
     Release { version: "0.5.0", link_minor: 14, backup_format: 4, features: &["shard-batches"] },
     Release {
         version: "0.6.0",
@@ -28,6 +28,7 @@ pub const RELEASES: [Release; 2] = [
         backup_format: 4,
         features: &["ordered-session-ends", "placement"],
     },
+    Release { version: "0.7.0", link_minor: 16, backup_format: 4, features: &["replica-verdicts"] },
 ];
 
 impl Level {
@@ -39,6 +40,8 @@ impl Level {
     pub const ORDERED_SESSION_ENDS: Self = Self(2);
     /// Shards on some of the members, and the announcements between nodes.
     pub const PLACEMENT: Self = Self(2);
+    /// The nodes announce their disks, their cut links, and the faults of the replicas that they lead.
+    pub const VERDICTS: Self = Self(3);
     pub const LATEST: Self = Self(RELEASES.len() as u8);
 
     /// `None` if only a later version knows this level.

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 14] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 15] = [$(Self::$group,)*];
         }
     };
 }
@@ -412,12 +412,19 @@ planted_bugs! {
         ZoneIgnored,
         /// A backup omits a shard that its node does not hold.
         RemotePartOmitted,
-        /// A holder that only the controller does not hear is replaced.
-        LiveHolderReplaced,
         /// A restore from directories accepts that a shard is in none.
         RestoreOmitsShard,
         /// A restore from directories takes the remains of a replaced holder.
         OutdatedCopyRestored,
+    }
+    /// Bugs of the verdicts on members that half work.
+    VERDICTS {
+        /// A holder that only one member does not hear is replaced.
+        LiveHolderReplaced,
+        /// A holder is replaced although its slow disk stores further entries.
+        SlowHolderReplaced,
+        /// `check-stop` counts the voters that do not work.
+        StopCountsAll,
     }
     /// Bugs of the storage engine.
     STORAGE {

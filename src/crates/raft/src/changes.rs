@@ -117,6 +117,12 @@ impl Raft {
         current.members.iter().filter(is_ready).map(|member| member.node).collect()
     }
 
+    /// Whether a leader's own disk lacks the previous heartbeat's commit index, which a ready follower has.
+    #[must_use]
+    pub fn is_own_copy_behind(&self) -> bool {
+        matches!(&self.role, RoleState::Leader(own) if self.log.persisted() < own.commit_at_heartbeat)
+    }
+
     /// Marks the configuration of a new leader with its term.
     pub(super) fn restamp(&mut self) {
         if self.config.planted.is(PlantedBug::RestampOmitted) {

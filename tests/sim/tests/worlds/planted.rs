@@ -124,7 +124,6 @@ const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("RestoreOmitsShard", 0),
     ("OutdatedCopyRestored", 0),
     ("RemotePartOmitted", 0),
-    ("LiveHolderReplaced", 8),
 ];
 
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.

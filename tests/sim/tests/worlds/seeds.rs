@@ -21,7 +21,7 @@ const REGRESSIONS: [(Mark, &str, u64); 7] = [
     (LoadingMirrorKeptLostPuts, "--mirrors", 78),
     (NodeRecovered, "--placement", 7_200_018),
     (MemberRemoved, "--placement", 9_500_034),
-    (NodeRecovered, "--placement", 9_700_895),
+    (NodeRecovered, "--placement", 9_700_896),
 ];
 
 /// What each half of the fixed range must reach.
@@ -184,7 +184,7 @@ fn runs_with_placement_are_correct() {
         MemberRemoved,
         CallPermitted,
     ];
-    run_seeds("--placement", (0..12).chain([41]), &marks);
+    run_seeds("--placement", (0..12).chain([14, 41]), &marks);
     run_seeds("--placement --expiry", 0..2, &[ExpiredKeyCreated]);
 }
 

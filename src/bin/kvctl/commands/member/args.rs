@@ -31,7 +31,7 @@ pub enum MemberCommand {
     /// Removes a member, and waits until no group needs it
     ///
     /// Its process then exits with status 0. A removal that would cost the quorum is refused. With
-    /// placement, its shards first move to other members.
+    /// placement, its shards first move to other members, which need room for them.
     Remove {
         /// The name or the id of the member
         member: String,
@@ -39,6 +39,18 @@ pub enum MemberCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Keeps a member that is still leaving, and waits until it is a voter again
+    ///
+    /// It must be in sync, and no other member may have taken its name or its address.
+    CancelRemoval {
+        /// The name or the id of the member
+        member: String,
+    },
+    /// Checks whether every group keeps its quorum if these members stop now
+    ///
+    /// Otherwise it names the groups, and the exit status is 1. A voter that is down, stalled or not caught
+    /// up does not count. The answer reserves nothing, so stop one set of members at a time.
+    CheckStop(CheckStop),
     /// Changes the address of a member; then restart its node at the new address
     ///
     /// The other nodes also try the old address until then.
@@ -58,6 +70,19 @@ pub enum MemberCommand {
         #[command(flatten)]
         new: NewMember,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct CheckStop {
+    /// The names or the ids of the members
+    #[arg(value_name = "NAME", required_unless_present = "zone")]
+    pub members: Vec<String>,
+    /// All members of this zone stop too
+    #[arg(long, value_parser = parse_zone)]
+    pub zone: Option<String>,
+    /// Waits until they may stop, without a time limit
+    #[arg(long)]
+    pub wait: bool,
 }
 
 #[derive(Debug, Args)]

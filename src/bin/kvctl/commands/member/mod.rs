@@ -1,6 +1,7 @@
 //! `kvctl member`: lists and changes the members, and follows a change until it is complete.
 
 pub mod args;
+mod check_stop;
 mod output;
 
 use std::time::{Duration, Instant};
@@ -33,7 +34,7 @@ pub async fn run(context: &Context, command: MemberCommand) -> Result<(), Failur
     let run = Run { context, members: context.clerk.members() };
     run_command(&run, command).await.map_err(|failure| match failure {
         Failure::Call(_, error) if error.is_unknown_call() => {
-            Failure::usage("the nodes run a version that cannot change members: upgrade them first")
+            Failure::usage("the nodes run a version that lacks this change of members: upgrade them first")
         }
         other => other,
     })
@@ -66,13 +67,30 @@ async fn run_command(run: &Run<'_>, command: MemberCommand) -> Result<(), Failur
                 return run.preview(Change::Remove(member.node_id), "").await;
             }
             run.change(Change::Remove(member.node_id)).await?;
-            run.follow(|it| it.node_id == member.node_id).await?;
+            let is_leaving = |it: &MemberInfo| it.node_id == member.node_id && it.state() == State::Leaving;
+            if run.follow(is_leaving).await?.iter().any(|it| it.node_id == member.node_id) {
+                return Err(Failure::usage("the removal was cancelled, so the member stays"));
+            }
             run.report("removed", &member, None)
         }
+        MemberCommand::CancelRemoval { member } => {
+            let id = run.find(&member).await?.node_id;
+            run.members.cancel_removal(id).await.map_err(refusal_of)?;
+            run.follow(|it| it.node_id == id && it.state() == State::Promoting).await?;
+            run.report("kept", &run.find(&format!("id={id}")).await?, None)
+        }
+        MemberCommand::CheckStop(args) => check_stop::run(run, args).await,
         MemberCommand::Update { member, urls } => {
             let update = Update { node_id: run.find(&member).await?.node_id, peer_urls: urls.peer_urls };
             run.report("updated", &run.change(Change::Update(update)).await?.0, None)
         }
+    }
+}
+
+fn refusal_of(error: Error) -> Failure {
+    match error {
+        Error::ChangeRequest { last } => Failure::refused(&last.detail),
+        _ => error.into(),
     }
 }
 
@@ -204,10 +222,7 @@ impl Run<'_> {
 
     /// Returns the changed member, and all members.
     async fn change(&self, change: Change) -> Result<(MemberInfo, Vec<MemberInfo>), Failure> {
-        let response = self.members.change(change).await.map_err(|error| match error {
-            Error::ChangeRequest { last } => Failure::refused(&last.detail),
-            _ => error.into(),
-        })?;
+        let response = self.members.change(change).await.map_err(refusal_of)?;
         let will_vote = |it: &&MemberInfo| {
             let is_replaced = response.members.iter().any(|new| new.replaces == it.node_id);
             !is_replaced && !matches!(it.state(), State::Learner | State::Leaving)
@@ -220,8 +235,8 @@ impl Run<'_> {
     }
 
     /// Waits until no member is pending, and prints their progress to standard error. The time before a node
-    /// starts is up to the operator, and has no limit.
-    async fn follow(&self, is_pending: impl Fn(&MemberInfo) -> bool) -> Result<(), Failure> {
+    /// starts is up to the operator, and has no limit. Returns all members.
+    async fn follow(&self, is_pending: impl Fn(&MemberInfo) -> bool) -> Result<Vec<MemberInfo>, Failure> {
         let (mut rates, mut printed) = (Rates::default(), String::new());
         let (mut last, mut progressed_at) = (Vec::new(), Instant::now());
         let mut print_at = progressed_at + PROGRESS_INTERVAL;
@@ -231,10 +246,10 @@ impl Run<'_> {
         };
         loop {
             let listed = self.members.list(MembersRequest { linearizable: true, progress: true }).await;
-            let mut members = listed.map_err(|error| stalled(reason_of(&error)))?;
-            members.retain(&is_pending);
+            let listed = listed.map_err(|error| stalled(reason_of(&error)))?;
+            let (members, others): (Vec<_>, _) = listed.into_iter().partition(&is_pending);
             if members.is_empty() {
-                return Ok(());
+                return Ok(others);
             }
             if members != last && members.iter().all(|member| member.state() == State::Leaving) {
                 self.drain(&members).await?;

@@ -28,8 +28,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 /// The exit status is 1 if a node reaches no leader of some group, or cannot listen on the port of a
 /// keyspace. The command waits up to 2 seconds for an election. Standard error gets a line for each
 /// archiver, with the age of its last restorable points, and a warning if its backup of the native keys is
-/// overdue. With placement, it also gets the number of native keys, and a warning for blocked moves.
-/// Those come from the member that reaches the most others.
+/// overdue. It also names cut links, and voters that make no progress. With placement, it gets the number of
+/// native keys, and a warning for blocked moves. Those come from the member that reaches the most others.
 #[derive(Debug, Default, clap::Args)]
 pub struct Args {
     /// Also prints the status of every replica and every lane, and all archived keyspaces

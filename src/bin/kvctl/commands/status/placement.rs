@@ -7,6 +7,7 @@ use distribkv_client::wire::v1::PlacementResponse;
 use serde_json::{Value, json};
 
 use crate::shared::context::Context;
+use crate::shared::escape::escape;
 use crate::shared::groups::sum_over_shards;
 use crate::shared::placement::output::{leaderless_of, obstacles_of, summary_of, warnings_of};
 use crate::shared::placement::view::best_view;
@@ -33,7 +34,8 @@ impl Placement {
 
     fn warnings(&self) -> Vec<String> {
         if !self.view.placed {
-            return zones::warnings_of(&self.view);
+            let of_nodes = self.view.warnings.iter().map(|text| escape(text.as_bytes()));
+            return of_nodes.chain(zones::warnings_of(&self.view)).collect();
         }
         let (mut warnings, leaderless) = (obstacles_of(&self.view), leaderless_of(&self.view));
         if !leaderless.is_empty() {

@@ -88,6 +88,8 @@ fn is_blocked(placement: &PlacementResponse) -> bool {
     let mut down = placement.members.iter().filter(|member| member.down);
     let has_obstacle = has_move(State::Blocked)
         || has_move(State::Stuck)
+        // A voter without progress is both.
+        || placement.pending.iter().any(|text| placement.warnings.contains(text))
         || placement.shards.iter().any(|row| row.leader == 0)
         || down.any(|member| ["joining", "promoting"].contains(&member.state.as_str()));
     has_obstacle && !has_move(State::Running)

@@ -43,7 +43,8 @@ pub fn text_of(placement: &PlacementResponse) -> String {
     parts.extend([summary_of(placement), survival_of(placement, None)]);
     parts.extend(healing_of(placement));
     parts.extend(warnings_of(placement).map(|text| format!("warning: {text}")));
-    parts.extend(pending_of(placement).iter().map(|text| format!("Pending: {text}.")));
+    let pending = pending_of(placement).into_iter().filter(|text| !placement.warnings.contains(text));
+    parts.extend(pending.map(|text| format!("Pending: {text}.")));
     parts.join("\n") + "\n"
 }
 
@@ -67,7 +68,7 @@ fn dead_after_ms(placement: &PlacementResponse) -> Option<u64> {
 
 pub fn healing_of(placement: &PlacementResponse) -> Option<String> {
     let seconds = dead_after_ms(placement)? as f64 / 1000.0;
-    Some(format!("A holder is replaced after {seconds} s of silence, if others can take its replicas."))
+    Some(format!("A holder is replaced after {seconds} s without progress, if others can take its replicas."))
 }
 
 pub fn summary_of(placement: &PlacementResponse) -> String {

@@ -58,6 +58,30 @@ impl Members {
         self.0.call(Access::Write, v1::ChangeMembersRequest { change: Some(change) }, send).await
     }
 
+    /// Makes a leaving member a voter again. Needs the role root.
+    ///
+    /// # Errors
+    /// As for [`Self::change`].
+    pub async fn cancel_removal(&self, node_id: u32) -> Result<v1::ChangeMembersResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).cancel_removal(request).await };
+        self.0.call(Access::Write, v1::CancelRemovalRequest { node_id }, send).await
+    }
+
+    /// Returns the groups that would lose their quorum if some members stopped now. Needs the role root.
+    ///
+    /// # Errors
+    /// No node of version 0.7.0 or later answered in time, or the system group has no quorum.
+    pub async fn check_stop(&self, request: v1::CheckStopRequest) -> Result<v1::CheckStopResponse, Error> {
+        let send =
+            |channel, request| async move { MaintenanceClient::new(channel).check_stop(request).await };
+        // It takes longer than an attempt of a read may.
+        match self.0.call(Access::Idempotent, request, send).await {
+            Err(Error::CheckOutcome { last }) => Err(Error::TryAgain { last }),
+            outcome => outcome,
+        }
+    }
+
     /// Returns the moves that would follow a change, without making it. `zone` is that of an added member, or
     /// empty. Needs the role root.
     ///

@@ -50,6 +50,7 @@ impl Requirement {
             | Method::Unary(Unary::SetRateLimits | Unary::ListRateLimits | Unary::Mirror)
             | Method::Unary(Unary::ReportArchiverDetails | Unary::ChangePlacement | Unary::PreviewMembers)
             | Method::Unary(Unary::ReportArchiver | Unary::ForgetArchiver | Unary::Finalize)
+            | Method::Unary(Unary::CancelRemoval | Unary::CheckStop)
             | Method::Backup
             | Method::BackupShards => Self::Root,
             Method::Etcd(method) => Self::of_etcd(method),

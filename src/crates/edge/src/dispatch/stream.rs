@@ -380,7 +380,7 @@ async fn serve_unary<E: Env, S: Store>(
     // The store enforces the deadline of its calls, so they need no timer here.
     let limit = match method {
         Shard(_) | Batch | ShardBatch | ChangeMembers | ChangeKeyspace | ImportKeys | Mirror => None,
-        ReportArchiver | ReportArchiverDetails | ForgetArchiver => None,
+        ReportArchiver | ReportArchiverDetails | ForgetArchiver | CancelRemoval | CheckStop => None,
         SetRateLimits | SetCertificate | Finalize | ChangePlacement | PreviewMembers => None,
         ListKeyspaces | ListRateLimits | ExportSettings | ExportAccounts | Snapshot => Some(deadline),
         ClusterStatus | ClusterShards | ClusterGroups | ClusterMembers | ClusterProblems => Some(deadline),

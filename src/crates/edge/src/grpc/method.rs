@@ -113,6 +113,8 @@ methods! {
     ClusterPlacement = "/distribkv.v1.Cluster/Placement",
     ChangePlacement = "/distribkv.v1.Maintenance/ChangePlacement",
     PreviewMembers = "/distribkv.v1.Maintenance/PreviewMembers",
+    CancelRemoval = "/distribkv.v1.Maintenance/CancelRemoval",
+    CheckStop = "/distribkv.v1.Maintenance/CheckStop",
     ListKeyspaces = "/distribkv.v1.Maintenance/ListKeyspaces",
     ChangeKeyspace = "/distribkv.v1.Maintenance/ChangeKeyspace",
     ImportKeys = "/distribkv.v1.Maintenance/ImportKeys",

@@ -101,6 +101,9 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
             let seen = self.store.health_version();
             catalog = std::cmp::max_by_key(catalog, self.store.catalog(), |catalog| catalog.revision);
             match (change, catalog.member(id).map(|member| member.state)) {
+                (Change::Remove(_), Some(MemberState::Promoting | MemberState::Voter)) => {
+                    return Err(MemberError::Refused(ChangeError::NotLeaving));
+                }
                 (Change::Promote(_), Some(MemberState::Promoting)) | (Change::Remove(_), Some(_)) => {}
                 (Change::Promote(_), Some(MemberState::Leaving) | None) => {
                     return Err(MemberError::Refused(ChangeError::NotFound));
@@ -191,7 +194,9 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         let next = self.changed(&catalog, change).await?;
         let id = match *change {
             Change::Add(_) => next.members.last().expect("a member was added").id,
-            Change::Promote(id) | Change::Remove(id) | Change::Update(id, _) => id,
+            Change::Promote(id) | Change::Remove(id) | Change::CancelRemoval(id) | Change::Update(id, _) => {
+                id
+            }
         };
         if next.revision == catalog.revision {
             return Ok(Some((id, catalog)));
@@ -210,6 +215,9 @@ impl<'a, E: Env, S: Store> CatalogStore<'a, E, S> {
         let next = catalog.changed(change, &[]).map_err(MemberError::Refused)?;
         if !catalog.needs_reports(change) {
             return Ok(next);
+        }
+        if let Change::Remove(id) = change {
+            next.check_room(*id, &self.store.announced()).map_err(|why| MemberError::Refused(why.into()))?;
         }
         let mut reports = self.reports(catalog).await?;
         let shards = next.shards_losing_a_holder(change);
@@ -340,7 +348,9 @@ fn has_change(catalog: &Catalog, change: &Change, id: NodeId) -> bool {
     let member = catalog.member(id);
     match change {
         Change::Add(add) => member.is_some_and(|member| member.peer_urls == add.peer_urls),
-        Change::Promote(_) => member.is_some_and(|member| member.state.is_wanted_voter()),
+        Change::Promote(_) | Change::CancelRemoval(_) => {
+            member.is_some_and(|member| member.state.is_wanted_voter())
+        }
         Change::Remove(_) => member.is_none(),
         Change::Update(..) => false,
     }

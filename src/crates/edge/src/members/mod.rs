@@ -6,6 +6,7 @@
 //! | `client_ids` | the cluster ids in etcd's headers |
 //! | `controller` | the task of each node that completes the changes |
 //! | `mover` | its part that moves shards |
+//! | `stop_check` | asks whether members may stop |
 //! | `keyspace_admin` | creates, restores and deletes keyspaces |
 //! | `archivers` | their last reports, for `kvctl status` and the status page |
 
@@ -14,6 +15,7 @@ mod client_ids;
 mod controller;
 mod keyspace_admin;
 mod mover;
+mod stop_check;
 pub(crate) mod archivers;
 
 use std::sync::Arc;
@@ -28,6 +30,7 @@ pub use catalog_store::{CatalogStore, MemberError};
 pub(crate) use client_ids::{base_id, client_id, wait_for_client_ids};
 pub use controller::Controller;
 pub use keyspace_admin::{AdminError, KeyspaceAdmin};
+pub use stop_check::{Risks, StopCheck};
 
 use crate::keyspace::Store;
 

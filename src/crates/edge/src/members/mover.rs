@@ -47,7 +47,8 @@ impl Mover {
         let overdue = self.timers.observe(&adopted, &announced, are_shared_led, passed, store.planted());
         let observed = Observed { announced, settled, overdue, are_members_steady };
         let Some(next) = adopted.moved(&observed, store.planted()) else {
-            let is_behind = observed.announced.values().any(|it| it.adopted < adopted.revision);
+            let mut awaited = observed.announced.iter().filter(|(node, _)| !placement.has_stalled(**node));
+            let is_behind = awaited.any(|(_, it)| it.adopted < adopted.revision);
             return Ok(placement.is_moving() || is_behind || self.timers.is_death_near(placement));
         };
         let catalogs = CatalogStore::new(env, store, env.now() + STEP_TIMEOUT);
@@ -96,7 +97,12 @@ fn log_verdicts(stored: &Catalog, written: &Catalog) {
             let silence = new.dead_after();
             tracing::warn!(target: LOG_TARGET, %member, ?silence, "a member is dead; replacing its replicas");
         } else if old.is_dead(member) && !new.is_dead(member) {
-            tracing::info!(target: LOG_TARGET, %member, "a dead member has returned, and gets its share");
+            tracing::info!(target: LOG_TARGET, %member, "a dead member has returned");
+        }
+        let failed = new.rows().map(|(group, _)| group).filter(|it| new.has_failed(*it, member));
+        let groups = failed.filter(|it| !old.has_failed(*it, member)).count();
+        if groups > 0 {
+            tracing::warn!(target: LOG_TARGET, %member, groups, "replicas make no progress; replacing them");
         }
         if new.has_stalled(member) && !old.has_stalled(member) {
             tracing::warn!(target: LOG_TARGET, %member, "a member makes no progress; cancelling moves to it");

@@ -1,4 +1,4 @@
-//! `Cluster/Members` and `Maintenance/ChangeMembers`.
+//! `Cluster/Members`, `Maintenance/ChangeMembers` and `Maintenance/CancelRemoval`.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,18 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn change_members(&self, message: RawMessage) -> Result<Bytes, Status> {
         let (request, _reserved) = message.decode()?;
         self.require_operator().await?;
-        let change = change_of(request)?;
+        self.begin_change(&change_of(request)?).await
+    }
+
+    pub(super) async fn cancel_removal(&self, message: RawMessage) -> Result<Bytes, Status> {
+        let (v1::CancelRemovalRequest { node_id }, _reserved) = message.decode()?;
+        self.require_operator().await?;
+        self.begin_change(&Change::CancelRemoval(NodeId(node_id))).await
+    }
+
+    async fn begin_change(&self, change: &Change) -> Result<Bytes, Status> {
         let catalogs = self.catalogs();
-        let (id, catalog) = catalogs.begin(&change).await.map_err(status_of)?;
+        let (id, catalog) = catalogs.begin(change).await.map_err(status_of)?;
         catalogs.wait_until_adopted(&catalog).await;
         let members = members_of(&catalog, self.caller, &[], &BTreeMap::new());
         self.encode(&v1::ChangeMembersResponse { node_id: id.0, members })

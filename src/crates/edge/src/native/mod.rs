@@ -31,6 +31,7 @@ use reflection::Reflection;
 mod archivers;
 pub(crate) mod batch;
 pub(crate) mod convert;
+mod check_stop;
 mod cluster;
 mod features;
 pub(super) mod health;
@@ -159,6 +160,8 @@ pub(super) async fn answer_unary<E: Env, S: Store>(
         Unary::ClusterPlacement => scope.data_service(|| unary.placement(message)).await,
         Unary::ChangePlacement => scope.data_service(|| unary.change_placement(message)).await,
         Unary::PreviewMembers => scope.data_service(|| unary.preview_members(message)).await,
+        Unary::CancelRemoval => scope.data_service(|| unary.cancel_removal(message)).await,
+        Unary::CheckStop => scope.data_service(|| unary.check_stop(message)).await,
         Unary::ListKeyspaces => scope.data_service(|| unary.list_keyspaces(message)).await,
         Unary::ChangeKeyspace => scope.data_service(|| unary.change_keyspace(message)).await,
         Unary::ImportKeys => scope.data_service(|| unary.import_keys(message)).await,

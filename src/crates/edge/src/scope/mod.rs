@@ -21,6 +21,7 @@ mod freshness;
 pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod placement_view;
+mod placement_warnings;
 pub mod port;
 pub(crate) mod recent_plan;
 mod refusals;

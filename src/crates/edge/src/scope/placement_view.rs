@@ -1,12 +1,12 @@
 //! The placement as an operator sees it: holders, moves, and what each move waits for. Pure.
 
-use std::collections::BTreeSet;
-
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_client::wire::v1;
 use distribkv_client::wire::v1::placement_move::State;
 use distribkv_env::metrics::Metric;
-use distribkv_shard::members::placement::{Announcements, Holder, Move, Obstacle, Plan, Row, shard_bytes};
+use distribkv_shard::members::placement::{
+    Announcements, Holder, Move, Obstacle, Plan, Row, Verdict, Verdicts, shard_bytes,
+};
 use distribkv_shard::members::{Catalog, Member, MemberState};
 use distribkv_shard::route::place::system_group;
 
@@ -37,6 +37,7 @@ impl PlacementView<'_> {
     pub(crate) fn describe(&self, own: NodeId) -> v1::PlacementResponse {
         let (placement, sizes) = (self.catalog.placement(), shard_bytes(self.announced));
         let size = |shard: Option<ShardId>| shard.and_then(|it| sizes.get(&it)).copied().unwrap_or(0);
+        let verdicts = &Verdicts::new(self.catalog, self.announced);
         let groups = (0..self.catalog.founding.shards).map(|it| Some(ShardId(it))).chain([None]);
         let outcome = self.plan.map(|plan| &plan.outcome).into_iter();
         let mut planned = outcome.flat_map(|it| it.shards().map(|(_, row)| row).chain([it.shared()]));
@@ -46,7 +47,7 @@ impl PlacementView<'_> {
             // A derived row lists the learners as leaving.
             let is_moving = placement.is_some() && row.is_moving();
             if is_moving {
-                moves.push(self.begun_move(shard, &row, size(shard)));
+                moves.push(self.begun_move(shard, &row, size(shard), verdicts));
             }
             shards.push(v1::PlacementRow {
                 holders: ids(&row.wanted),
@@ -61,7 +62,8 @@ impl PlacementView<'_> {
             moves.push(self.planned_move(step, *obstacle, size(step.shard)));
         }
         let mut pending: Vec<_> = self.catalog.listed().filter_map(|it| self.pending_member(it)).collect();
-        pending.extend(self.pending_leaders(&shards, moves.is_empty()));
+        pending.extend(self.lost_votes(verdicts, |_| true));
+        pending.extend(self.pending_leaders(&shards, moves.is_empty(), verdicts));
         let replicas = placement.and_then(|it| it.replicas.count()).unwrap_or(0) as u32;
         v1::PlacementResponse {
             node_id: own.0,
@@ -72,56 +74,15 @@ impl PlacementView<'_> {
                 dead_after_ms: placement.map(|it| it.dead_after().as_millis() as u64),
             }),
             paused: placement.is_some_and(|it| it.is_paused),
-            members: self.catalog.listed().map(|it| self.member(it)).collect(),
+            members: self.catalog.listed().map(|it| self.member(it, verdicts)).collect(),
             survival: Some(self.survival()),
             settled: moves.is_empty() && pending.is_empty(),
             shards,
             shared,
             moves,
             pending,
-            warnings: self.warnings(),
+            warnings: self.warnings(verdicts),
         }
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        let (Some(placement), Some(plan)) = (self.catalog.placement(), self.plan) else { return Vec::new() };
-        let mut warnings = Vec::new();
-        for id in self.catalog.full_members().filter(|it| placement.is_dead(*it)) {
-            warnings.push(match placement.lists(id) {
-                true => format!("member {id} is dead, and not all of its replicas are replaced yet"),
-                false => {
-                    format!("member {id} is dead and replaced; start it, or run `kvctl member remove {id}`")
-                }
-            });
-        }
-        let mut named = BTreeSet::new();
-        let alive = || self.catalog.full_members().filter(|it| !placement.is_dead(*it));
-        // A node without a leader of the system group may itself be cut off.
-        let replicas = placement.replicas.count().filter(|_| self.leader(None).is_some());
-        for id in alive().filter(|it| replicas.is_some() && self.is_down(*it)) {
-            if !placement.is_in_lost_zone(id, self.catalog, self.announced) {
-                if plan.irreplaceable.contains(&id) || Some(alive().count()) <= replicas {
-                    warnings.push(format!("member {id} is down, and no other can take over its replicas"));
-                }
-            } else if named.insert(self.zone(id)) {
-                warnings.push(format!(
-                    "zone {} is down, so the replicas of its members are not replaced; start them, or see \
-                     tuning/recovery/lost-zone.md",
-                    self.zone(id)
-                ));
-            }
-        }
-        for id in plan.irreplaceable.iter().filter(|it| !self.is_down(**it)) {
-            let zone = self.zone(*id);
-            if named.insert(zone) {
-                let others = if zone.is_empty() { "the others".to_owned() } else { format!("zone {zone}") };
-                let down = self.catalog.full_members().find(|it| self.zone(*it) == zone && self.is_down(*it));
-                let start = down.map(|it| format!("start member {it}, or ")).unwrap_or_default();
-                let advice = format!("{start}add a member or disk space");
-                warnings.push(format!("{others} could not take over the replicas of member {id}; {advice}"));
-            }
-        }
-        warnings
     }
 
     /// What the cluster survives after all moves.
@@ -133,7 +94,13 @@ impl PlacementView<'_> {
         let staying =
             self.catalog.full_members().filter(|id| added.is_none_or(|it| it.replaces != Some(id.0)));
         let zones: Vec<_> = staying.chain(added.map(|it| it.id)).map(|id| self.zone(id)).collect();
-        let spare = zones.len().saturating_sub(1) / 2;
+        let verdicts = Verdicts::new(self.catalog, self.announced);
+        let lost_in = |group| {
+            let row = self.catalog.row(ShardId(group));
+            verdicts.lost_votes(ShardId(group), &row).filter(|(_, it)| *it != Verdict::Down).count()
+        };
+        let lost = (0..=self.catalog.founding.shards).map(lost_in).max().unwrap_or(0);
+        let spare = (zones.len().saturating_sub(1) / 2).saturating_sub(lost);
         let may_fail =
             |zone: &&str| !zone.is_empty() && zones.iter().filter(|it| *it == zone).count() <= spare;
         v1::Survival { members: spare as u32, zone: zones.iter().all(may_fail) }
@@ -144,7 +111,7 @@ impl PlacementView<'_> {
     }
 
     /// `None` stands for the system group.
-    fn leader(&self, shard: Option<ShardId>) -> Option<NodeId> {
+    pub(super) fn leader(&self, shard: Option<ShardId>) -> Option<NodeId> {
         (self.leader_of)(self.group(shard))
     }
 
@@ -158,7 +125,7 @@ impl PlacementView<'_> {
     }
 
     /// Before the finalization there are no announcements, and no member counts as down.
-    fn is_down(&self, node: NodeId) -> bool {
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
         !self.announced.is_empty() && !self.announced.contains_key(&node)
     }
 
@@ -166,21 +133,27 @@ impl PlacementView<'_> {
         self.announced.get(&node).is_some_and(|it| it.room_bytes > 0)
     }
 
-    fn member(&self, member: &Member) -> v1::PlacementMember {
+    fn member(&self, member: &Member, verdicts: &Verdicts<'_>) -> v1::PlacementMember {
         v1::PlacementMember {
             node_id: member.id.0,
             name: member.name.clone(),
             zone: self.zone(member.id).into(),
             state: self.catalog.state_name(member).into(),
             down: self.catalog.has_started(member) && self.is_down(member.id),
-            dead: self.catalog.placement().is_some_and(|it| it.is_dead(member.id)),
+            dead: verdicts.is_lost(member.id),
         }
     }
 
-    fn begun_move(&self, shard: Option<ShardId>, row: &Row, bytes: u64) -> v1::PlacementMove {
+    fn begun_move(
+        &self,
+        shard: Option<ShardId>,
+        row: &Row,
+        bytes: u64,
+        verdicts: &Verdicts<'_>,
+    ) -> v1::PlacementMove {
         let copied = |node| self.copied_bytes(shard?, node, bytes);
         let bytes_done = row.arriving().filter_map(copied).fold(0, u64::saturating_add);
-        let reason = self.why_stuck(shard, row);
+        let reason = self.why_stuck(shard, row, verdicts);
         v1::PlacementMove {
             shard: shard.map(|shard| shard.0),
             sources: ids(&row.leaving),
@@ -203,21 +176,14 @@ impl PlacementView<'_> {
         }
     }
 
-    fn why_stuck(&self, shard: Option<ShardId>, row: &Row) -> Option<String> {
+    fn why_stuck(&self, shard: Option<ShardId>, row: &Row, verdicts: &Verdicts<'_>) -> Option<String> {
         if self.leader(None).is_none() {
             return Some(NO_CONTROLLER.into());
         }
-        let down: Vec<_> = row.wanted.iter().map(|it| it.node).filter(|it| self.is_down(*it)).collect();
-        let obstacle = if let Some(absent) = row.arriving().find(|it| down.contains(it)) {
-            Obstacle::Absent(absent)
-        } else if 2 * down.len() >= row.wanted.len() {
-            Obstacle::Absent(down[0])
-        } else if self.leader(shard).is_none() {
-            Obstacle::Leaderless
-        } else {
-            Obstacle::NoRoom(row.arriving().find(|it| !self.has_room(*it))?)
-        };
-        Some(obstacle.to_string())
+        let full = row.arriving().find(|it| !self.has_room(*it) && !self.is_down(*it)).map(Obstacle::NoRoom);
+        let obstacle = verdicts.obstacle_of_move(self.group(shard), row, self.leader(shard));
+        let is_explained = matches!(obstacle, None | Some(Obstacle::Faulty(..)));
+        Some(full.filter(|_| is_explained).or(obstacle)?.to_string())
     }
 
     fn planned_move(&self, step: &Move, obstacle: Option<Obstacle>, bytes: u64) -> v1::PlacementMove {
@@ -258,15 +224,23 @@ impl PlacementView<'_> {
         }
     }
 
-    fn pending_leaders(&self, shards: &[v1::PlacementRow], have_moves_ended: bool) -> Vec<String> {
+    fn pending_leaders(
+        &self,
+        shards: &[v1::PlacementRow],
+        have_moves_ended: bool,
+        verdicts: &Verdicts<'_>,
+    ) -> Vec<String> {
         let mut pending = Vec::from_iter(self.leader(None).is_none().then(|| NO_CONTROLLER.to_owned()));
         for (shard, row) in shards.iter().enumerate() {
             if row.leader == 0 {
                 pending.push(format!("shard {shard} has no leader"));
             } else if let Some(placement) = self.catalog.placement().filter(|_| have_moves_ended) {
                 let preferred = if placement.is_paused { row.holders[0] } else { row.planned[0] };
-                // A member that is down or full takes no leadership.
-                let is_awaited = row.leader != preferred && self.has_room(NodeId(preferred));
+                // A member that is down or full takes no leadership, nor one that lacks more links.
+                let lack = |node| verdicts.links.lack(NodeId(node), &self.catalog.row(ShardId(shard as u32)));
+                let is_awaited = row.leader != preferred
+                    && self.has_room(NodeId(preferred))
+                    && lack(preferred) <= lack(row.leader);
                 if is_awaited || row.holders[0] != preferred {
                     pending.push(format!("the leadership of shard {shard} passes to member {preferred}"));
                 }

@@ -8,7 +8,7 @@ use distribkv_client::wire::v1::placement_move::State;
 use distribkv_env::Env;
 use distribkv_env::metrics::summary::SHARDS_LISTED;
 use distribkv_env::metrics::{Metric, Readings};
-use distribkv_shard::members::placement::{Obstacle, Placement, Row};
+use distribkv_shard::members::placement::{Obstacle, Placement, Verdicts};
 use serde_json::{Value, json};
 
 use crate::keyspace::{Identity, Store};
@@ -85,9 +85,17 @@ impl Placed {
     }
 
     fn degraded_shards(&self) -> usize {
-        // A leaving holder counts until its successor has arrived.
-        let is_degraded = |row: &Row| row.listed().any(|it| !self.recent.announced.contains_key(&it.node));
-        self.placement().shards().filter(|(_, row)| is_degraded(row)).count()
+        let verdicts = self.verdicts();
+        self.placement().shards().filter(|(shard, row)| verdicts.is_degraded(*shard, row)).count()
+    }
+
+    fn dead_members(&self) -> usize {
+        let verdicts = self.verdicts();
+        self.recent.catalog.full_members().filter(|it| verdicts.is_lost(*it)).count()
+    }
+
+    fn verdicts(&self) -> Verdicts<'_> {
+        Verdicts::new(&self.recent.catalog, &self.recent.announced)
     }
 }
 
@@ -103,9 +111,7 @@ pub(super) fn measure(placed: Option<&Placed>, readings: &mut Readings) {
     readings.add(Metric::ShardsDegraded, &[], controller.map_or(0, Placed::degraded_shards) as u64);
     let irreplaceable = controller.and_then(|it| it.recent.plan()).map_or(0, |plan| plan.irreplaceable.len());
     readings.add(Metric::MembersIrreplaceable, &[], irreplaceable as u64);
-    let dead =
-        |it: &Placed| it.recent.catalog.full_members().filter(|id| it.placement().is_dead(*id)).count();
-    readings.add(Metric::MembersDead, &[], controller.map_or(0, dead) as u64);
+    readings.add(Metric::MembersDead, &[], controller.map_or(0, Placed::dead_members) as u64);
     let moves = controller.map(|it| it.describe().moves).unwrap_or_default();
     let count = |state| moves.iter().filter(|it| state_name(it) == state).count() as u64;
     readings.add(Metric::PlacementMoves, &["running"], count("running"));

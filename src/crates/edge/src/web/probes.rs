@@ -29,6 +29,7 @@ use crate::scope::Scope;
 /// The most shards that one check reads.
 const SHARDS_READ_MAX: usize = 16;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const STALLED: &str = "the disk is stalled";
 
 /// The metrics of all cores, or the reason why one did not answer.
 type NodeState = Result<Arc<Readings>, String>;
@@ -44,6 +45,8 @@ pub(super) enum Check {
     NonLearner,
     /// etcd has no such check, so it is listed only while a port is not bound.
     KeyspacePorts,
+    /// Listed only while the disk is stalled.
+    DiskWrites,
 }
 
 impl Check {
@@ -54,6 +57,7 @@ impl Check {
         Self::LinearizableRead,
         Self::NonLearner,
         Self::KeyspacePorts,
+        Self::DiskWrites,
     ];
 
     /// All checks of a probe, or the one that the rest of the path names.
@@ -73,6 +77,16 @@ impl Check {
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
             Self::KeyspacePorts => "keyspace_ports",
+            Self::DiskWrites => "disk_writes",
+        }
+    }
+
+    /// For a check that must not take all nodes out of service: its problem, and why a failure is ignored.
+    fn common_problem(self) -> Option<(Problem, &'static str)> {
+        match self {
+            Self::KeyspacePorts => Some((Problem::Unavailable, "no other node serves all keyspaces")),
+            Self::DiskWrites => Some((Problem::DiskStalled, "no other node is ready and writes")),
+            _ => None,
         }
     }
 
@@ -86,6 +100,8 @@ impl Check {
                 0 => Ok(()),
                 count => Err(format!("ports that are not bound: {count}; see `kvctl keyspace list`")),
             },
+            Self::DiskWrites if readings.problem_count(Problem::DiskStalled) > 0 => Err(STALLED.to_owned()),
+            Self::DiskWrites => Ok(()),
             Self::SerializableRead => read(scope, Consistency::Stale).await.map(drop),
             Self::LinearizableRead if is_serving(scope) => {
                 read(scope, Consistency::Linearizable).await.map(drop)
@@ -103,9 +119,9 @@ fn unbound_ports(readings: &Readings) -> usize {
     readings.keyspaces.values().filter(|keyspace| keyspace.port_error.is_some()).count()
 }
 
-/// Whether another voter is ready and serves all keyspaces, so that it can take the clients of this node.
-async fn has_substitute<E: Env, S: Store>(scope: &Scope<E, S>) -> bool {
-    let is_obstacle = |problem: &&Problem| problem.prevents_readiness() || **problem == Problem::Unavailable;
+/// Whether another voter is ready and does not have a problem, so that it can take the clients of this node.
+async fn has_substitute<E: Env, S: Store>(scope: &Scope<E, S>, own_problem: Problem) -> bool {
+    let is_obstacle = |problem: &&Problem| problem.prevents_readiness() || **problem == own_problem;
     let own = scope.store().identity().node.0;
     let others = scope.gatherer().nodes().await.into_iter().filter(|it| it.id != own && it.state == "voter");
     others
@@ -153,12 +169,10 @@ pub(super) async fn run<E: Env, S: Store>(
     let (mut lines, mut has_failed) = (String::new(), false);
     for check in checks.iter().filter(|check| !is_excluded(request, check.name())) {
         let outcome = check.run(scope, &node).await;
-        if matches!(check, Check::KeyspacePorts) && checks.len() > 1 {
+        if let Some((problem, excuse)) = check.common_problem().filter(|_| checks.len() > 1) {
             let (Ok(_), Err(reason)) = (&node, &outcome) else { continue };
-            // The port of one tenant must not take all nodes out of service.
-            if !has_substitute(scope).await {
-                lines +=
-                    &format!("[!]{} ignored, no other node serves all keyspaces: {reason}\n", check.name());
+            if !has_substitute(scope, problem).await {
+                lines += &format!("[!]{} ignored, {excuse}: {reason}\n", check.name());
                 continue;
             }
         }
@@ -205,6 +219,11 @@ async fn check_health<E: Env, S: Store>(scope: &Scope<E, S>, request: &Request) 
     }
     let consistency = match request.parameter("serializable").next() {
         Some("true") => Consistency::Stale,
+        _ if readings.problem_count(Problem::DiskStalled) > 0
+            && has_substitute(scope, Problem::DiskStalled).await =>
+        {
+            return Err(read_error(STALLED.to_owned()));
+        }
         _ if is_serving(scope) => {
             expect_complete(&readings).map(|()| Consistency::Linearizable).map_err(read_error)?
         }

@@ -477,9 +477,9 @@ catalog! {
     PlacementRevision: Max distribkv_placement_revision();
     /// Running, waiting and blocked moves, if this node leads the system group.
     PlacementMoves: Max distribkv_placement_moves(state);
-    /// Shards with a holder that is down, if this node leads the system group.
+    /// Shards with a holder that does not count in the quorum, if this node leads the system group.
     ShardsDegraded: Max distribkv_placement_degraded_shards();
-    /// Members that were silent for `dead-after`, if this node leads the system group.
+    /// Members that were silent or did not work for `dead-after`, if this node leads the system group.
     MembersDead: Max distribkv_placement_dead_members();
     /// Members whose replicas the others could not take over, if this node leads the system group.
     MembersIrreplaceable: Max distribkv_placement_irreplaceable_members();

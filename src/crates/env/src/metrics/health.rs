@@ -33,10 +33,12 @@ pub enum Problem {
     Unavailable,
     /// A shard refuses new sessions, and so the writes of new clients.
     SessionsFull,
+    /// A write of a lane does not end.
+    DiskStalled,
 }
 
 impl Problem {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NoLeader,
         Self::DiskFull,
         Self::Alarm,
@@ -48,6 +50,7 @@ impl Problem {
         Self::RefusedLink,
         Self::Unavailable,
         Self::SessionsFull,
+        Self::DiskStalled,
     ];
 
     /// The value of the label `problem`.
@@ -70,17 +73,16 @@ impl Problem {
             Self::RefusedLink => ("refused_link", "refused"),
             Self::Unavailable => ("keyspace_unavailable", "without a leader or a port"),
             Self::SessionsFull => ("sessions_full", "at the limit of sessions"),
+            Self::DiskStalled => ("disk_stalled", "with a stalled disk"),
         }
     }
 
-    /// Whether a node with this problem is not ready. The others affect all nodes alike or need clients that
-    /// delete keys, so a load balancer has to keep the node.
+    /// Whether a node with this problem is not ready. The others may affect all nodes alike, or need clients
+    /// that delete keys, so a load balancer has to keep the node.
     #[must_use]
     pub const fn prevents_readiness(self) -> bool {
-        !matches!(
-            self,
-            Self::DiskFull | Self::Alarm | Self::RefusedLink | Self::Unavailable | Self::SessionsFull
-        )
+        use Problem::*;
+        !matches!(self, DiskFull | Alarm | RefusedLink | Unavailable | SessionsFull | DiskStalled)
     }
 
     /// The number of affected objects in the totals of a summary. Version 0.1 has only some other metrics.
@@ -93,7 +95,7 @@ impl Problem {
             Self::Recovering => Some(Metric::ReplicasRecovering),
             Self::Lagging => Some(Metric::ReplicasLagging),
             Self::Alarm | Self::NoVote | Self::Fetching | Self::RefusedLink | Self::Unavailable => None,
-            Self::SessionsFull => None,
+            Self::SessionsFull | Self::DiskStalled => None,
         };
         totals.get(&self.series()).or_else(|| totals.get(earlier?.name())).copied().unwrap_or(0)
     }

@@ -4,7 +4,7 @@
 //! 1 to 15    version: u32
 //! 16         version: u32 │ features: u32
 //! features   1 members, 2 keyspaces, 4 spread groups, 8 mirrors, then one bit for each level of
-//!            finalization up to its own: 16 shard batches, 32 ordered session ends
+//!            finalization up to its own: 16 shard batches, 32 ordered session ends, 64 verdicts
 //! ```
 //!
 //! Versions 1 to 6 add to each other: see [`identity`](super::identity). Versions 7 to 9 are 4 to 6 with
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn an_unknown_feature_is_refused() {
-        let decoded = Features::decode(&mut SliceReader::new(&[16, 0, 0, 0, 112, 0, 0, 0]), Path::new("a"));
-        let text = decoded.expect_err("no feature has the value 64").to_string();
+        let decoded = Features::decode(&mut SliceReader::new(&[16, 0, 0, 0, 240, 0, 0, 0]), Path::new("a"));
+        let text = decoded.expect_err("no feature has the value 128").to_string();
         assert!(text.contains("a feature of a later version"), "{text}");
     }
 }

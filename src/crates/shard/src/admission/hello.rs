@@ -15,9 +15,9 @@
 //! Reasons: 1 format, 2 cluster, 3 settings, 4 node, 5 directory, 6 incarnation, 7 recovery, 8 no witness,
 //! 9 members, 10 instance. All numbers are little-endian.
 //!
-//! A node serves beside the minor versions from `LINK_MINOR_MIN` on, which is that of the previous release.
-//! So a rolling upgrade passes through each release. A later minor version may use a new parcel or command
-//! only when it is [finalized](super::Finalization).
+//! A node serves beside the minor versions from `LINK_MINOR_MIN` on, which include the previous release.
+//! A rolling upgrade from an older one passes through those. A later minor version may use a new parcel or
+//! command only when it is [finalized](super::Finalization).
 //!
 //! Pure: encodes and decodes. The consequences of a verdict are decided elsewhere.
 
@@ -33,7 +33,7 @@ use crate::members::Catalog;
 pub const LINK_FORMAT: u32 = 1;
 
 /// The minor version of the protocol.
-pub const LINK_MINOR: u16 = 15;
+pub const LINK_MINOR: u16 = 16;
 
 /// The oldest minor version that this one serves beside, and its release.
 const LINK_MINOR_MIN: u16 = 14;

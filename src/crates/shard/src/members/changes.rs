@@ -27,6 +27,8 @@ pub enum Change {
     Add(Add),
     Promote(NodeId),
     Remove(NodeId),
+    /// Makes a leaving member a voter again.
+    CancelRemoval(NodeId),
     /// Sets the peer URLs.
     Update(NodeId, Vec<String>),
 }
@@ -81,6 +83,8 @@ pub enum ChangeError {
     BeingReplaced { by: NodeId },
     #[error("the member is not a learner: it has its vote, or gets it by itself when it has caught up")]
     NotLearner,
+    #[error("the member is not leaving")]
+    NotLeaving,
     #[error("the member has not started, or has not caught up in every group")]
     NotInSync,
     #[error("the member is the last voter")]
@@ -113,7 +117,7 @@ impl Catalog {
                 self.inherited(add).or(add.replaces).is_some_and(|it| may_vote(&it) || holds(it))
             }
             Change::Remove(id) => may_vote(id),
-            Change::Promote(_) => true,
+            Change::Promote(_) | Change::CancelRemoval(_) => true,
             Change::Update(..) => false,
         }
     }
@@ -147,6 +151,7 @@ impl Catalog {
                 next.check_drain(self, *id)?;
                 Ok(next)
             }
+            Change::CancelRemoval(id) => self.cancel_removal(*id, reports),
             Change::Update(id, urls) => self.update(*id, urls),
         }
     }
@@ -286,6 +291,22 @@ impl Catalog {
             next.check_quorum(reports)?;
         }
         Ok(next)
+    }
+
+    fn cancel_removal(&self, id: NodeId, reports: &[GroupReport]) -> Result<Self, ChangeError> {
+        let member = self.member(id).ok_or(ChangeError::NotFound)?;
+        if member.state != MemberState::Leaving {
+            return Err(ChangeError::NotLeaving);
+        }
+        if let Some(successor) = self.listed().find(|it| it.replaces == Some(id.0)) {
+            return Err(ChangeError::BeingReplaced { by: successor.id });
+        }
+        self.check_name(&member.name, Some(id))?;
+        self.check_urls(&member.peer_urls, Some(id))?;
+        if !self.is_in_sync(member, reports) {
+            return Err(ChangeError::NotInSync);
+        }
+        self.edited(|next| next.edit(id, |member| member.state = MemberState::Promoting)).check_size()
     }
 
     fn update(&self, id: NodeId, urls: &[String]) -> Result<Self, ChangeError> {

@@ -15,6 +15,16 @@ pub struct GroupReport {
     pub settled: u64,
     /// The members that are whole, active and caught up.
     pub ready: Vec<NodeId>,
+    /// From [`Level::VERDICTS`](distribkv_base::level::Level::VERDICTS) on.
+    pub votes: Option<Votes>,
+}
+
+/// The voters of a group's current configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Votes {
+    pub voters: Vec<NodeId>,
+    /// The ready members that could also lead: they neither stop nor replay, and can write their logs.
+    pub fit: Vec<NodeId>,
 }
 
 impl Catalog {

@@ -18,6 +18,7 @@
 //!  add ───────────► Joining ─ caught up ─┴► Promoting ─ settled ─► Voter
 //!  remove ─┬─ Promoting, Voter ─► Leaving ─ settled ─┬► Removed ─ it had time to drain ─► not listed
 //!          └─ Learner, Joining ──────────────────────┘
+//!  cancel the removal: Leaving ─► Promoting
 //! ```
 //!
 //! A leaving member stays a learner of every group, so it serves until no group needs it. Every state is in
@@ -54,7 +55,7 @@ pub use catalog::{
     Binding, CATALOG_BYTES_MAX, Catalog, Founding, Member, MemberState, address_of, is_unspecified,
 };
 pub use changes::{Add, Change, ChangeError, Start};
-pub use controller::GroupReport;
+pub use controller::{GroupReport, Votes};
 pub use keyspace_changes::{KeyspaceChange, KeyspaceRefusal, NewGroup, REVISIONS_AHEAD, SettingsChange};
 pub use keyspaces::{
     Closing, KEYSPACES_MAX, KeptHistory, Keyspace, KeyspaceGroup, KeyspaceSettings, Keyspaces,

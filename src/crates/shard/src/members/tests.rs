@@ -27,7 +27,7 @@ fn start(port: u32, directory: u64, recovered_at: u64) -> Start {
 }
 
 fn report(settled: u64, ready: &[u32]) -> GroupReport {
-    GroupReport { settled, ready: ready.iter().copied().map(NodeId).collect() }
+    GroupReport { settled, ready: ready.iter().copied().map(NodeId).collect(), votes: None }
 }
 
 fn states(catalog: &Catalog) -> Vec<&'static str> {

@@ -147,10 +147,7 @@ impl<E: Env> ReplicaCalls<'_, '_, E> {
             Demand::Transfer(to) => self.transfers.begin(to, caller, service.state().revision(), cx),
             Demand::Witness => cx.reply(&caller, Ok((Revision(0), Body::Members(GroupReport::default())))),
             Demand::Members => {
-                let report = GroupReport {
-                    settled: cx.raft.settled_revision().unwrap_or(0),
-                    ready: cx.raft.ready_nodes(),
-                };
+                let report = super::followers::report(cx.raft, cx.turn.gives_verdicts);
                 cx.reply(&caller, Ok((Revision(0), Body::Members(report))));
             }
         }

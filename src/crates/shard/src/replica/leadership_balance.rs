@@ -7,7 +7,12 @@
 //! with free space, which has no reason to pass it back. So does a leader on a node with a stalled core. A
 //! leader whose log is full transfers leadership to any node, unless its own vote is needed to elect a leader
 //! and does not fit into the log.
+//!
+//! Cut [`Links`] come before the preference: a leader transfers at once to a voter that lacks fewer, and
+//! never for balance to one that lacks more.
 
+use std::cmp::Reverse;
+use std::rc::Rc;
 use std::time::Duration;
 
 use distribkv_base::ids::{NodeId, ShardId, Term};
@@ -15,6 +20,7 @@ use distribkv_env::{Env, Instant};
 use distribkv_log::Lane;
 use distribkv_raft::{Peer, QuorumStatus, Raft, Role, Willingness};
 
+use crate::members::placement::Links;
 use crate::runner_config::Config;
 
 const LOG_TARGET: &str = "distribkv::shard::leadership_balance";
@@ -34,6 +40,7 @@ pub(crate) struct LeadershipBalance {
     is_draining: bool,
     /// Whether another core of this node is stalled.
     pub(crate) is_node_stalled: bool,
+    pub(crate) links: Rc<Links>,
     /// The follower that has asked this leader to stay, and whether it did so since the last tick.
     held_by: Option<NodeId>,
     is_hold_renewed: bool,
@@ -52,6 +59,7 @@ impl LeadershipBalance {
             tried: None,
             is_draining: false,
             is_node_stalled: false,
+            links: Rc::default(),
             held_by: None,
             is_hold_renewed: false,
             first_ticks,
@@ -91,12 +99,31 @@ impl LeadershipBalance {
 
     /// The time until which no transfer is due. `None`: one may be due now.
     pub(crate) fn idle_until(&self, shard: ShardId, raft: &Raft, config: &Config) -> Option<Instant> {
+        let catalog = config.members.get();
         if self.is_draining || self.is_node_stalled {
+            return None;
+        } else if raft.role() != Role::Leader {
+            return Some(Instant::MAX);
+        }
+        let preferred = catalog.preferred_leader(shard);
+        let lack = self.lack(shard, config);
+        if raft.configuration().voters().any(|it| lack(it.node) < lack(raft.id())) {
             None
-        } else if raft.role() != Role::Leader || config.members.get().preferred_leader(shard) == raft.id() {
+        } else if preferred == raft.id() || lack(preferred) > lack(raft.id()) {
             Some(Instant::MAX)
         } else {
             self.moved_at.map(|at| at + config.times.spread_rest)
+        }
+    }
+
+    /// Returns [`Links::lack`] of each node. One that the group is about to demote is no remedy.
+    fn lack(&self, shard: ShardId, config: &Config) -> impl Fn(NodeId) -> (usize, usize) + use<> {
+        let (links, own) = (Rc::clone(&self.links), config.node());
+        let row = (!links.are_whole()).then(|| config.members.get().row(shard).into_owned());
+        move |node| match &row {
+            Some(row) if node == own || row.wants(node) => links.lack(node, row),
+            Some(_) => (usize::MAX, 0),
+            None => (0, 0),
         }
     }
 
@@ -152,7 +179,9 @@ impl LeadershipBalance {
             return;
         }
 
-        let must_leave = is_disk_short || self.is_node_stalled;
+        let lack = self.lack(shard, config);
+        let has_better = !self.links.are_whole() && successors(raft).any(|id| lack(id) < lack(raft.id()));
+        let must_leave = is_disk_short || self.is_node_stalled || has_better;
         let is_due = if must_leave {
             // An attempt holds proposals back for up to T. After a failed one, deletes get their turn.
             let has_rested = |at| now.since(at) >= 2 * config.times.election();
@@ -165,8 +194,13 @@ impl LeadershipBalance {
             return;
         }
         let preferred = config.members.get().preferred_leader(shard);
-        let wanted = successors(raft).filter(|id| must_leave || *id == preferred);
-        let Some(to) = wanted.max_by_key(|id| (Some(*id) != self.held_by, *id == preferred)) else { return };
+        let is_preferred = |id| id == preferred && lack(id) <= lack(raft.id());
+        // The leaderships of a node with a cut link spread over the others.
+        let turn = |id: NodeId| has_better.then_some(id.0.wrapping_add(shard.0) % 3);
+        let order =
+            |id: &NodeId| (Reverse(lack(*id)), Some(*id) != self.held_by, *id == preferred, turn(*id));
+        let wanted = successors(raft).filter(|id| must_leave || is_preferred(*id));
+        let Some(to) = wanted.max_by_key(order) else { return };
         // A failed transfer counts as well, because proposals wait for it.
         self.moved(now);
         self.tried = Some((raft.term(), now));

@@ -8,6 +8,7 @@
 //! | `proposals`, `by_index`, `applying` | the callers of entries; applying committed entries |
 //! | `transfers`, `leadership_balance` | moving leadership, on request and to the preferred node |
 //! | `leadership_hold` | keeping a leadership that was moved on request |
+//! | `followers` | a leader's verdicts on the other replicas |
 //! | `sleep` | the agreement of an idle group to stop its heartbeats |
 //! | `repair` | digests, and the repair of a damaged replica |
 //! | `reporter`, `lag`, `replication_timer` | reports to the other cores, health checks and metrics |
@@ -16,6 +17,7 @@ mod applying;
 mod by_index;
 mod calls;
 mod driver;
+mod followers;
 mod lag;
 mod leadership_balance;
 mod leadership_hold;

@@ -3,7 +3,7 @@
 //! ```text
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
 //!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…,
-//!                                  36 hint: see `hint`, 37 sign: see `sign`
+//!                                  36 hint: see `hint`, 37 sign and 38 hearsay: see `sign`
 //!                                  40 export: see `export`
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
@@ -22,6 +22,7 @@
 //!                           6 no such lease  7 lease: granted u64 | remaining u64
 //!                           8 leases: count u64 | lease i64…
 //!                           9 members: settled u64 | count u64 | ready node u32…
+//!                           10 (level 3): as 9 | count u32 | voter u32… | count u32 | fit node u32…
 //!            1 failed: kind u8 | leader u32 (0: unknown) | retry_after_us u64 (0: unknown)
 //!                | refusal… (only kind 9) | free u64 | needed u64 (only kind 10)
 //! ask      shard u32 | node u32 | core u32 | number u64 | generation u64 | index_min u64 | offset u64
@@ -47,19 +48,19 @@ use distribkv_raft as raft;
 use distribkv_state::kv;
 use distribkv_state::mvcc::{self, LeaseId};
 
-use crate::members::{Catalog, GroupReport};
+use crate::members::{Catalog, GroupReport, Votes};
 use crate::route::call::{Answered, Body, Consistency, Failure, FailureKind, Request, Witnessed};
 use crate::route::etcd::{self, LeaseTime, Question};
 use crate::route::export::Export;
 pub use crate::route::fields::DecodeError;
-use crate::route::fields::{Reader, put_fields};
+use crate::route::fields::{Reader, put_fields, put_nodes, take_nodes};
 use crate::route::hint::{Hint, HintKind, Round};
 use crate::route::parcel::{
     ApplyLag, Call, CallId, DIGESTS_MAX, Digest, DigestReport, LEASE_TIMES_MAX, LeaseTimes, Order,
     PART_BLOCK_BYTES, PART_BYTES_MAX, Parcel, Rebuild, Reply, Report, SUMMARY_BYTES_MAX, TableAsk, TableName,
     TablePart,
 };
-use crate::route::sign::Sign;
+use crate::route::sign::{Hearsay, Sign};
 
 /// A shorter Raft message is copied. A quiet group caches its entries for days, and as slices each of them
 /// would keep a whole input buffer of the link, which no budget counts.
@@ -78,6 +79,7 @@ const APPLY_LAG: u8 = 34;
 const MEMBERS: u8 = 35;
 const HINT: u8 = 36;
 const SIGN: u8 = 37;
+const HEARSAY: u8 = 38;
 const EXPORT: u8 = 40;
 
 impl Parcel {
@@ -110,6 +112,10 @@ impl Parcel {
                 out.push(SIGN);
                 sign.encode(out);
             }
+            Self::Hearsay(hearsay) => {
+                out.push(HEARSAY);
+                hearsay.encode(out);
+            }
             Self::Hint(hint) => encode_hint(hint, out),
             Self::Export(export) => {
                 out.push(EXPORT);
@@ -138,6 +144,7 @@ impl Parcel {
             LEASE_TIMES => Ok(Self::LeaseTimes(decode_lease_times(reader)?)),
             APPLY_LAG => Ok(Self::ApplyLag(decode_apply_lag(reader)?)),
             SIGN => Ok(Self::Sign(Sign::decode(reader)?)),
+            HEARSAY => Ok(Self::Hearsay(Hearsay::decode(reader)?)),
             HINT => Ok(Self::Hint(decode_hint(reader)?)),
             EXPORT => Ok(Self::Export(Export::decode(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
@@ -475,9 +482,12 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) {
             out.extend_from_slice(&leader.0.to_le_bytes());
         }
         Body::Ordered(body) => encode_etcd_body(body, out),
-        Body::Members(GroupReport { settled, ready }) => {
-            put_fields(9, &[*settled, ready.len() as u64], out);
+        Body::Members(GroupReport { settled, ready, votes }) => {
+            put_fields(9 + u8::from(votes.is_some()), &[*settled, ready.len() as u64], out);
             out.extend(ready.iter().flat_map(|node| node.0.to_le_bytes()));
+            for nodes in votes.iter().flat_map(|votes| [&votes.voters, &votes.fit]) {
+                put_nodes(nodes, out);
+            }
         }
     }
 }
@@ -507,10 +517,14 @@ fn decode_body(mut reader: Reader) -> Result<Body, DecodeError> {
             reader.end()?;
             Ok(Body::Transferred { leader })
         }
-        9 => {
+        kind @ (9 | 10) => {
             let settled = reader.u64()?;
             let ready = (0..reader.u64()?).map(|_| reader.u32().map(NodeId)).collect::<Result<_, _>>()?;
-            reader.end().map(|()| Body::Members(GroupReport { settled, ready }))
+            let votes = match kind {
+                9 => None,
+                _ => Some(Votes { voters: take_nodes(&mut reader)?, fit: take_nodes(&mut reader)? }),
+            };
+            reader.end().map(|()| Body::Members(GroupReport { settled, ready, votes }))
         }
         kind => Ok(Body::Ordered(Box::new(decode_etcd_body(kind, reader)?))),
     }

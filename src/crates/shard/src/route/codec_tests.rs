@@ -15,13 +15,24 @@ use super::parcel::{
     Call, CallId, DIGESTS_MAX, Digest, DigestReport, Order, PART_BYTES_MAX, Parcel, Rebuild, Reply, TableAsk,
     TableName, TablePart,
 };
-use super::sign::{Sign, Version};
-use crate::members::placement::{Announcement, LedShard, Site};
+use super::sign::{Hearsay, Sign, Version};
+use crate::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
+use crate::members::{GroupReport, Votes};
 
 const ID: CallId = CallId { node: NodeId(3), incarnation: 1 << 40, core: CoreId(7), number: 259 };
 
 /// The offset of the first field after the kind and the id.
 const ID_END: usize = 1 + 24;
+
+fn hearsay() -> Parcel {
+    let fault = Fault { group: ShardId(1), node: NodeId(2), kind: FaultKind::Silent, since: 3 };
+    let (cut_from, settled) = (vec![NodeId(4)], vec![(ShardId(5), 6)]);
+    let health = Health { cut_from, stalled_at: Some(7), faults: vec![fault], settled, ..Health::default() };
+    let site = Site { zone: String::new(), lanes: 1, is_spread: false };
+    let announcement =
+        Announcement { health: Some(health), ..Announcement::new(site, 8, 9, Vec::new()) }.into();
+    Parcel::Hearsay(Hearsay { from: NodeId(1), about: NodeId(3), version: Version::default(), announcement })
+}
 
 fn sign(has_content: bool) -> Parcel {
     let site = Site { zone: "eu-1a".into(), lanes: 4, is_spread: true };
@@ -131,6 +142,11 @@ fn parcels() -> Vec<Parcel> {
         answered(Body::Query(kv::QueryAnswer::Get(None))),
         answered(Body::Command(kv::Answer::SessionClosed)),
         answered(Body::Transferred { leader: NodeId(3) }),
+        answered(Body::Members(GroupReport {
+            settled: 1,
+            ready: vec![NodeId(2)],
+            votes: Some(Votes { voters: vec![NodeId(3)], fit: vec![NodeId(4)] }),
+        })),
         Parcel::Reply(Reply { id: ID, outcome: Err(Failure::of(FailureKind::NoLeader)) }),
         Parcel::TableAsk(TableAsk {
             shard: ShardId(1),
@@ -149,6 +165,7 @@ fn parcels() -> Vec<Parcel> {
         }),
         sign(false),
         sign(true),
+        hearsay(),
         Parcel::ApplyLag(super::parcel::ApplyLag {
             shard: ShardId(3),
             from: NodeId(2),

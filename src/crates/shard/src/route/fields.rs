@@ -1,7 +1,8 @@
 //! Reads and writes the fields of parcels, for all their codecs.
 
 use bytes::Bytes;
-use distribkv_base::codec::{self, FormatError};
+use distribkv_base::codec::{self, FormatError, Sink as _};
+use distribkv_base::ids::NodeId;
 use distribkv_raft as raft;
 use distribkv_state::kv;
 
@@ -42,6 +43,14 @@ impl FormatError for DecodeError {
 }
 
 pub(super) type Reader = codec::Reader<Bytes, DecodeError>;
+
+pub(super) fn put_nodes(nodes: &[NodeId], out: &mut Vec<u8>) {
+    out.list(nodes, |out, node| out.u32(node.0));
+}
+
+pub(super) fn take_nodes(reader: &mut Reader) -> Result<Vec<NodeId>, DecodeError> {
+    reader.list(|reader| reader.u32().map(NodeId))
+}
 
 pub(super) fn put_fields(kind: u8, fields: &[u64], out: &mut Vec<u8>) {
     out.push(kind);

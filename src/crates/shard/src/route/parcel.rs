@@ -14,10 +14,11 @@ use distribkv_state::kv::Query;
 use distribkv_state::mvcc::LeaseId;
 
 use crate::members::Catalog;
+use crate::members::placement::Announcement;
 use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 use crate::route::export::Export;
 use crate::route::hint::Hint;
-use crate::route::sign::Sign;
+use crate::route::sign::{Hearsay, Sign};
 
 /// A message between cores or nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +54,9 @@ pub enum Parcel {
     /// A sign of life.
     #[doc(hidden)]
     Sign(Sign),
+    /// The announcement of a node that the receiver does not hear.
+    #[doc(hidden)]
+    Hearsay(Hearsay),
     /// A message between a backup and the holder of a shard.
     #[doc(hidden)]
     Export(Export),
@@ -273,7 +277,7 @@ impl Parcel {
             | Self::Hint(Hint { shard, .. })
             | Self::ApplyLag(ApplyLag { shard, .. }) => Some(*shard),
             Self::Export(export) => Some(export.id.shard),
-            Self::Reply(_) | Self::Report(_) | Self::Members(_) | Self::Sign(_) => None,
+            Self::Reply(_) | Self::Report(_) | Self::Members(_) | Self::Sign(_) | Self::Hearsay(_) => None,
         }
     }
 
@@ -332,7 +336,8 @@ impl Parcel {
                     FIXED * (catalog.members.len() + 2 * catalog.keyspaces().all().len())
                 }
                 Self::Export(export) => export.weight(),
-                Self::Sign(sign) => sign.announcement.as_ref().map_or(0, |it| size_of_val(&it.leads[..])),
+                Self::Sign(sign) => sign.announcement.as_deref().map_or(0, Announcement::weight),
+                Self::Hearsay(hearsay) => hearsay.announcement.weight(),
                 Self::TablePart(part) => part.data.len(),
                 Self::Report(report) => report.summary.as_ref().map_or(0, Bytes::len),
             }

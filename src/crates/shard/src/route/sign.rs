@@ -1,11 +1,17 @@
 //! The sign of life from level 2 on. It has the sender's announcement until the receiver acknowledges that.
 //!
 //! ```text
-//! sign      from u32 | version | received: version | parts u8 (0 to 2) [ content [ faults ] ]
+//! sign      from u32 | version | received: version | parts
+//! hearsay   from u32 | about u32 | version | parts, 3 of them                           from level 3 on
+//! parts     count u8 (0 to 3) [ content [ faults [ health ] ] ]                          3 from level 3 on
 //! version   incarnation u64 | number u64
 //! content   length u32 | zone | lanes u32 | is_spread u8 | adopted u64 | room_bytes u64
 //!           | count u32 | count × { shard u32 | term u64 | is_handed_over u8 | bytes u64 }
 //! faults    count u32 | count × { unheard u32 } | present u8 (0, 1) [ arrival u64 ]
+//! health    count u32 | count × { cut from u32 } | present u8 (0, 1) [ stalled_at u64 ]
+//!           | copied u64 | is_copying u8 | count u32 | count × { shard u32 | settled u64 }
+//!           | count u32 | count × { group u32 | node u32 | kind u8 | since u64 }
+//! kind      0 no vote, 1 needs a table, 2 stuck, 3 silent
 //! ```
 
 use std::sync::Arc;
@@ -13,8 +19,11 @@ use std::sync::Arc;
 use distribkv_base::codec::Sink as _;
 use distribkv_base::ids::{NodeId, ShardId, Term};
 
-use crate::members::placement::{Announcement, LedShard, Site};
-use crate::route::fields::{DecodeError, Reader};
+use crate::members::placement::{Announcement, Fault, FaultKind, Health, LedShard, Site};
+use crate::route::fields::{DecodeError, Reader, put_nodes, take_nodes};
+
+const FAULT_KINDS: [FaultKind; 4] =
+    [FaultKind::NoVote, FaultKind::NeedsTable, FaultKind::Stuck, FaultKind::Silent];
 
 /// A message to the core of the system group: the node runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +34,15 @@ pub struct Sign {
     /// The version that the sender has of the receiver's announcement.
     pub received: Version,
     pub announcement: Option<Arc<Announcement>>,
+}
+
+/// The announcement of a third node. It holds while the sender hears that node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hearsay {
+    pub from: NodeId,
+    pub about: NodeId,
+    pub version: Version,
+    pub announcement: Arc<Announcement>,
 }
 
 /// Orders the announcements of one data directory. The default stands for none.
@@ -41,13 +59,9 @@ impl Sign {
             out.u64(version.incarnation);
             out.u64(version.number);
         }
-        let Some(announcement) = &self.announcement else { return out.u8(0) };
-        let has_faults = has_faults(announcement);
-        out.u8(1 + u8::from(has_faults));
-        encode_content(out, announcement);
-        if has_faults {
-            out.list(&announcement.unheard, |out, node| out.u32(node.0));
-            out.option(announcement.arrival.as_ref(), |out, arrival| out.u64(*arrival));
+        match &self.announcement {
+            Some(announcement) => encode_announcement(out, announcement),
+            None => out.u8(0),
         }
     }
 
@@ -63,8 +77,54 @@ impl Sign {
     }
 }
 
-fn has_faults(announcement: &Announcement) -> bool {
-    !announcement.unheard.is_empty() || announcement.arrival.is_some()
+impl Hearsay {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.u32(self.from.0);
+        out.u32(self.about.0);
+        out.u64(self.version.incarnation);
+        out.u64(self.version.number);
+        encode_announcement(out, &self.announcement);
+    }
+
+    pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
+        let hearsay = Self {
+            from: NodeId(reader.u32()?),
+            about: NodeId(reader.u32()?),
+            version: Version { incarnation: reader.u64()?, number: reader.u64()? },
+            announcement: decode_announcement(&mut reader)?.ok_or(DecodeError::Short)?.into(),
+        };
+        reader.end()?;
+        Ok(hearsay)
+    }
+}
+
+fn parts_of(announcement: &Announcement) -> u8 {
+    let has_faults = !announcement.unheard.is_empty() || announcement.arrival.is_some();
+    if announcement.health.is_some() { 3 } else { 1 + u8::from(has_faults) }
+}
+
+fn encode_announcement(out: &mut Vec<u8>, announcement: &Announcement) {
+    out.u8(parts_of(announcement));
+    encode_content(out, announcement);
+    if parts_of(announcement) > 1 {
+        put_nodes(&announcement.unheard, out);
+        out.option(announcement.arrival.as_ref(), |out, arrival| out.u64(*arrival));
+    }
+    let Some(health) = &announcement.health else { return };
+    put_nodes(&health.cut_from, out);
+    out.option(health.stalled_at.as_ref(), |out, at| out.u64(*at));
+    out.u64(health.copied);
+    out.flag(health.is_copying);
+    out.list(&health.settled, |out, (shard, revision)| {
+        out.u32(shard.0);
+        out.u64(*revision);
+    });
+    out.list(&health.faults, |out, fault| {
+        out.u32(fault.group.0);
+        out.u32(fault.node.0);
+        out.u8(fault.kind as u8);
+        out.u64(fault.since);
+    });
 }
 
 fn encode_content(out: &mut Vec<u8>, Announcement { site, adopted, room_bytes, leads, .. }: &Announcement) {
@@ -92,14 +152,32 @@ fn decode_announcement(reader: &mut Reader) -> Result<Option<Announcement>, Deco
         return Err(DecodeError::Unknown { field: "zone or lanes", value: site.lanes.into() });
     }
     let mut announcement = Announcement::new(site, reader.u64()?, reader.u64()?, reader.list(decode_led)?);
-    if parts == 2 {
-        announcement.unheard = reader.list(|reader| reader.u32().map(NodeId))?;
+    if parts > 1 {
+        announcement.unheard = take_nodes(reader)?;
         announcement.arrival = reader.option(Reader::u64)?;
     }
-    if parts != 1 + u8::from(has_faults(&announcement)) {
+    announcement.health = (parts == 3).then(|| decode_health(reader)).transpose()?;
+    if parts != parts_of(&announcement) {
         return Err(DecodeError::Unknown { field: "parts of a sign", value: parts.into() });
     }
     Ok(Some(announcement))
+}
+
+fn decode_health(reader: &mut Reader) -> Result<Health, DecodeError> {
+    Ok(Health {
+        cut_from: take_nodes(reader)?,
+        stalled_at: reader.option(Reader::u64)?,
+        copied: reader.u64()?,
+        is_copying: reader.flag()?,
+        settled: reader.list(|reader| Ok((ShardId(reader.u32()?), reader.u64()?)))?,
+        faults: reader.list(decode_fault)?,
+    })
+}
+
+fn decode_fault(reader: &mut Reader) -> Result<Fault, DecodeError> {
+    let (group, node, kind) = (ShardId(reader.u32()?), NodeId(reader.u32()?), reader.u8()?);
+    let unknown = DecodeError::Unknown { field: "kind of a fault", value: kind.into() };
+    Ok(Fault { group, node, kind: *FAULT_KINDS.get(usize::from(kind)).ok_or(unknown)?, since: reader.u64()? })
 }
 
 fn decode_led(reader: &mut Reader) -> Result<LedShard, DecodeError> {

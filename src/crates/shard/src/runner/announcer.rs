@@ -3,6 +3,9 @@
 //! Each sign of life acknowledges the receiver's announcement, which is repeated only until then. So the
 //! signs of an idle cluster are short, whatever its number of shards.
 //!
+//! From [`Level::VERDICTS`] on, a node passes on the announcements that a peer lacks. So both ends of a cut
+//! link know that the other one runs, and all nodes have the same view.
+//!
 //! Invariants:
 //! - While a peer is present, no older announcement replaces its latest one. After that any does, because a
 //!   new data directory counts its incarnations again.
@@ -11,19 +14,25 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_base::level::Level;
 use distribkv_base::planted::PlantedBug;
 use distribkv_env::Instant;
 
 use crate::admission::board::{Board, CorePart};
-use crate::members::placement::{Announcement, Site};
-use crate::route::sign::{Sign, Version};
+use crate::members::placement::{Announcement, Health, Links, STANDSTILL_TIMEOUTS, Site};
+use crate::route::sign::{Hearsay, Sign, Version};
 use crate::runner_config::Config;
 
 /// The election timeouts for which an announcement outlasts the last sign of life. A node that is merely
 /// busy loses its leaderships before that.
 const VALID_TIMEOUTS: u32 = 2;
+/// The least time for which a copy counts as advancing. Cores post their progress once a second.
+const COPYING_MIN: Duration = Duration::from_secs(3);
+/// The time after which a catalog is sent again. A peer with a full or stalled disk cannot adopt it.
+const OFFER_INTERVAL: Duration = Duration::from_secs(5);
 /// The leading bits that announced sizes keep, so that they rarely change.
 const SIZE_BITS: u32 = 5;
 
@@ -33,8 +42,18 @@ struct Peer {
     version: Version,
     /// The version that it has of the own announcement.
     received: Version,
-    /// `None`: it is absent.
+    /// `None`: this node does not hear it.
     expires_at: Option<Instant>,
+    /// Meanwhile: the node that has last passed on its announcement, and since when any has.
+    hearsay: Option<(NodeId, Instant)>,
+    /// The revision of the last catalog that it was sent, and when.
+    offered: Option<(u64, Instant)>,
+}
+
+impl Peer {
+    fn heard(&self) -> Option<&Arc<Announcement>> {
+        self.expires_at.and(self.announcement.as_ref())
+    }
 }
 
 pub(super) struct Announcer {
@@ -42,13 +61,17 @@ pub(super) struct Announcer {
     pub(super) board: Board,
     pub(super) zone: String,
     pub(super) room_bytes: u64,
-    /// The progress of this core's last fetch.
+    /// The advance of this core's fetches.
     pub(super) fetched_bytes: u64,
     own: Option<Arc<Announcement>>,
     version: Version,
     peers: BTreeMap<NodeId, Peer>,
     /// Whether a peer has come or gone, or leads other shards.
     has_news: bool,
+    /// The advance of the node's fetches, and the time until which it counts as recent.
+    copied: (u64, Instant),
+    /// The cut links that the cores know.
+    links: Links,
 }
 
 /// Rounds a size down.
@@ -68,6 +91,8 @@ impl Announcer {
             version: Version { incarnation: config.incarnation, number: 0 },
             peers: BTreeMap::new(),
             has_news: false,
+            copied: (0, Instant(0)),
+            links: Links::default(),
             config,
         }
     }
@@ -75,13 +100,36 @@ impl Announcer {
     /// On any core: sets its part of the own announcement. Returns whether that has changed.
     pub(super) fn post(&self, part: CorePart) -> bool {
         let parts = &mut self.board.lock().parts;
-        let has_changed = parts.get(&self.config.core()) != Some(&part);
+        // The writes count only during a stall, and then the next regular sign is early enough.
+        let old = parts.remove(&self.config.core()).map(|old| CorePart { written: part.written, ..old });
+        let has_changed = old.as_ref() != Some(&part);
         parts.insert(self.config.core(), part);
         has_changed
     }
 
+    fn health(&mut self, now: Instant) -> Health {
+        let (posted, election) = (self.board.lock(), self.config.times.election());
+        let parts = || posted.parts.values();
+        let sum = |value: fn(&CorePart) -> u64| parts().map(value).fold(0, u64::wrapping_add);
+        let copied = sum(|part| part.copied);
+        if copied != self.copied.0 {
+            self.copied = (copied, now + (election * STANDSTILL_TIMEOUTS).max(COPYING_MIN));
+        }
+        // The links of a node that starts come up one after the other.
+        let is_cut = |peer: &Peer| peer.hearsay.is_some_and(|(_, since)| now.since(since) >= election);
+        Health {
+            cut_from: self.peers.iter().filter(|(_, peer)| is_cut(peer)).map(|(node, _)| *node).collect(),
+            stalled_at: parts().any(|part| part.is_disk_stalled).then(|| sum(|part| part.written)),
+            copied,
+            is_copying: now < self.copied.1,
+            faults: parts().flat_map(|part| &part.faults).copied().collect(),
+            settled: parts().flat_map(|part| &part.settled).copied().collect(),
+        }
+    }
+
     /// Updates the own announcement from the parts of all cores. Returns whether it has changed.
-    pub(super) fn compose(&mut self) -> bool {
+    pub(super) fn compose(&mut self, level: Level, now: Instant) -> bool {
+        let health = (level >= Level::VERDICTS).then(|| self.health(now));
         let (mut posted, layout) = (self.board.lock(), self.config.layout);
         let is_complete = posted.parts.len() == layout.cores as usize;
         let oldest = posted.parts.values().map(|part| part.adopted).min().unwrap_or(0);
@@ -89,7 +137,8 @@ impl Announcer {
         let is_unheard = |node: &NodeId| {
             *node != self.config.node() && self.peers.get(node).is_none_or(|peer| peer.expires_at.is_none())
         };
-        let members = catalog.placement().into_iter().flat_map(|_| catalog.listed()).map(|member| member.id);
+        let names_unheard = catalog.placement().is_some() || health.is_some();
+        let members = catalog.listed().filter(|_| names_unheard).map(|member| member.id);
         let own = Announcement {
             site: Site { zone: self.zone.clone(), lanes: layout.lanes, is_spread: layout.is_spread },
             adopted: if is_complete { oldest } else { 0 },
@@ -97,6 +146,7 @@ impl Announcer {
             leads: posted.parts.values().flat_map(|part| &part.leads).copied().collect(),
             unheard: members.filter(is_unheard).collect(),
             arrival: posted.parts.values().filter_map(|part| part.arrival).reduce(u64::wrapping_add),
+            health,
         };
         let has_changed = self.own.as_deref() != Some(&own);
         if has_changed {
@@ -118,6 +168,55 @@ impl Announcer {
         })
     }
 
+    /// The announcements that a peer lacks, and that this node has heard itself.
+    pub(super) fn hearsay(&self, to: NodeId) -> Vec<Hearsay> {
+        let lacking = self.peers.get(&to).and_then(Peer::heard).filter(|it| it.health.is_some());
+        let tell = |about: &NodeId| {
+            let peer = self.peers.get(about)?;
+            let announcement = Arc::clone(peer.heard()?);
+            Some(Hearsay { from: self.config.node(), about: *about, version: peer.version, announcement })
+        };
+        lacking.into_iter().flat_map(|it| &it.unheard).filter_map(tell).collect()
+    }
+
+    /// Whether to send a peer this revision of the catalog now, because it may lack the link for it.
+    pub(super) fn offers_catalog(&mut self, node: NodeId, revision: u64, now: Instant) -> bool {
+        let is_cut = self.links.cut().any(|(one, other)| one == node || other == node);
+        let Some(peer) = self.peers.get_mut(&node).filter(|_| is_cut) else { return false };
+        let is_due = peer.heard().is_some_and(|it| it.adopted < revision && it.health.is_some())
+            && peer.offered.is_none_or(|(sent, at)| sent < revision || now.since(at) >= OFFER_INTERVAL);
+        if is_due {
+            peer.offered = Some((revision, now));
+        }
+        is_due
+    }
+
+    pub(super) fn receive_hearsay(&mut self, hearsay: Hearsay, now: Instant) {
+        let Hearsay { from, about, version, announcement } = hearsay;
+        let is_member = about != self.config.node() && self.config.members.get().member(about).is_some();
+        if !is_member || !self.hears(from, about) {
+            return;
+        }
+        let peer = self.peers.entry(about).or_default();
+        // A new data directory counts its incarnations again.
+        let is_outdated = |(by, _)| {
+            version < peer.version && (by != from || version.incarnation == peer.version.incarnation)
+        };
+        if peer.expires_at.is_some() || peer.hearsay.is_some_and(is_outdated) {
+            return;
+        }
+        peer.hearsay = Some((from, peer.hearsay.map_or(now, |(_, since)| since)));
+        (peer.version, peer.announcement) = (version, Some(Arc::clone(&announcement)));
+        let mut posted = self.board.lock();
+        posted.announced.insert(about, announcement);
+        posted.unheard.insert(about);
+    }
+
+    /// Whether this node hears a peer, and that peer hears another one.
+    fn hears(&self, peer: NodeId, other: NodeId) -> bool {
+        self.peers.get(&peer).and_then(Peer::heard).is_some_and(|it| !it.unheard.contains(&other))
+    }
+
     /// Returns whether it is the first announcement of the sender's process.
     pub(super) fn receive(&mut self, sign: Sign, now: Instant) -> bool {
         let peer = self.peers.entry(sign.from).or_default();
@@ -137,8 +236,10 @@ impl Announcer {
         if was_absent || before != sign.version {
             self.has_news |=
                 was_absent || peer.announcement.as_ref().is_none_or(|it| it.leads != announcement.leads);
-            self.board.lock().announced.insert(sign.from, Arc::clone(&announcement));
-            peer.announcement = Some(announcement);
+            let mut posted = self.board.lock();
+            posted.announced.insert(sign.from, Arc::clone(&announcement));
+            posted.unheard.remove(&sign.from);
+            (peer.announcement, peer.hearsay) = (Some(announcement), None);
         }
         before.incarnation != sign.version.incarnation
     }
@@ -152,7 +253,36 @@ impl Announcer {
             }
         }
         let catalog = self.config.members.get();
+        let told = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.hearsay?.0)));
+        for (node, by) in told.collect::<Vec<_>>() {
+            if self.hears(by, node) && catalog.member(node).is_some() {
+                continue;
+            }
+            // A cut link stays cut if only this witness is lost.
+            let other = self.peers.keys().copied().find(|it| self.hears(*it, node) && *it != node);
+            let other =
+                other.filter(|it| catalog.member(node).is_some() && self.knows(*it, catalog.revision));
+            let Some(peer) = self.peers.get_mut(&node) else { continue };
+            peer.hearsay = other.zip(peer.hearsay.map(|(_, since)| since));
+            if peer.hearsay.is_none() {
+                let mut posted = self.board.lock();
+                posted.announced.remove(&node);
+                posted.unheard.remove(&node);
+            }
+        }
         self.peers.retain(|node, peer| peer.expires_at.is_some() || catalog.node(*node).is_some());
+    }
+
+    /// Whether a peer would name every member that it does not hear.
+    fn knows(&self, peer: NodeId, revision: u64) -> bool {
+        let heard = self.peers.get(&peer).and_then(Peer::heard);
+        heard.is_some_and(|it| it.health.is_some() && it.adopted >= revision)
+    }
+
+    /// Whether other links are cut than at the last call.
+    pub(super) fn take_link_news(&mut self) -> bool {
+        let links = Links::of(&self.board.lock().announced);
+        std::mem::replace(&mut self.links, links) != self.links
     }
 
     /// Whether the directories of the cores have become outdated since the last call.
@@ -180,7 +310,8 @@ mod tests {
 
     fn adopt(announcer: &mut Announcer, adopted: u64) {
         assert!(
-            announcer.post(CorePart { adopted, leads: Vec::new(), arrival: None }) && announcer.compose()
+            announcer.post(CorePart { adopted, ..CorePart::default() })
+                && announcer.compose(Level::LATEST, NOW)
         );
     }
 
@@ -224,14 +355,34 @@ mod tests {
     }
 
     #[test]
+    fn a_link_is_cut_while_a_third_node_hears_its_other_end() {
+        let [one, mut two, mut three] = [1, 2, 3].map(|node| started(node, 1, 5));
+        send(&one, &mut three);
+        send(&two, &mut three);
+        three.compose(Level::LATEST, NOW);
+        send(&three, &mut two);
+        for hearsay in three.hearsay(NodeId(2)) {
+            two.receive_hearsay(hearsay, NOW);
+        }
+        assert_eq!(adopted_by_first(&two), Some(5));
+        assert!(!two.board.lock().heard().contains_key(&NodeId(1)));
+        assert_eq!((two.health(NOW).cut_from, two.health(LATER).cut_from), (vec![], vec![NodeId(1)]));
+        three.expire(LATER);
+        three.compose(Level::LATEST, LATER);
+        send(&three, &mut two);
+        two.expire(NOW);
+        assert_eq!((adopted_by_first(&two), two.health(LATER).cut_from), (None, vec![]));
+    }
+
+    #[test]
     fn a_catalog_is_announced_when_all_cores_have_it() {
         let mut one =
             Announcer::new(Rc::new(Config { layout: Layout::new(3, 1, 1, 2), ..Config::for_tests(3) }));
         adopt(&mut one, 6);
         assert_eq!(adopted_by_first(&one), Some(0));
         for (adopted, announced) in [(5, 5), (7, 6)] {
-            one.board.lock().parts.insert(CoreId(1), CorePart { adopted, leads: Vec::new(), arrival: None });
-            one.compose();
+            one.board.lock().parts.insert(CoreId(1), CorePart { adopted, ..CorePart::default() });
+            one.compose(Level::LATEST, NOW);
             assert_eq!(adopted_by_first(&one), Some(announced));
         }
     }

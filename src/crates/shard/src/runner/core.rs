@@ -13,21 +13,19 @@ use distribkv_raft::{ReadMode, SnapshotOffer};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
 
-use super::announcer::{Announcer, coarse};
+use super::announcer::Announcer;
 use super::backup::exporter::Exporters;
 use super::backup::remote::RemoteParts;
-use super::presence::{Presence, silence_at_absence};
+use super::presence::Presence;
 use super::routes::Routes;
 use super::stalls::{NextTurns, StallWatch};
-use crate::admission::board::CorePart;
 use crate::calls::Calls;
-use crate::members::placement::LedShard;
+use crate::members::placement::Links;
 use crate::replica::Replica;
 use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::route::place::system_group;
-use crate::route::sign::Sign;
 use crate::route::window::Windows;
 use crate::runner::clock::Clock;
 use crate::runner::event::{Event, MeshItem};
@@ -62,12 +60,14 @@ pub(super) struct Core<E: Env> {
     pub(super) identity: Option<Identity>,
     pub(super) clock: Clock,
     /// Only on the core of the system group.
-    presence: Option<Presence>,
+    pub(super) presence: Option<Presence>,
     pub(super) announcer: Announcer,
     /// Whether the next turn has to post this core's part of the announcement.
     pub(super) is_part_outdated: bool,
     /// The revision of the catalog in that part.
-    adopted: u64,
+    pub(super) adopted: u64,
+    /// The lanes whose disk was stalled at the last tick.
+    pub(super) stalled_lanes: usize,
     /// The unlisted shards whose replicas still owe answers.
     pub(super) lingering: Vec<ShardId>,
     pub(super) stalls: StallWatch,
@@ -114,6 +114,7 @@ impl<E: Env> Core<E> {
             announcer: Announcer::new(Rc::clone(&config)),
             is_part_outdated: true,
             adopted: 0,
+            stalled_lanes: 0,
             lingering: Vec::new(),
             stalls: StallWatch::new(config.core(), NextTurns::default()),
             has_reported_stall: false,
@@ -141,7 +142,9 @@ impl<E: Env> Core<E> {
     pub(super) fn turn(&mut self, now: Instant, random: u64, watch: Watch<'_>) -> Output {
         let mut out = Output { parcels: self.routes.take_parcels(), ..Output::default() };
         let config = Rc::clone(&self.config);
-        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: Some(watch) };
+        let gives_verdicts = self.level() >= level::Level::VERDICTS;
+        let mut turn =
+            Turn { config: &config, now, random, gives_verdicts, out: &mut out, watch: Some(watch) };
         self.shards.take_completions(&mut turn);
         let idle_ticks = self.count_idle_ticks(&mut turn);
         self.take_inbox(&mut turn);
@@ -149,6 +152,7 @@ impl<E: Env> Core<E> {
             self.routes.with_calls(now, Calls::tick);
             self.sweep(now);
             self.check_other_cores(now);
+            self.check_disk(now);
             self.tick_presence(&mut turn);
             self.suspect_leaders(now);
             if self.is_short_of_space {
@@ -156,8 +160,8 @@ impl<E: Env> Core<E> {
             }
         }
         self.shards.drive(&mut turn);
-        if std::mem::take(&mut self.is_part_outdated) || !out.news.is_empty() {
-            self.post_part();
+        if std::mem::take(&mut self.is_part_outdated) || !out.news.is_empty() || out.has_verdicts {
+            self.post_part(now);
         }
         // News is kept without placement, because another core may adopt the first placement earlier.
         if self.routes.directory().has_placement() && self.announcer.take_news() {
@@ -179,10 +183,14 @@ impl<E: Env> Core<E> {
                 }
                 Event::Presence { node, is_present } => self.note_presence(node, is_present),
                 Event::Announced => {
-                    let announced = self.announcer.board.lock().announced.clone();
+                    let announced = self.announcer.board.lock().heard();
                     self.routes.follow_announcements(announced, turn.now);
                 }
-                Event::Posted => self.announce_change(),
+                Event::Links => {
+                    let links = Links::of(&self.announcer.board.lock().announced);
+                    self.shards.set_links(links);
+                }
+                Event::Posted => self.announce_change(turn.now),
                 Event::MemoryShort => turn.out.storage.is_memory_short = true,
                 Event::BlocksRead { shard, waiter, result } => {
                     if let Some(replica) = self.shards.change(shard) {
@@ -236,6 +244,7 @@ impl<E: Env> Core<E> {
                 }
             }
             Parcel::Sign(sign) => self.take_sign(sign, turn),
+            Parcel::Hearsay(hearsay) => self.announcer.receive_hearsay(hearsay, turn.now),
             Parcel::Hint(hint) => {
                 if let Some(replica) = self.shards.change(hint.shard) {
                     replica.receive_hint(hint);
@@ -283,88 +292,6 @@ impl<E: Env> Core<E> {
             self.has_reported_stall = true;
         } else if std::mem::take(&mut self.has_reported_stall) {
             tracing::info!(target: LOG_TARGET, "the stalled executor continues; this node may lead again");
-        }
-    }
-
-    fn tick_presence(&mut self, turn: &mut Turn<'_>) {
-        if self.presence.as_mut().is_some_and(|presence| presence.tick(turn.now, &mut turn.out.notices)) {
-            self.announcer.expire(turn.now);
-            if self.may_announce() {
-                self.announcer.compose();
-            }
-            self.send_signs();
-        }
-    }
-
-    pub(super) fn are_signs_due(&self, now: Instant) -> bool {
-        self.presence.as_ref().is_some_and(|presence| presence.are_signs_due(now))
-    }
-
-    fn may_announce(&self) -> bool {
-        self.offers.recorded.finalization().level() >= level::Level::PLACEMENT
-    }
-
-    fn take_sign(&mut self, sign: Sign, turn: &mut Turn<'_>) {
-        let (Some(presence), from) = (&mut self.presence, sign.from) else { return };
-        presence.receive(from, sign.version.incarnation, turn.now, &mut turn.out.notices);
-        // A node that has just started needs the leaders.
-        if self.announcer.receive(sign, turn.now) && self.routes.directory().has_placement() {
-            self.send_alive(from);
-        }
-    }
-
-    /// Updates this core's part of the announcement. With placement, calls and moves wait for a change, so
-    /// it is announced at once.
-    fn post_part(&mut self) {
-        let leads = self.shards.iter().filter_map(Replica::led_shard);
-        let leads = leads.map(|led| LedShard { bytes: coarse(led.bytes), ..led }).collect();
-        if self.lingering.is_empty() {
-            self.adopted = self.config.members.get().revision;
-        }
-        let applied =
-            self.shards.iter().filter_map(|it| it.lagging_arrival(&self.config)).reduce(u64::wrapping_add);
-        let arrival = applied.map(|applied| applied.wrapping_add(self.announcer.fetched_bytes));
-        let part = CorePart { adopted: self.adopted, leads, arrival };
-        if !self.announcer.post(part) || !self.routes.directory().has_placement() {
-            return;
-        }
-        match self.routes.core_of(system_group(self.config.layout.shards)) {
-            core if core == self.config.core() => self.announce_change(),
-            core => self.routes.push_mesh(core, MeshItem::Notice(Notice::Posted)),
-        }
-    }
-
-    fn announce_change(&mut self) {
-        if self.may_announce() && self.announcer.compose() {
-            self.send_signs();
-        }
-    }
-
-    fn send_signs(&mut self) {
-        for member in &self.config.members.get().members {
-            self.send_alive(member.id);
-        }
-    }
-
-    fn send_alive(&mut self, to: NodeId) {
-        let Config { incarnation, layout, .. } = *self.config;
-        let (shard, from) = (system_group(layout.shards), self.config.node());
-        let is_alive = self.is_entitled && !self.stalls.suspects();
-        if to != from && is_alive {
-            let hint = Parcel::Hint(Hint { shard, from, kind: HintKind::Alive { incarnation } });
-            self.routes.try_link(to, self.announcer.sign(to).map_or(hint, Parcel::Sign));
-        }
-    }
-
-    fn note_presence(&mut self, node: NodeId, is_present: bool) {
-        if self.config.planted.is(PlantedBug::WakeUpMissed) && !is_present {
-            return;
-        }
-        self.shards.set_present(node, is_present);
-        if !is_present {
-            self.shards.suspect(node, silence_at_absence(&self.config.times));
-            // An idle link notices a lost peer only when it sends.
-            self.send_alive(node);
         }
     }
 
@@ -487,8 +414,10 @@ impl<E: Env> Core<E> {
 
         let config = Rc::clone(&self.config);
         let mut out = Output::default();
-        let mut turn = Turn { config: &config, now, random, out: &mut out, watch: None };
+        let gives_verdicts = self.level() >= level::Level::VERDICTS;
+        let mut turn = Turn { config: &config, now, random, gives_verdicts, out: &mut out, watch: None };
         let result = self.shards.change(shard).map(|replica| act(replica, &mut turn));
+        self.is_part_outdated |= out.has_verdicts;
         self.routes.route(&mut out, now);
         if let Some(end) = out.end {
             self.end.get_or_insert(end);

@@ -26,6 +26,8 @@ pub(crate) enum Event {
     MemoryShort,
     /// See [`Notice::Announced`].
     Announced,
+    /// See [`Notice::Links`].
+    Links,
     /// See [`Notice::Posted`].
     Posted,
     /// The result of reading blocks of a shard's table.

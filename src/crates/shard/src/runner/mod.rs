@@ -18,6 +18,7 @@ mod presence;
 pub(crate) mod questions;
 mod routes;
 mod shards;
+mod signs;
 mod sleepers;
 pub(crate) mod stalls;
 

@@ -55,6 +55,7 @@ pub(super) fn measure<E: Env>(
     measure_lanes(status, readings);
     measure_stages(status, readings);
     measure_problems(core, status, readings);
+    readings.add_problem(Problem::DiskStalled, "lanes", core.stalled_lanes as u64);
     measure_keyspaces(core, readings);
     measure_remote_shards(core, readings);
     measure_replicas(core, status, readings)
@@ -130,9 +131,6 @@ fn measure_problems<E: Env>(core: &Core<E>, report: &CoreStatus, readings: &mut 
         {
             readings.add_problem(Problem::Alarm, kind.name(), has_alarm.into());
         }
-    }
-    for lane in &report.lanes {
-        readings.add_problem(Problem::DiskFull, "lanes", lane.is_disk_full.into());
     }
 }
 
@@ -222,6 +220,13 @@ fn measure_remote_shards<E: Env>(core: &Core<E>, readings: &mut Readings) {
         }
     }
     readings.add_totals(GroupKind::Hashed.name(), &totals);
+    // Other nodes serve the shards whose leaders this one cannot reach.
+    let (posted, own) = (core.announcer.board.lock(), core.config.node());
+    let cut = posted.announced.iter().filter(|(node, _)| core.shards.links.is_cut(own, **node));
+    let unreached = cut.flat_map(|(_, it)| &it.leads).filter(|led| {
+        core.routes.core_of(led.shard) == core.config.core() && core.shards.get(led.shard).is_none()
+    });
+    readings.add_problem(Problem::NoLeader, GroupKind::Hashed.name(), unreached.count() as u64);
 }
 
 fn summary_of(status: &ReplicaStatus, is_serving: bool) -> ReplicaSummary {
@@ -252,6 +257,7 @@ fn measure_lanes(report: &CoreStatus, readings: &mut Readings) {
         readings.add(Metric::LogSegments, &[], lane.segments);
         readings.add_time(Metric::LogPendingSeconds, &[], lane.oldest_pending);
         readings.add(Metric::DiskFull, &[], lane.is_disk_full.into());
+        readings.add_problem(Problem::DiskFull, "lanes", lane.is_disk_full.into());
         readings.add(Metric::DamagesFound, &[], lane.damages.found);
         readings.add(Metric::DamagesRepaired, &[], lane.damages.ended);
     }

@@ -216,6 +216,7 @@ impl Routes {
             &Notice::Presence { node, is_present } => self.enter(Event::Presence { node, is_present }),
             Notice::MemoryShort => self.enter(Event::MemoryShort),
             Notice::Announced => self.enter(Event::Announced),
+            Notice::Links => self.enter(Event::Links),
             Notice::Posted => self.enter(Event::Posted),
         }
     }
@@ -354,7 +355,7 @@ impl Routes {
             Parcel::TablePart(part) => part.core,
             Parcel::Export(Export { id, kind: ExportKind::Answer(_), .. }) => id.core,
             Parcel::Members(_) => CoreId(0),
-            Parcel::Sign(_) => self.core_of(system_group(self.config.layout.shards)),
+            Parcel::Sign(_) | Parcel::Hearsay(_) => self.core_of(system_group(self.config.layout.shards)),
             other => other.group().map_or(own, |group| self.core_of(group)),
         };
         if core.0 < self.config.layout.cores { core } else { own }

@@ -19,6 +19,7 @@ use super::moves::Slots;
 use super::sleepers::Sleepers;
 use crate::fair_queue::{Account, Cost, FairQueue};
 use crate::members::Catalog;
+use crate::members::placement::{Links, STANDSTILL_TIMEOUTS};
 use crate::replica::Replica;
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
@@ -49,6 +50,7 @@ pub(super) struct Shards<E: Env> {
     present: BTreeSet<NodeId>,
     /// Whether another core of this node is stalled.
     is_node_stalled: bool,
+    pub(super) links: Rc<Links>,
     /// The least that any replica has reported since the last tick.
     ticks_until_due: u32,
     /// Raised when a replica has the record of a mirror.
@@ -75,6 +77,7 @@ impl<E: Env> Shards<E> {
             sleepers: Sleepers::default(),
             present: BTreeSet::new(),
             is_node_stalled: false,
+            links: Rc::default(),
             ticks_until_due: 1,
             mirror_found: Signal::default(),
         };
@@ -112,7 +115,7 @@ impl<E: Env> Shards<E> {
             GroupKind::Etcd => Some(self.fair_queue.account(shard)),
             GroupKind::System => None,
         };
-        replica.set_node_stalled(self.is_node_stalled);
+        replica.set_surroundings(self.is_node_stalled, &self.links);
         assert!(self.replicas.insert(shard, replica).is_none(), "shard {shard} is started twice");
         self.sleepers.set_asleep(shard, Instant::MAX);
         self.changed.push(shard);
@@ -234,12 +237,29 @@ impl<E: Env> Shards<E> {
     pub(super) fn set_node_stalled(&mut self, is_stalled: bool) -> bool {
         let has_changed = std::mem::replace(&mut self.is_node_stalled, is_stalled) != is_stalled;
         if has_changed {
-            for replica in self.replicas.values_mut() {
-                replica.set_node_stalled(is_stalled);
-            }
-            self.change_all();
+            self.share_surroundings();
         }
         has_changed
+    }
+
+    pub(super) fn set_links(&mut self, links: Links) {
+        self.links = Rc::new(links);
+        self.share_surroundings();
+    }
+
+    fn share_surroundings(&mut self) {
+        for replica in self.replicas.values_mut() {
+            replica.set_surroundings(self.is_node_stalled, &self.links);
+        }
+        self.change_all();
+    }
+
+    /// The lanes that have waited for a write for so long that their disk counts as stalled. A full disk does
+    /// not.
+    pub(super) fn stalled_lanes(&self, now: Instant) -> usize {
+        let limit = self.config.times.election() * STANDSTILL_TIMEOUTS;
+        let is_overdue = |lane: &Lane<E>| lane.oldest_pending().is_some_and(|at| now.since(at) >= limit);
+        self.lanes().filter(|lane| is_overdue(lane) && !lane.waits_for_room()).count()
     }
 
     /// Wakes the replicas that depend on a node, which has been silent for this time.

@@ -29,6 +29,7 @@ use crate::storage::files::group_files::GroupFiles;
 use crate::storage::group_work::Reservation;
 use crate::storage::shared::{DeadValues, LOG_TARGET, Shared};
 use crate::storage::space::resume_bytes;
+use crate::storage::transfer::advance::{Advance, Attempt};
 use crate::storage::transfer::join_pace::JoinPace;
 use crate::storage::transfer::listing;
 use crate::storage::transfer::progress::{FetchProgress, SharedProgress};
@@ -65,9 +66,7 @@ pub(super) struct Fetcher<E: Env> {
     last_number: Cell<u64>,
     /// The node's disk reserve at the last check.
     watermark: Cell<u64>,
-    /// The shard of the last fetch, the `since` of its replica, and the source, unless it has succeeded.
-    attempted: Cell<Option<(ShardId, Option<u64>, NodeId)>>,
-    failed_at_bytes: Cell<u64>,
+    advance: RefCell<Advance>,
 }
 
 /// The requested part of a table.
@@ -90,8 +89,7 @@ impl<E: Env> Fetcher<E> {
             parts,
             last_number,
             watermark: Cell::new(0),
-            attempted: Cell::new(None),
-            failed_at_bytes: Cell::new(0),
+            advance: RefCell::default(),
         })
     }
 
@@ -99,9 +97,9 @@ impl<E: Env> Fetcher<E> {
         if self.shared.fetching.get() == Some(shard) { self.progress.get() } else { None }
     }
 
-    /// The progress of the last fetch. An attempt that repeats a failed one makes none until it gets further.
-    pub(super) fn bytes_done(&self) -> u64 {
-        self.progress.get().map_or(0, |progress| progress.bytes_done).max(self.failed_at_bytes.get())
+    /// See [`Advance::bytes`].
+    pub(super) fn advanced_bytes(&self) -> u64 {
+        self.advance.borrow().bytes(self.progress.get())
     }
 
     pub(super) fn set_watermark(&self, bytes: u64) {
@@ -174,9 +172,12 @@ impl<E: Env> Fetcher<E> {
         let part_time = rate.map(|rate| Duration::from_nanos(PART_BYTES_MAX as u64 * 1_000_000_000 / rate));
         self.shared.fetching.set(Some(shard));
         self.is_awaited.set(false);
-        let attempt = Some((shard, config.members.get().held_since(shard, config.node()), offer.from));
-        let is_repeated = self.attempted.replace(attempt) == attempt;
-        self.failed_at_bytes.set(if is_repeated { self.bytes_done() } else { 0 });
+        let catalog = config.members.get();
+        let free_bytes = self.shared.with(shard, |group| group.storage.disk.free_bytes());
+        let attempt =
+            Attempt { shard, since: catalog.held_since(shard, config.node()), from: offer.from, free_bytes };
+        let is_deleted = catalog.deleted_groups();
+        self.advance.borrow_mut().begin(attempt, |group| !is_deleted(group));
         self.progress.set(None);
         self.shared.with(shard, |group| group.storage.may_have_parts = true);
         let fetch = self.shared.with(shard, |group| Fetch {
@@ -218,10 +219,10 @@ impl<E: Env> Fetcher<E> {
             Err(failure) => Err(failure),
         };
         self.shared.counters.borrow_mut().fetch_ended(outcome.is_ok());
+        self.advance.borrow_mut().end(self.progress.get(), outcome.is_ok());
         match outcome {
             Ok((files, retired, replaced)) => {
                 drop(permit);
-                self.attempted.set(None);
                 let index = files.runs[0].index;
                 let bytes = files.bytes();
                 let ms = self.env.now().since(began).as_millis();

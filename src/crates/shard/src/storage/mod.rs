@@ -291,7 +291,7 @@ impl<E: Env> Storage<E> {
     }
 
     pub(crate) fn fetched_bytes(&self) -> u64 {
-        self.fetcher.bytes_done()
+        self.fetcher.advanced_bytes()
     }
 
     pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {

@@ -31,6 +31,8 @@ pub(crate) struct Output {
     pub(crate) news: Vec<LeaderUpdate>,
     /// Other reports to all cores. They are delivered after the changes of leadership.
     pub(crate) notices: Vec<Notice>,
+    /// Whether a leader has changed its verdicts.
+    pub(crate) has_verdicts: bool,
 
     /// The reason to end the process.
     pub(crate) end: Option<RunEnd>,
@@ -50,6 +52,8 @@ pub(crate) struct Turn<'a> {
     pub(crate) config: &'a Config,
     pub(crate) now: Instant,
     pub(crate) random: u64,
+    /// Whether the node has [`Level::VERDICTS`](distribkv_base::level::Level::VERDICTS).
+    pub(crate) gives_verdicts: bool,
     pub(crate) out: &'a mut Output,
     /// Measures stages; `None`: nothing is measured.
     pub(crate) watch: Option<Watch<'a>>,
@@ -90,6 +94,8 @@ pub enum Notice {
     MemoryShort,
     /// With placement: the announcements of the peers have changed.
     Announced,
+    /// Other links between the members are cut.
+    Links,
     /// With placement, only to the core of the system group: a part of the own announcement has changed.
     Posted,
 }

@@ -12,9 +12,9 @@ use distribkv_state::kv::{Command, Previous, Write};
 use sim::disk::{Crash, Stall};
 use sim::scenario::{LONG, SHARD, Scenario};
 
-const DEAD_AFTER: Duration = Duration::from_secs(2);
+pub(super) const DEAD_AFTER: Duration = Duration::from_secs(2);
 
-fn begin(zones: &[&str], shards: u32, planted: Option<&str>) -> Scenario {
+pub(super) fn begin(zones: &[&str], shards: u32, planted: Option<&str>) -> Scenario {
     let story = Scenario::placed(zones, planted, |it| (it.shards, it.snapshot_keep_entries) = (shards, 0));
     story.place(PlacementChange::Set { replicas: None, dead_after_ms: Some(DEAD_AFTER.as_millis() as u64) });
     assert!(matches!(story.append(NodeId(1), "a"), Some(Ok(_))));
@@ -22,7 +22,7 @@ fn begin(zones: &[&str], shards: u32, planted: Option<&str>) -> Scenario {
     story
 }
 
-fn is_listed(story: &Scenario, node: NodeId) -> bool {
+pub(super) fn is_listed(story: &Scenario, node: NodeId) -> bool {
     story.catalog().placement().is_some_and(|placement| placement.lists(node))
 }
 
@@ -42,6 +42,8 @@ fn a_dead_controller_is_replaced_and_gets_its_share_when_it_returns() {
     assert_eq!(story.value(controller(&story)), Some("a".into()));
     story.cluster.boot(other);
     story.cluster.boot(dead);
+    // A new controller starts its trial again.
+    story.pass(Duration::from_secs(60));
     story.wait(|it| is_listed(it, dead));
     story.settle();
     assert_eq!(story.cluster.replicas(dead).len(), 3, "one shard, and the shared groups");

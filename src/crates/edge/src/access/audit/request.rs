@@ -40,6 +40,9 @@ impl Request {
                 let change = decode::<v1::PreviewMembersRequest>(message)?.change?;
                 Some(Self { is_routine: true, ..of_native_member(change)? })
             }
+            Method::Unary(Unary::CancelRemoval) => {
+                Some(member(decode::<v1::CancelRemovalRequest>(message)?.node_id))
+            }
             Method::Unary(Unary::ChangePlacement) => of_placement(decode(message)?),
             Method::Unary(Unary::ChangeKeyspace) => of_keyspace(decode(message)?),
             Method::Unary(Unary::SetRateLimits) => decode(message).map(of_rate_limits),
@@ -52,9 +55,9 @@ impl Request {
                 let request = named(&user).with(if allowed { "allow" } else { "deny" });
                 Some(Self { keyspace: Some(shortened(&keyspace)), ..request })
             }
-            Method::Unary(Unary::ImportKeys | Unary::ExportSettings | Unary::ExportAccounts) => {
-                Some(Self { is_routine: true, ..Self::default() })
-            }
+            Method::Unary(
+                Unary::ImportKeys | Unary::ExportSettings | Unary::ExportAccounts | Unary::CheckStop,
+            ) => Some(Self { is_routine: true, ..Self::default() }),
             _ => None,
         }
     }

@@ -41,7 +41,7 @@ impl Topic {
         use Unary::*;
         match method {
             ChangeMembers | Finalize | Shard(TransferLeadership) => Some(Self::Members),
-            ChangePlacement | PreviewMembers => Some(Self::Members),
+            ChangePlacement | PreviewMembers | CancelRemoval | CheckStop => Some(Self::Members),
             ChangeKeyspace | ImportKeys | SetRateLimits | Mirror => Some(Self::Keyspaces),
             SetCertificate => Some(Self::Access),
             Snapshot | ExportSettings | ExportAccounts | ForgetArchiver => Some(Self::Snapshots),

@@ -9,6 +9,7 @@ const CHANGES = {
 const PROBLEMS = {
   no_leader: ["bad", "no leader", n => `reaches no leader of ${plural(n, "Raft group")}`],
   disk_full: ["bad", "disk full", () => "refuses writes: its disk is full"],
+  disk_stalled: ["bad", "disk stalled", () => "counts in no quorum: its disk is stalled"],
   alarm: ["bad", "alarm", n => `has a NOSPACE alarm, which stops the writes of ${plural(n, "keyspace")}`],
   damaged: ["warn", "repairing", n => `is repairing ${plural(n, "damaged replica")}`],
   recovering: ["warn", "recovering", n => `is recovering ${plural(n, "replica")}`],

@@ -8,7 +8,12 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::config::{ZONE_BYTES_MAX, is_valid_zone};
 
-/// The latest announcement of each node that is present, including the own one.
+/// The election timeouts without progress after which a replica or a disk has a fault. A node that is down
+/// has lost its announcement by then.
+pub const STANDSTILL_TIMEOUTS: u32 = 3;
+
+/// The latest announcement of each node that is present, including the own one. A node is present while this
+/// one hears it, or a third one passes on its announcement.
 pub type Announcements = BTreeMap<NodeId, Arc<Announcement>>;
 
 /// The size of the tables of each shard that has a leader.
@@ -27,17 +32,62 @@ pub struct Announcement {
     pub room_bytes: u64,
     /// The native shards that it leads.
     pub leads: Vec<LedShard>,
-    /// With placement: the members from which it gets no signs of life.
+    /// With placement or `health`: the members from which it gets no signs of life.
     pub unheard: Vec<NodeId>,
     /// While an arriving replica lags: a number that changes with its progress.
     pub arrival: Option<u64>,
+    /// From [`Level::VERDICTS`](distribkv_base::level::Level::VERDICTS) on.
+    pub health: Option<Health>,
+}
+
+/// What a node knows about parts that only half work.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The members that it has not heard for some time, although others do.
+    pub cut_from: Vec<NodeId>,
+    /// While a write of its log is overdue: a number that changes with each write that any lane completes.
+    pub stalled_at: Option<u64>,
+    /// A number that changes while its fetches advance, and whether it has just changed.
+    pub copied: u64,
+    pub is_copying: bool,
+    /// The faults in the groups that it leads.
+    pub faults: Vec<Fault>,
+    /// The revisions on which its moving shards have settled, for a controller without a link to it.
+    pub settled: Vec<(ShardId, u64)>,
+}
+
+/// A replica that does not count in its quorum, as its leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fault {
+    pub group: ShardId,
+    pub node: NodeId,
+    pub kind: FaultKind,
+    /// The leader's time of its last progress. Others only notice a change.
+    pub since: u64,
+}
+
+/// All kinds but the first have lasted for [`STANDSTILL_TIMEOUTS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultKind {
+    /// It makes progress, and lacks its vote.
+    NoVote,
+    /// It needs entries that only a table has.
+    NeedsTable,
+    /// It answers, but stores nothing.
+    Stuck,
+    Silent,
 }
 
 impl Announcement {
     /// That of a node that hears all members, and has no arrival.
     #[must_use]
     pub fn new(site: Site, adopted: u64, room_bytes: u64, leads: Vec<LedShard>) -> Self {
-        Self { site, adopted, room_bytes, leads, unheard: Vec::new(), arrival: None }
+        Self { site, adopted, room_bytes, leads, unheard: Vec::new(), arrival: None, health: None }
+    }
+
+    /// The approximate size of its lists.
+    pub(crate) fn weight(&self) -> usize {
+        size_of_val(&self.leads[..]) + self.health.as_ref().map_or(0, |it| size_of_val(&it.faults[..]))
     }
 }
 

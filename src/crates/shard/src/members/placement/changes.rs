@@ -10,6 +10,7 @@ use super::announcement::{Announcement, Announcements, Site};
 use super::model::Model;
 use super::plan::Plan;
 use super::rows::{Placement, Replicas, Row};
+use super::verdicts::Verdicts;
 use crate::config::CLUSTER_NODES_MAX;
 use crate::members::catalog::{Catalog, MemberState};
 
@@ -22,7 +23,7 @@ pub enum PlacementChange {
         dead_after_ms: Option<u64>,
     },
     Pause,
-    /// Also ends the wait for further members.
+    /// Also ends the wait for further members, and the trial of those that work.
     Resume,
 }
 
@@ -51,6 +52,8 @@ pub enum PlacementRefusal {
     ZoneMissing(NodeId),
     #[error("more replicas of a shard would share a zone; first add a member in zone {0}, or in a new zone")]
     ZoneNeeded(String),
+    #[error("no member has room for shard {shard}; free space on member {node}, or add a member in its zone")]
+    NoRoom { shard: ShardId, node: NodeId },
 }
 
 impl Catalog {
@@ -72,12 +75,17 @@ impl Catalog {
         };
         match change {
             PlacementChange::Pause => placement.is_paused = true,
-            PlacementChange::Resume => (placement.is_paused, placement.awaits_members) = (false, false),
+            PlacementChange::Resume => {
+                (placement.is_paused, placement.awaits_members) = (false, false);
+                let verdicts = Verdicts::new(self, announced);
+                placement.on_trial.retain(|id| !verdicts.is_working(NodeId(*id)));
+            }
             PlacementChange::Set { replicas, dead_after_ms } => {
                 placement.dead_after_ms = dead_after_ms.or(placement.dead_after_ms);
                 if let Some(replicas) = replicas {
                     (placement.replicas, placement.awaits_members) = (replicas, false);
                     placement.dead.retain(|_| replicas != Replicas::All);
+                    placement.failed.retain(|_| replicas != Replicas::All);
                     placement.record_sites(self, announced);
                     self.check_replicas(&placement)?;
                 }
@@ -131,6 +139,15 @@ impl Catalog {
             return Err(PlacementRefusal::ZoneNeeded(zone));
         }
         Ok(())
+    }
+
+    /// Refuses the removal that has led to this catalog, if the others are known to lack room for it.
+    pub fn check_room(&self, node: NodeId, announced: &Announcements) -> Result<(), PlacementRefusal> {
+        let Some(placement) = self.placement() else { return Ok(()) };
+        match Model::new(self, placement, announced, Planted::NONE).first_without_room(node, announced) {
+            Some((shard, node)) => Err(PlacementRefusal::NoRoom { shard, node }),
+            None => Ok(()),
+        }
     }
 
     /// The derived rows, to store them in the next revision.

@@ -1,20 +1,25 @@
-//! The controller's timers: which members are dead, and which destinations have stalled.
+//! The controller's timers: which members are dead, which holders have failed, and which destinations have
+//! stalled.
 //!
 //! ```text
-//! present ◄─► silent ─ for `dead_after` ─► dead: its replicas move ─ present again ─► it gets its share
+//! member   present ◄─► silent ─ for `dead_after` ─► dead: its replicas move ─ present again ─┐
+//! holder   works ◄─► no progress ─ for `dead_after` ─► failed: this replica moves ───────────┤
+//!                                           it gets its share ◄─ works for 30 s ─ on trial ◄─┘
 //! ```
 //!
-//! A member is silent only if it reaches no other member, and a shard moves only while it has a leader. The
-//! catalog stores the verdicts, so every node shows the same plan. A new controller starts the timers again.
+//! A member is silent only if it reaches no other member. A holder is judged by its [`Verdicts`]. A shard
+//! moves only while it has a leader. The catalog stores the results, so every node shows the same plan. A new
+//! controller starts the timers that have not expired again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use distribkv_base::ids::NodeId;
+use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::announcement::{Announcement, Announcements};
 use super::rows::Placement;
+use super::verdicts::Verdicts;
 use crate::members::catalog::Catalog;
 
 /// The time for which a destination may be absent or full, unless `dead_after` is shorter.
@@ -23,6 +28,8 @@ const UNFIT_AFTER: Duration = Duration::from_secs(30);
 const STALL_FACTOR: u32 = 4;
 /// Each further stall doubles the rest, so that two faulty destinations do not take turns for ever.
 const REST_FACTOR_MAX: u32 = 8;
+/// The time for which a member on trial has to work.
+const TRIAL: Duration = Duration::from_secs(30);
 /// The most time that counts between two observations. A stopped controller has observed nothing.
 const GAP_MAX: Duration = Duration::from_secs(2);
 
@@ -30,16 +37,26 @@ const GAP_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overdue {
     pub silent: BTreeSet<NodeId>,
-    /// Absent, or without room. Moves to them are cancelled.
+    /// The holders without progress, each with a group of its row.
+    pub failed: BTreeSet<(ShardId, NodeId)>,
+    /// The members that have passed their trial.
+    pub proven: BTreeSet<NodeId>,
+    /// Absent, without room, or with a stalled disk. Moves to them are cancelled.
     pub unfit: BTreeSet<NodeId>,
     /// Present, but recently without progress. Moves to them are cancelled, and none begins.
     pub stalled: BTreeSet<NodeId>,
 }
 
+/// A holder, and a number that changes with its progress.
+type Standstill = (ShardId, NodeId, u64);
+
 /// For how long each state has lasted.
 #[derive(Debug, Default)]
 pub struct Timers {
     silent: BTreeMap<NodeId, Duration>,
+    standing: BTreeMap<Standstill, Duration>,
+    has_observed: bool,
+    working: BTreeMap<NodeId, Duration>,
     unfit: BTreeMap<NodeId, Duration>,
     /// By a member that lags, its adopted catalog, and the progress of its arrivals.
     lagging: BTreeMap<(NodeId, u64, Option<u64>), Duration>,
@@ -72,11 +89,21 @@ impl Timers {
         let Some(placement) = catalog.placement() else { return Overdue::default() };
         let (passed, unfit_after) = (passed.min(GAP_MAX), UNFIT_AFTER.min(placement.dead_after()));
         let members = || catalog.listed().map(|member| member.id);
-        let silent = members().filter(|node| {
-            placement.is_silent(*node, catalog, announced, planted)
-                && !placement.is_in_lost_zone(*node, catalog, announced)
+        let verdicts = &Verdicts::new(catalog, announced);
+        let counts = |node| !placement.is_in_lost_zone(node, catalog, verdicts);
+        let silent =
+            members().filter(|it| placement.is_silent(*it, catalog, announced, planted) && counts(*it));
+        let standing = placement.rows().flat_map(|(group, row)| {
+            let holders = row.listed().filter(move |it| row.arriving().all(|node| node != it.node));
+            holders.flat_map(move |it| {
+                verdicts.standstills(group, row, it.node).map(move |at| (group, it.node, at))
+            })
         });
-        let unfit = members().filter(|node| announced.get(node).is_none_or(|it| it.room_bytes == 0));
+        let failed =
+            self.failed_of(standing.filter(|(_, node, _)| counts(*node)).collect(), placement, passed);
+        let working = members().filter(|it| placement.is_on_trial(*it) && verdicts.is_working(*it));
+        let has_room = |node: &NodeId| announced.get(node).is_some_and(|it| it.room_bytes > 0);
+        let unfit = members().filter(|it| !has_room(it) || verdicts.of_member(*it).is_some());
         let lagging = members().filter_map(|node| {
             let own = announced.get(&node)?;
             let gets_votes = are_shared_led && placement.shared().arriving().any(|it| it == node);
@@ -97,17 +124,34 @@ impl Timers {
         }
         Overdue {
             silent: advance(&mut self.silent, silent, passed, placement.dead_after()),
+            failed,
+            proven: advance(&mut self.working, working, passed, TRIAL),
             unfit: advance(&mut self.unfit, unfit, passed, unfit_after),
             stalled: self.resting.keys().copied().collect(),
         }
     }
 
-    /// Whether a further member will soon be dead, unless it returns.
+    fn failed_of(
+        &mut self,
+        standing: Vec<Standstill>,
+        placement: &Placement,
+        passed: Duration,
+    ) -> BTreeSet<(ShardId, NodeId)> {
+        let limit = placement.dead_after();
+        // Healing itself may change the controller.
+        if !std::mem::replace(&mut self.has_observed, true) {
+            let failed = standing.iter().filter(|(group, node, _)| placement.has_failed(*group, *node));
+            self.standing = failed.map(|it| (*it, limit)).collect();
+        }
+        let failed = advance(&mut self.standing, standing.into_iter(), passed, limit);
+        failed.into_iter().map(|(group, node, _)| (group, node)).collect()
+    }
+
+    /// Whether a further member or holder will soon be replaced, unless it returns.
     #[must_use]
     pub fn is_death_near(&self, placement: &Placement) -> bool {
-        self.silent
-            .values()
-            .any(|age| *age < placement.dead_after() && placement.dead_after() <= *age + GAP_MAX)
+        let mut ages = self.silent.values().chain(self.standing.values());
+        ages.any(|age| *age < placement.dead_after() && placement.dead_after() <= *age + GAP_MAX)
     }
 }
 
@@ -130,6 +174,14 @@ impl Placement {
         self.stalled =
             catalog.full_members().filter(|it| overdue.stalled.contains(it)).map(|it| it.0).collect();
         self.dead = dead;
+        let is_judged = |node: NodeId| !self.is_dead(node) && self.replicas.count().is_some();
+        let failed = overdue.failed.iter().filter(|(group, it)| is_judged(*it) && catalog.holds(*group, *it));
+        self.failed = failed.map(|(group, node)| (group.0, node.0)).collect();
+        self.on_trial
+            .retain(|id| catalog.member(NodeId(*id)).is_some() && !overdue.proven.contains(&NodeId(*id)));
+        if announced.values().any(|it| it.health.is_some()) {
+            self.on_trial.extend(self.dead.iter().chain(self.failed.iter().map(|(_, id)| id)));
+        }
     }
 
     fn is_silent(
@@ -140,7 +192,7 @@ impl Placement {
         planted: Planted,
     ) -> bool {
         if planted.is(PlantedBug::LiveHolderReplaced) {
-            return !announced.contains_key(&node);
+            return announced.values().any(|it| it.unheard.contains(&node));
         }
         // A node with an old catalog may not know the member.
         let is_witness = |other: &Announcement| {
@@ -151,13 +203,13 @@ impl Placement {
             && announced.values().all(|it| it.unheard.contains(&node) || !is_witness(it))
     }
 
-    /// Whether all members of its zone are absent, and the cluster has at most three zones. That time does
-    /// not count, so the first member that returns does not get the replicas of the others.
+    /// Whether all members of its zone are down or stalled, and the cluster has at most three zones. That
+    /// time does not count, so the first member that returns does not get the replicas of the others.
     #[must_use]
-    pub fn is_in_lost_zone(&self, node: NodeId, catalog: &Catalog, announced: &Announcements) -> bool {
+    pub fn is_in_lost_zone(&self, node: NodeId, catalog: &Catalog, verdicts: &Verdicts<'_>) -> bool {
         let zone_of = |node| self.site(node).map(|site| &site.zone).filter(|zone| !zone.is_empty());
         let zones: BTreeSet<_> = catalog.full_members().filter_map(zone_of).collect();
-        let mut present = catalog.full_members().filter(|it| announced.contains_key(it));
+        let mut present = catalog.full_members().filter(|it| verdicts.of_member(*it).is_none());
         zones.len() <= 3 && zone_of(node).is_some() && present.all(|it| zone_of(it) != zone_of(node))
     }
 

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `rows` | the holders of each group, in the catalog |
 //! | `announcement` | what each node tells the others about itself |
+//! | `verdicts`, `links` | what follows from that for each replica; the cut links |
+//! | `stops` | whether the groups survive a stop of members |
 //! | `duties` | the replicas and votes that a node needs to be ready |
 //! | `changes` | the requests of an operator, and their refusals |
 //! | `model`, `leaders` | the moves and the preferred leaders that even out the cluster |
 //! | `plan` | which of those moves may begin now |
-//! | `healing` | the controller's timers for dead members and stalled destinations |
+//! | `healing` | the controller's timers for dead members, failed holders and stalled destinations |
 //! | `moves` | the controller's steps: begin, end and cancel a move |
 //! | `first_rows` | the rows and the configurations with which a restored cluster begins |
 //! | `copies` | the copy of each group that a restore takes from surviving nodes |
@@ -34,22 +36,29 @@ mod duties;
 mod healing;
 mod first_rows;
 mod leaders;
+mod links;
 mod model;
 mod moves;
 mod plan;
 mod rows;
+mod stops;
 #[cfg(test)]
 mod tests;
+mod verdicts;
 
 pub use announcement::{
-    Announcement, Announcements, LedShard, Site, ZONE_BYTES_MAX, is_valid_zone, shard_bytes,
+    Announcement, Announcements, Fault, FaultKind, Health, LedShard, STANDSTILL_TIMEOUTS, Site,
+    ZONE_BYTES_MAX, is_valid_zone, shard_bytes,
 };
 pub use changes::{PlacementChange, PlacementRefusal};
 pub use copies::{CopyChoice, CopyRole, CopyRules, Lack, ReplicaCopy};
 pub use duties::{Duty, Vote};
 pub use first_rows::FirstRows;
 pub use healing::{Overdue, Timers};
+pub use links::Links;
 pub use model::{Move, Purpose};
 pub use moves::Observed;
 pub use plan::{Obstacle, Plan, Survival};
 pub use rows::{Holder, Placement, Replicas, Row};
+pub use stops::{Shortfall, Stop};
+pub use verdicts::{Verdict, Verdicts};

@@ -1,6 +1,6 @@
 //! The moves that even out a cluster, found on a model of its wanted holders. In this order:
 //!
-//! 1. Replace the dead holders, and then drain the members that leave.
+//! 1. Replace the dead and the failed holders, and then drain the members that leave.
 //! 2. Reach the number of replicas.
 //! 3. Spread each row over the zones.
 //! 4. Move a replica between two members that differ by at least two. The shard evens out their lanes.
@@ -12,8 +12,9 @@ use std::cmp::Reverse;
 use distribkv_base::ids::{NodeId, ShardId};
 use distribkv_base::planted::{Planted, PlantedBug};
 
-use super::announcement::Announcements;
+use super::announcement::{Announcements, shard_bytes};
 use super::rows::Placement;
+use super::verdicts::Verdicts;
 use crate::members::catalog::{Catalog, Member};
 use crate::route::place::Layout;
 
@@ -69,6 +70,8 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     /// The members in its zone, including itself.
     zone: Set,
+    /// The members to which its link is cut.
+    cut: Set,
     /// The lane of each shard, as an index of `in_lane`.
     pub(super) lanes: Vec<usize>,
     /// The number of its replicas, and that in each lane.
@@ -88,6 +91,10 @@ pub(super) struct Model {
     /// The members that are present, have room, and have not stalled.
     available: Set,
     dead: Set,
+    /// The failed holders of each row.
+    failed: Vec<Set>,
+    /// The members that have lost replicas, and still do not work. They take no part in balancing.
+    broken: Set,
     /// The size of each row; 0 if it is unknown.
     bytes: Vec<u64>,
     /// The leaving members whose successors still catch up.
@@ -115,6 +122,7 @@ impl Model {
         };
         let (founders, shards) = (catalog.founding.peers.len() as u32, catalog.founding.shards);
         let room_of = |member: &Member| announced.get(&member.id).map_or(0, |it| it.room_bytes);
+        let verdicts = Verdicts::new(catalog, announced);
         let node = |member: &Member| {
             let (lanes, is_spread) =
                 placement.site(member.id).map_or((1, true), |it| (it.lanes, it.is_spread));
@@ -123,6 +131,7 @@ impl Model {
             Node {
                 id: member.id,
                 zone: set_of(&|other| other.id == member.id || (zone.is_some() && zone_of(other) == zone)),
+                cut: set_of(&|other| verdicts.links.is_cut(member.id, other.id)),
                 // No shard has a lane above the number of shards.
                 lanes: (0..shards).map(|shard| layout.lane_of(ShardId(shard)).0 as usize).collect(),
                 load: 0,
@@ -132,18 +141,23 @@ impl Model {
         };
         let dead = set_of(&|it| placement.is_dead(it.id));
         let eligible = set_of(&|it| it.state.is_wanted_voter() && placement.site(it.id).is_some()) & !dead;
-        let mut bytes = vec![0; placement.rows.len()];
-        for led in announced.values().flat_map(|it| &it.leads).filter(|led| led.shard.0 < shards) {
-            bytes[led.shard.0 as usize] = led.bytes;
-        }
+        let broken = set_of(&|it| placement.is_on_trial(it.id) && !verdicts.is_working(it.id));
+        let sizes = shard_bytes(announced);
         let mut model = Self {
             nodes: catalog.members.iter().map(node).collect(),
             rows: vec![0; placement.rows.len()],
             eligible,
             is_all: placement.replicas.count().is_none(),
-            available: set_of(&|it| room_of(it) > 0 && !placement.has_stalled(it.id)),
+            available: set_of(&|it| {
+                room_of(it) > 0 && !placement.has_stalled(it.id) && verdicts.of_member(it.id).is_none()
+            }) & !broken,
             dead,
-            bytes,
+            failed: placement
+                .rows()
+                .map(|(group, _)| set_of(&|it| placement.has_failed(group, it.id)))
+                .collect(),
+            broken,
+            bytes: placement.rows().map(|(it, _)| sizes.get(&it).copied().unwrap_or(0)).collect(),
             replaced: set_of(&|it| catalog.awaited_successor(it.id).is_some()) & !dead,
             replicas: placement.replicas.count().map_or(eligible.count_ones().max(1), |count| count as u32),
         };
@@ -161,11 +175,11 @@ impl Model {
     /// returned, but not made.
     pub(super) fn even_out(&mut self, balancing_max: usize) -> Vec<Move> {
         let mut moves = Vec::new();
-        for (leaving, purpose) in [(self.dead, Purpose::Heal), (!self.eligible & !self.dead, Purpose::Drain)]
-        {
-            for row in 0..self.rows.len() {
-                self.drain(row, leaving, purpose, &mut moves);
-            }
+        for row in 0..self.rows.len() {
+            self.drain(row, self.dead | self.failed[row], Purpose::Heal, &mut moves);
+        }
+        for row in 0..self.rows.len() {
+            self.drain(row, !(self.eligible | self.dead | self.failed[row]), Purpose::Drain, &mut moves);
         }
         for row in 0..self.rows.len() {
             moves.extend(self.resize(row));
@@ -174,7 +188,7 @@ impl Model {
             moves.extend(std::iter::from_fn(|| self.spread(row)));
         }
         // The moves that wait for an absent member come last, so that they delay no others.
-        for among in [self.eligible & self.available, self.eligible] {
+        for among in [self.eligible & self.available, self.eligible & !self.broken] {
             moves.extend(std::iter::from_fn(|| self.balance(among)).take(balancing_max));
         }
         moves
@@ -218,15 +232,44 @@ impl Model {
         nodes.into_iter().map(|it| self.nodes[it].id).collect()
     }
 
-    /// The best member for the replica of one that is not eligible.
+    /// The first shard of a leaving member for which the best present successor lacks room, and that one.
+    pub(super) fn first_without_room(
+        mut self,
+        node: NodeId,
+        announced: &Announcements,
+    ) -> Option<(ShardId, NodeId)> {
+        let from = self.nodes.iter().position(|it| it.id == node)?;
+        for row in 0..self.shards() {
+            let Some(to) = has(self.rows[row], from).then(|| self.successor(row, from)).flatten() else {
+                continue;
+            };
+            if !self.fits(row, to) && announced.contains_key(&self.nodes[to].id) {
+                return Some((ShardId(row as u32), self.nodes[to].id));
+            }
+            self.make(row, self.rows[row] & !(1 << from) | 1 << to, Purpose::Drain);
+        }
+        None
+    }
+
+    /// Whether a holder that stays could lead a row, and copy it to a node.
+    fn is_reached(&self, row: usize, rest: Set, node: usize) -> bool {
+        rest & !self.dead & !self.failed[row] & !self.nodes[node].cut != 0
+    }
+
+    /// The best member for the replica of one that leaves the row.
     fn successor(&self, row: usize, from: usize) -> Option<usize> {
         let rest = self.rows[row] & !(1 << from);
         let may_take = |to: &usize| match self.is_all {
+            _ if has(self.failed[row], *to) => false,
             true => !has(rest, *to),
-            false => !has(self.replaced, from) && self.may_pass(row, from, *to),
+            false => {
+                (has(self.failed[row], from) || !has(self.replaced, from)) && self.may_pass(row, from, *to)
+            }
         };
-        let lacks = |to: usize| (!has(self.available, to), !self.fits(row, to));
-        let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), self.cost(row, *to));
+        let lacks =
+            |to: usize| (!has(self.available, to), !self.is_reached(row, rest, to), !self.fits(row, to));
+        let cuts = |to: usize| (rest & self.nodes[to].cut).count_ones();
+        let order = |to: &usize| (lacks(*to), self.neighbours(rest, *to), cuts(*to), self.cost(row, *to));
         each(self.eligible).filter(may_take).min_by_key(order)
     }
 
@@ -252,7 +295,9 @@ impl Model {
     /// Adds or drops all holders in one move. An even number of voters survives fewer losses of a zone.
     fn resize(&mut self, row: usize) -> Option<Move> {
         let mut holders = self.rows[row];
-        let order = |holders, it| (!has(self.eligible, it), self.neighbours(holders, it), self.cost(row, it));
+        let order = |holders, it| {
+            (!has(self.eligible & !self.failed[row], it), self.neighbours(holders, it), self.cost(row, it))
+        };
         while holders.count_ones() > self.replicas {
             holders &= !(1 << each(holders).max_by_key(|it| order(holders, *it))?);
         }
@@ -266,7 +311,7 @@ impl Model {
         let holders = self.rows[row];
         let from = each(holders).max_by_key(|it| (self.neighbours(holders, *it), self.cost(row, *it)))?;
         let rest = holders & !(1 << from);
-        let to = self.best_beside(row, rest, self.eligible & !holders)?;
+        let to = self.best_beside(row, rest, self.eligible & !self.broken & !holders)?;
         (self.neighbours(rest, to) < self.neighbours(rest, from))
             .then(|| self.make(row, rest | 1 << to, Purpose::Spread))
     }
@@ -289,7 +334,13 @@ impl Model {
             // A shard with loaded holders has not moved yet, so the moves can run side by side.
             let loads = |row: usize| each(self.rows[row]).map(|it| self.nodes[it].load).sum::<i32>();
             let order = |row: &usize| {
-                (!self.fits(*row, to), self.in_lane(*row, to) - self.in_lane(*row, from), -loads(*row))
+                let is_cut = self.rows[*row] & !(1 << from) & self.nodes[to].cut != 0;
+                (
+                    is_cut,
+                    !self.fits(*row, to),
+                    self.in_lane(*row, to) - self.in_lane(*row, from),
+                    -loads(*row),
+                )
             };
             Some((rows.min_by_key(order)?, from, to))
         })?;

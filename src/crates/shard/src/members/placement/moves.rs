@@ -38,12 +38,15 @@ impl Catalog {
         let mut new = old.clone();
         new.record_sites(self, &observed.announced);
         new.record_overdue(self, &observed.overdue, &observed.announced, planted);
+        let healths = observed.announced.values().flat_map(|it| &it.health);
+        let announced_settled: Vec<_> = healths.flat_map(|it| &it.settled).copied().collect();
         let Overdue { unfit, stalled, .. } = &observed.overdue;
         let has_failed = |node: NodeId| unfit.contains(&node) || stalled.contains(&node);
         new.awaits_members &= !observed.are_members_steady;
         for (shard, row) in (0..).map(ShardId).zip(&mut new.rows).filter(|(_, row)| row.is_moving()) {
-            let settled = observed.settled.get(&shard).filter(|_| shard.0 < self.founding.shards);
-            if settled.is_some_and(|settled| row.has_settled(*settled, planted)) {
+            let announced = announced_settled.iter().filter(|(of, _)| *of == shard).map(|(_, it)| it);
+            let mut settled = observed.settled.get(&shard).into_iter().chain(announced);
+            if shard.0 < self.founding.shards && settled.any(|it| row.has_settled(*it, planted)) {
                 row.end_move(revision);
             } else if row.arriving().any(has_failed) {
                 row.cancel_move(self, has_failed);
@@ -57,8 +60,9 @@ impl Catalog {
                 new.begin(step, self);
             }
         }
-        // In the same revision, so that a shard changes its leader only once after its move.
-        if !new.is_paused {
+        // In the same revision, so that a shard changes its leader only once after its move. A new leader
+        // would judge a failed holder anew.
+        if !new.is_paused && new.failed.is_empty() {
             leaders::even_out(&Model::new(self, &new, &observed.announced, planted), &mut new.rows);
         }
         (new != *old).then(|| self.edited(|next| next.set_placement(new))).filter(Self::is_valid)

@@ -9,8 +9,9 @@ use distribkv_base::planted::{Planted, PlantedBug};
 
 use super::announcement::{Announcements, shard_bytes};
 use super::leaders;
-use super::model::{Model, Move, Purpose, each};
+use super::model::{Model, Move, Purpose};
 use super::rows::{Placement, Row};
+use super::verdicts::{Verdict, Verdicts};
 use crate::members::catalog::{Catalog, MemberState};
 
 /// What the controller will do, unless the cluster changes.
@@ -42,12 +43,18 @@ pub enum Obstacle {
     Queued,
     #[error("balancing waits for further members; `kvctl placement resume` starts it now")]
     AwaitsMembers,
+    #[error("member {0} has to work for 30 s first; `kvctl placement resume` ends that wait")]
+    OnTrial(NodeId),
     #[error("member {0} has not adopted the current catalog yet")]
     Behind(NodeId),
     #[error("placement is paused; run `kvctl placement resume`")]
     Paused,
     #[error("member {0} is down")]
     Absent(NodeId),
+    #[error("member {0} {1}")]
+    Faulty(NodeId, Verdict),
+    #[error("the link between members {0} and {1} is cut")]
+    Cut(NodeId, NodeId),
     #[error("member {0} has no room on its disk")]
     NoRoom(NodeId),
     #[error("member {0} has made no progress, and is tried again later; read its log")]
@@ -66,7 +73,12 @@ impl Obstacle {
     /// Whether it ends by itself in a healthy cluster.
     #[must_use]
     pub fn is_transient(self) -> bool {
-        matches!(self, Self::Queued | Self::AwaitsMembers | Self::Behind(_))
+        matches!(self, Self::Queued | Self::AwaitsMembers | Self::OnTrial(_) | Self::Behind(_))
+            || matches!(self, Self::Faulty(_, verdict) if verdict.makes_progress())
+    }
+
+    fn of_verdict(node: NodeId, verdict: Verdict) -> Self {
+        if verdict == Verdict::Down { Self::Absent(node) } else { Self::Faulty(node, verdict) }
     }
 }
 
@@ -75,6 +87,7 @@ struct Schedule<'a> {
     catalog: &'a Catalog,
     placement: &'a Placement,
     announced: &'a Announcements,
+    verdicts: &'a Verdicts<'a>,
     planted: Planted,
     /// The size of each shard that has a leader.
     bytes: BTreeMap<ShardId, u64>,
@@ -100,14 +113,7 @@ impl Catalog {
             row.end_move(self.revision + 1);
         }
         leaders::even_out(&model, &mut outcome.rows);
-        let spare = |holders: &u64| (holders.count_ones() - 1) / 2;
-        let is_spread =
-            |holders: &u64| each(*holders).all(|it| model.neighbours(*holders, it) < spare(holders));
-        let has_zones = self.full_members().all(|it| placement.has_zone(it) != Some(false));
-        let survival = Survival {
-            members: model.rows.iter().map(spare).min().unwrap_or(0),
-            zone: has_zones && model.rows.iter().all(is_spread),
-        };
+        let survival = Verdicts::new(self, announced).survival(&outcome, self);
         Some(Plan { moves, outcome, survival, irreplaceable: model.irreplaceable() })
     }
 
@@ -115,6 +121,47 @@ impl Catalog {
     pub(super) fn awaited_successor(&self, node: NodeId) -> Option<NodeId> {
         let mut joining = self.members.iter().filter(|it| it.state == MemberState::Joining);
         joining.find(|it| it.replaces == Some(node.0)).map(|it| it.id)
+    }
+}
+
+impl Verdicts<'_> {
+    /// What these rows survive beside the members that are down. The lost votes of the others count.
+    fn survival(&self, placement: &Placement, catalog: &Catalog) -> Survival {
+        let has_zones = catalog.full_members().all(|it| placement.has_zone(it) != Some(false));
+        let mut survival = Survival { members: u32::MAX, zone: has_zones };
+        for (group, row) in placement.rows() {
+            let now = catalog.row(group);
+            let lost = self.lost_votes(group, &now).filter(|(_, verdict)| *verdict != Verdict::Down);
+            let lost: Vec<_> = lost.map(|(node, _)| node).collect();
+            let working: Vec<_> =
+                row.wanted.iter().map(|it| it.node).filter(|it| !lost.contains(it)).collect();
+            let spare = working.len().saturating_sub(row.wanted.len() / 2 + 1);
+            let zone_of = |node| placement.site(node).map(|site| &site.zone);
+            let in_zone = |node| working.iter().filter(|it| zone_of(**it) == zone_of(node)).count();
+            survival.members = survival.members.min(spare as u32);
+            survival.zone &= spare > 0 && working.iter().all(|it| in_zone(*it) <= spare);
+        }
+        survival
+    }
+
+    /// Why a move that has begun cannot end. `leader` is that of its group.
+    #[must_use]
+    pub fn obstacle_of_move(&self, group: ShardId, row: &Row, leader: Option<NodeId>) -> Option<Obstacle> {
+        let is_down = |node: &NodeId| self.of_member(*node) == Some(Verdict::Down);
+        let down: Vec<_> = row.wanted.iter().map(|it| it.node).filter(is_down).collect();
+        if let Some(absent) = row.arriving().find(is_down) {
+            return Some(Obstacle::Absent(absent));
+        } else if 2 * down.len() >= row.wanted.len() {
+            return Some(Obstacle::Absent(down[0]));
+        }
+        let Some(leader) = leader else { return Some(Obstacle::Leaderless) };
+        if let Some(cut) = row.arriving().find(|it| self.links.is_cut(leader, *it)) {
+            return Some(Obstacle::Cut(leader, cut));
+        }
+        // A voter that is down keeps its vote, so the group can settle without it.
+        let verdicts = row.wanted.iter().filter_map(|it| Some((it.node, self.of(group, it.node)?)));
+        let mut faulty = verdicts.filter(|(_, it)| !it.makes_progress() && *it != Verdict::Down);
+        faulty.next().map(|(node, verdict)| Obstacle::Faulty(node, verdict))
     }
 }
 
@@ -147,13 +194,20 @@ pub(super) fn schedule(
 ) -> Vec<(Move, Option<Obstacle>)> {
     let bytes = shard_bytes(announced);
     // A shard without a quorum must not stop the healing of the others.
-    let led = || placement.shards().filter(|(shard, _)| bytes.contains_key(shard)).map(|(_, row)| row);
-    let copying = || led().filter(|row| row.arriving().next().is_some());
+    let led = || placement.shards().filter(|(shard, _)| bytes.contains_key(shard));
+    // Nor must a move that has made its copies, and waits for the vote of another holder.
+    let verdicts = &Verdicts::new(catalog, announced);
+    let is_copying = |(shard, row): &(ShardId, &Row)| {
+        let waits = verdicts.lost_votes(*shard, row).next().is_some();
+        row.arriving().any(|node| !(waits && verdicts.has_arrived(*shard, row, node)))
+    };
+    let copying = || led().filter(is_copying).map(|(_, row)| row);
     let load = |node| placement.shards().filter(|(_, row)| row.wants(node)).count() as i32;
     let mut schedule = Schedule {
         catalog,
         placement,
         announced,
+        verdicts,
         planted,
         loads: catalog.members.iter().map(|member| (member.id, load(member.id))).collect(),
         planned: BTreeSet::new(),
@@ -177,6 +231,11 @@ impl Schedule<'_> {
         &self.placement.rows[self.placement.row_of(step)]
     }
 
+    /// A group of the row that a move changes.
+    fn group(&self, step: &Move) -> ShardId {
+        ShardId(self.placement.row_of(step) as u32)
+    }
+
     fn is_present(&self, node: NodeId) -> bool {
         self.announced.contains_key(&node)
     }
@@ -193,12 +252,13 @@ impl Schedule<'_> {
         // A removal cannot wait. Any other move would only weaken a group that already lacks a holder.
         let is_gone =
             |it: &NodeId| self.placement.is_dead(*it) || self.catalog.full_members().all(|full| full != *it);
-        let is_removal = step.from.iter().any(is_gone);
+        let is_removal = step.purpose == Purpose::Heal || step.from.iter().any(is_gone);
         let staying = self.row(step).wanted.iter().map(|it| it.node).filter(|it| !step.from.contains(it));
         let mut needed = step.to.iter().copied().chain(staying.filter(|_| !is_removal));
         if let Some(absent) = needed.find(|it| !self.is_present(*it)) {
             return Err(Obstacle::Absent(absent));
         }
+        self.check_verdicts(step, is_removal)?;
         let bytes =
             step.shard.map_or(Some(&0), |shard| self.bytes.get(&shard)).ok_or(Obstacle::Leaderless)?;
         if let Some(full) = step.to.iter().find(|it| self.announced[*it].room_bytes <= *bytes) {
@@ -215,14 +275,38 @@ impl Schedule<'_> {
         }
     }
 
+    /// A removal needs one holder that reaches the destination. Any other move needs all, in working order.
+    fn check_verdicts(&self, step: &Move, is_removal: bool) -> Result<(), Obstacle> {
+        let (group, row) = (self.group(step), self.row(step));
+        let mut lost =
+            self.verdicts.lost_votes(group, row).filter(|it| !is_removal && !step.from.contains(&it.0));
+        let unfit = step.to.iter().find_map(|it| Some((*it, self.verdicts.of_member(*it)?)));
+        if let Some((node, verdict)) = unfit.or_else(|| lost.next()) {
+            return Err(Obstacle::of_verdict(node, verdict));
+        }
+        let staying = row.wanted.iter().map(|it| it.node).filter(|it| !step.from.contains(it));
+        let working: Vec<_> = staying.filter(|it| self.verdicts.of(group, *it).is_none()).collect();
+        for to in step.to.iter().copied() {
+            let cut: Vec<_> = working.iter().filter(|it| self.verdicts.links.is_cut(**it, to)).collect();
+            if !cut.is_empty() && (!is_removal || cut.len() == working.len()) {
+                return Err(Obstacle::Cut(*cut[0], to));
+            }
+        }
+        Ok(())
+    }
+
     /// Counts a move as running, unless it has to wait for its turn.
     fn reserve(&mut self, step: &Move) -> Result<(), Obstacle> {
         let is_optional = matches!(step.purpose, Purpose::Spread | Purpose::Balance);
         if is_optional && self.placement.awaits_members {
             return Err(Obstacle::AwaitsMembers);
         }
-        // A running move may never end while it wants a member that is gone.
-        let is_rescue = !is_optional && step.from.iter().any(|it| !self.is_present(*it));
+        if let Some(node) = step.to.iter().find(|it| is_optional && self.placement.is_on_trial(**it)) {
+            return Err(Obstacle::OnTrial(*node));
+        }
+        // A running move may never end while it wants a member that is gone, or that cannot regain its vote.
+        let stands = |node| self.verdicts.of(self.group(step), node).is_some_and(|it| !it.makes_progress());
+        let is_rescue = !is_optional && step.from.iter().any(|it| !self.is_present(*it) || stands(*it));
         let has_copy = step.shard.is_some() && !step.to.is_empty();
         let is_busy = step.to.iter().any(|it| self.arrivals.contains(it))
             || (!is_rescue && step.from.iter().any(|it| self.departures.contains(it)));

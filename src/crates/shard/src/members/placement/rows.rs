@@ -41,6 +41,12 @@ pub struct Placement {
     /// The ids of the members that get no replica for some time, because they have made no progress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) stalled: BTreeSet<u32>,
+    /// The holders that have made no progress for `dead_after`: the number of a row, and the id of a member.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) failed: BTreeSet<(u32, u32)>,
+    /// The ids of the members that were dead or had a failed replica, until they have worked for some time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) on_trial: BTreeSet<u32>,
     /// By the id of a member, as it has last announced it.
     pub(super) sites: BTreeMap<u32, Site>,
     /// One for each shard, and the last one for the shared groups.
@@ -148,11 +154,22 @@ impl Row {
 
 impl Placement {
     pub(super) fn new(replicas: Replicas, sites: BTreeMap<u32, Site>, rows: Vec<Row>) -> Self {
-        let (is_paused, awaits_members, dead_after_ms, dead, stalled) = Default::default();
-        Self { replicas, is_paused, awaits_members, dead_after_ms, dead, stalled, sites, rows }
+        let (is_paused, awaits_members, dead_after_ms, dead, stalled, failed, on_trial) = Default::default();
+        Self {
+            replicas,
+            is_paused,
+            awaits_members,
+            dead_after_ms,
+            dead,
+            stalled,
+            failed,
+            on_trial,
+            sites,
+            rows,
+        }
     }
 
-    /// The silence after which a holder is replaced.
+    /// The time without progress after which a holder is replaced.
     #[must_use]
     pub fn dead_after(&self) -> Duration {
         self.dead_after_ms.map_or(DEAD_AFTER, Duration::from_millis)
@@ -161,6 +178,18 @@ impl Placement {
     #[must_use]
     pub fn is_dead(&self, node: NodeId) -> bool {
         self.dead.contains(&node.0)
+    }
+
+    /// Whether the replica of a group is to be replaced, although its member may run.
+    #[must_use]
+    pub fn has_failed(&self, group: ShardId, node: NodeId) -> bool {
+        self.failed.contains(&(group.0.min(self.rows.len() as u32 - 1), node.0))
+    }
+
+    /// Whether a member gets no replica for balance yet.
+    #[must_use]
+    pub fn is_on_trial(&self, node: NodeId) -> bool {
+        self.on_trial.contains(&node.0)
     }
 
     #[must_use]
@@ -176,6 +205,11 @@ impl Placement {
     /// The rows of the native shards.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &Row)> {
         (0..).map(ShardId).zip(&self.rows[..self.rows.len() - 1])
+    }
+
+    /// All rows. The first of the shared groups stands for theirs.
+    pub fn rows(&self) -> impl Iterator<Item = (ShardId, &Row)> {
+        (0..).map(ShardId).zip(&self.rows)
     }
 
     /// The row of the shared groups.

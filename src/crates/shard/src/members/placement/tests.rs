@@ -116,7 +116,8 @@ impl Cluster {
     fn step(&mut self) -> bool {
         let (old, observed) = (&self.catalog, self.observed());
         let ready = observed.announced.keys().copied().collect();
-        let advanced = old.advanced(&[GroupReport { settled: old.target().revision, ready }], Planted::NONE);
+        let advanced = old
+            .advanced(&[GroupReport { settled: old.target().revision, ready, votes: None }], Planted::NONE);
         assert!(advanced.is_none() || old.is_changing());
         let Some(next) = advanced.or_else(|| old.moved(&observed, Planted::NONE)).or_else(|| old.purged())
         else {
@@ -307,7 +308,7 @@ fn a_replacement_at_the_same_address_needs_a_quorum_of_the_other_holders() {
         let peer_urls = vec![format!("host:{node}")];
         let change = Change::Add(Add { peer_urls, replaces: Some(NodeId(node)), ..Add::default() });
         let ready = cluster.observed().announced.into_keys().collect();
-        cluster.catalog.changed(&change, &[GroupReport { settled: 0, ready }])
+        cluster.catalog.changed(&change, &[GroupReport { settled: 0, ready, votes: None }])
     };
     let lacks = |node| Err(ChangeError::NoQuorum { quorum: 2, missing: vec![NodeId(node)] });
     let mut cluster = Cluster::placed("abc", 1);
@@ -331,7 +332,8 @@ fn a_replacement_at_the_same_address_waits_for_a_holder_that_refills_its_shard()
     let change = Change::Add(Add { peer_urls, replaces: Some(holders[0]), ..Add::default() });
     assert_eq!(catalog.changed(&change, &[]).expect("valid").shards_losing_a_holder(&change), [ShardId(1)]);
     let with_ready = |ready: &[NodeId]| {
-        let report = catalog.about_all_members(ShardId(1), GroupReport { settled: 0, ready: ready.into() });
+        let report = catalog
+            .about_all_members(ShardId(1), GroupReport { settled: 0, ready: ready.into(), votes: None });
         catalog.changed(&change, &[report]).err()
     };
     assert_eq!(with_ready(&holders[1..]), None);

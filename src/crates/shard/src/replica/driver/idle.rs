@@ -73,6 +73,7 @@ impl<E: Env> Replica<E> {
             Transition::FellAsleep(until) => {
                 self.service.sleep(until);
                 self.report_digests(turn);
+                self.followers.clear(turn);
             }
             Transition::Woke => self.service.wake(now),
         }

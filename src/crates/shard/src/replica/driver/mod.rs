@@ -21,22 +21,24 @@ mod damage;
 mod entry_memory;
 mod idle;
 mod placed;
+mod report;
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Index, LaneId, NodeId, ShardId, Term};
 use distribkv_base::planted::PlantedBug;
-use distribkv_env::metrics::{Metric, Totals};
 use distribkv_env::stages::Stage;
 use distribkv_env::{Env, Instant};
 use distribkv_log as log;
-use distribkv_raft::{self as raft, Message, Raft, Role, Standing, Willingness};
+use distribkv_raft::{self as raft, Message, Raft, Role, Willingness};
 use distribkv_state::engine::Retired;
 use distribkv_state::engine::table::Block;
 
 use super::applying::Applying;
 use super::calls::ReplicaCalls;
+use super::followers::Followers;
 use super::leadership_balance::{self, LeaderConditions, LeadershipBalance};
 use super::leadership_hold::LeadershipHold;
 use super::log_writer::{LogWriter, is_large, own_entries};
@@ -48,6 +50,7 @@ use super::throttle::Throttle;
 use crate::counters::RaftCounters;
 use crate::fair_queue::{Account, Cost};
 use crate::members::Catalog;
+use crate::members::placement::Links;
 use crate::replica::applying::AppliedEntry;
 use crate::replica::proposals::Proposals;
 use crate::replica::repair::Repair;
@@ -62,13 +65,11 @@ use crate::service::Service;
 use crate::service::caller::Context;
 use crate::service::demand::needs_leader;
 use crate::service::streams::Streams;
-use crate::status::{self, Damages, ReplicaStatus};
 use crate::storage::files::TableReadError;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::group::{GroupStorage, Resources};
 use crate::storage::group_work::GroupWork;
 use crate::storage::shared::{BlocksFor, StateDamage};
-use crate::storage::transfer::progress::FetchProgress;
 use crate::storage::transfer::receiver::FetchedSnapshot;
 use crate::turn::{LogRead, Output, ReadPurpose, Turn};
 
@@ -105,6 +106,7 @@ pub(crate) struct Replica<E: Env> {
     balance: LeadershipBalance,
     hold: LeadershipHold,
     sleep: Sleep,
+    followers: Followers,
 
     replication: ReplicationTimer,
     counters: RaftCounters,
@@ -159,6 +161,7 @@ impl<E: Env> Replica<E> {
             balance: LeadershipBalance::new(shard, config, now),
             hold: LeadershipHold::default(),
             sleep: Sleep::new(&config.times, now),
+            followers: Followers::default(),
 
             replication: ReplicationTimer::default(),
             counters: RaftCounters::new(&raft),
@@ -175,7 +178,7 @@ impl<E: Env> Replica<E> {
             let mut out = Output::default();
             replica.mark_damaged(
                 StateDamage::Table(source),
-                &mut Turn { config, now, random, out: &mut out, watch: None },
+                &mut Turn { config, now, random, gives_verdicts: false, out: &mut out, watch: None },
             );
             assert!(out.end.is_none(), "shard {shard}: the only copy of the table is lost");
         }
@@ -219,6 +222,7 @@ impl<E: Env> Replica<E> {
         super::start::set_target(&mut self.raft, self.shard, members);
         if members.placement().is_some() {
             self.balance.end_rest();
+            self.followers.add_arrivals(self.shard, &self.raft, members);
         }
         self.disturb();
     }
@@ -267,6 +271,7 @@ impl<E: Env> Replica<E> {
             self.hold.begin(turn.now);
         }
         self.hold.tick(&self.raft, turn.now, || turn.config.members.get().preferred_leader(self.shard));
+        self.followers.tick(self.shard, &self.raft, turn);
         if self.raft.role() == Role::Leader {
             let (shard, lane, is_disk_short) = (self.shard, self.log.lane(), self.storage.disk.is_short());
             let conditions = LeaderConditions { shard, lane, is_disk_short };
@@ -394,6 +399,7 @@ impl<E: Env> Replica<E> {
                 self.balance.moved(turn.now);
             }
             self.service.leadership_changed();
+            self.followers.clear(turn);
             self.led_term = led_term;
         }
         if self.reporter.leadership(self.shard, &self.raft, turn) {
@@ -411,9 +417,9 @@ impl<E: Env> Replica<E> {
         self.update_willingness();
     }
 
-    /// Records whether another core of this node is stalled.
-    pub(crate) fn set_node_stalled(&mut self, is_stalled: bool) {
-        self.balance.is_node_stalled = is_stalled;
+    /// Records whether another core of this node is stalled, and which links are cut.
+    pub(crate) fn set_surroundings(&mut self, is_stalled: bool, links: &Rc<Links>) {
+        (self.balance.is_node_stalled, self.balance.links) = (is_stalled, Rc::clone(links));
     }
 
     /// Whether the node may stop without interrupting this shard's leader.
@@ -731,66 +737,5 @@ impl<E: Env> Replica<E> {
             );
         }
         retired
-    }
-
-    // ---- status ----
-
-    /// The damage since the start.
-    pub(crate) fn damages(&self) -> Damages {
-        self.repair.damages()
-    }
-
-    /// The status of the replica. `fetch` is the progress of a table that is being fetched for it.
-    pub(crate) fn report(&self, fetch: Option<FetchProgress>) -> ReplicaStatus {
-        let (raft, state) = (&self.raft, self.service.state());
-        let is_whole = raft.standing() == Standing::Whole;
-        let is_state_damaged = self.repair.is_state_damaged();
-        let commit_index = self.applying.committed();
-        ReplicaStatus {
-            shard: self.shard,
-            role: status::Role::of(raft.role(), is_whole && !is_state_damaged),
-            leader: raft.leader(),
-            term: raft.term(),
-            last_index: raft.last_index(),
-            commit_index,
-            commit_term: raft.term_at(commit_index),
-            durable_index: raft.persisted_index(),
-            snapshot_index: self.storage.with(state).table_end(),
-            applied_index: state.applied(),
-            revision: state.revision(),
-            keys: state.keys(),
-            bytes: state.bytes() + state.lease_bytes() as u64,
-            state_digest: state.digest(),
-            lane: self.lane,
-            is_whole,
-            is_learner: !raft.is_voter(),
-            configuration: raft.configuration().clone(),
-            is_state_damaged,
-            snapshot_bytes_written: self.storage.merges().flushed_bytes(),
-            fetch,
-            damages: self.repair.damages(),
-        }
-    }
-
-    /// Whether it began without a vote, and has not caught up since the start.
-    pub(crate) fn is_filling(&self) -> bool {
-        self.reporter.lag.is_filling(&self.raft)
-    }
-
-    /// Whether a peer has offered it a table that it needs.
-    pub(crate) fn awaits_table(&self) -> bool {
-        self.raft.awaits_table()
-    }
-
-    /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
-    pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
-        self.counters.measure(&self.raft, totals);
-        self.service.measure_expiry(totals);
-        self.storage.measure(self.service.state(), totals);
-        totals.add(Metric::ProposalsFailed, self.proposals.failed());
-        totals.add(Metric::ReplicasFilling, self.is_filling());
-        totals.add(Metric::ReplicasAsleep, self.is_asleep());
-        totals.add(Metric::WritesThrottled, self.throttle.delayed);
-        self.raft.peers()
     }
 }

@@ -1,10 +1,11 @@
 //! The replica of a shard that not all nodes hold: its announcement, and its departure.
 
+use distribkv_base::ids::ShardId;
 use distribkv_env::Env;
 
 use super::Replica;
 use crate::calls::directory::{LeaderUpdate, ShardLeader};
-use crate::members::placement::LedShard;
+use crate::members::placement::{Fault, LedShard};
 use crate::route::place::GroupKind;
 use crate::runner_config::Config;
 use crate::turn::{Notice, Turn};
@@ -28,6 +29,17 @@ impl<E: Env> Replica<E> {
             is_handed_over: self.reporter.handed_over().next() == term,
             bytes: self.storage.with(self.service.state()).table_bytes(),
         })
+    }
+
+    /// Its verdicts, if it leads.
+    pub(crate) fn faults(&self) -> &[Fault] {
+        &self.followers.faults
+    }
+
+    /// The revision on which it has settled, if it leads a moving shard.
+    pub(crate) fn settled_move(&self, config: &Config) -> Option<(ShardId, u64)> {
+        let is_moving = self.led_term.is_some() && config.members.get().is_moving(self.shard);
+        Some((self.shard, is_moving.then(|| self.raft.settled_revision())??))
     }
 
     /// Its applied index, if it has not caught up while a move brings it here, or brings its vote.

@@ -44,7 +44,7 @@ impl Blocks for SharedCache {
 impl Leader {
     fn serve(&mut self, step: impl FnOnce(&mut Etcd, &mut Context<'_, '_>)) {
         let Self { config, raft, streams, cache, etcd, out } = self;
-        let turn = &mut Turn { config, now: NOW, random: 0, out, watch: None };
+        let turn = &mut Turn { config, now: NOW, random: 0, gives_verdicts: false, out, watch: None };
         step(etcd, &mut Context { shard: SHARD, raft, streams, storage: cache, turn });
     }
 
