@@ -32,6 +32,7 @@
 //! | [`marks`] | the named situations that a run has reached |
 //! | [`scenario`] | small clusters for tests that script each step |
 //! | [`storage`] | seeds with tiny runs and value files, checked against a model |
+//! | [`lasting`] | seeds with stalled disks and cut links that stay so |
 //! | [`run`](mod@run) | one seed from boot to the final checks |
 //! | [`mode`] | the flags that select a kind of run |
 //!
@@ -54,6 +55,7 @@ pub mod expiry;
 pub mod history;
 pub mod inspect;
 pub mod keyspace;
+pub mod lasting;
 pub mod linear;
 pub mod marks;
 pub mod member_checks;

@@ -149,6 +149,11 @@ pub enum Mark {
     DeadHolderReturned,
     /// A member has made no progress, and gets no replica for some time.
     DestinationStalled,
+    /// A holder is replaced although its member runs.
+    RunningHolderReplaced,
+    /// The answers of `check-stop`.
+    StopAllowed,
+    StopRefused,
     ZoneChanged,
     /// All members of a zone lose power during a move.
     ZoneLost,

@@ -5,8 +5,8 @@ use std::fmt;
 use clap::Parser;
 
 use crate::run::{Options, Report, run};
-use crate::storage;
 use crate::trace::Text;
+use crate::{lasting, storage};
 
 /// The flags that select the workload and the faults of a run.
 #[derive(Clone, Debug, Parser)]
@@ -56,6 +56,9 @@ pub struct Mode {
     /// Run one client against tiny runs and value files, instead of the other workloads.
     #[arg(long, conflicts_with_all = ["full_disks", "crowd", "keyspace", "tenants", "access", "members"])]
     storage: bool,
+    /// Inject a few faults that do not end, instead of the other faults and workloads.
+    #[arg(long, conflicts_with_all = ["storage", "placement", "keyspace", "tenants", "access", "members"])]
+    lasting: bool,
 }
 
 impl Mode {
@@ -103,6 +106,8 @@ impl Mode {
         let outcome = std::panic::catch_unwind(|| {
             if self.storage {
                 storage::run(seed, &options)
+            } else if self.lasting {
+                lasting::run(seed, &options)
             } else {
                 run(seed, &options).map_err(|failure| failure.to_string())
             }
@@ -139,6 +144,7 @@ impl fmt::Display for Mode {
             (self.members, "members"),
             (self.placement, "placement"),
             (self.storage, "storage"),
+            (self.lasting, "lasting"),
         ];
         for (is_on, flag) in flags {
             if is_on {

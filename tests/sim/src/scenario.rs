@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{Index, NodeId, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_base::slot::{shard_of, slot_of};
 use distribkv_env::signal::AnswerReceiver;
 use distribkv_shard::ReplicaStatus;
 use distribkv_shard::route::call::{Answered, Body, Consistency, Failure, Request};
@@ -68,7 +70,14 @@ impl Scenario {
             crate::plant(&mut options, name).expect("the planted bug exists");
         }
         let world = World::new(WorldConfig::seeded(7));
-        let mut config = ClusterConfig {
+        let mut config = ClusterConfig { planted: options.planted, ..Self::config(nodes) };
+        change(&mut config);
+        let cluster = Cluster::with_spares(&world, config, spares);
+        Self { world, cluster }
+    }
+
+    pub(crate) fn config(nodes: u32) -> ClusterConfig {
+        ClusterConfig {
             nodes,
             cores: 1,
             shards: 1,
@@ -86,11 +95,14 @@ impl Scenario {
             fetches_at_once_max: 1,
             scrub_bytes_per_s: 4 << 20,
             scrub_interval_s: 3600,
-            planted: options.planted,
-        };
-        change(&mut config);
-        let cluster = Cluster::with_spares(&world, config, spares);
-        Self { world, cluster }
+            planted: Planted::NONE,
+        }
+    }
+
+    /// A key of a shard that begins with a prefix.
+    #[must_use]
+    pub fn key_of(&self, shard: ShardId, prefix: &str) -> Bytes {
+        key_of(shard, self.cluster.config().shards, prefix)
     }
 
     /// Starts a node and runs the simulation for 3 s, so that the other nodes can admit or refuse it.
@@ -225,4 +237,9 @@ pub fn with_small_tables() -> Scenario {
     scenario.cluster.nodes().into_iter().for_each(|node| scenario.cluster.boot(node));
     scenario.wait(|scenario| scenario.leader().is_some());
     scenario
+}
+
+pub(crate) fn key_of(shard: ShardId, shards: u32, prefix: &str) -> Bytes {
+    let mut keys = (0..u16::MAX).map(|number| Bytes::from(format!("{prefix}-{number}")));
+    keys.find(|key| shard_of(slot_of(key), shards) == shard).expect("each shard has a key")
 }

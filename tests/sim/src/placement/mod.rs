@@ -25,6 +25,8 @@ mod row_checks;
 mod survivors;
 mod verdicts;
 
+use std::time::Duration;
+
 use distribkv_base::ids::NodeId;
 use distribkv_shard::CoreStatus;
 
@@ -38,7 +40,7 @@ use backups::Backups;
 use diary::Diary;
 use older_catalog::OlderCatalog;
 use orders::Orders;
-use probes::Probes;
+pub(crate) use probes::Probes;
 use replica_checks::ReplicaChecks;
 use row_checks::RowChecks;
 use survivors::Survivors;
@@ -90,7 +92,7 @@ impl Placing {
         for (node, zone) in cluster.machines().into_iter().zip(zones.iter().cycle()) {
             cluster.set_zone(node, zone);
         }
-        let probes = Probes::start(world, cluster);
+        let probes = Probes::start(world, cluster, Duration::from_millis(60));
         Self {
             world: world.clone(),
             cluster: cluster.clone(),

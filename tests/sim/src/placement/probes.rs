@@ -11,23 +11,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, ShardId};
-use distribkv_base::slot::{shard_of, slot_of};
 use distribkv_shard::route::call::{Answered, Body, Consistency, Request};
 use distribkv_state::kv::{Command, Query, QueryAnswer, Write};
 
 use crate::cluster::{Cluster, EdgeCore};
 use crate::executor::{Process, WorldHandle};
 use crate::marks::Mark;
+use crate::scenario::key_of;
 use crate::workload::is_never_executed;
 
 const CLIENT: NodeId = NodeId(3500);
 const TIMEOUT: Duration = Duration::from_secs(3);
-const PAUSE_MS_MAX: u64 = 60;
 /// The revision of an append that was refused.
 const NEVER: Revision = Revision(u64::MAX);
 
 #[derive(Clone)]
-pub(super) struct Probes(Rc<Shared>);
+pub(crate) struct Probes(Rc<Shared>);
 
 struct Shared {
     world: WorldHandle,
@@ -43,7 +42,7 @@ struct Shared {
 }
 
 impl Probes {
-    pub(super) fn start(world: &WorldHandle, cluster: &Cluster) -> Self {
+    pub(crate) fn start(world: &WorldHandle, cluster: &Cluster, pause_max: Duration) -> Self {
         let shared = Rc::new(Shared {
             world: world.clone(),
             process: world.start(CLIENT),
@@ -54,7 +53,7 @@ impl Probes {
             is_stopped: Cell::new(false),
             awaited: Cell::new(Some((NodeId(1), ShardId(0)))),
         });
-        world.spawn(shared.process, Rc::clone(&shared).run());
+        world.spawn(shared.process, Rc::clone(&shared).run(pause_max.as_millis() as u64));
         Self(shared)
     }
 
@@ -64,11 +63,15 @@ impl Probes {
         self.0.world.spawn(self.0.process, async move { shared.append(node.into(), shard).await });
     }
 
-    pub(super) fn stop(&self) {
+    pub(crate) fn appends(&self) -> usize {
+        self.0.begun.get().into()
+    }
+
+    pub(crate) fn stop(&self) {
         self.0.is_stopped.set(true);
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         self.0.violation.take().map_or(Ok(()), Err)
     }
 
@@ -81,7 +84,7 @@ impl Probes {
 }
 
 impl Shared {
-    async fn run(self: Rc<Self>) {
+    async fn run(self: Rc<Self>, pause_ms_max: u64) {
         let (mut random, shards) = (self.world.random(0x7072_6f62_6500), self.cluster.config().shards);
         let pause = |ms| self.world.sleep(self.process, Duration::from_millis(ms));
         for number in (0..u16::MAX).take_while(|_| !self.is_stopped.get()) {
@@ -95,13 +98,13 @@ impl Shared {
                     shared.append(at, shard).await;
                 }
             });
-            pause(random.below(PAUSE_MS_MAX)).await;
+            pause(random.below(pause_ms_max)).await;
         }
         for node in self.cluster.machines() {
             for shard in (0..shards).map(ShardId) {
                 self.awaited.set(Some((node, shard)));
                 while self.cluster.nodes().contains(&node) && !self.read(node.into(), shard).await {
-                    pause(PAUSE_MS_MAX).await;
+                    pause(pause_ms_max).await;
                 }
             }
         }
@@ -109,9 +112,7 @@ impl Shared {
     }
 
     fn key(&self, shard: ShardId) -> Bytes {
-        let mut keys = (0..u16::MAX).map(|number| Bytes::from(format!("probe-{number}")));
-        keys.find(|key| shard_of(slot_of(key), self.cluster.config().shards) == shard)
-            .expect("each shard has a key")
+        key_of(shard, self.cluster.config().shards, "probe")
     }
 
     async fn append(&self, at: EdgeCore, shard: ShardId) {

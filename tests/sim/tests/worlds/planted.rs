@@ -4,6 +4,7 @@
 //! The search therefore starts at the recorded seed and continues with the next ones. It prints the seed that
 //! detected the fault.
 use distribkv_base::planted::PlantedBug;
+use sim::lasting;
 use sim::run::{Options, run};
 
 /// The number of seeds to try, starting with the recorded one.
@@ -126,6 +127,10 @@ const OF_PLACEMENT: [(&str, u64); PlantedBug::PLACEMENT.len()] = [
     ("RemotePartOmitted", 0),
 ];
 
+/// The faults that lasting faults of members and links reveal.
+const OF_VERDICTS: [(&str, u64); PlantedBug::VERDICTS.len()] =
+    [("LiveHolderReplaced", 0), ("SlowHolderReplaced", 4), ("StopCountsAll", 17)];
+
 /// The first seed that detects a fault, and the violation: a failed check, or an assertion of the product.
 fn find(name: &str, first: u64, mut options: Options) -> Option<(u64, String)> {
     sim::plant(&mut options, name).expect("the fault is known");
@@ -201,6 +206,18 @@ fn deliberate_faults_of_mirrors_are_detected() {
 #[test]
 fn deliberate_faults_of_placement_are_detected() {
     find_all(OF_PLACEMENT.iter(), &Options { has_placement: true, ..Options::default() });
+}
+
+#[test]
+fn deliberate_faults_of_verdicts_are_detected() {
+    for (name, first) in OF_VERDICTS {
+        let mut options = Options::default();
+        sim::plant(&mut options, name).expect("the fault is known");
+        let found = (first..first + TRIES).find_map(|seed| Some((seed, lasting::run(seed, &options).err()?)));
+        let Some((seed, how)) = found else { panic!("{name} is not detected from seed {first} on") };
+        println!("{name}: seed {seed}: {}", how.lines().next().unwrap_or_default());
+        assert_eq!(lasting::run(seed, &Options::default()).err(), None, "seed {seed} without {name}");
+    }
 }
 
 #[test]

@@ -189,6 +189,11 @@ fn runs_with_placement_are_correct() {
 }
 
 #[test]
+fn runs_with_lasting_faults_are_correct() {
+    run_seeds("--lasting", 0..30, &[RunningHolderReplaced, StopAllowed, StopRefused]);
+}
+
+#[test]
 fn runs_with_strays_are_correct() {
     run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode]);
 }
