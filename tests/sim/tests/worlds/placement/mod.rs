@@ -5,3 +5,4 @@ mod healing;
 mod moves;
 mod replicas;
 mod traffic;
+mod verdicts;
