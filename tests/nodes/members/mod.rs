@@ -1,5 +1,6 @@
 //! Changes of members with real processes.
 
+mod check_stop;
 mod commands;
 mod elastic;
 mod etcd_api;
