@@ -12,6 +12,8 @@ mod backup;
 mod commands;
 mod cut_links;
 mod drill;
+mod failing_disks;
+mod guarded;
 mod healing;
 mod local;
 mod metrics;
@@ -50,10 +52,14 @@ impl Cluster {
 
     /// Sets the number of replicas, and waits for the moves.
     async fn place(&self, replicas: &str) {
+        self.set_replicas(replicas).await;
+        self.settle().await;
+    }
+
+    async fn set_replicas(&self, replicas: &str) {
         // A new cluster refuses until it is finalized, and its nodes have announced their zones.
         let line = format!("placement set --replicas {replicas}");
         wait_until(&line, async || observe(self.kvctl(&line).await, |exit| exit.code == Some(0))).await;
-        self.settle().await;
     }
 
     /// Adds the next node in its zone, and returns its id when it is a full member. It gets its shards with
@@ -68,13 +74,18 @@ impl Cluster {
         id
     }
 
-    /// Resumes the moves. Waits until they have ended, and each running node has exactly its replicas.
-    async fn settle(&self) {
+    /// Resumes the moves, and waits until they have ended.
+    async fn wait_for_moves(&self) {
         self.kvctl("placement resume").await.assert_prints(&[]);
         let mut waiting = self.start_kvctl("placement --wait");
         let has_exited = async || observe(waiting.output(), |_| waiting.has_exited());
         WAIT.within(4 * WAIT_MAX).until("the moves end", has_exited).await;
         waiting.wait_for_exit().await.assert_prints(&[]);
+    }
+
+    /// Like [`Self::wait_for_moves`], and waits until each running node has exactly its replicas.
+    async fn settle(&self) {
+        self.wait_for_moves().await;
         let running = self.running();
         for id in running.iter().copied() {
             wait_until(&format!("node {id} has its replicas"), async || {
