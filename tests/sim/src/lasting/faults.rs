@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distribkv_base::ids::NodeId;
+use distribkv_shard::members::placement::Placement;
 
 use super::ELECTION;
 use crate::disk::{Crash, DiskConfig, Latency, Stall};
@@ -94,7 +95,11 @@ impl Faults {
         match fault {
             Fault::Death(_) => cluster.crash(node, Crash::Power),
             Fault::StalledDisk(_) => disk(node).stall([Stall::Writes, Stall::Everything][random.index(2)]),
-            Fault::SlowDisk(_) => slow_down(node, ELECTION * random.between(1, 8) as u32 / 4),
+            // A write that takes most of `dead_after` looks like a stall.
+            Fault::SlowDisk(_) => {
+                let dead_after = story.catalog().placement().map_or(Duration::MAX, Placement::dead_after);
+                slow_down(node, (ELECTION * random.between(1, 8) as u32 / 4).min(dead_after / 2));
+            }
             _ => {
                 cluster.crash(node, Crash::Process);
                 cluster.replace_data_dir(node);

@@ -53,7 +53,8 @@ impl Run {
         let mut voters = self.story.cluster.newest_voters(group);
         let count = voters.len();
         // A wiped member regains its vote only from a leader.
-        let is_whole = |node| self.story.replica_of(group, node).is_some_and(|it| it.is_whole);
+        let is_whole =
+            |node| self.story.replica_of(group, node).is_some_and(|it| it.is_whole && !it.is_learner);
         voters.retain(|it| self.faults.is_sound(*it) && is_whole(*it));
         have_quorum(&voters, count, |one, other| self.faults.are_linked(one, other))
     }

@@ -145,7 +145,8 @@ impl Orders {
             let dead_after_ms = Some(LONG_SILENCE.as_millis() as u64);
             return self.send(Order::Placement(PlacementChange::Set { replicas: None, dead_after_ms }));
         }
-        if placement.is_paused || placement.awaits_members {
+        let has_trial = catalog.full_members().any(|it| placement.is_on_trial(it));
+        if placement.is_paused || placement.awaits_members || has_trial {
             return self.send(Order::Placement(PlacementChange::Resume));
         }
         let moves = catalog.plan(&Default::default()).expect("the cluster is placed").moves;
