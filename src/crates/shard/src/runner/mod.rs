@@ -518,7 +518,7 @@ impl<E: Env> Runner<E> {
             self.core.borrow_mut().announcer.room_bytes = room_bytes;
         }
         let mut core = self.core.borrow_mut();
-        core.announcer.fetched_bytes = self.storage.fetched_bytes();
+        core.announcer.fetched_bytes = self.storage.fetched_bytes(|| core.shards.written());
         let (events, since) = core.routes.begin_turn();
         if let Some(since) = since {
             self.stages.add(Stage::Queue, now.since(since), events);

@@ -192,6 +192,11 @@ impl<E: Env> Shards<E> {
         self.lanes.values()
     }
 
+    /// The number of completed writes.
+    pub(super) fn written(&self) -> u64 {
+        self.lanes().map(|lane| lane.status().batches).sum()
+    }
+
     /// The lane of a shard.
     pub(super) fn lane_of(&self, shard: ShardId) -> &Lane<E> {
         &self.lanes[&self.replicas[&shard].lane]

@@ -99,7 +99,7 @@ impl<E: Env> Core<E> {
             leads,
             arrival,
             is_disk_stalled: self.stalled_lanes > 0,
-            written: self.shards.lanes().map(|lane| lane.status().batches).sum(),
+            written: self.shards.written(),
             copied: self.announcer.fetched_bytes,
             faults: self.shards.iter().flat_map(Replica::faults).copied().collect(),
             settled: self.shards.iter().filter_map(|it| it.settled_move(&self.config)).collect(),

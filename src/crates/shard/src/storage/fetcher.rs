@@ -97,9 +97,11 @@ impl<E: Env> Fetcher<E> {
         if self.shared.fetching.get() == Some(shard) { self.progress.get() } else { None }
     }
 
-    /// See [`Advance::bytes`].
-    pub(super) fn advanced_bytes(&self) -> u64 {
-        self.advance.borrow().bytes(self.progress.get())
+    /// See [`Advance::bytes`]. While a complete copy is synced, the `written` batches of the log show that
+    /// a slow disk works.
+    pub(super) fn advanced_bytes(&self, written: impl FnOnce() -> u64) -> u64 {
+        let (advance, progress) = (self.advance.borrow(), self.progress.get());
+        advance.bytes(progress).wrapping_add(if advance.is_complete(progress) { written() } else { 0 })
     }
 
     pub(super) fn set_watermark(&self, bytes: u64) {

@@ -290,8 +290,8 @@ impl<E: Env> Storage<E> {
         self.gauge.borrow().watermark(alike.filter(|core| *core != config.core()), config.disk_reserve_bytes)
     }
 
-    pub(crate) fn fetched_bytes(&self) -> u64 {
-        self.fetcher.advanced_bytes()
+    pub(crate) fn fetched_bytes(&self, written: impl FnOnce() -> u64) -> u64 {
+        self.fetcher.advanced_bytes(written)
     }
 
     pub(crate) fn fetch_progress(&self, shard: ShardId) -> Option<FetchProgress> {

@@ -50,6 +50,12 @@ impl Advance {
         }
     }
 
+    /// Whether the running attempt has all bytes, unlike the failed ones.
+    pub(crate) fn is_complete(&self, progress: Option<FetchProgress>) -> bool {
+        let running = self.running.zip(progress);
+        running.is_some_and(|((_, reached), it)| it.bytes_done == it.bytes_total && it.bytes_done > reached)
+    }
+
     /// A number that changes with each advance. `progress` is that of the running attempt.
     pub(crate) fn bytes(&self, progress: Option<FetchProgress>) -> u64 {
         let running =
