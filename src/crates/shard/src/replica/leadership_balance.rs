@@ -117,13 +117,13 @@ impl LeadershipBalance {
     }
 
     /// Returns [`Links::lack`] of each node. One that the group is about to demote is no remedy.
-    fn lack(&self, shard: ShardId, config: &Config) -> impl Fn(NodeId) -> (usize, usize) + use<> {
+    fn lack(&self, shard: ShardId, config: &Config) -> impl Fn(NodeId) -> [usize; 3] + use<> {
         let (links, own) = (Rc::clone(&self.links), config.node());
         let row = (!links.are_whole()).then(|| config.members.get().row(shard).into_owned());
         move |node| match &row {
             Some(row) if node == own || row.wants(node) => links.lack(node, row),
-            Some(_) => (usize::MAX, 0),
-            None => (0, 0),
+            Some(_) => [usize::MAX; 3],
+            None => [0; 3],
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use distribkv_base::ids::NodeId;
 
 use super::announcement::Announcements;
-use super::rows::Row;
+use super::rows::{Holder, Row};
 
 /// The pairs of members of which at least one does not hear the other. The lower id comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,12 +39,14 @@ impl Links {
         self.0.contains(&pair(one, other))
     }
 
-    /// What a member would lack as the leader of a row: its links to holders, and to all members. All nodes
-    /// compute the same, so a leadership that passes only to a lower value comes to rest.
+    /// What a member would lack as the leader of a row: its links to the wanted holders, to the leaving ones,
+    /// and to all members. All nodes compute the same, so a leadership that passes only to a lower value comes
+    /// to rest.
     #[must_use]
-    pub fn lack(&self, node: NodeId, row: &Row) -> (usize, usize) {
-        let to_holders = row.listed().filter(|it| self.is_cut(node, it.node)).count();
-        (to_holders, self.cut().filter(|(one, other)| *one == node || *other == node).count())
+    pub fn lack(&self, node: NodeId, row: &Row) -> [usize; 3] {
+        let to = |holders: &[Holder]| holders.iter().filter(|it| self.is_cut(node, it.node)).count();
+        let to_all = self.cut().filter(|(one, other)| *one == node || *other == node).count();
+        [to(&row.wanted), to(&row.leaving), to_all]
     }
 }
 
