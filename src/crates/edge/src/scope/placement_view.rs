@@ -236,10 +236,13 @@ impl PlacementView<'_> {
                 pending.push(format!("shard {shard} has no leader"));
             } else if let Some(placement) = self.catalog.placement().filter(|_| have_moves_ended) {
                 let preferred = if placement.is_paused { row.holders[0] } else { row.planned[0] };
-                // A member that is down or full takes no leadership, nor one that lacks more links.
+                // A member that is down, stalled or full takes no leadership, nor one that lacks more links.
                 let lack = |node| verdicts.links.lack(NodeId(node), &self.catalog.row(ShardId(shard as u32)));
                 let is_awaited = row.leader != preferred
                     && self.has_room(NodeId(preferred))
+                    && verdicts
+                        .of(ShardId(shard as u32), NodeId(preferred))
+                        .is_none_or(Verdict::makes_progress)
                     && lack(preferred) <= lack(row.leader);
                 if is_awaited || row.holders[0] != preferred {
                     pending.push(format!("the leadership of shard {shard} passes to member {preferred}"));

@@ -102,8 +102,12 @@ impl PlacementView<'_> {
             let zone = self.zone(*id);
             if named.insert(zone) {
                 let others = if zone.is_empty() { "the others".to_owned() } else { format!("zone {zone}") };
-                let down = self.catalog.full_members().find(|it| self.zone(*it) == zone && self.is_down(*it));
-                let start = down.map(|it| format!("start member {it}, or ")).unwrap_or_default();
+                let neighbours = self.catalog.full_members().filter(|it| self.zone(*it) == zone && it != id);
+                let remedy = |it| match self.is_down(it) {
+                    true => Some(format!("start member {it}, or ")),
+                    false => (!verdicts.is_working(it)).then(|| format!("repair member {it}, or ")),
+                };
+                let start = neighbours.filter_map(remedy).next().unwrap_or_default();
                 let advice = format!("{start}add a member or disk space");
                 warnings.push(format!("{others} could not take over the replicas of member {id}; {advice}"));
             }
