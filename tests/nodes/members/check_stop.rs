@@ -13,8 +13,11 @@ async fn a_member_may_stop_only_while_the_others_have_a_quorum() {
     cluster.start_all().await;
     cluster.kvctl("member check-stop 1 --wait").await.assert_prints(&["ok member 1 may stop"]);
     cluster.kvctl("member check-stop --zone b --wait").await.assert_prints(&["ok member 3 may stop"]);
+    let patient = std::mem::take(&mut cluster.kvctl_flags);
     for (line, code, text) in [
         ("1 3", 1, "members 1,3 must not stop"),
+        ("1 3 --wait", 1, "too few voters would remain"),
+        ("1 --timeout 1s", 3, "--timeout must be over twice that"),
         ("--zone a", 1, "shard 0, shard 1"),
         ("--zone c", 2, "no member is known to be in zone"),
         ("absent", 2, "absent"),
@@ -23,6 +26,7 @@ async fn a_member_may_stop_only_while_the_others_have_a_quorum() {
         cluster.kvctl(&format!("member check-stop {line}")).await.observe(code, text).expect(line);
     }
 
+    cluster.kvctl_flags = patient;
     cluster.kill(2);
     let mut waiting = cluster.start_kvctl("member check-stop 3 --wait");
     waiting.wait_for_line("would have no quorum: member 2 is down, stalled or not caught up").await;
@@ -32,4 +36,9 @@ async fn a_member_may_stop_only_while_the_others_have_a_quorum() {
     assert!(!waiting.has_exited(), "{}", waiting.output());
     cluster.start(2);
     waiting.wait_for_exit().await.assert_prints(&["ok member 3 may stop"]);
+
+    cluster.kill(2);
+    cluster.kill(3);
+    cluster.kvctl_flags = "--timeout 2s".into();
+    cluster.start_kvctl("member check-stop 1 --wait").wait_for_line("the system group has no leader").await;
 }

@@ -46,10 +46,11 @@ pub enum MemberCommand {
         /// The name or the id of the member
         member: String,
     },
-    /// Checks whether every group keeps its quorum if these members stop now
+    /// Checks whether all groups of these members keep their quorum if they stop now
     ///
     /// Otherwise it names the groups, and the exit status is 1. A voter that is down, stalled or not caught
-    /// up does not count. The answer reserves nothing, so stop one set of members at a time.
+    /// up does not count. The answer reserves nothing, so stop one set of members at a time. --timeout
+    /// must be over four election timeouts.
     CheckStop(CheckStop),
     /// Changes the address of a member; then restart its node at the new address
     ///
@@ -80,7 +81,7 @@ pub struct CheckStop {
     /// All members of this zone stop too
     #[arg(long, value_parser = parse_zone)]
     pub zone: Option<String>,
-    /// Waits until they may stop, without a time limit
+    /// Waits until they may stop, without a time limit. It fails if only further members would help
     #[arg(long)]
     pub wait: bool,
 }

@@ -23,6 +23,7 @@ pub async fn run(run: &Run<'_>, args: CheckStop) -> Result<(), Failure> {
     let response = loop {
         let obstacle = match ask(run, &args).await {
             Ok(response) if response.groups.is_empty() || !args.wait => break response,
+            Ok(response) if response.groups.iter().any(|it| it.is_lasting) => break response,
             Ok(response) => risks_of(&response).join("; "),
             Err(Failure::Call(_, error)) if error.is_unknown_call() => {
                 return Err(Failure::usage("no node that answers has this command; it needs version 0.7.0"));

@@ -20,6 +20,14 @@ use crate::members::{MemberError, StopCheck};
 impl<E: Env, S: Store> UnaryCall<'_, E, S> {
     pub(super) async fn check_stop(&self, message: RawMessage) -> Result<Bytes, Status> {
         let (v1::CheckStopRequest { node_ids, zone }, _reserved) = message.decode()?;
+        let (env, store, election) =
+            (self.scope.env(), self.scope.store(), self.scope.options().etcd.election_timeout);
+        let unavailable = |text: String| Err(Status::new(Code::Unavailable, v1::Reason::NoLeader, text));
+        if !store.leader(store.identity().system_group()).is_serving {
+            return unavailable(
+                "the system group has no leader, so no member may stop; run `kvctl status`".into(),
+            );
+        }
         self.require_operator().await?;
         let catalog = self.catalogs().current().await.map_err(status_of)?;
         if node_ids.iter().any(|id| catalog.member(NodeId(*id)).is_none()) {
@@ -33,12 +41,10 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
         if members.is_empty() {
             return Err(Status::invalid("the request names neither a member nor a zone"));
         }
-        let (env, store, election) =
-            (self.scope.env(), self.scope.store(), self.scope.options().etcd.election_timeout);
         if self.deadline.since(env.now()) < 2 * election {
             let text =
                 format!("the check needs {:?}; kvctl's --timeout must be over twice that", 2 * election);
-            return Err(Status::new(Code::DeadlineExceeded, v1::Reason::OutcomeUnknown, text));
+            return unavailable(text);
         }
         let check = StopCheck { env, store, election, deadline: self.deadline };
         let (risks, catalog) = loop {
@@ -50,9 +56,11 @@ impl<E: Env, S: Store> UnaryCall<'_, E, S> {
             }
             members.extend(known);
         };
+        let are_voters_fixed = catalog.placement().is_none() && !catalog.is_changing();
         let describe = |(group, shortfall): (ShardId, Option<Shortfall>)| v1::GroupAtRisk {
             group: group.0,
             name: name_of(group, &catalog),
+            is_lasting: are_voters_fixed && shortfall.as_ref().is_some_and(Shortfall::is_by_count),
             reason: shortfall.map_or_else(|| "no leader answers".into(), |it| reason_of(&it)),
         };
         self.encode(&v1::CheckStopResponse {

@@ -85,7 +85,7 @@ pub enum ChangeError {
     NotLearner,
     #[error("the member is not leaving")]
     NotLeaving,
-    #[error("the member has not started, or has not caught up in every group")]
+    #[error("the member has not started, or has not caught up in every group; it may be down or stalled")]
     NotInSync,
     #[error("the member is the last voter")]
     LastVoter,

@@ -30,6 +30,14 @@ pub struct Shortfall {
     pub lacks_links: bool,
 }
 
+impl Shortfall {
+    /// Whether too few voters would remain, although they all work.
+    #[must_use]
+    pub fn is_by_count(&self) -> bool {
+        self.failing.is_empty() && !self.is_changing && !self.lacks_links
+    }
+}
+
 impl Stop<'_> {
     /// Checks a group by the report of its leader. A change of its voters may pass through any set between
     /// the current and the wanted ones, so the worst of those decides.
