@@ -44,8 +44,8 @@ async fn history_and_leases_are_kept_in_the_log_and_in_tables() {
     sample::check(cluster.node(1)).await;
     snapshot(&cluster, 1).await;
     cluster.kill(1);
-    // Three keys are the instance and the records of the finalization.
-    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 5 keys"]);
+    // Four keys are the instance and the records of the finalization.
+    cluster.verify(1).assert_prints(&["clean: 0 damaged", " tables, 6 keys"]);
     let kinds = ["kind=current key=\"a\"", "kind=history key=\"gone\"", "kind=attachment key=\"leased\""];
     cluster.dump_group(1, SHARDS).await.assert_prints(&kinds);
     cluster.start_all().await;

@@ -41,8 +41,8 @@ const ALL: &str = "a=in-full b=in-recent d=in-log";
 #[tokio::test]
 async fn both_runs_are_inspected_opened_and_backed_up() {
     let mut cluster = with_two_runs().await;
-    // Three keys are the instance and the records of the finalization.
-    cluster.verify(1).assert_prints(&[" tables, 7 keys"]);
+    // Four keys are the instance and the records of the finalization.
+    cluster.verify(1).assert_prints(&[" tables, 8 keys"]);
     cluster.dump_group(1, SHARDS).await.assert_prints(&["kind=current key=\"c\"", "kind=removed key=\"c\""]);
     assert_eq!(contents(&mut cluster).await, ALL);
     assert_eq!(sample::read(cluster.node(1), 4).await.as_deref(), Ok("a=in-full@2 b=old@3 c=doomed@4"));
