@@ -200,6 +200,7 @@ impl LeadershipBalance {
         let order =
             |id: &NodeId| (Reverse(lack(*id)), Some(*id) != self.held_by, *id == preferred, turn(*id));
         let wanted = successors(raft).filter(|id| must_leave || is_preferred(*id));
+        let wanted = wanted.filter(|id| reaches_quorum(*id, raft, &self.links));
         let Some(to) = wanted.max_by_key(order) else { return };
         // A failed transfer counts as well, because proposals wait for it.
         self.moved(now);
@@ -235,6 +236,12 @@ fn successors(raft: &Raft) -> impl Iterator<Item = NodeId> + use<> {
         follows && peer.willing == Willingness::Willing && peer.voice == QuorumStatus::Whole
     };
     other_voters(raft).filter(is_ready).map(|peer| peer.id)
+}
+
+/// Whether a follower has the links to be elected by the voters that answer this leader.
+fn reaches_quorum(node: NodeId, raft: &Raft, links: &Links) -> bool {
+    let active = other_voters(raft).filter(|peer| peer.is_active).map(|peer| peer.id).chain([raft.id()]);
+    links.are_whole() || active.filter(|id| !links.is_cut(node, *id)).count() >= raft.configuration().quorum()
 }
 
 /// Whether the other nodes can elect a leader without this one. If they cannot, and the log has no room for

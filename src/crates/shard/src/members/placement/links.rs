@@ -40,8 +40,8 @@ impl Links {
     }
 
     /// What a member would lack as the leader of a row: its links to the wanted holders, to the leaving ones,
-    /// and to all members. All nodes compute the same, so a leadership that passes only to a lower value comes
-    /// to rest.
+    /// and to all members. All nodes compute the same, so a leadership that passes only to a lower value
+    /// comes to rest.
     #[must_use]
     pub fn lack(&self, node: NodeId, row: &Row) -> [usize; 3] {
         let to = |holders: &[Holder]| holders.iter().filter(|it| self.is_cut(node, it.node)).count();

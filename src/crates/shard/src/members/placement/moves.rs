@@ -61,7 +61,7 @@ impl Catalog {
             }
         }
         // In the same revision, so that a shard changes its leader only once after its move. A new leader
-        // would judge a failed holder anew.
+        // would start the time of a failed holder again.
         if !new.is_paused && new.failed.is_empty() {
             leaders::even_out(&Model::new(self, &new, &observed.announced, planted), &mut new.rows);
         }
