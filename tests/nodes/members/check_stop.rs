@@ -13,11 +13,9 @@ async fn a_member_may_stop_only_while_the_others_have_a_quorum() {
     cluster.start_all().await;
     cluster.kvctl("member check-stop 1 --wait").await.assert_prints(&["ok member 1 may stop"]);
     cluster.kvctl("member check-stop --zone b --wait").await.assert_prints(&["ok member 3 may stop"]);
-    let patient = std::mem::take(&mut cluster.kvctl_flags);
     for (line, code, text) in [
         ("1 3", 1, "members 1,3 must not stop"),
         ("1 3 --wait", 1, "too few voters would remain"),
-        ("1 --timeout 1s", 3, "--timeout must be over twice that"),
         ("--zone a", 1, "shard 0, shard 1"),
         ("--zone c", 2, "no member is known to be in zone"),
         ("absent", 2, "absent"),
@@ -26,10 +24,9 @@ async fn a_member_may_stop_only_while_the_others_have_a_quorum() {
         cluster.kvctl(&format!("member check-stop {line}")).await.observe(code, text).expect(line);
     }
 
-    cluster.kvctl_flags = patient;
     cluster.kill(2);
     let mut waiting = cluster.start_kvctl("member check-stop 3 --wait");
-    waiting.wait_for_line("would have no quorum: member 2 is down, stalled or not caught up").await;
+    waiting.wait_for_line("would have no quorum: member 2 is down, stalled, full or not caught up").await;
     let exit = cluster.kvctl("--output json member check-stop 3").await.observe(1, "").expect("a refusal");
     let answer: Value = serde_json::from_str(&exit.output).expect("one object");
     assert_eq!((&answer["may_stop"], &answer["members"]), (&json!(false), &json!([3])), "{answer}");

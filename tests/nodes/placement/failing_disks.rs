@@ -20,6 +20,17 @@ impl Cluster {
         address
     }
 
+    /// Wipes a node, and starts it on a disk that holds its log, but not its tables.
+    async fn recover_without_room(&mut self, id: u32, disk: &SmallDisk) {
+        self.wipe(id);
+        disk.fill();
+        disk.free_until(3 * SEGMENT_BYTES);
+        self.node_mut(id).data_dir = disk.path().join("data");
+        self.start_with(id, "--recover");
+        self.wait_for_status(&format!("member {id} lacks the data, and makes no progress with its copy"))
+            .await;
+    }
+
     /// Waits until the sum of the nodes' degraded shards is as expected.
     async fn wait_for_degraded(&self, probes: &[String], expected: u32) {
         wait_until("the metric has its value", async || {
@@ -59,7 +70,7 @@ async fn a_stalled_disk_is_reported_and_its_holder_is_replaced() {
     wait_for_page(&probes[4], "/readyz", 503, "[-]disk_writes").await;
     assert_eq!(page(&probes[4], "/livez").await.0, 200);
     cluster.wait_for_degraded(&probes, SHARDS / 2).await;
-    let refusal = "would have no quorum: member 5 is down, stalled or not caught up";
+    let refusal = "would have no quorum: member 5 is down, stalled, full or not caught up";
     cluster.kvctl("member check-stop --zone a").await.observe(1, refusal).expect("member 5 does not count");
 
     cluster.set_dead_after(DEAD_AFTER).await;
@@ -109,12 +120,7 @@ async fn a_holder_that_cannot_regain_its_vote_does_not_count_and_is_replaced() {
     cluster.kvctl("snapshot").await.assert_prints(&[]);
     let load = cluster.start_guarded_load().await;
 
-    cluster.wipe(5);
-    disk.fill();
-    disk.free_until(3 * SEGMENT_BYTES);
-    cluster.node_mut(5).data_dir = disk.path().join("data");
-    cluster.start_with(5, "--recover");
-    cluster.wait_for_status("member 5 lacks the data, and makes no progress with its copy").await;
+    cluster.recover_without_room(5, &disk).await;
     cluster.wait_for_degraded(&probes, SHARDS / 2).await;
     cluster.kvctl("placement").await.assert_prints(&["The cluster needs all its voters."]);
     cluster.kvctl("member check-stop --zone a").await.observe(1, "member 5").expect("it has no vote");
@@ -177,12 +183,7 @@ async fn a_move_beside_a_holder_without_its_vote_is_stuck_until_that_is_removed(
     let clerk = clerk_of(&cluster);
     fill(&clerk, bytes).await;
     cluster.kvctl("snapshot").await.assert_prints(&[]);
-    cluster.wipe(5);
-    disk.fill();
-    disk.free_until(3 * SEGMENT_BYTES);
-    cluster.node_mut(5).data_dir = disk.path().join("data");
-    cluster.start_with(5, "--recover");
-    cluster.wait_for_status("member 5 lacks the data").await;
+    cluster.recover_without_room(5, &disk).await;
 
     // Together, the members of zone a share each shard of member 5.
     let rows = rows_of(&view(&clerk).await);

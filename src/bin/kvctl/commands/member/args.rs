@@ -48,8 +48,8 @@ pub enum MemberCommand {
     },
     /// Checks whether all groups of these members keep their quorum if they stop now
     ///
-    /// Otherwise it names the groups, and the exit status is 1. A voter that is down, stalled or not caught
-    /// up does not count. The answer reserves nothing, so stop one set of members at a time. --timeout
+    /// Otherwise it names the groups, and the exit status is 1. A voter that is down, stalled, full or not
+    /// caught up does not count. The answer reserves nothing, so stop one set of members at a time. --timeout
     /// must be over four election timeouts.
     CheckStop(CheckStop),
     /// Changes the address of a member; then restart its node at the new address

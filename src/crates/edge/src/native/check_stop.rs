@@ -100,7 +100,7 @@ fn reason_of(shortfall: &Shortfall) -> String {
         (Shortfall { lacks_links: true, .. }, _) => "the other voters lack links to each other".into(),
         (Shortfall { is_changing: true, .. }, _) => "the voters are changing".into(),
         (_, []) => "too few voters would remain".into(),
-        (_, [node]) => format!("member {node} is down, stalled or not caught up"),
-        _ => format!("members {} are down, stalled or not caught up", failing.join(", ")),
+        (_, [node]) => format!("member {node} is down, stalled, full or not caught up"),
+        _ => format!("members {} are down, stalled, full or not caught up", failing.join(", ")),
     }
 }

@@ -116,7 +116,10 @@ pub(super) fn report(raft: &Raft, has_votes: bool) -> GroupReport {
     let ready = raft.ready_nodes();
     let votes = has_votes.then(|| {
         let peers = raft.peers();
+        // A voter with a full disk may soon store nothing. If all are full, they still need restarts.
+        let has_room = peers.iter().any(|peer| peer.is_voter && peer.willing == Willingness::Willing);
         let is_fit = |node: &NodeId| match peers.iter().find(|peer| peer.id == *node) {
+            Some(peer) if has_room => peer.willing == Willingness::Willing,
             Some(peer) => peer.willing.may_lead(),
             None => !raft.is_own_copy_behind(),
         };
