@@ -10,13 +10,15 @@ use serde_json::{Value, json};
 use super::args::CheckStop;
 use super::{Run, refusal_of};
 use crate::shared::escape::escape;
-use crate::shared::failure::{Failure, reason_of};
+use crate::shared::failure::{Failure, UNAVAILABLE, reason_of};
 use crate::shared::print::note;
 use crate::shared::table::list_of;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most groups that a line names.
 const NAMED_MAX: usize = 16;
+const NO_QUORUM: &str =
+    "the system group has no leader that answers, so no member may stop; run `kvctl status`";
 
 pub async fn run(run: &Run<'_>, args: CheckStop) -> Result<(), Failure> {
     let mut printed = String::new();
@@ -29,6 +31,7 @@ pub async fn run(run: &Run<'_>, args: CheckStop) -> Result<(), Failure> {
                 return Err(Failure::usage("no node that answers has this command; it needs version 0.7.0"));
             }
             Err(Failure::Call(_, error @ Error::TryAgain { .. })) if args.wait => reason_of(&error),
+            Err(Failure::Exit(UNAVAILABLE, text)) if args.wait => text,
             Err(failure) => return Err(failure),
         };
         if obstacle != printed {
@@ -57,7 +60,11 @@ async fn ask(run: &Run<'_>, args: &CheckStop) -> Result<CheckStopResponse, Failu
     run.members.list(Default::default()).await?;
     let mut request = CheckStopRequest { node_ids: Vec::new(), zone: args.zone.clone().unwrap_or_default() };
     for name in &args.members {
-        request.node_ids.push(run.find(name).await?.node_id);
+        match run.find(name).await {
+            // A node has just answered, and only this list needs a quorum.
+            Err(Failure::Call(_, Error::TryAgain { .. })) => return Err(Failure::unavailable(NO_QUORUM)),
+            found => request.node_ids.push(found?.node_id),
+        }
     }
     run.members.check_stop(request).await.map_err(refusal_of)
 }
