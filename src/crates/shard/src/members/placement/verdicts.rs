@@ -150,7 +150,13 @@ impl<'a> Verdicts<'a> {
         };
         let stamps = self.faults(group, node).iter().filter(is_blamed).map(|(_, fault)| fault.since);
         let health = self.health(node);
-        let has_quorum = || 2 * self.counted(group, row).count() > row.wanted.len();
+        // Each shared group has its own leader, so more holders may lack a link than any one group has lost.
+        let lacks_link = |it: &NodeId| {
+            self.of(group, *it) == Some(Verdict::Silent)
+                && self.faults(group, *it).iter().all(|(leader, _)| self.links.is_cut(*leader, *it))
+        };
+        let unlinked = || row.listed().map(|it| it.node).filter(|it| *it != node).filter(lacks_link).count();
+        let has_quorum = || 2 * (self.counted(group, row).count() + unlinked()) > row.wanted.len();
         // An idle shard shows its leader nothing of a stalled disk.
         let stamps =
             [stamps.min(), health.and_then(|it| it.stalled_at)].map(|it| it.filter(|_| has_quorum()));
