@@ -34,6 +34,14 @@ async fn an_unreachable_joiner_is_listed_with_its_link_error() {
 }
 
 #[tokio::test]
+async fn a_silent_voter_is_listed_as_unreachable_while_its_link_lasts() {
+    let mut cluster = Cluster::new_elastic(3, &["--election-timeout-ms", "2000"]);
+    cluster.start_all().await;
+    cluster.node(3).process().signal("STOP");
+    cluster.kvctl_at(1, "member list").await.assert_prints(&["unreachable: "]);
+}
+
+#[tokio::test]
 async fn the_address_of_a_member_stays_in_use_after_a_mistyped_update() {
     let cluster = Cluster::elastic(1).await;
     cluster.kvctl("member update 1 --peer-urls 127.0.0.9:1").await.assert_prints(&[]);

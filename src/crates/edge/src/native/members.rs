@@ -115,7 +115,7 @@ fn members_of(
             state: state.into(),
             started: catalog.has_started(member),
             replaces: member.replaces.unwrap_or(0),
-            link_error: view(member.id).and_then(|node| node.link_error.clone()).unwrap_or_default(),
+            link_error: view(member.id).and_then(link_error_of).unwrap_or_default(),
             bytes_done,
             bytes_total,
             replicas_behind: if has_data || nodes.is_empty() {
@@ -126,6 +126,11 @@ fn members_of(
         }
     };
     catalog.listed().map(info).collect()
+}
+
+/// Without a report, nothing shows whether a voter has its votes.
+fn link_error_of(node: &NodeView) -> Option<String> {
+    node.link_error.clone().or_else(|| node.summary.is_none().then(|| "it did not answer in time".to_owned()))
 }
 
 pub(super) fn status_of(error: MemberError) -> Status {
