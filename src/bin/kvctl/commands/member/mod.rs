@@ -42,16 +42,17 @@ pub async fn run(context: &Context, command: MemberCommand) -> Result<(), Failur
 
 async fn run_command(run: &Run<'_>, command: MemberCommand) -> Result<(), Failure> {
     match command {
-        MemberCommand::List { wait } => {
-            if wait {
-                // An error at this point is not that of a change.
-                run.members.list(MembersRequest::default()).await?;
-                // A voter that has just started may lack its votes, which shows only over a link.
-                let linked_by = Instant::now() + LINK_TIME.min(run.context.timeout / 2);
-                run.follow(|it| is_changing(it) || (!it.link_error.is_empty() && Instant::now() < linked_by))
-                    .await?;
-            }
-            run.list().await
+        MemberCommand::List { wait: false } => run.list().await,
+        MemberCommand::List { wait: true } => {
+            // An error at this point is not that of a change.
+            run.members.list(MembersRequest::default()).await?;
+            // A voter that has just started may lack its votes, which shows only over a link.
+            let linked_by = Instant::now() + LINK_TIME.min(run.context.timeout / 2);
+            let is_pending = |it: &MemberInfo| {
+                is_changing(it) || (!it.link_error.is_empty() && Instant::now() < linked_by)
+            };
+            // A further list might contradict the one that has ended the wait.
+            run.print(&run.follow(is_pending).await?, &Rates::default())
         }
         MemberCommand::Add { new, learner } => run.add(new, learner, 0).await,
         MemberCommand::Replace { old, new } => run.add(new, false, run.find(&old).await?.node_id).await,
@@ -123,8 +124,12 @@ impl Run<'_> {
             members = self.members.list(request).await?;
             rates.sample(&members, Instant::now());
         }
-        let objects = members.iter().map(|it| output::json_of(it, &rates));
-        self.context.format.print_rows(&output::table_of(&members, &rates), objects)
+        self.print(&members, &rates)
+    }
+
+    fn print(&self, members: &[MemberInfo], rates: &Rates) -> Result<(), Failure> {
+        let objects = members.iter().map(|it| output::json_of(it, rates));
+        self.context.format.print_rows(&output::table_of(members, rates), objects)
     }
 
     async fn add(&self, new: NewMember, learner: bool, replaces: u32) -> Result<(), Failure> {
