@@ -193,6 +193,12 @@ fn runs_with_lasting_faults_are_correct() {
     run_seeds("--lasting", 0..30, &[RunningHolderReplaced, StopAllowed, StopRefused]);
 }
 
+/// A stalled disk and a cut link take the quorum of a shard, whose move is then cancelled.
+#[test]
+fn a_shard_without_a_quorum_blames_no_destination() {
+    run_seeds("--lasting", [1_799_153_854_445_983], &[]);
+}
+
 #[test]
 fn runs_with_strays_are_correct() {
     run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode]);

@@ -152,7 +152,8 @@ impl<'a> Verdicts<'a> {
         let health = self.health(node);
         // Each shared group has its own leader, so more holders may lack a link than any one group has lost.
         let lacks_link = |it: &NodeId| {
-            self.of(group, *it) == Some(Verdict::Silent)
+            group.0 >= self.catalog.founding.shards
+                && self.of(group, *it) == Some(Verdict::Silent)
                 && self.faults(group, *it).iter().all(|(leader, _)| self.links.is_cut(*leader, *it))
         };
         let unlinked = || row.listed().map(|it| it.node).filter(|it| *it != node).filter(lacks_link).count();
