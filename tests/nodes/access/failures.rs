@@ -9,7 +9,7 @@ use distribkv::wire::{etcdserverpb as etcd, v1};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::methods::request_of;
+use super::methods::{first_result, request_of};
 use super::support::{GET, Stream, add_users, as_root, code_of, token_of};
 use crate::processes::wait::{observe, wait_until};
 use crate::processes::web::wait_for;
@@ -18,13 +18,14 @@ use crate::processes::{Cluster, KVSERVER, Node, Process, free_port, get, put, wi
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Writes, linearizable reads and administrative calls that never use the node's own policy.
-const GUARDED: [&str; 16] = [
+const GUARDED: [&str; 17] = [
     GET,
     PIPELINE,
     "/distribkv.v1.KV/Put",
     "/distribkv.v1.KV/Txn",
     "/distribkv.v1.KV/Scan",
     "/distribkv.v1.KV/ShardBatch",
+    "/distribkv.v1.KV/Exchange",
     "/distribkv.v1.Maintenance/Backup",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Range",
@@ -59,15 +60,7 @@ async fn assert_all_nodes(cluster: &Cluster, token: &str, code: Code) {
 /// The status of a call up to its first answer. A Pipeline reports a refusal inside that answer.
 async fn code_of_first(node: &Node, token: &str, path: &str) -> Code {
     let request = request_of(path, &format!("app{path}/{token}"), 1).unwrap_or_default();
-    let answer = async {
-        let mut stream = Stream::open(node, token, path, request).await?;
-        if path == PIPELINE {
-            operation_code(&mut stream).await
-        } else {
-            stream.next().await.map(|()| Code::Ok)
-        }
-    };
-    answer.await.unwrap_or_else(|status| status.code())
+    first_result(node, token, path, request).await.map_or_else(|status| status.code(), |()| Code::Ok)
 }
 
 async fn operation_code(pipeline: &mut Stream) -> Result<Code, tonic::Status> {

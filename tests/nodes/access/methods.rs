@@ -60,6 +60,11 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
         (true, "ShardBatch") => {
             shard_batch(None, [v1::shard_operation::Operation::Get(get(text))]).encode_to_vec()
         }
+        (true, "Exchange") => {
+            let request = Some(shard_batch(None, [v1::shard_operation::Operation::Get(get(text))]));
+            v1::ExchangeRequest { items: vec![v1::ExchangeItem { request, ..Default::default() }] }
+                .encode_to_vec()
+        }
         (_, "Range" | "RangeStream") => range.encode_to_vec(),
         (_, "Put") => etcd::PutRequest { key, ..Default::default() }.encode_to_vec(),
         (_, "DeleteRange") => etcd::DeleteRangeRequest { key, ..Default::default() }.encode_to_vec(),
@@ -87,8 +92,8 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
     })
 }
 
-/// The first result of a call. Pipeline, Batch and Watch report a refusal inside an answer.
-async fn first_result(node: &Node, token: &str, path: &str, request: Vec<u8>) -> Result<(), Status> {
+/// The first result of a call. Some methods report a refusal inside an answer.
+pub async fn first_result(node: &Node, token: &str, path: &str, request: Vec<u8>) -> Result<(), Status> {
     let mut stream = Stream::open(node, token, path, request).await?;
     match path {
         "/distribkv.v1.KV/Pipeline" => match stream.next::<v1::PipelineResponse>().await?.outcome {
@@ -100,6 +105,14 @@ async fn first_result(node: &Node, token: &str, path: &str, request: Vec<u8>) ->
         "/distribkv.v1.KV/Batch" => {
             match stream.next::<v1::BatchResponse>().await?.outcomes.remove(0).outcome {
                 Some(v1::batch_outcome::Outcome::Error(error)) => {
+                    Err(Status::new(error.code.into(), error.message))
+                }
+                _ => Ok(()),
+            }
+        }
+        "/distribkv.v1.KV/Exchange" => {
+            match stream.next::<v1::ExchangeResponse>().await?.answers.remove(0).outcome {
+                Some(v1::exchange_answer::Outcome::Error(error)) => {
                     Err(Status::new(error.code.into(), error.message))
                 }
                 _ => Ok(()),

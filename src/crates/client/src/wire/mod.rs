@@ -7,6 +7,8 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
 pub mod batch;
+#[doc(hidden)]
+pub mod exchange;
 mod txn;
 
 pub(crate) use txn::ttl_ms;

@@ -42,7 +42,8 @@ impl Requirement {
                 Unary::Shard(Get | Put | Append | Delete | Txn) | Unary::Batch | Unary::ShardBatch,
             )
             | Method::Scan
-            | Method::Pipeline => Self::User,
+            | Method::Pipeline
+            | Method::Exchange => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
@@ -116,6 +117,7 @@ impl Method {
             }
             Self::Scan
             | Self::Pipeline
+            | Self::Exchange
             | Self::Backup
             | Self::BackupShards
             | Self::Etcd(Member(_) | Downgrade | Auth(AuthCall::AuthEnable | AuthCall::AuthDisable)) => false,
@@ -174,6 +176,7 @@ pub(crate) fn may_be_linearizable(method: Method) -> bool {
         Method::Unary(Unary::Shard(ShardCall::Get | ShardCall::Txn) | Unary::Batch | Unary::ShardBatch)
             | Method::Scan
             | Method::Pipeline
+            | Method::Exchange
             | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
     )
 }

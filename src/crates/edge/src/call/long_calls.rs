@@ -43,6 +43,7 @@ fn bytes_of(method: Method) -> Option<usize> {
     use ElectionCall::{Campaign, Observe};
     match method {
         Method::Pipeline
+        | Method::Exchange
         | Method::HealthWatch
         | Method::Reflection
         | Method::Etcd(EtcdMethod::Watch | EtcdMethod::LeaseKeepAlive | EtcdMethod::Election(Observe)) => {

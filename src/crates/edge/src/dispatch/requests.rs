@@ -16,8 +16,7 @@ use crate::grpc::method::Services;
 use crate::grpc::{EtcdMethod, Method, RawMessage, Status, Unary};
 use crate::limits::budget::CoreBudget;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
-use crate::native::shard_batch;
-use crate::native::{answer_message, batch};
+use crate::native::{answer_message, batch, exchange, shard_batch};
 use crate::scope::options::EtcdOptions;
 
 /// The methods whose messages become requests to one shard.
@@ -39,9 +38,8 @@ pub struct RequestBounds {
     pub encoding: Encoding,
 }
 
-/// Decodes a stream, received in these chunks, whose messages belong to `Batch` or to one of
-/// [`UNARY_METHODS`]. Returns each request with its shard. The status is the one that a client would
-/// get.
+/// Decodes a stream, received in these chunks, whose messages belong to `Batch`, `Exchange` or one of
+/// [`UNARY_METHODS`]. Returns each request with its shard. The status is the one that a client would get.
 ///
 /// # Errors
 /// The stream is truncated, or a message is too long, malformed or invalid.
@@ -58,6 +56,14 @@ pub fn requests_of(
         loop {
             match deframer.take_message()? {
                 Some(message) if method == "Batch" => requests.extend(decode_batch(message, bounds)?),
+                Some(RawMessage { mut bytes, reserved }) if method == "Exchange" => {
+                    while let Some(item) = exchange::next_item(&mut bytes)? {
+                        let batch =
+                            RawMessage { bytes: item.request, reserved: reserved.budget().force_reserve(0) };
+                        let ShardRequest { shard, request } = decode_request("ShardBatch", batch, bounds)?;
+                        requests.push((shard, request));
+                    }
+                }
                 Some(message) => {
                     let ShardRequest { shard, request } = decode_request(method, message, bounds)?;
                     requests.push((shard, request));

@@ -322,8 +322,8 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
     };
     if long_calls::is_long(method) {
         reply.mark_long_lived();
-        // A Pipeline has its own limits, and pauses in normal use.
-        if method != Method::Pipeline {
+        // These have their own limits, and pause in normal use.
+        if !matches!(method, Method::Pipeline | Method::Exchange) {
             messages.count_backlog();
         }
     }
@@ -343,6 +343,11 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
         Method::Pipeline => {
             scope
                 .data_service(|| native::pipeline::serve(scope, budget, &caller, messages, reply, deadline))
+                .await
+        }
+        Method::Exchange => {
+            scope
+                .data_service(|| native::exchange::serve(scope, budget, &caller, messages, reply, deadline))
                 .await
         }
         Method::HealthWatch => Box::pin(native::health::watch(scope, messages, reply, deadline)).await,

@@ -57,6 +57,8 @@ pub(crate) enum Method {
     Scan,
     /// `distribkv.v1.KV/Pipeline`.
     Pipeline,
+    /// `distribkv.v1.KV/Exchange`.
+    Exchange,
     /// `distribkv.v1.Maintenance/Backup`.
     Backup,
     /// `distribkv.v1.Maintenance/BackupShards`.
@@ -153,6 +155,7 @@ impl Method {
         match path {
             "/distribkv.v1.KV/Scan" => Some(Self::Scan),
             "/distribkv.v1.KV/Pipeline" => Some(Self::Pipeline),
+            "/distribkv.v1.KV/Exchange" => Some(Self::Exchange),
             "/distribkv.v1.Maintenance/Backup" => Some(Self::Backup),
             "/distribkv.v1.Maintenance/BackupShards" => Some(Self::BackupShards),
             "/grpc.health.v1.Health/Watch" => Some(Self::HealthWatch),

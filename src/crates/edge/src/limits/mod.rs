@@ -85,10 +85,11 @@ pub struct EdgeLimits {
     pub pending_reset_streams_max: usize,
     /// Stream errors of a client, minus its successful calls since. One more closes the connection. 256.
     pub error_resets_max: usize,
-    /// Unanswered operations of one Pipeline. At this number the stream is not read. 1024.
+    /// Unanswered operations of one Pipeline. At this number the stream is not read. An Exchange refuses
+    /// further items instead. 1024.
     pub pipeline_operations_max: usize,
-    /// Bytes of the unanswered operations and unsent answers of one Pipeline. At this size the stream is
-    /// not read. 4 MiB.
+    /// Bytes of the unanswered operations and unsent answers of one Pipeline, or of the unsent answers
+    /// of one Exchange. At this size the stream is not read. 4 MiB.
     pub pipeline_bytes_max: usize,
     /// Keys in one page of a Scan. 4096.
     pub scan_keys_max: u32,

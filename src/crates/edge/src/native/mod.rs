@@ -33,6 +33,7 @@ pub(crate) mod batch;
 pub(crate) mod convert;
 mod check_stop;
 mod cluster;
+pub(crate) mod exchange;
 mod features;
 pub(super) mod health;
 pub(super) mod maintenance;
@@ -302,8 +303,7 @@ fn decode_request<E: Env, S: Store>(
 pub(super) enum Answer {
     /// The encoded message with its prefix.
     Frame(Bytes),
-    /// A long answer to a read was dropped, because this number of bytes exceeds a limit of bytes in
-    /// flight.
+    /// A long answer to a read was dropped, because this number of bytes exceeds a limit.
     NoRoom(usize),
 }
 

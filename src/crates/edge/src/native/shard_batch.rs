@@ -16,7 +16,7 @@ use super::batch::OPERATION_BYTES;
 use super::convert::request::{self, Bounds, ShardRequest};
 use super::convert::{answer, expiry};
 use super::features::require_shard_batches;
-use super::{call_checked, has_room, read_when_free};
+use super::{Answer, call_checked, has_room, read_when_free};
 use crate::access::Caller;
 use crate::grpc::{Code, RawMessage, Status, frame};
 use crate::keyspace::Store;
@@ -77,7 +77,7 @@ fn convert(operation: v1::ShardOperation, bounds: &Bounds<'_>) -> Result<ShardRe
     }
 }
 
-/// Serves a call.
+/// Serves a unary call.
 pub(super) async fn answer<E: Env, S: Store>(
     scope: &Scope<E, S>,
     budget: &Budget,
@@ -85,9 +85,24 @@ pub(super) async fn answer<E: Env, S: Store>(
     message: RawMessage,
     deadline: Instant,
 ) -> Result<Bytes, Status> {
+    match run(scope, budget, caller, message, deadline, usize::MAX).await? {
+        Answer::Frame(frame) => Ok(frame),
+        Answer::NoRoom(_) => unreachable!("its reads have no limit"),
+    }
+}
+
+/// Serves a unary call or an item of a stream. An answer to reads is dropped above `read_bytes_max`.
+pub(super) async fn run<E: Env, S: Store>(
+    scope: &Scope<E, S>,
+    budget: &Budget,
+    caller: &Caller,
+    message: RawMessage,
+    deadline: Instant,
+    read_bytes_max: usize,
+) -> Result<Answer, Status> {
     require_shard_batches(scope, message.bytes.is_empty(), deadline).await?;
     if message.bytes.is_empty() {
-        return super::encode(scope, &v1::ShardBatchResponse::default());
+        return super::encode(scope, &v1::ShardBatchResponse::default()).map(Answer::Frame);
     }
     let bounds = Bounds { limits: scope.kv_limits(), shards: scope.store().identity().shards };
     let (batch, mut reserved) = decode(message, &bounds)?;
@@ -101,15 +116,18 @@ pub(super) async fn answer<E: Env, S: Store>(
     let mut begun = rows_of(&batch.request).into_iter().map(|row| Begun { row, at });
     let answering = async {
         let answered = call_checked(scope, budget, caller, batch.clone(), deadline).await?;
-        if has_room(scope, budget, &answered)? {
-            return encode(scope, answered, &mut begun);
-        }
         let bytes = answered.weight();
+        if bytes > read_bytes_max && matches!(answered.body, Body::Query(_)) {
+            return Ok(Answer::NoRoom(bytes));
+        }
+        if has_room(scope, budget, &answered)? {
+            return encode(scope, answered, &mut begun).map(Answer::Frame);
+        }
         // Calls that wait for room keep only that of their decoded requests.
         drop(answered);
         reserved.shrink_to(reserved.bytes() - batch.request.operations() * OPERATION_BYTES * 3 / 4);
-        let (answered, _reserved) = read_when_free(scope, budget, batch, bytes, deadline).await?;
-        encode(scope, answered, &mut begun)
+        let (answered, _reserved) = Box::pin(read_when_free(scope, budget, batch, bytes, deadline)).await?;
+        encode(scope, answered, &mut begun).map(Answer::Frame)
     };
     let frame = answering.await;
     if let Err(status) = &frame {

@@ -137,6 +137,15 @@ impl Row {
     }
 }
 
+/// What has become of an item of an Exchange.
+#[derive(Clone, Copy)]
+pub(crate) enum ItemOutcome {
+    Served,
+    /// A limit of the stream or of its connection has kept it from running.
+    Refused,
+    Withheld,
+}
+
 /// The start of a call or operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Begun {
@@ -207,6 +216,8 @@ pub(crate) struct CallCounters {
     rows: RefCell<Vec<Counts>>,
     runs: RefCell<Vec<Run>>,
     rejected: Cell<u64>,
+    /// By [`ItemOutcome`].
+    items: [Cell<u64>; 3],
     events: Cell<u64>,
     /// Those of the keyspace `etcd`.
     default_events: Cell<u64>,
@@ -225,6 +236,7 @@ impl CallCounters {
             rows: RefCell::new(vec![Counts::default(); OPERATIONS.len() + METHODS.len()]),
             runs: RefCell::default(),
             rejected: Cell::new(0),
+            items: Default::default(),
             events: Cell::new(0),
             default_events: Cell::new(0),
             received_bytes: Cell::new(0),
@@ -247,6 +259,10 @@ impl CallCounters {
         self.rejected.set(self.rejected.get() + 1);
         let begun = Begun { row: Row(0), at: Instant(0) };
         CallTimer { counters: None, begun, audit: None, meter: None, stop: None }
+    }
+
+    pub(crate) fn add_item(&self, outcome: ItemOutcome) {
+        self.items[outcome as usize].update(|count| count + 1);
     }
 
     /// Counts bytes that were read from a gRPC connection.
@@ -308,6 +324,9 @@ impl CallCounters {
     pub(crate) fn measure(&self, readings: &mut Readings) {
         self.settle_now();
         readings.add(Metric::CallsRejected, &[], self.rejected.get());
+        for (outcome, count) in ["served", "refused", "withheld"].into_iter().zip(&self.items) {
+            readings.add(Metric::ExchangeItems, &[outcome], count.get());
+        }
         readings.add(Metric::WatchEvents, &[], self.events.get());
         readings.add(Metric::EtcdEvents, &[], self.default_events.get());
         readings.add(Metric::EtcdClientReceivedBytes, &[], self.received_bytes.get());

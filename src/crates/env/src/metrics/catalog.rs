@@ -101,6 +101,8 @@ catalog! {
     Operations: Counter distribkv_pipeline_operations_total(grpc_code, operation);
     /// Time from reading an operation to encoding its answer.
     OperationSeconds: CALLS distribkv_pipeline_operation_duration_seconds(operation);
+    /// Answered items of Exchange streams. Each also counts as a call of ShardBatch.
+    ExchangeItems: Counter distribkv_exchange_items_total(outcome);
     /// Time in each stage of `kvctl stages`.
     StageSeconds: Counter distribkv_stage_seconds_total(stage);
 

@@ -32,7 +32,8 @@ impl Topic {
             Method::Unary(unary) => Self::of_unary(unary),
             Method::Etcd(method) => Self::of_etcd(method),
             Method::Backup | Method::BackupShards => Some(Self::Snapshots),
-            Method::Scan | Method::Pipeline | Method::HealthWatch | Method::Reflection => None,
+            Method::Scan | Method::Pipeline | Method::Exchange => None,
+            Method::HealthWatch | Method::Reflection => None,
         }
     }
 
