@@ -12,7 +12,9 @@ const (
 	firstDelay          = 5 * time.Millisecond
 	delayDoublingsMax   = 7
 	timeoutDoublingsMax = 3
-	retryAfterMax       = 10 * time.Second
+	// drainedRetriesMax bounds the attempts of a request that follow a GOAWAY without a pause.
+	drainedRetriesMax = 3
+	retryAfterMax     = 10 * time.Second
 )
 
 // A backoff paces the attempts of one request.
@@ -29,6 +31,9 @@ func (b *backoff) timeout(config *Config) time.Duration {
 func (b *backoff) delay(f *failure) time.Duration {
 	longest := firstDelay << min(b.failures, delayDoublingsMax)
 	b.failures++
+	if f.isDrained && b.failures <= drainedRetriesMax {
+		return f.retryAfter
+	}
 	if f.code == codes.DeadlineExceeded {
 		b.timeouts++
 	}

@@ -97,7 +97,7 @@ func decodeIdentity(answer wire.Message) identity {
 	}
 }
 
-func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.ClientConn, error) {
+func newChannel(socket *socket, address string, config *tls.Config) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
 	if config != nil {
 		security = credentials.NewTLS(config)
@@ -110,7 +110,7 @@ func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.Clie
 			}
 			return socket, nil
 		}),
-		grpc.WithTransportCredentials(security),
+		grpc.WithTransportCredentials(goAwayCredentials{security, socket}),
 		grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(windowBytes),
 		grpc.WithStaticConnWindowSize(windowBytes),
@@ -118,7 +118,15 @@ func newChannel(socket net.Conn, address string, config *tls.Config) (*grpc.Clie
 	)
 }
 
-func (c *connection) isBroken() bool { return c.channel.GetState() != connectivity.Ready }
+// isBroken reports whether the connection takes no further calls.
+func (c *connection) isBroken() bool {
+	return c.socket.isDraining.Load() || c.channel.GetState() != connectivity.Ready
+}
+
+// isWornOut reports a routine GOAWAY. That excludes a server which ends each new connection at once.
+func (c *connection) isWornOut() bool {
+	return c.socket.isDraining.Load() && (c.hasServed.Load() || c.socket.now() > retirePause)
+}
 
 // close ends the socket first, because gRPC would wait to write to a silent node.
 func (c *connection) close() {
@@ -149,15 +157,21 @@ func (c *connection) invoke(ctx context.Context, r request, token string) (wire.
 	if watch.Err() != nil && ctx.Err() == nil && f.kind == ErrUnavailable {
 		f.code, f.text = codes.DeadlineExceeded, fmt.Sprintf("no answer within %v", r.timeout)
 	}
-	if f.isUnrouted {
-		f.text = fmt.Sprintf("a proxy or another server has no route for %s: %s", r.method, f.text)
-	} else if f.kind == ErrNotFinalized {
-		f.text = fmt.Sprintf("the node does not serve %s: %s", r.method, f.text)
-	}
-	f.address, f.method = c.address, r.method
-	f.text = c.address + ": " + f.text
 	f.isCanceled = ctx.Err() != nil
-	return nil, f
+	return nil, c.describe(f, r.method)
+}
+
+// describe adds the connection and the method to the failure of an attempt.
+func (c *connection) describe(f *failure, method string) *failure {
+	if f.isUnrouted {
+		f.text = fmt.Sprintf("a proxy or another server has no route for %s: %s", method, f.text)
+	} else if f.kind == ErrNotFinalized {
+		f.text = fmt.Sprintf("the node does not serve %s: %s", method, f.text)
+	}
+	f.address, f.method = c.address, method
+	f.text = c.address + ": " + f.text
+	f.isDrained = f.code == codes.Unavailable && f.reason == wire.Reason_Unspecified && c.isWornOut()
+	return f
 }
 
 // exchange returns the concatenated messages of the answer, which protobuf reads as one message.

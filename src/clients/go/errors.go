@@ -56,6 +56,7 @@ type failure struct {
 	isLost     bool // the attempt may have been executed, or may be executed later
 	isCanceled bool // the Clerk no longer needed the answer
 	isUnrouted bool // a proxy does not know the method
+	isDrained  bool // the attempt met a routine GOAWAY
 	code       codes.Code
 	reason     uint64
 	leader     uint64
@@ -133,6 +134,9 @@ func (f *failure) endsSession() bool {
 func (f *failure) blamesNode() bool {
 	if f.isUnrouted {
 		return true
+	}
+	if f.isDrained {
+		return false
 	}
 	if f.reason == wire.Reason_OutcomeUnknown {
 		return f.code == codes.DeadlineExceeded

@@ -34,5 +34,7 @@ func (f *failure) attributes() (pairs []any) {
 }
 
 func (c *Clerk) logRetry(f *failure, more ...any) {
-	c.config.Logger.Info("retrying", append(f.attributes(), more...)...)
+	if !f.isDrained {
+		c.config.Logger.Info("retrying", append(f.attributes(), more...)...)
+	}
 }

@@ -64,6 +64,7 @@ type target struct {
 	isEndpoint  bool
 	nodeID      uint64 // as advertised
 	isDialing   bool
+	isRenewing  bool // the dial replaces a connection after a routine GOAWAY
 	isResolving atomic.Bool
 	isUnserved  bool // its latest dial found a server without Identify
 	isForeign   bool // its latest dial found another cluster, and no silent node
@@ -102,8 +103,8 @@ func (p *pool) warn(event string, attributes ...any) {
 	p.warnings = append(p.warnings, warning{event, attributes})
 }
 
-func (p *pool) warnLost(conn *connection, f failure) {
-	f.address = conn.address
+func (p *pool) warnLost(address string, f failure) {
+	f.address = address
 	p.warn("node lost", f.attributes()...)
 }
 
@@ -112,7 +113,7 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 	p.mu.Lock()
 	defer p.unlock()
 	p.retireBroken()
-	if len(p.ready) == 0 {
+	for mayWait := true; len(p.ready) == 0 && mayWait; mayWait = p.isRenewing() && ctx.Err() == nil {
 		p.dialAll(func(*target) bool { return true })
 		admitted := p.admitted
 		p.unlock()
@@ -134,6 +135,15 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 	conn := p.ready[max(index, 0)]
 	p.users[conn]++
 	return conn, nil
+}
+
+func (p *pool) isRenewing() bool {
+	for _, t := range p.targets {
+		if t.isRenewing {
+			return true
+		}
+	}
+	return false
 }
 
 // explain returns why no connection is ready. The failure is final only if no other address may work.
@@ -170,7 +180,7 @@ func (p *pool) release(conn *connection, f *failure) {
 	if !slices.Contains(p.ready, conn) {
 		p.retire(conn)
 	} else if f != nil && f.blamesNode() {
-		p.warnLost(conn, *f)
+		p.warnLost(conn.address, *f)
 		p.retire(conn)
 		if f.code == codes.DeadlineExceeded {
 			p.wasSilent = true
@@ -202,7 +212,7 @@ func (p *pool) probe(conn *connection) {
 	if decodeIdentity(answer) == p.home {
 		p.admit(conn)
 	} else if f != nil && !f.isCanceled && !p.isReady(conn.address) {
-		p.warnLost(conn, *f)
+		p.warnLost(conn.address, *f)
 	}
 }
 
@@ -237,10 +247,17 @@ func (p *pool) retire(conn *connection) {
 
 func (p *pool) retireBroken() {
 	for _, conn := range slices.Backward(p.ready) {
-		if conn.isBroken() {
-			p.warnLost(conn, failure{code: codes.Unavailable})
+		switch t := p.targets[conn.address]; {
+		case t == nil:
 			p.retire(conn)
-		} else if p.targets[conn.address] == nil {
+		case !conn.isBroken():
+		case conn.isWornOut():
+			p.retire(conn)
+			t.dialAfter = time.Time{}
+			p.dialAll(func(other *target) bool { return other == t })
+			t.isRenewing = t.isDialing
+		default:
+			p.warnLost(conn.address, failure{code: codes.Unavailable})
 			p.retire(conn)
 		}
 	}
@@ -268,7 +285,11 @@ func (p *pool) dial(d dialer, t *target) {
 	conn, f := result.conn, result.failure
 	p.mu.Lock()
 	defer p.unlock()
-	t.isDialing = false
+	if t.isRenewing && f != nil && p.ctx.Err() == nil {
+		// The GOAWAY came from a node that stops.
+		p.warnLost(d.address, *f)
+	}
+	t.isDialing, t.isRenewing = false, false
 	t.isUnserved = f != nil && !f.isTransient()
 	isStranger := f == nil && conn.cluster != p.home
 	t.isForeign = isStranger && !result.isPartial

@@ -131,3 +131,13 @@ func TestErrorNamesTheMissingClientCertificate(t *testing.T) {
 	wantError(t, err, nil)
 	awaitText(t, newClerk(t, Config{TLS: config}, f.address), "client certificate")
 }
+
+func TestHandshakesMayOutlastAnAttempt(t *testing.T) {
+	const roundTrip = 750 * time.Millisecond
+	f := newSecureFake(t)
+	address := tcpProxy(t, f.address, func(int) { time.Sleep(roundTrip / 2) })
+	config := &Config{TLS: f.load(t), AttemptTimeout: 2 * time.Second}
+	conn, failed := connect(t.Context(), address, address, config)
+	want(t, failed, nil)
+	conn.close()
+}

@@ -14,6 +14,8 @@ const (
 	uploadBytes = 64 << 10
 	// timeoutsMax bounds an attempt on a connection that keeps receiving bytes.
 	timeoutsMax = 32
+	// identifyTimeoutsMax is that bound for Identify, which follows up to three round trips of handshakes.
+	identifyTimeoutsMax = 4
 )
 
 // A socket records the progress of a connection. Its times count from openedAt.
@@ -22,6 +24,7 @@ type socket struct {
 	openedAt      time.Time
 	readAt        atomic.Int64
 	answeredStart atomic.Int64 // the start of the attempt that was answered last
+	isDraining    atomic.Bool  // the server has sent GOAWAY without an error
 }
 
 func (s *socket) now() time.Duration { return time.Since(s.openedAt) }
@@ -51,8 +54,11 @@ func newWatchdog(ctx context.Context, s *socket, r request) *watchdog {
 	w := &watchdog{socket: s, start: s.now(), timeout: r.timeout}
 	// A node resets the call at this deadline, even while it sends the answer.
 	longest := r.timeout
-	if r.method == wire.KV_ShardBatch || r.method == wire.KV_Scan {
+	switch r.method {
+	case wire.KV_ShardBatch, wire.KV_Scan:
 		longest *= timeoutsMax
+	case wire.Cluster_Identify:
+		longest *= identifyTimeoutsMax
 	}
 	w.Context, w.cancel = context.WithTimeout(ctx, longest)
 	w.upload = r.timeout / 8 * time.Duration(len(r.body)/uploadBytes)

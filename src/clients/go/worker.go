@@ -184,7 +184,7 @@ func (w *worker) release(conn *connection, f *failure) {
 	w.clerk.pool.release(conn, f)
 	if f != nil && f.endsSession() {
 		w.session.end(w.clerk.config.SessionTTL)
-	} else if f != nil && f.kind == ErrUnavailable {
+	} else if f != nil && f.kind == ErrUnavailable && !f.isDrained {
 		w.shard.leader.Store(f.leader)
 		w.session.isConfirmed = false
 	}
