@@ -106,7 +106,7 @@ func newJob(op *Op) (job, error) {
 }
 
 // submit queues a call for the job, and waits for room if the lane is full.
-func (j *job) submit(ctx context.Context, t *table, deadline time.Time) error {
+func (j *job) submit(ctx context.Context, t *table, deadline time.Time, isSingle bool) error {
 	lane := &t.shardOf(j.key).lanes[j.access]
 	j.call = &call{lane: lane, kind: j.kind, key: j.key, size: len(j.encoded), encoded: j.encoded}
 	j.call.limit, j.call.done = lane.until(deadline), make(chan struct{})
@@ -116,11 +116,13 @@ func (j *job) submit(ctx context.Context, t *table, deadline time.Time) error {
 	// This is much cheaper than the select below.
 	select {
 	case lane.queue <- j.call:
+		lane.dispatch(isSingle)
 		return nil
 	default:
 	}
 	select {
 	case lane.queue <- j.call:
+		lane.dispatch(isSingle)
 		return nil
 	case <-j.call.limit.Done():
 	case <-ctx.Done():
@@ -143,7 +145,7 @@ func (c *Clerk) run(ctx context.Context, deadline time.Time, jobs []job, results
 			}
 			err := ErrClosed
 			if c.ctx.Err() == nil {
-				err = jobs[i].submit(ctx, t, deadline)
+				err = jobs[i].submit(ctx, t, deadline, len(jobs) == 1)
 			}
 			results[i].Err, jobs[i].isDone = err, err != nil
 		}

@@ -25,8 +25,8 @@ import (
 const (
 	connectTimeoutMin = time.Second
 	answerBytesMax    = 8 << 20
-	// streamBytesMax ends a Scan call after the page that reaches it.
-	streamBytesMax = 1 << 20
+	// scanBytesMax ends a Scan call after the page that reaches it.
+	scanBytesMax = 1 << 20
 	// windowBytes is fixed, because gRPC's estimate of the window costs a ping for each answer.
 	windowBytes = 4 << 20
 )
@@ -45,6 +45,8 @@ type connection struct {
 	channel   *grpc.ClientConn
 	socket    *socket
 	login     login
+	streams   streams
+	users     int         // the attempts in progress; the lock of the pool guards it
 	hasServed atomic.Bool // a shard has answered on it
 	// certificate has the credential of requests without a token, if the server has asked for one.
 	certificate atomic.Value
@@ -134,8 +136,7 @@ func (c *connection) close() {
 	c.channel.Close()
 }
 
-// invoke makes one attempt.
-func (c *connection) invoke(ctx context.Context, r request, token string) (wire.Message, *failure) {
+func (c *connection) withMetadata(ctx context.Context, token string) context.Context {
 	if c.cluster.instance != 0 {
 		// An HTTP/2 proxy can keep the connection while the cluster behind it is replaced.
 		instance := strconv.FormatUint(c.cluster.instance, 10)
@@ -144,9 +145,14 @@ func (c *connection) invoke(ctx context.Context, r request, token string) (wire.
 	if token != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "token", token)
 	}
-	watch := newWatchdog(ctx, c.socket, r)
+	return ctx
+}
+
+// invoke makes one attempt.
+func (c *connection) invoke(ctx context.Context, r request, token string) (wire.Message, *failure) {
+	watch := newWatchdog(c.withMetadata(ctx, token), c.socket, r)
 	defer watch.stop()
-	answer, f := c.exchange(watch, r)
+	answer, f := c.transfer(watch, r)
 	if f == nil {
 		watch.answered()
 		if r.method == wire.KV_ShardBatch || r.method == wire.KV_Scan || r.method == wire.Session_Open {
@@ -174,8 +180,8 @@ func (c *connection) describe(f *failure, method string) *failure {
 	return f
 }
 
-// exchange returns the concatenated messages of the answer, which protobuf reads as one message.
-func (c *connection) exchange(watch *watchdog, r request) (wire.Message, *failure) {
+// transfer returns the concatenated messages of the answer, which protobuf reads as one message.
+func (c *connection) transfer(watch *watchdog, r request) (wire.Message, *failure) {
 	isStream := r.method == wire.KV_Scan
 	var body any = r.body
 	var options []grpc.CallOption
@@ -195,7 +201,7 @@ func (c *connection) exchange(watch *watchdog, r request) (wire.Message, *failur
 		watch.isTransferring.Store(true)
 	}
 	var answer wire.Message
-	for hasMore := true; hasMore; hasMore = isStream && len(answer) < streamBytesMax {
+	for hasMore := true; hasMore; hasMore = isStream && len(answer) < scanBytesMax {
 		if err := stream.RecvMsg(&answer); err == io.EOF && isStream {
 			break
 		} else if err != nil {

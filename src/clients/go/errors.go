@@ -57,6 +57,8 @@ type failure struct {
 	isCanceled bool // the Clerk no longer needed the answer
 	isUnrouted bool // a proxy does not know the method
 	isDrained  bool // the attempt met a routine GOAWAY
+	isCut      bool // the stream of an item has ended; a unary call may still work
+	isWithheld bool // the answer to an item is too large for its stream
 	code       codes.Code
 	reason     uint64
 	leader     uint64
@@ -135,7 +137,7 @@ func (f *failure) blamesNode() bool {
 	if f.isUnrouted {
 		return true
 	}
-	if f.isDrained {
+	if f.isDrained || f.isCut {
 		return false
 	}
 	if f.reason == wire.Reason_OutcomeUnknown {

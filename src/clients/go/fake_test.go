@@ -38,6 +38,8 @@ type fake struct {
 	opened      uint64
 	requests    map[string][]wire.Message // by method
 	faults      []fault                   // one for each of the next batches and scans
+	streams     []*fakeStream
+	exchange    func(grpc.ServerStream) error // serves KV.Exchange in place of the node
 }
 
 type fakeSession struct {
@@ -57,6 +59,10 @@ type refusal struct {
 }
 
 func (r refusal) Error() string { return r.code.String() }
+
+func (r refusal) encode() wire.Message {
+	return wire.Message{}.AddUint(wire.Error_Code, uint64(r.code)).AddUint(wire.Error_Reason, r.reason)
+}
 
 func refuse(code codes.Code, reason uint64) fault {
 	return func(context.Context, execution) (wire.Message, error) { return nil, refusal{code, reason} }
@@ -120,12 +126,26 @@ func (f *fake) received(method string) (requests []wire.Message) {
 }
 
 func (f *fake) serve(_ any, stream grpc.ServerStream) error {
+	method, _ := grpc.MethodFromServerStream(stream)
+	if method == wire.KV_Exchange {
+		return f.serveExchange(stream)
+	}
 	var body wire.Message
 	if err := stream.RecvMsg(&body); err != nil {
 		return err
 	}
-	method, _ := grpc.MethodFromServerStream(stream)
-	headers, _ := metadata.FromIncomingContext(stream.Context())
+	answer, err := f.answer(stream.Context(), method, body)
+	if r, ok := errors.AsType[refusal](err); ok {
+		stream.SetTrailer(metadata.Pairs(errorTrailer, string(r.encode())))
+		return status.Error(r.code, "refused")
+	} else if err != nil {
+		return err
+	}
+	return stream.SendMsg(answer)
+}
+
+func (f *fake) answer(ctx context.Context, method string, body wire.Message) (wire.Message, error) {
+	headers, _ := metadata.FromIncomingContext(ctx)
 	handle := func(_ context.Context, execute execution) (wire.Message, error) { return execute() }
 	f.locked(func() {
 		f.requests[method] = append(f.requests[method], body)
@@ -133,17 +153,7 @@ func (f *fake) serve(_ any, stream grpc.ServerStream) error {
 			handle, f.faults = f.faults[0], f.faults[1:]
 		}
 	})
-	answer, err := handle(stream.Context(), func() (wire.Message, error) {
-		return f.execute(method, headers, body)
-	})
-	if r, ok := errors.AsType[refusal](err); ok {
-		m := wire.Message{}.AddUint(wire.Error_Code, uint64(r.code)).AddUint(wire.Error_Reason, r.reason)
-		stream.SetTrailer(metadata.Pairs(errorTrailer, string(m)))
-		return status.Error(r.code, "refused")
-	} else if err != nil {
-		return err
-	}
-	return stream.SendMsg(answer)
+	return handle(ctx, func() (wire.Message, error) { return f.execute(method, headers, body) })
 }
 
 func (f *fake) execute(method string, headers metadata.MD, body wire.Message) (m wire.Message, _ error) {

@@ -2,6 +2,7 @@ package distribkv
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -32,6 +33,50 @@ type lane struct {
 	lastFailure atomic.Pointer[failure] // nil unless a worker is retrying
 	slack       time.Duration
 	latest      atomic.Pointer[context.Context] // of until
+	// hasLargeReads keeps the batches unary while a stream would withhold their answers.
+	hasLargeReads atomic.Bool
+
+	mu   sync.Mutex
+	idle []*worker
+}
+
+// takeWorker gives the turn of an idle worker to its caller, or returns nil.
+func (l *lane) takeWorker() *worker {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.idle) == 0 {
+		return nil
+	}
+	w := l.idle[len(l.idle)-1]
+	l.idle = l.idle[:len(l.idle)-1]
+	return w
+}
+
+// rest ends the turn of a worker, unless a call is queued or the lane has ended. A caller queues its call
+// before takeWorker, so one of the two finds the call.
+func (l *lane) rest(w *worker) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.queue) > 0 || l.ctx.Err() != nil {
+		return false
+	}
+	l.idle = append(l.idle, w)
+	return true
+}
+
+// dispatch follows each queued call. A caller with a single call sends it itself, if it can. Further calls of
+// one caller join the batch while a worker wakes up.
+func (l *lane) dispatch(isSingle bool) {
+	if w := l.takeWorker(); w != nil && !(isSingle && w.sendItem()) {
+		w.wake()
+	}
+}
+
+// stopWorkers wakes the idle workers of a lane that has ended.
+func (l *lane) stopWorkers() {
+	for w := l.takeWorker(); w != nil; w = l.takeWorker() {
+		w.wake()
+	}
 }
 
 // until returns a context that ends with the lane, or at the deadline unless that is zero. Calls share it,

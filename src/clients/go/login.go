@@ -59,19 +59,36 @@ func (c *connection) callWithCredential(ctx context.Context, r request) (wire.Me
 		return nil, anonymous, f
 	}
 	answer, f := c.invoke(ctx, r, *token)
-	if f == nil || c.config.User == "" {
+	if f == nil || !c.needsLogin(f, token) {
 		return answer, c.credential(*token), f
 	}
+	return c.repeatAfterLogin(ctx, r, token)
+}
+
+// needsLogin reports whether a new token may cure the failure of an attempt with this one.
+func (c *connection) needsLogin(f *failure, token *string) bool {
 	// If access control was turned on after the login, the node has used the client's certificate.
 	isAnonymous := f.kind == ErrPermissionDenied && *token == ""
-	if f.kind != ErrUnauthenticated && !isAnonymous {
-		return nil, c.credential(*token), f
-	}
-	if token, f = c.token(ctx, token, r.timeout); f != nil {
+	return c.config.User != "" && (f.kind == ErrUnauthenticated || isAnonymous)
+}
+
+func (c *connection) repeatAfterLogin(
+	ctx context.Context, r request, refused *string,
+) (wire.Message, credential, *failure) {
+	token, f := c.token(ctx, refused, r.timeout)
+	if f != nil {
 		return nil, anonymous, f
 	}
-	answer, f = c.invoke(ctx, r, *token)
+	answer, f := c.invoke(ctx, r, *token)
 	return answer, c.credential(*token), f
+}
+
+// latestToken returns nil before the first login.
+func (c *connection) latestToken() *string {
+	if c.config.User == "" {
+		return noToken
+	}
+	return c.login.token.Load()
 }
 
 // token returns the latest token. It logs in if there is none, or if that is the refused one.

@@ -42,12 +42,11 @@ type pool struct {
 
 	mu          sync.Mutex
 	targets     map[string]*target
-	ready       []*connection       // the oldest first, so a node that has just failed is the last choice
-	users       map[*connection]int // the attempts in progress
-	probes      int                 // in progress; their connections are not in ready
-	warnings    []warning           // logged at unlock
-	admitted    chan struct{}       // closed and replaced when ready grows
-	dialFailure *failure            // the latest one of an endpoint
+	ready       []*connection // the oldest first, so a node that has just failed is the last choice
+	probes      int           // in progress; their connections are not in ready
+	warnings    []warning     // logged at unlock
+	admitted    chan struct{} // closed and replaced when ready grows
+	dialFailure *failure      // the latest one of an endpoint
 	home        identity
 	hasServed   bool      // until then, home may be a node that is left from a lost cluster
 	doubtedAt   time.Time // since when only another cluster answers
@@ -79,7 +78,6 @@ func newPool(config *Config) *pool {
 		config:       config,
 		leaderMissed: make(chan struct{}, 1),
 		targets:      map[string]*target{},
-		users:        map[*connection]int{},
 		admitted:     make(chan struct{}),
 	}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
@@ -127,14 +125,29 @@ func (p *pool) acquire(ctx context.Context, leader uint64) (*connection, *failur
 	if len(p.ready) == 0 {
 		return nil, p.explain()
 	}
+	return p.choose(leader), nil
+}
+
+// tryAcquire returns nil if acquire would wait, close a connection, log, or return one to another cluster.
+func (p *pool) tryAcquire(leader uint64, cluster identity) *connection {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	isUnusable := func(conn *connection) bool { return conn.isBroken() || p.targets[conn.address] == nil }
+	if len(p.ready) == 0 || p.home != cluster || slices.ContainsFunc(p.ready, isUnusable) {
+		return nil
+	}
+	return p.choose(leader)
+}
+
+func (p *pool) choose(leader uint64) *connection {
 	index := slices.IndexFunc(p.ready, func(conn *connection) bool { return conn.nodeID == leader })
 	if index < 0 && leader != 0 {
 		p.dialAll(func(t *target) bool { return t.isEndpoint || t.nodeID == leader })
 		p.requestTable()
 	}
 	conn := p.ready[max(index, 0)]
-	p.users[conn]++
-	return conn, nil
+	conn.users++
+	return conn
 }
 
 func (p *pool) isRenewing() bool {
@@ -171,9 +184,7 @@ func (p *pool) requestTable() {
 func (p *pool) release(conn *connection, f *failure) {
 	p.mu.Lock()
 	defer p.unlock()
-	if p.users[conn]--; p.users[conn] == 0 {
-		delete(p.users, conn)
-	}
+	conn.users--
 	if conn.cluster == p.home && conn.hasServed.Load() {
 		p.hasServed = true
 	}
@@ -195,7 +206,7 @@ func (p *pool) probeIdle() {
 	for index, conn := range slices.Backward(p.ready) {
 		if conn.socket.silence() >= p.config.AttemptTimeout/2 && p.ctx.Err() == nil {
 			p.ready = slices.Delete(p.ready, index, index+1)
-			p.users[conn]++
+			conn.users++
 			p.probes++
 			p.dials.Go(func() { p.probe(conn) })
 		}
@@ -240,7 +251,7 @@ func (p *pool) retire(conn *connection) {
 			t.dialAfter = time.Now().Add(retirePause)
 		}
 	}
-	if p.users[conn] == 0 {
+	if conn.users == 0 {
 		conn.close()
 	}
 }

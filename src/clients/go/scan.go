@@ -103,7 +103,7 @@ func (s *scanner) pages(ctx context.Context) iter.Seq2[[]wire.Message, error] {
 		for wanted > 0 && (s.end == "" || s.start < s.end) {
 			answer, err := s.fetch(ctx, wanted)
 			page := answer.Repeated(wire.ScanResponse_Kvs)
-			isLast := len(page) == 0 || (len(page) < wanted && len(answer) < streamBytesMax)
+			isLast := len(page) == 0 || (len(page) < wanted && len(answer) < scanBytesMax)
 			if !yield(page, err) || isLast {
 				return
 			}
@@ -111,7 +111,7 @@ func (s *scanner) pages(ctx context.Context) iter.Seq2[[]wire.Message, error] {
 				return
 			}
 			remaining -= len(page)
-			fitting := streamBytesMax/(len(answer)/len(page)) + 1
+			fitting := scanBytesMax/(len(answer)/len(page)) + 1
 			wanted = min(remaining, fitting, pageKeysMax)
 		}
 	}

@@ -36,14 +36,22 @@ type session struct {
 	owner          credential
 }
 
+func (s *session) idle(now time.Time) time.Duration {
+	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
+	return max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
+}
+
+// isPrepared reports whether prepare would send nothing.
+func (s *session) isPrepared(now time.Time, ttl time.Duration) bool {
+	return s.id != 0 && s.isConfirmed && s.idle(now) < ttl/2
+}
+
 // prepare leaves the session with at least half of its time to live. key is any key of the shard.
 func (s *session) prepare(ctx context.Context, conn *connection, key string, timeout time.Duration) *failure {
 	now := time.Now()
 	ttl := conn.config.SessionTTL
-	// The monotonic clock stops while the host is suspended. Round(0) selects the wall clock.
-	idle := max(now.Sub(s.usedAt), now.Round(0).Sub(s.usedAt))
 	switch {
-	case s.id == 0, idle >= ttl && !s.isInDoubt:
+	case s.id == 0, s.idle(now) >= ttl && !s.isInDoubt:
 		body := wire.Message{}.
 			AddUint(wire.OpenSessionRequest_TtlMs, milliseconds(ttl)).
 			AddText(wire.OpenSessionRequest_Key, key)
@@ -53,7 +61,7 @@ func (s *session) prepare(ctx context.Context, conn *connection, key string, tim
 		}
 		*s = session{id: answer.Uint(wire.OpenSessionResponse_Session), owner: owner}
 		s.confirm(now)
-	case idle >= ttl/2, !s.isConfirmed:
+	case !s.isPrepared(now, ttl):
 		return s.keepAlive(ctx, conn, timeout)
 	}
 	return nil

@@ -57,9 +57,9 @@ func (c *Clerk) newTable(cluster identity, shards []*shard) *table {
 				slack:  c.config.Timeout / slackDivisor,
 			}
 			for range workers {
-				w := &worker{lane: &s.lanes[kind], clerk: c, cluster: cluster, shard: s}
-				c.tasks.Go(w.run)
+				c.tasks.Go(newWorker(c, cluster, s, &s.lanes[kind]).run)
 			}
+			context.AfterFunc(ctx, s.lanes[kind].stopWorkers)
 		}
 	}
 	return t

@@ -55,6 +55,6 @@ func TestUploadReportsProgressBeforeItsAnswer(t *testing.T) {
 	r := request{wire.KV_ShardBatch, body, time.Hour}
 	w := newWatchdog(t.Context(), conn.socket, r)
 	defer w.stop()
-	go conn.exchange(w, r)
+	go conn.transfer(w, r)
 	eventually(t, func() bool { return w.sentAt.Load() > int64(w.start) })
 }

@@ -26,12 +26,19 @@ const (
 //   - After a lost attempt, a batch of writes is resent byte for byte, and only to the same cluster. It ends
 //     with its answer or with ErrOutcomeUnknown.
 //   - Any other batch is encoded again for each attempt, without the calls whose callers have left.
+//   - Only the holder of the worker's turn uses its fields. The turn passes between the lane's idle list, a
+//     caller, the stream with its item, and the worker's goroutine. Only the last may block.
 type worker struct {
 	*lane
 	clerk   *Clerk
 	cluster identity
 	shard   *shard
+	turn    chan struct{} // passes the turn to the goroutine
 	session session
+	batch   batch
+	calls   []*call // the storage of batch.calls
+	next    *call   // did not fit into the batch
+	flight  flight
 }
 
 type batch struct {
@@ -40,35 +47,122 @@ type batch struct {
 	inDoubt wire.Message
 	// wasSent is false if the latest attempt failed before the operations were sent.
 	wasSent bool
+	body    wire.Message // of the latest attempt
+	sentAt  time.Time
 }
+
+// A flight is the first attempt of a batch, if that uses a stream. All other attempts are unary calls.
+type flight struct {
+	item    item
+	conn    *connection // acquired until the attempt is settled; otherwise nil
+	token   *string
+	failure *failure // nil if the stream has not taken the item
+}
+
+func newWorker(c *Clerk, cluster identity, s *shard, l *lane) *worker {
+	w := &worker{lane: l, clerk: c, cluster: cluster, shard: s, turn: make(chan struct{}, 1)}
+	w.flight.item.done = w.finishItem
+	l.idle = append(l.idle, w)
+	return w
+}
+
+func (w *worker) wake() { w.turn <- struct{}{} }
 
 func (w *worker) run() {
 	defer w.closeSession()
-	var calls []*call
-	var next *call
-	for w.ctx.Err() == nil {
-		if next == nil && w.session.hasLargeAnswer {
-			select {
-			case next = <-w.queue:
-			case <-time.After(acknowledgeDelay):
-				w.acknowledge()
+	for range w.turn {
+		for hasTurn := true; hasTurn; hasTurn = !w.tryRest() && !w.sendItem() {
+			if len(w.batch.calls) > 0 && !w.batch.wasSent {
+				// More calls may have arrived while this goroutine woke up.
+				w.gather()
 			}
-		}
-		if next == nil {
-			select {
-			case next = <-w.queue:
-			case <-w.ctx.Done():
+			w.deliver(&w.batch)
+			if w.ctx.Err() != nil {
 				return
 			}
+			w.endBatch()
 		}
-		if len(calls) > 1 {
-			// The callers of the previous batch are runnable, and may have more calls.
-			runtime.Gosched()
-		}
-		calls, next = w.gather(append(calls[:0], next))
-		w.deliver(calls)
-		clear(calls)
 	}
+}
+
+// endBatch may wait, so that the next batch is larger or acknowledges this one.
+func (w *worker) endBatch() {
+	if w.next == nil && w.session.hasLargeAnswer {
+		select {
+		case w.next = <-w.queue:
+		case <-time.After(acknowledgeDelay):
+			w.acknowledge()
+		}
+	}
+	if len(w.calls) > 1 {
+		// The callers of the batch are runnable, and may have more calls.
+		runtime.Gosched()
+	}
+	w.clearBatch()
+}
+
+func (w *worker) clearBatch() {
+	clear(w.calls)
+	w.calls, w.batch = w.calls[:0], batch{}
+}
+
+func (w *worker) tryRest() bool { return w.next == nil && w.rest(w) }
+
+// sendItem forms a batch, and passes the turn to a stream. It returns false if the batch needs the goroutine.
+// It never blocks.
+func (w *worker) sendItem() bool {
+	size := w.gather()
+	if size == 0 || size+envelopeBytes > itemBytesMax || w.hasLargeReads.Load() || w.ctx.Err() != nil {
+		return false
+	}
+	conn := w.clerk.pool.tryAcquire(w.shard.leader.Load(), w.cluster)
+	if conn == nil {
+		return false
+	}
+	s := conn.readyStream(w.ctx)
+	isReady := s != nil && (w.access != write || w.session.isPrepared(time.Now(), conn.config.SessionTTL))
+	if !isReady || !w.encode(&w.batch) {
+		w.release(conn, nil)
+		return false
+	}
+	w.flight.conn, w.flight.token, w.flight.failure = conn, s.token, nil
+	return s.send(&w.flight.item, w.batch.body)
+}
+
+// finishItem gets the turn back from the stream.
+func (w *worker) finishItem(answer wire.Message, f *failure) {
+	if f == nil {
+		f = w.accept(&w.batch, answer)
+	}
+	if w.flight.failure = f; f != nil {
+		w.wake()
+		return
+	}
+	w.release(w.flight.conn, nil)
+	w.flight.conn = nil
+	if len(w.calls) == 1 && !w.session.hasLargeAnswer {
+		if w.clearBatch(); w.tryRest() {
+			return
+		}
+	}
+	w.wake()
+}
+
+// resumeItem ends the attempt of an item without an answer. Some cases continue with a unary call.
+func (w *worker) resumeItem(conn *connection, b *batch, timeout time.Duration) *failure {
+	r := request{wire.KV_ShardBatch, b.body, timeout}
+	var answer wire.Message
+	f := w.flight.failure
+	switch {
+	case f == nil:
+		answer, f = conn.call(w.ctx, r)
+	case f.isWithheld && w.access != write:
+		w.hasLargeReads.Store(true)
+		answer, f = conn.call(w.ctx, r)
+	case conn.needsLogin(f, w.flight.token) && !f.isLost:
+		answer, _, f = conn.repeatAfterLogin(w.ctx, r, w.flight.token)
+	}
+	return w.settle(b, answer, f)
 }
 
 // acknowledge frees a large stored answer, unless a queued call will do that. It gives up after a few
@@ -93,28 +187,33 @@ func (w *worker) acknowledge() {
 	}
 }
 
-// gather adds queued calls to the first one, without waiting. It also returns a call that did not fit.
-func (w *worker) gather(calls []*call) ([]*call, *call) {
-	for size := calls[0].size; len(calls) < batchCallsMax && size < batchBytesMax; {
-		select {
-		case next := <-w.queue:
-			if size += next.size; size > batchBytesMax {
-				return calls, next
-			}
-			calls = append(calls, next)
-		default:
-			return calls, nil
-		}
+// gather adds queued calls to a batch that was not sent, without waiting. It returns the size of the batch.
+func (w *worker) gather() (size int) {
+	for _, c := range w.calls {
+		size += c.size
 	}
-	return calls, nil
+	for len(w.calls) < batchCallsMax && size < batchBytesMax {
+		if w.next == nil {
+			select {
+			case w.next = <-w.queue:
+			default:
+			}
+		}
+		if w.next == nil || (size > 0 && size+w.next.size > batchBytesMax) {
+			break
+		}
+		size += w.next.size
+		w.calls, w.next = append(w.calls, w.next), nil
+	}
+	w.batch.calls = w.calls
+	return size
 }
 
 // deliver returns when each call is finished, or its caller has left.
-func (w *worker) deliver(calls []*call) {
-	b := batch{calls: calls}
+func (w *worker) deliver(b *batch) {
 	var retry backoff
-	for w.ctx.Err() == nil && slices.ContainsFunc(b.calls, (*call).isAwaited) {
-		f := w.attempt(&b, retry.timeout(&w.clerk.config))
+	for w.flight.conn != nil || (w.ctx.Err() == nil && slices.ContainsFunc(b.calls, (*call).isAwaited)) {
+		f := w.attempt(b, retry.timeout(&w.clerk.config))
 		if f != nil && b.mayRetry(f) {
 			w.lastFailure.Store(f)
 			w.logRetry(f)
@@ -123,7 +222,7 @@ func (w *worker) deliver(calls []*call) {
 		}
 		w.lastFailure.Store(nil)
 		if f != nil {
-			w.refuse(&b, f)
+			w.refuse(b, f)
 			return
 		}
 	}
@@ -152,8 +251,8 @@ func (b *batch) mayRetry(f *failure) bool {
 func (w *worker) refuse(b *batch, f *failure) {
 	concernsAll := !b.wasSent || f.kind == ErrUnauthenticated || f.kind == ErrNotFinalized
 	if half := len(b.calls) / 2; half > 0 && b.inDoubt == nil && !concernsAll {
-		w.deliver(b.calls[:half])
-		w.deliver(b.calls[half:])
+		w.deliver(&batch{calls: b.calls[:half]})
+		w.deliver(&batch{calls: b.calls[half:]})
 		return
 	}
 	err := f.toError(b.inDoubt != nil)
@@ -164,6 +263,12 @@ func (w *worker) refuse(b *batch, f *failure) {
 
 // attempt takes the next step for a batch: it loads the table, prepares the session, or sends the operations.
 func (w *worker) attempt(b *batch, timeout time.Duration) *failure {
+	if conn := w.flight.conn; conn != nil {
+		w.flight.conn = nil
+		f := w.resumeItem(conn, b, timeout)
+		w.release(conn, f)
+		return f
+	}
 	b.wasSent = false
 	conn, f := w.clerk.pool.acquire(w.ctx, w.shard.leader.Load())
 	if f != nil {
@@ -202,37 +307,65 @@ func (w *worker) prepare(conn *connection, b *batch, timeout time.Duration) *fai
 }
 
 func (w *worker) send(conn *connection, b *batch, timeout time.Duration) *failure {
-	body := b.inDoubt
-	if body == nil {
-		if body = b.claim(); len(b.calls) == 0 {
-			return nil
+	if !w.encode(b) {
+		return nil
+	}
+	answer, f := conn.call(w.ctx, request{wire.KV_ShardBatch, b.body, timeout})
+	return w.settle(b, answer, f)
+}
+
+// encode sets the request of the next attempt. It returns false if all callers have left.
+func (w *worker) encode(b *batch) bool {
+	if b.body = b.inDoubt; b.body == nil {
+		if b.body = b.claim(); len(b.calls) == 0 {
+			return false
 		}
 		if w.access == write {
-			body = w.session.stamp(body)
+			b.body = w.session.stamp(b.body)
 		}
 	}
-	b.wasSent = true
-	sentAt := time.Now()
-	answer, f := conn.call(w.ctx, request{wire.KV_ShardBatch, body, timeout})
+	b.wasSent, b.sentAt = true, time.Now()
+	return true
+}
+
+// settle records the result of an attempt that was sent.
+func (w *worker) settle(b *batch, answer wire.Message, f *failure) *failure {
 	if f == nil {
-		f = b.finish(answer)
-	}
-	if f == nil {
-		w.session.confirm(sentAt)
-		w.session.hasLargeAnswer = w.access == write && len(answer) > smallAnswerBytesMax
-		if w.access != staleRead {
-			header := answer.Bytes(wire.ShardBatchResponse_Header)
-			w.shard.leader.Store(header.Uint(wire.ResponseHeader_NodeId))
+		if f = w.accept(b, answer); f == nil {
+			return nil
 		}
-	} else if f.isLost && w.access == write {
-		b.inDoubt, w.session.isInDoubt = body, true
+	}
+	if f.isLost && w.access == write {
+		b.inDoubt, w.session.isInDoubt = b.body, true
 	}
 	if b.inDoubt == nil {
-		for _, c := range b.calls {
-			c.unclaim()
-		}
+		b.unclaim()
 	}
 	return f
+}
+
+// accept finishes the answered calls. It changes nothing if the answer is malformed.
+func (w *worker) accept(b *batch, answer wire.Message) *failure {
+	if f := b.finish(answer); f != nil {
+		return f
+	}
+	b.unclaim()
+	w.session.confirm(b.sentAt)
+	if w.access == write {
+		w.session.hasLargeAnswer = len(answer) > smallAnswerBytesMax
+	} else {
+		w.hasLargeReads.Store(len(answer) > itemAnswerBytesMax)
+	}
+	if w.access != staleRead {
+		w.shard.leader.Store(answer.Bytes(wire.ShardBatchResponse_Header).Uint(wire.ResponseHeader_NodeId))
+	}
+	return nil
+}
+
+func (b *batch) unclaim() {
+	for _, c := range b.calls {
+		c.unclaim()
+	}
 }
 
 // claim drops the calls whose callers have left, and returns the request for the others.

@@ -39,6 +39,16 @@ const (
 	Error_Message                     = 2 // string
 	Error_Reason                      = 3 // Reason
 	Error_RetryAfterMs                = 5 // uint64
+	ExchangeAnswer_Error              = 3 // Error
+	ExchangeAnswer_Response           = 2 // ShardBatchResponse
+	ExchangeAnswer_Tag                = 1 // uint64
+	ExchangeAnswer_WithheldBytes      = 4 // uint64
+	ExchangeItem_Request              = 3 // ShardBatchRequest
+	ExchangeItem_Tag                  = 1 // uint64
+	ExchangeItem_TimeoutMs            = 2 // uint64
+	ExchangeRequest_Items             = 1 // repeated ExchangeItem
+	ExchangeResponse_Answers          = 1 // repeated ExchangeAnswer
+	ExchangeResponse_Closing          = 2 // bool
 	ExpiringPutRequest_Put            = 1 // PutRequest
 	ExpiringPutRequest_TtlMs          = 2 // uint64
 	ExpiringTxnRequest_OtherwiseTtlMs = 3 // repeated uint64
@@ -62,6 +72,7 @@ const (
 	IncrementRequest_TtlMs            = 3 // optional uint64
 	IncrementResponse_Value           = 2 // sint64
 	IncrementResponse_Version         = 3 // uint64
+	KV_Exchange                       = "/distribkv.v1.KV/Exchange"
 	KV_Scan                           = "/distribkv.v1.KV/Scan"
 	KV_ShardBatch                     = "/distribkv.v1.KV/ShardBatch"
 	KeepAliveRequest_Acknowledged     = 2 // uint64
