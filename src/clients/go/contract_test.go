@@ -77,6 +77,26 @@ func TestContractStatuses(t *testing.T) {
 	}
 }
 
+func TestContractStatusesOfItems(t *testing.T) {
+	s := &stream{conn: &connection{socket: &socket{}}}
+	for _, c := range cases[struct {
+		Code    codes.Code
+		Trailer *string
+	}](t, "statuses") {
+		if c.Trailer == nil {
+			continue
+		}
+		trailer := fromHex(t, *c.Trailer)
+		if codes.Code(wire.Message(trailer).Uint(wire.Error_Code)) != c.Code {
+			// An item has only the code of the trailer.
+			continue
+		}
+		unary := failureOfStatus(status.Error(c.Code, "refused"), metadata.Pairs(errorTrailer, trailer))
+		_, f := s.decodeAnswer(wire.Message{}.AddText(wire.ExchangeAnswer_Error, trailer))
+		want(t, f, s.conn.describe(unary, wire.KV_ShardBatch))
+	}
+}
+
 func TestContractEndpoints(t *testing.T) {
 	type endpoints struct {
 		Text      string

@@ -33,11 +33,24 @@ type lane struct {
 	lastFailure atomic.Pointer[failure] // nil unless a worker is retrying
 	slack       time.Duration
 	latest      atomic.Pointer[context.Context] // of until
-	// hasLargeReads keeps the batches unary while a stream would withhold their answers.
-	hasLargeReads atomic.Bool
+	// readBytes is the expected size of the answer to one read. It stays 0 in a lane of writes.
+	readBytes atomic.Int64
 
 	mu   sync.Mutex
 	idle []*worker
+}
+
+// noteReads records the size of an answer. After a large one, all batches are unary until a small one.
+func (l *lane) noteReads(answerBytes, count int) {
+	if answerBytes <= itemAnswerBytesMax {
+		answerBytes /= count
+	}
+	l.readBytes.Store(int64(answerBytes))
+}
+
+// fitsStream reports whether a batch is small, and the node is unlikely to withhold its answer.
+func (l *lane) fitsStream(size, count int) bool {
+	return size+envelopeBytes <= itemBytesMax && l.readBytes.Load()*int64(count) <= itemAnswerBytesMax
 }
 
 // takeWorker gives the turn of an idle worker to its caller, or returns nil.

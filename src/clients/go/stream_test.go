@@ -233,6 +233,13 @@ func TestLargeReadsStayUnary(t *testing.T) {
 	want(t, log.take(), "")
 }
 
+func TestBatchOfReadsIsUnaryIfItsAnswerWillBeLarge(t *testing.T) {
+	var l lane
+	l.noteReads(3000, 10)
+	want(t, l.fitsStream(1000, 200), true)
+	want(t, l.fitsStream(1000, 250), false)
+}
+
 func TestNewLoginReplacesTheStream(t *testing.T) {
 	f, clerk, log := newStreamingClerk(t, Config{User: "app", Password: "secret"})
 	for _, token := range []string{"1", "2"} {

@@ -112,7 +112,7 @@ func (w *worker) tryRest() bool { return w.next == nil && w.rest(w) }
 // It never blocks.
 func (w *worker) sendItem() bool {
 	size := w.gather()
-	if size == 0 || size+envelopeBytes > itemBytesMax || w.hasLargeReads.Load() || w.ctx.Err() != nil {
+	if size == 0 || !w.fitsStream(size, len(w.calls)) || w.ctx.Err() != nil {
 		return false
 	}
 	conn := w.clerk.pool.tryAcquire(w.shard.leader.Load(), w.cluster)
@@ -157,7 +157,7 @@ func (w *worker) resumeItem(conn *connection, b *batch, timeout time.Duration) *
 	case f == nil:
 		answer, f = conn.call(w.ctx, r)
 	case f.isWithheld && w.access != write:
-		w.hasLargeReads.Store(true)
+		w.noteReads(itemAnswerBytesMax+1, 1)
 		answer, f = conn.call(w.ctx, r)
 	case conn.needsLogin(f, w.flight.token) && !f.isLost:
 		answer, _, f = conn.repeatAfterLogin(w.ctx, r, w.flight.token)
@@ -346,6 +346,7 @@ func (w *worker) settle(b *batch, answer wire.Message, f *failure) *failure {
 
 // accept finishes the answered calls. It changes nothing if the answer is malformed.
 func (w *worker) accept(b *batch, answer wire.Message) *failure {
+	count := len(b.calls)
 	if f := b.finish(answer); f != nil {
 		return f
 	}
@@ -354,7 +355,7 @@ func (w *worker) accept(b *batch, answer wire.Message) *failure {
 	if w.access == write {
 		w.session.hasLargeAnswer = len(answer) > smallAnswerBytesMax
 	} else {
-		w.hasLargeReads.Store(len(answer) > itemAnswerBytesMax)
+		w.noteReads(len(answer), count-len(b.calls))
 	}
 	if w.access != staleRead {
 		w.shard.leader.Store(answer.Bytes(wire.ShardBatchResponse_Header).Uint(wire.ResponseHeader_NodeId))
