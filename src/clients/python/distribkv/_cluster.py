@@ -4,6 +4,7 @@ Invariants:
 - Only the endpoints define the cluster. An advertised address never does.
 - No attempt waits for a connection while another one is ready, because every node forwards to the leader.
 - A node that fails an attempt loses its connections. A TCP proxy can then choose another node.
+- A proxy ends connections routinely, with GOAWAY. That blames no node, unless the immediate redial fails.
 - An attempt that a caller's deadline has cut short blames no node. A probe decides.
 - After a silent attempt, a NAT may have dropped all quiet connections. These suspects get no calls while they
   are probed and dialed again, but they still prevent the adoption of another cluster.
@@ -63,6 +64,8 @@ class Cluster:
         # The oldest comes first, so a node that has failed is the last choice.
         self._connections: dict[str, Connection] = {}
         self._dials: dict[str, asyncio.Task[None]] = {}
+        self._dial_durations: dict[str, float] = {}
+        self._redials: set[asyncio.Task[None]] = set()
         self._probes: dict[Connection, asyncio.Task[None]] = {}
         # One task for each suspect.
         self._suspects: set[asyncio.Task[None]] = set()
@@ -112,9 +115,7 @@ class Cluster:
             connection = self._connections.get(leader) or next(iter(self._connections.values()))
             if connection.is_ready():
                 return connection
-            _log.node_lost(connection.address, ended(connection.address))
-            self._remove(connection)
-            connection.retire()
+            self._redial(connection)
         return None
 
     def is_best(self, connection: Connection, shard: int) -> bool:
@@ -174,12 +175,16 @@ class Cluster:
         known = self._known_addresses()
         self._pauses = {address: pause for address, pause in self._pauses.items() if address in known}
         self._failed_ips = {address: ip for address, ip in self._failed_ips.items() if address in known}
+        self._dial_durations = {it: time for it, time in self._dial_durations.items() if it in known}
 
     def _known_addresses(self) -> list[str]:
         return [*self.options.endpoints, *filter(None, self._addresses.values())]
 
     def _leave(self, failed: Connection, failure: AttemptError, timeout: float) -> None:
         if self._connections.get(failed.address) is not failed:
+            return
+        if failure.is_disconnect:
+            self._redial(failed)
             return
         _log.node_lost(failed.address, failure)
         self._leaders = {shard: node for shard, node in self._leaders.items() if node != failed.node_id}
@@ -194,6 +199,15 @@ class Cluster:
             elif has_failed:
                 self._remove(connection)
                 connection.retire()
+
+    def _redial(self, connection: Connection) -> None:
+        self._remove(connection)
+        connection.retire()
+        self._pauses.pop(connection.address, None)
+        self._start_dial(connection.address, connection)
+        task = self._dials[connection.address]
+        self._redials.add(task)
+        task.add_done_callback(self._redials.discard)
 
     def _suspect(self, connection: Connection, has_failed: bool) -> None:
         async def clear() -> None:
@@ -234,7 +248,11 @@ class Cluster:
     async def _dial_all(self) -> Connection:
         for address in self._known_addresses():
             self._start_dial(address)
-        await asyncio.wait([*self._dials.values(), *self._suspects], return_when=asyncio.FIRST_COMPLETED)
+        pending = {*self._dials.values(), *self._suspects}
+        _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        # The failed dial of another address must not make a call pause during a redial.
+        while not self._connections and pending & self._redials:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         if connection := self.ready_connection(None):
             return connection
         failures = self._endpoint_failures
@@ -244,26 +262,31 @@ class Cluster:
         error = NotFinalizedError if is_final else UnavailableError
         raise AttemptError(message, error, address=",".join(failures), method=wire.IDENTIFY)
 
-    def _start_dial(self, address: str) -> None:
+    def _start_dial(self, address: str, previous: Connection | None = None) -> None:
         if address not in self._connections and (address not in self._dials or self._dials[address].done()):
-            self._dials[address] = self.spawn(self._dial(address))
+            self._dials[address] = self.spawn(self._dial(address, previous))
 
-    async def _dial(self, address: str) -> None:
+    async def _dial(self, address: str, previous: Connection | None) -> None:
+        """`previous` is the connection that has just ended."""
         is_endpoint = address in self.options.endpoints
         pause = self._pauses.pop(address, 0.0)
         connection = None
         try:
             await asyncio.sleep(pause)
-            failed_ip = self._failed_ips.pop(address, None)
-            connection, all_answered = await self._dialer.dial(
-                address, failed_ip, lambda its: self._identity in (None, its)
-            )
+            connection, all_answered = await self._timed_dial(address)
+            if previous and previous.identity == connection.identity:
+                # Every node of the cluster accepts the token, and a login is slow.
+                connection.metadata = previous.metadata
+            elif previous:
+                _log.node_lost(address, ended(address))
             if is_endpoint:
                 self._learn_identity(address, connection.identity, all_answered)
             if connection.identity != self._identity:
                 raise AttemptError(f"{address}: a node of another cluster has this address")
             self._add(connection)
         except AttemptError as failure:
+            if previous and not connection:
+                _log.node_lost(address, failure)
             pause_max = ENDPOINT_PAUSE_MAX if is_endpoint else ADVERTISED_PAUSE_MAX
             self._pauses[address] = min(max(2 * pause, DIAL_PAUSE_MIN), pause_max)
             self._is_table_stale = True
@@ -273,6 +296,17 @@ class Cluster:
             del self._dials[address]
             if connection and self._connections.get(address) is not connection:
                 connection.retire()
+
+    async def _timed_dial(self, address: str) -> tuple[Connection, bool]:
+        failed_ip = self._failed_ips.pop(address, None)
+        last_duration = self._dial_durations.get(address, 0.0)
+        started = monotonic()
+        try:
+            return await self._dialer.dial(
+                address, failed_ip, last_duration, lambda its: self._identity in (None, its)
+            )
+        finally:
+            self._dial_durations[address] = monotonic() - started
 
     def _learn_identity(self, endpoint: str, identity: Identity, all_answered: bool) -> None:
         """Moves to the endpoint's cluster if the Clerk's own is gone, as after a wipe or a restore."""

@@ -11,6 +11,8 @@ from ._options import Options, host_of, is_ip
 from ._status import AttemptError
 
 CONNECT_TIMEOUT_MIN = 1.0
+# Limits only the growth of the timeout, not a longer `attempt_timeout`.
+CONNECT_TIMEOUT_MAX = 8.0
 IPS_MAX = 16
 # The head start of the other IP addresses, before the one whose node has failed.
 HEAD_START = 0.25
@@ -27,12 +29,15 @@ class Dialer:
         return [f"the DNS lookup of {host} has not ended" for host in dict.fromkeys(self._lookups)]
 
     async def dial(
-        self, address: str, failed_ip: str | None, is_own: Callable[[Identity], bool]
+        self, address: str, failed_ip: str | None, last_duration: float, is_own: Callable[[Identity], bool]
     ) -> tuple[Connection, bool]:
         """Returns a connection to another cluster only if no IP address has the Clerk's own.
 
         Also returns whether all IP addresses of its family have answered. Nodes often serve only one family.
+        The handshakes and Identify take up to four round trips, so they get twice the time of the last dial.
         """
+        grown = min(2 * last_duration, CONNECT_TIMEOUT_MAX)
+        timeout = max(self._options.attempt_timeout, CONNECT_TIMEOUT_MIN, grown)
         ips = await self._look_up(host_of(address))
         opened: list[Connection] = []
         identified: list[Connection] = []
@@ -45,7 +50,7 @@ class Dialer:
             try:
                 connection = Connection(target, await self._network.open(target), self._options, self._spawn)
                 opened.append(connection)
-                await connection.identify(max(self._options.attempt_timeout, CONNECT_TIMEOUT_MIN))
+                await connection.identify(timeout)
                 identified.append(connection)
             except AttemptError as failure:
                 failures.append(failure)

@@ -28,7 +28,8 @@ def fields_of(failure: AttemptError) -> dict[str, object]:
 
 
 def retrying(failure: AttemptError, shard: int | None) -> None:
-    event(logging.DEBUG, "retrying", **fields_of(failure), shard=shard)
+    if not failure.is_disconnect:
+        event(logging.DEBUG, "retrying", **fields_of(failure), shard=shard)
 
 
 def node_lost(address: str, failure: AttemptError) -> None:

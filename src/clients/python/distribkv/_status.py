@@ -44,6 +44,8 @@ class AttemptError(Exception):
     retry_after: float = 0.0
     # The request may have been executed.
     is_lost: bool = False
+    # The connection had ended before the attempt, or its GOAWAY has refused it. The node may be healthy.
+    is_disconnect: bool = False
     address: str = ""
     method: str = ""
 
@@ -57,12 +59,14 @@ class AttemptError(Exception):
         return self.code == StatusCode.FAILED_PRECONDITION and self.reason == pb.REASON_SESSION_EXPIRED
 
     def backoff(self, failures: int) -> float:
+        if self.is_disconnect and failures == 0:
+            return 0.0
         delay = min(0.01 * (1 << min(failures, 10)), BACKOFF_MAX) * random.uniform(0.5, 1)
         return max(delay, min(self.retry_after, RETRY_AFTER_MAX))
 
 
 def ended(address: str) -> AttemptError:
-    return AttemptError(f"{address}: the connection has ended", address=address)
+    return AttemptError(f"{address}: the connection has ended", is_disconnect=True, address=address)
 
 
 def malformed(address: str, method: str) -> AttemptError:
@@ -81,6 +85,8 @@ def judge(address: str, method: str, status: RpcError) -> AttemptError:
         failure.error = errors.NotFinalizedError
     elif trailer is None or code not in REFUSALS or trailer.reason == pb.REASON_OUTCOME_UNKNOWN:
         failure.is_lost = True
+        is_from_transport = trailer is None and code == StatusCode.UNAVAILABLE
+        failure.is_disconnect = is_from_transport and "GOAWAY" in message
     else:
         failure.error = REASONS.get(trailer.reason, REFUSALS[code])
         failure.is_lost = failure.error is errors.OutcomeUnknownError

@@ -40,7 +40,8 @@ async def hang(_node, _request):
 
 
 class Node(grpc.GenericRpcHandler):
-    def __init__(self, instance=1, node_id=1):
+    def __init__(self, instance=1, node_id=1, options=()):
+        self.options = options
         self.wipe(instance, shards=1)
         self.node_id = node_id
         self.leader = self
@@ -59,7 +60,7 @@ class Node(grpc.GenericRpcHandler):
         self.opened = 0
 
     async def start(self, address="127.0.0.1:0"):
-        self.server = grpc.aio.server(handlers=[self])
+        self.server = grpc.aio.server(handlers=[self], options=self.options)
         self.address = f"{address.split(':')[0]}:{self.server.add_insecure_port(address)}"
         await self.server.start()
 

@@ -198,3 +198,36 @@ def test_the_log_has_events_but_no_data(caplog):
         assert text in log
     for text in ("private", "scripted", "token"):
         assert text not in log
+
+
+def test_a_routine_goaway_costs_no_pause_and_no_login(caplog, monkeypatch):
+    # A pause before a dial would outlast the calls.
+    monkeypatch.setattr(kv._cluster, "DIAL_PAUSE_MIN", 60)
+
+    async def append(clerk_class):
+        async with (
+            Node(options=[("grpc.max_connection_age_ms", 300)]) as node,
+            clerk_class(node.address, user="app", password="secret", attempt_timeout=10) as clerk,
+        ):
+            count = 0
+            while len(set(node.peers)) < 5:
+                count += 1
+                assert (await clerk.append("k", "x")).length == count
+            assert node.paths.count(wire.AUTHENTICATE) == 1
+
+    with caplog.at_level(logging.DEBUG, "distribkv"):
+        both_clerks(append)()
+    assert not caplog.messages
+
+
+def test_a_node_is_lost_if_the_dial_after_its_goaway_fails(caplog):
+    async def read(clerk_class):
+        async with Node() as node, clerk_class(node.address) as clerk:
+            await clerk.get("k")
+            await node.server.stop(1)
+            while f"node lost endpoint={node.address}" not in caplog.text:
+                with pytest.raises(kv.UnavailableError):
+                    await clerk.get("k", timeout=0.2)
+
+    with caplog.at_level(logging.INFO, "distribkv"):
+        both_clerks(read)()

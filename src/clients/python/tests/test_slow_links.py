@@ -1,4 +1,4 @@
-"""Large values get more time than a silent node, in both Clerks."""
+"""Large values and slow handshakes get more time than a silent node, in both Clerks."""
 
 import asyncio
 from contextlib import closing, suppress
@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from grpc import StatusCode
 
 from distribkv import _wire as wire
+from distribkv._dial import CONNECT_TIMEOUT_MIN
 from distribkv._wire import pb
 from fake import Node, both_clerks, hang, refuse, until
 
@@ -23,6 +24,19 @@ class DistantNode(Node):
             await context.send_initial_metadata(())
             await asyncio.sleep(2.1 * ATTEMPT_TIMEOUT)
         return await super().handle(path, data, context)
+
+
+class SlowlyIdentifiedNode(Node):
+    async def handle(self, path, data, context):
+        if path == wire.IDENTIFY:
+            await asyncio.sleep(1.2 * CONNECT_TIMEOUT_MIN)
+        return await super().handle(path, data, context)
+
+
+@both_clerks
+async def test_the_time_for_a_dial_grows(clerk_class):
+    async with SlowlyIdentifiedNode() as node, clerk_class(node.address, attempt_timeout=0.5) as clerk:
+        await clerk.ping(timeout=20)
 
 
 @both_clerks
