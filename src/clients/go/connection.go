@@ -59,7 +59,8 @@ type request struct {
 }
 
 // connect returns a connection whose server has reported its identity. It sends no password and no key.
-func connect(ctx context.Context, address, ip string, config *Config) (*connection, *failure) {
+func (d dialer) connect(ctx context.Context, ip string) (*connection, *failure) {
+	address, config := d.address, d.config
 	timeout := max(config.AttemptTimeout, connectTimeoutMin)
 	tcp, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", ip)
 	if err != nil {
@@ -71,6 +72,7 @@ func connect(ctx context.Context, address, ip string, config *Config) (*connecti
 		tcp.Close()
 		return nil, unavailable("%s: %v", address, err)
 	}
+	timeout <<= min(d.timeouts, dialDoublingsMax)
 	answer, f := c.invoke(ctx, request{wire.Cluster_Identify, nil, timeout}, "")
 	c.nodeID, c.cluster = answer.Uint(wire.IdentifyResponse_NodeId), decodeIdentity(answer)
 	if c.cluster.instance != 0 {
@@ -81,6 +83,9 @@ func connect(ctx context.Context, address, ip string, config *Config) (*connecti
 	case f == nil:
 		f = unavailable("%s: the node has not joined its cluster yet", address)
 	case f.kind == ErrNotFinalized:
+	case f.code == codes.DeadlineExceeded:
+		// The code gives the next dial more time.
+		f = &failure{kind: ErrUnavailable, code: f.code, text: f.text}
 	case f.code == codes.Unavailable && c.certificate.Load() == anonymous:
 		// In TLS 1.3 the refusal follows the handshake, so it may appear as a broken pipe.
 		f = unavailable("%s; the server asked for a client certificate, and Config.TLS has no match", f.text)

@@ -14,6 +14,8 @@ const (
 	lookupTimeoutMin = time.Minute
 	// dialStagger is the head start of one IP address of a name over the next one.
 	dialStagger = 100 * time.Millisecond
+	// dialDoublingsMax bounds the growth of the time for a handshake after timeouts.
+	dialDoublingsMax = 2
 )
 
 // resolve returns the IP addresses of host:port, each with the port.
@@ -37,9 +39,10 @@ func resolve(ctx context.Context, address string, config *Config) ([]string, *fa
 
 // A dialer connects to one of the IP addresses of a name.
 type dialer struct {
-	config  *Config
-	address string
-	home    identity // zero before the first connection
+	config   *Config
+	address  string
+	home     identity // zero before the first connection
+	timeouts int      // of the handshakes since the last success
 }
 
 type dialed struct {
@@ -66,7 +69,7 @@ func (d dialer) race(ctx context.Context, ips []string) dialed {
 		var stagger <-chan time.Time
 		if len(ips) > 0 {
 			go func(ip string) {
-				conn, f := connect(ctx, d.address, ip, d.config)
+				conn, f := d.connect(ctx, ip)
 				results <- dialed{conn: conn, failure: f, isIPv6: strings.HasPrefix(ip, "[")}
 			}(ips[0])
 			ips = ips[1:]

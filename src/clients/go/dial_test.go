@@ -116,6 +116,17 @@ func TestLookupMayOutlastAnAttempt(t *testing.T) {
 	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
 }
 
+func TestSilentHandshakeGetsMoreTimeWithEachDial(t *testing.T) {
+	t.Parallel()
+	var delays sync.Map
+	address := tcpProxy(t, newFake(t).address, func(connection int) {
+		delay, _ := delays.LoadOrStore(connection, new(sync.Once))
+		delay.(*sync.Once).Do(func() { time.Sleep(3 * connectTimeoutMin / 2) })
+	})
+	clerk := newClerk(t, Config{AttemptTimeout: connectTimeoutMin}, address)
+	wantError(t, add(t.Context(), clerk, "a", "x"), nil)
+}
+
 func TestErrorNamesTheLookup(t *testing.T) {
 	t.Parallel()
 	f := newFake(t)

@@ -137,7 +137,7 @@ func TestHandshakesMayOutlastAnAttempt(t *testing.T) {
 	f := newSecureFake(t)
 	address := tcpProxy(t, f.address, func(int) { time.Sleep(roundTrip / 2) })
 	config := &Config{TLS: f.load(t), AttemptTimeout: 2 * time.Second}
-	conn, failed := connect(t.Context(), address, address, config)
+	conn, failed := dialer{config: config, address: address}.connect(t.Context(), address)
 	want(t, failed, nil)
 	conn.close()
 }

@@ -48,7 +48,8 @@ func TestWatchdogWaitsOnlyForSlowLinks(t *testing.T) {
 func TestUploadReportsProgressBeforeItsAnswer(t *testing.T) {
 	f := newFake(t)
 	f.inject(staySilent)
-	conn, failed := connect(t.Context(), f.address, f.address, &Config{AttemptTimeout: patience})
+	d := dialer{config: &Config{AttemptTimeout: patience}, address: f.address}
+	conn, failed := d.connect(t.Context(), f.address)
 	want(t, failed, nil)
 	defer conn.close()
 	body := wire.Message{}.AddBytes(wire.ShardBatchRequest_Operations, make([]byte, uploadBytes))
