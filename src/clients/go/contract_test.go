@@ -97,6 +97,42 @@ func TestContractStatusesOfItems(t *testing.T) {
 	}
 }
 
+func TestContractItems(t *testing.T) {
+	t.Parallel()
+	for _, c := range cases[struct {
+		Name, Operation, Answer, Next string
+		Code                          codes.Code
+	}](t, "items") {
+		t.Run(c.Name, func(t *testing.T) {
+			f, clerk, log := newStreamingClerk(t, Config{User: "app", Password: "secret"})
+			s, before := f.openedStreams()[0], f.items()
+			f.inject(func(ctx context.Context, _ execution) (wire.Message, error) {
+				tag := f.received(wire.KV_Exchange)[before].Uint(wire.ExchangeItem_Tag)
+				m := wire.Message{}.AddUint(wire.ExchangeAnswer_Tag, tag).
+					AddUintIf(c.Answer == "withheld", wire.ExchangeAnswer_WithheldBytes, 1<<20)
+				if c.Answer == "error" {
+					m = m.AddBytes(wire.ExchangeAnswer_Error, refusal{code: c.Code}.encode())
+				}
+				if c.Answer == "" {
+					s.end(status.Error(c.Code, "ended"))
+				} else {
+					s.respond(wire.Message{}.AddBytes(wire.ExchangeResponse_Answers, m))
+				}
+				return staySilent(ctx, nil)
+			}, refuse(codes.InvalidArgument, wire.Reason_Limit))
+			op := map[string]Op{"read": OpGet("a"), "write": OpAppend("a", nil)}[c.Operation]
+			_, err := clerk.Do(t.Context(), op)
+			if c.Next == "outcome_unknown" {
+				wantError(t, err, ErrOutcomeUnknown)
+			} else {
+				wantError(t, err, ErrLimitExceeded)
+			}
+			want(t, f.items(), before+1)
+			want(t, strings.Contains(log.take(), "retrying"), c.Next != "unary")
+		})
+	}
+}
+
 func TestContractEndpoints(t *testing.T) {
 	type endpoints struct {
 		Text      string
