@@ -474,5 +474,7 @@ planted_bugs! {
         ClerkChecksAfterSending,
         /// Splits a refused batch, although an earlier attempt of it was lost.
         ClerkSplitsLostBatch,
+        /// Takes the unanswered items of an ended stream as not executed.
+        ClerkDeniesUnansweredItem,
     }
 }

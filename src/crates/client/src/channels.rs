@@ -6,7 +6,7 @@
 //! Endpoints are `host:port` without a scheme.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
@@ -174,7 +174,11 @@ impl Channels {
 
     /// How often the client has moved to another cluster.
     pub(super) fn adoptions(&self) -> u64 {
-        self.gate.home().adoptions()
+        self.home().adoptions()
+    }
+
+    pub(super) fn home(&self) -> MutexGuard<'_, Home> {
+        self.gate.home()
     }
 }
 

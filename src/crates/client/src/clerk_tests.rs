@@ -1,7 +1,7 @@
 //! The Clerk over real connections, against a fake node: an h2 server with a map.
 
 pub(crate) mod connections;
-mod contract;
+pub(crate) mod contract;
 mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,5 +1,6 @@
-//! Runs the tracker on tokio. Each Clerk has one such task, which works on whole batches, and starts a task
-//! for each call of gRPC. Those encode and decode, so a Clerk uses all threads of its runtime.
+//! Runs the tracker on tokio. Each Clerk has one such task, which works on whole batches. It sends small
+//! ones on its [streams](crate::streams), and starts a task for each unary call of gRPC. Those encode and
+//! decode, so a Clerk uses all threads of its runtime.
 //!
 //! Invariants:
 //! - No attempt is sent after its time is over.
@@ -7,6 +8,7 @@
 //!   most one attempt later. If the runtime ends first, all calls end with it.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use tonic::Status;
 use crate::channels::{Channels, EndpointFault};
 use crate::error::Reason;
 use crate::events::Retry;
+use crate::exchange::ItemEnd;
 use crate::gate::Scope;
 use crate::link::Link;
 use crate::login::UserChannel;
@@ -31,6 +34,7 @@ use crate::rpc::{self, End, Ended};
 use crate::session_end::{self, Evidence};
 use crate::shard_batch::ShardBatch;
 use crate::shared::Shared;
+use crate::streams::Streams;
 use crate::tls_connector::FirstContact;
 use crate::tracker::{Outgoing, Tracker, lock};
 use crate::transfer;
@@ -67,6 +71,7 @@ pub(super) struct Driver {
     shared: Arc<Shared>,
     channels: Arc<Channels>,
     calls: JoinSet<Returned>,
+    streams: Streams,
     first_contact: FirstContact,
     /// Whether an address has answered its latest ShardBatch.
     proven: BTreeMap<Target, bool>,
@@ -96,6 +101,7 @@ impl Driver {
     ) -> Self {
         Self {
             shared,
+            streams: Streams::new(Arc::clone(&channels)),
             channels,
             calls: JoinSet::new(),
             first_contact: FirstContact::new(endpoints),
@@ -120,7 +126,7 @@ impl Driver {
             if tracker.policy.is_closed() {
                 return;
             }
-            due = tracker.wake_at();
+            due = tracker.wake_at().into_iter().chain(self.streams.wake_at()).min();
         }
     }
 
@@ -134,6 +140,8 @@ impl Driver {
         }
         tokio::select! {
             biased;
+            // This comes first, so that no stream gets an item after its end.
+            () = poll_fn(|context| self.streams.poll(context)) => None,
             () = timer, if due.is_some() => None,
             // An error means that the task was aborted. The policy's timer handles that.
             Some(returned) = self.calls.join_next() => returned.ok(),
@@ -148,6 +156,15 @@ impl Driver {
         while let Some(next) = returned.take().or_else(|| self.calls.try_join_next()?.ok()) {
             self.call_ended(tracker, next);
         }
+        self.streams.advance(self.now);
+        for (attempt, timeout) in self.streams.extended.drain(..) {
+            tracker.policy.extend(self.now, attempt, timeout);
+        }
+        let mut ended = std::mem::take(&mut self.streams.ended);
+        for end in ended.drain(..) {
+            self.item_ended(tracker, end);
+        }
+        (self.streams.ended, tracker.has_stream) = (ended, self.streams.is_any_open(self.now));
         // The intake is empty after the next step if it was closed before.
         let is_closing = self.shared.is_closing();
         tracker.advance(self.now, self.random);
@@ -156,8 +173,51 @@ impl Driver {
             tracker.advance(self.now, self.random);
         }
         while let Some((target, outgoing)) = tracker.next_send() {
-            self.send(tracker, target, outgoing);
+            if !self.send_item(tracker, target, &outgoing) {
+                self.send(tracker, target, outgoing);
+            }
         }
+        self.streams.flush(self.now);
+    }
+
+    /// Returns whether a stream has taken the attempt.
+    fn send_item(&mut self, tracker: &Tracker, target: Target, outgoing: &Outgoing) -> bool {
+        let Outgoing { attempt, request: request @ Request::Call { payload, stamp }, expires_at } = outgoing
+        else {
+            return false;
+        };
+        if !tracker.policy.suits_stream(*attempt)
+            || tracker.busy_shard(*attempt).is_some()
+            || *expires_at <= self.now
+        {
+            return false;
+        }
+        let address = tracker.policy.address(target);
+        let batch = matches!(**payload, Operation::Batch(_)).then(|| {
+            let (address, payload) = (Arc::clone(&address), Arc::clone(payload));
+            (ShardBatch { attempt: *attempt, address, payload, stamp: *stamp }, *expires_at)
+        });
+        self.streams.offer(self.now, &address, self.scope_of(request), batch)
+    }
+
+    fn item_ended(&mut self, tracker: &mut Tracker, end: ItemEnd) {
+        let (attempt, policy) = (end.attempt(), &tracker.policy);
+        let (Some(target), Some(purpose)) = (policy.target_of(attempt), policy.purpose_of(attempt)) else {
+            return;
+        };
+        let (event, code) = match end {
+            ItemEnd::Event(event, code) => (event, code),
+            ItemEnd::Unary(outgoing) => return self.send(tracker, target, outgoing),
+        };
+        let is_proof = matches!(event, Event::Answered { .. }).then_some(true);
+        let ended = Ended { code, is_proof, ..Ended::of(End::Event(event)) };
+        let (address, shard) = (policy.address(target), policy.shard_of(attempt));
+        // Only the answer to an Open needs them.
+        let adoptions = 0;
+        self.call_ended(
+            tracker,
+            Returned { target, address, method: rpc::SHARD_BATCH, shard, purpose, adoptions, ended },
+        );
     }
 
     /// Reports the end of an attempt to the policy.
@@ -225,7 +285,7 @@ impl Driver {
         })
     }
 
-    /// Starts the task of a call of gRPC.
+    /// Starts the task of a unary call.
     fn send(&mut self, tracker: &Tracker, target: Target, outgoing: Outgoing) {
         let Outgoing { attempt, request, expires_at } = outgoing;
         // The policy may have given it up in this round, and revoked its stamp.
@@ -235,7 +295,7 @@ impl Driver {
         // Batches become thousands of single calls, and nginx opens a connection for each. On one connection,
         // its limit of streams paces them.
         let is_divided = tracker.is_paused(self.now) && method != rpc::SHARD_BATCH;
-        let busy = shard.filter(|it| !is_divided && kind.is_some_and(|kind| tracker.is_busy(*it, kind)));
+        let busy = tracker.busy_shard(attempt).filter(|_| !is_divided);
         let call = Call {
             channel: self.channels.with_link(&address, self.scope_of(&request), busy),
             address: Arc::clone(&address),

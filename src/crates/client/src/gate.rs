@@ -27,7 +27,7 @@ use crate::status::{TRAILER, Verdict};
 use crate::tls_connector::{is_spent, is_tls_required};
 use crate::transfer::Counted;
 use crate::unprocessed::{is_refused, is_unreached, mark, mark_if_lost, unreached};
-use crate::wire::v1;
+use crate::wire::{exchange, v1};
 
 /// Parts of the paths that a node answers even if its cluster is lost.
 const LOCAL_METHODS: [&str; 4] = [".Cluster/", "/grpc.", "/Authenticate", "/Status"];
@@ -119,15 +119,17 @@ impl Gate {
         scope: Scope,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, StdError> {
-        let wait = link.begin_wait(connection);
+        // A proxy may hold a stream back, although its connection works.
+        let is_stream = request.uri().path() == exchange::PATH;
+        let wait = (!is_stream).then(|| link.begin_wait(connection));
         let identity = if scope == Scope::Any { None } else { self.admit(link, connection).await? };
         if matches!(scope, Scope::Session(adoptions) if adoptions != self.home().adoptions()) {
             return Err(session_expired().into());
         }
         let is_local = LOCAL_METHODS.iter().any(|part| request.uri().path().contains(part));
-        let is_probe = request.extensions().get::<Probe>().is_some();
+        let is_probe = is_stream || request.extensions().get::<Probe>().is_some();
         let is_of_session =
-            matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
+            is_stream || matches!(scope, Scope::Session(_)) || request.uri().path().ends_with("Session/Open");
         if is_of_session
             && let Some(Instance::Private(id) | Instance::Public(id)) = identity.map(|it| it.instance)
         {
@@ -136,7 +138,9 @@ impl Gate {
         let mut channel = connection.channel.clone();
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         let mut response = channel.call(request).await?;
-        wait.answered();
+        if let Some(wait) = wait {
+            wait.answered();
+        }
         if is_of_session && is_of_other_instance(&response) {
             // A proxy has kept the connection. The next one is identified again.
             link.discard(connection);

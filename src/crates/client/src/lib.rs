@@ -51,8 +51,8 @@
 //! ```
 //!
 //! Concurrent calls to one shard travel together in `KV.ShardBatch`, so one Clerk with many calls in flight
-//! is the fastest way to use a cluster. A lone call is sent at once. [`Clerk::get_many`] and
-//! [`Clerk::put_many`] need no task for each key.
+//! is the fastest way to use a cluster. A lone call is sent at once. Small batches share one stream to
+//! their node, `KV.Exchange`. [`Clerk::get_many`] and [`Clerk::put_many`] need no task for each key.
 //!
 //! ```no_run
 //! # async fn example(clerk: distribkv_client::Clerk) -> Result<(), distribkv_client::Error> {
@@ -94,6 +94,8 @@ pub mod backoff;
 pub mod clerk;
 pub mod error;
 #[doc(hidden)]
+pub mod exchange;
+#[doc(hidden)]
 pub mod identify;
 #[doc(hidden)]
 pub mod identity;
@@ -134,6 +136,7 @@ mod rpc;
 mod security;
 mod session_end;
 mod shared;
+mod streams;
 mod tls_connector;
 mod unprocessed;
 

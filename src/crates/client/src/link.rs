@@ -68,17 +68,13 @@ pub(crate) struct Wait<'a> {
 
 impl Wait<'_> {
     pub(crate) fn answered(self) {
-        self.connection.record_response();
-        self.link.silent.store(0, Ordering::Relaxed);
-        self.link.reachability.reached();
+        self.link.answered(self.connection);
     }
 }
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        if self.connection.responded_at() < Some(self.began) {
-            self.link.fell_silent(self.connection, self.began.elapsed());
-        }
+        self.link.gave_up(self.connection, self.began);
     }
 }
 
@@ -100,7 +96,7 @@ impl Link {
     }
 
     /// The current connection, or else the dial that finds the next one.
-    fn current(&self) -> Result<Arc<Connection>, watch::Receiver<Progress>> {
+    pub(crate) fn current(&self) -> Result<Arc<Connection>, watch::Receiver<Progress>> {
         let (mut state, dialer) = (lock(&self.state), &self.dialer);
         loop {
             *state = match &*state {
@@ -231,6 +227,19 @@ impl Link {
 
     pub(crate) fn begin_wait<'a>(&'a self, connection: &'a Arc<Connection>) -> Wait<'a> {
         Wait { link: self, connection, began: Instant::now() }
+    }
+
+    pub(crate) fn answered(&self, connection: &Connection) {
+        connection.record_response();
+        self.silent.store(0, Ordering::Relaxed);
+        self.reachability.reached();
+    }
+
+    /// Ends the wait for a response that began at this time.
+    pub(crate) fn gave_up(&self, connection: &Arc<Connection>, began: Instant) {
+        if connection.responded_at() < Some(began) {
+            self.fell_silent(connection, began.elapsed());
+        }
     }
 
     fn fell_silent(&self, connection: &Arc<Connection>, silence: Duration) {

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use distribkv_base::sentences::ETCD_USER_EMPTY;
@@ -104,6 +104,8 @@ impl Service<Request<Body>> for Transport {
 pub(crate) struct Login {
     credentials: Credentials,
     latest: Mutex<Latest>,
+    /// The number of successful ones.
+    count: AtomicU64,
 }
 
 #[derive(Default)]
@@ -148,6 +150,11 @@ impl UserChannel {
         Self { transport: Transport(Arc::new(move |request| Box::pin(send(request)))), login }
     }
 
+    /// How often it has logged in.
+    pub(crate) fn logins(&self) -> u64 {
+        self.login.as_ref().map_or(0, |login| login.count.load(Ordering::Relaxed))
+    }
+
     /// The same channel, which records whether its latest request had a token.
     pub(crate) fn reporting_token(&self, has_token: Arc<AtomicBool>) -> Self {
         let Transport(inner) = self.transport.clone();
@@ -182,7 +189,7 @@ impl Service<Request<Body>> for UserChannel {
 
 impl Login {
     pub(crate) fn new(credentials: Credentials) -> Arc<Self> {
-        Arc::new(Self { credentials, latest: Mutex::default() })
+        Arc::new(Self { credentials, latest: Mutex::default(), count: AtomicU64::new(0) })
     }
 
     async fn call(&self, channel: Transport, request: Request<Body>) -> Result<Response<Body>, StdError> {
@@ -217,6 +224,7 @@ impl Login {
         let token = text.map(HeaderValue::try_from).transpose();
         let token = token.map_err(|_| Status::internal("the node sent a malformed token"))?;
         *latest = Latest { token: Some(token.clone()), wrong_password: None };
+        self.count.fetch_add(1, Ordering::Relaxed);
         Ok(token)
     }
 }

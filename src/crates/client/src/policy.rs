@@ -174,6 +174,8 @@ pub(crate) struct Extent {
     pub(crate) bytes: usize,
     /// Whether a healthy node may need longer than a short deadline.
     pub(crate) is_scan: bool,
+    /// Whether it is small and repeatable, and may be a batch.
+    pub(crate) suits_stream: bool,
 }
 
 /// Whether new calls are accepted.
@@ -366,6 +368,20 @@ impl<P: Clone, A> Policy<P, A> {
     #[must_use]
     pub fn kind_of(&self, attempt: AttemptId) -> Option<Kind> {
         Some(self.call_of(attempt)?.spec.kind)
+    }
+
+    /// Whether an attempt may be an item of a stream. After any failure, the call uses unary ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn suits_stream(&self, attempt: AttemptId) -> bool {
+        self.call_of(attempt).is_some_and(|call| call.extent.suits_stream && call.retry.last.is_none())
+    }
+
+    /// The destination of an attempt that is still awaited.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn target_of(&self, attempt: AttemptId) -> Option<Target> {
+        Some(self.attempts.get(&attempt)?.target)
     }
 
     pub(crate) fn purpose_of(&self, attempt: AttemptId) -> Option<Purpose> {

@@ -65,11 +65,9 @@ impl Ended {
     }
 
     pub(super) fn failed(attempt: AttemptId, status: &Status) -> Self {
-        let event = match verdict_of(status) {
-            _ if is_connect_error(status) => Event::Unreached { attempt, detail: detail_of(status) },
-            Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
-            Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
-            Verdict::Lost { detail } => Event::Lost { attempt, detail },
+        let event = match is_connect_error(status) {
+            true => Event::Unreached { attempt, detail: detail_of(status) },
+            false => verdict_of(status).event(attempt),
         };
         Self {
             code: Some(status.code()),

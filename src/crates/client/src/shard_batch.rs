@@ -4,6 +4,7 @@
 //! method would otherwise leave the outcome unknown. A single operation is sent at once, because it has no
 //! other method.
 
+use std::marker::PhantomData;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -50,7 +51,12 @@ impl ShardBatch {
         out
     }
 
-    fn put(&self, out: &mut impl BufMut) {
+    pub(crate) fn encoded_len(&self) -> usize {
+        let id = self.stamp.map_or(0, |stamp| encoding::message::encoded_len(2, &request_id(stamp)));
+        id + self.operations().bytes.len()
+    }
+
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
         // The id comes first, so that a buffer grows only once.
         if let Some(stamp) = self.stamp {
             encoding::message::encode(2, &request_id(stamp), out);
@@ -121,41 +127,64 @@ async fn call(
         request.extensions_mut().insert(Probe);
     }
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let answer = pin!(grpc.unary(request, PathAndQuery::from_static(PATH), Encoded));
+    let answer = pin!(grpc.unary(request, PathAndQuery::from_static(PATH), Encoded::new()));
     Some(idle_timeout(timeout, answer).await?.map(tonic::Response::into_inner))
 }
 
-/// The codec for messages that stay encoded.
-struct Encoded;
+/// A request that needs no generated type.
+pub(crate) trait Put: Send + 'static {
+    fn put_into(self, out: &mut EncodeBuf<'_>);
+}
 
-impl Codec for Encoded {
-    type Encode = Option<ShardBatch>;
+impl Put for Option<ShardBatch> {
+    fn put_into(self, out: &mut EncodeBuf<'_>) {
+        if let Some(batch) = self {
+            batch.put(out);
+        }
+    }
+}
+
+impl Put for Bytes {
+    fn put_into(self, out: &mut EncodeBuf<'_>) {
+        out.put_slice(&self);
+    }
+}
+
+/// The codec for such requests, whose answers stay encoded.
+pub(crate) struct Encoded<M>(PhantomData<fn(M)>);
+
+impl<M> Encoded<M> {
+    pub(crate) fn new() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<M: Put> Codec for Encoded<M> {
+    type Encode = M;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self {
-        Self
+        Self::new()
     }
 
     fn decoder(&mut self) -> Self {
-        Self
+        Self::new()
     }
 }
 
-impl Encoder for Encoded {
-    type Item = Option<ShardBatch>;
+impl<M: Put> Encoder for Encoded<M> {
+    type Item = M;
     type Error = Status;
 
-    fn encode(&mut self, message: Option<ShardBatch>, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        if let Some(batch) = message {
-            batch.put(out);
-        }
+    fn encode(&mut self, message: M, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.put_into(out);
         Ok(())
     }
 }
 
-impl Decoder for Encoded {
+impl<M> Decoder for Encoded<M> {
     type Item = Bytes;
     type Error = Status;
 

@@ -13,7 +13,7 @@ use distribkv_base::ids::NodeId;
 use prost::Message as _;
 
 use crate::error::{ErrorKind, Reason};
-use crate::message::Refusal;
+use crate::message::{AttemptId, Event, Refusal};
 use crate::wire::v1;
 
 /// The name of the trailer that carries a [`v1::Error`].
@@ -46,6 +46,19 @@ pub enum Verdict {
         /// The message of the library or proxy.
         detail: String,
     },
+}
+
+impl Verdict {
+    /// The end of an attempt with this outcome.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn event<A>(self, attempt: AttemptId) -> Event<A> {
+        match self {
+            Self::Refused(refusal) => Event::Refused { attempt, refusal },
+            Self::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
+            Self::Lost { detail } => Event::Lost { attempt, detail },
+        }
+    }
 }
 
 /// Maps a status, given by its code, its message and the bytes of its trailer [`TRAILER`].

@@ -50,6 +50,11 @@ impl http_body::Body for Counted {
     }
 }
 
+/// A number that changes whenever this thread reads a part of a large answer.
+pub(crate) fn frames() -> u64 {
+    FRAMES.get()
+}
+
 /// Runs a call until it ends. `None`: it has received a part of its answer, and waits for more.
 pub(crate) fn step<F: Future>(mut call: Pin<&mut F>) -> impl Future<Output = Option<F::Output>> {
     poll_fn(move |context| {

@@ -14,7 +14,7 @@ use crate::policy::{Config, Policy};
 use crate::status::{Verdict, judge};
 use crate::wire::{ttl_ms, v1};
 
-fn cases(list: &str) -> Vec<Value> {
+pub(crate) fn cases(list: &str) -> Vec<Value> {
     let all: Value = serde_json::from_str(include_str!("../../proto/clerk-cases.json")).expect("it is JSON");
     all[list].as_array().filter(|cases| !cases.is_empty()).expect("a list of cases").clone()
 }

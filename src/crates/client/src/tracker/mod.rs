@@ -7,8 +7,8 @@
 //! ```
 //!
 //! While two calls of a lane are unanswered, further operations gather. A batch is one call of the policy,
-//! with one stamp, one deadline and one answer. A lone operation leaves at once, as its ordinary method
-//! if it has one.
+//! with one stamp, one deadline and one answer. A lone operation leaves at once: as a batch while the
+//! Clerk has a stream, and else as its ordinary method, if it has one.
 //!
 //! Invariants:
 //! - A batch that may have been executed never changes. It is divided only if the policy reports "not
@@ -30,6 +30,7 @@ use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use crate::error::{Cause, Error, ErrorKind, Reason};
+use crate::exchange::ITEM_BYTES_MAX;
 use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Request, Spec, Target};
 use crate::operation::{BoxedReply, Payload};
 use crate::policy::{Config, Extent, Policy};
@@ -53,6 +54,8 @@ pub struct Tracker {
     /// The driver reports the ends of attempts to it, and then calls [`Self::advance`].
     pub policy: Policy<Payload, BoxedReply>,
     pub planted: Planted,
+    /// Whether the driver has an open stream.
+    pub has_stream: bool,
     intake: Arc<Intake>,
     calls_max: usize,
     attempt_timeout: Duration,
@@ -87,6 +90,8 @@ struct Call {
     payload: Payload,
     bytes: usize,
     began: Duration,
+    /// Whether a refusal may be due to its being a batch.
+    is_divisible: bool,
 }
 
 impl Tracker {
@@ -97,6 +102,7 @@ impl Tracker {
             attempt_timeout: config.attempt_timeout,
             policy: Policy::new(config, endpoints),
             planted: Planted::NONE,
+            has_stream: false,
             intake,
             held: Vec::new(),
             lanes: BTreeMap::new(),
@@ -154,9 +160,10 @@ impl Tracker {
         now < self.paused_until
     }
 
-    /// Whether the calls of a lane are worth a connection of their own.
-    pub(crate) fn is_busy(&self, shard: ShardId, kind: Kind) -> bool {
-        self.lanes.get(&LaneId { shard: Some(shard), kind }).is_some_and(Lane::is_busy)
+    /// The shard of an attempt, if the calls of its lane are worth a connection of their own.
+    pub(crate) fn busy_shard(&self, attempt: AttemptId) -> Option<ShardId> {
+        let id = LaneId { shard: self.policy.shard_of(attempt), kind: self.policy.kind_of(attempt)? };
+        id.shard.filter(|_| self.lanes.get(&id).is_some_and(Lane::is_busy))
     }
 
     /// Whether all calls that it has taken from the intake have ended.
@@ -277,15 +284,23 @@ impl Tracker {
         if is_over_limit {
             return batch.fail(&Error::SlowDown { last: None });
         }
-        let payload = Arc::new(batch.payload.take().expect("a queued batch has operations").into_sent());
+        let operation = batch.payload.take().expect("a queued batch has operations").into_sent();
         let bytes = self.lanes.entry(batch.lane).or_default().begin(&batch);
+        let is_plain = batch.lane.shard.is_some() && !batch.is_split && !operation.is_nested();
+        let suits_stream =
+            is_plain && batch.lane.kind != Kind::WriteOnce && bytes <= ITEM_BYTES_MAX && !self.is_paused(now);
+        // A node compares each retry of a write with its first attempt, so the form cannot change later.
+        let is_wrapped = suits_stream && self.has_stream && !matches!(operation, Operation::Batch(_));
+        let payload = Arc::new(if is_wrapped { Operation::Batch([operation][..].into()) } else { operation });
         let timeout = batch.deadline.saturating_sub(now);
         let spec =
             Spec { kind: batch.lane.kind, route: payload.route(), payload: Arc::clone(&payload), timeout };
         let is_scan = matches!(*payload, Operation::ScanPart { .. });
-        let id = self.policy.start_with(now, random, spec, Extent { slots: batch.slots(), bytes, is_scan });
+        let extent = Extent { slots: batch.slots(), bytes, is_scan, suits_stream };
+        let (id, is_divisible) =
+            (self.policy.start_with(now, random, spec, extent), is_wrapped || batch.len() > 1);
         self.operations += batch.len();
-        self.calls.insert(id, Call { batch, payload, bytes, began: now });
+        self.calls.insert(id, Call { batch, payload, bytes, began: now, is_divisible });
     }
 
     /// Executes the actions of the policy. Returns whether a call has ended.
@@ -303,7 +318,9 @@ impl Tracker {
     }
 
     fn finish(&mut self, now: Duration, id: CallId, result: Result<Reply, Error>) {
-        let Some(Call { mut batch, payload, bytes, began }) = self.calls.remove(&id) else { return };
+        let Some(Call { mut batch, payload, bytes, began, is_divisible }) = self.calls.remove(&id) else {
+            return;
+        };
         self.operations -= batch.len();
         let lane = self.lanes.entry(batch.lane).or_default();
         lane.end(&batch, bytes, result.as_ref().err());
@@ -325,7 +342,7 @@ impl Tracker {
                 lane.answered(bytes, reply.value_bytes(), part);
                 batch.settle(std::iter::once(Settled::Whole(Box::new(Ok(reply)))));
             }
-            Err(error) if batch.len() > 1 && self.may_split(&error) => {
+            Err(error) if is_divisible && self.may_split(&error) => {
                 batch.payload = Some(Arc::unwrap_or_clone(payload));
                 self.split(batch, &error);
             }
