@@ -33,6 +33,7 @@ mod etcd_metrics;
 mod etcd_settings;
 mod etcd_snapshots;
 mod etcd_watches;
+mod exchange;
 mod expiry;
 mod failure_calls;
 mod finalization;

@@ -26,13 +26,13 @@ async fn run(node: &Node, request: &v1::ShardBatchRequest) -> Vec<v1::ShardOutco
 }
 
 /// The first id of a new session.
-async fn new_id(node: &Node) -> Option<v1::RequestId> {
+pub async fn new_id(node: &Node) -> Option<v1::RequestId> {
     let open = v1::OpenSessionRequest { key: "{t}".into(), ttl_ms: 600_000 };
     let opened = wait_until("a session opens", async || node.sessions().open(open.clone()).await).await;
     Some(v1::RequestId { session: opened.into_inner().session, sequence: 1, acknowledged: 0 })
 }
 
-fn append(value: &str) -> Op {
+pub fn append(value: &str) -> Op {
     let value = value.to_owned().into();
     Op::Append(v1::AppendRequest { key: "{t}log".into(), value, ..Default::default() })
 }
