@@ -1,7 +1,11 @@
 //! The batches of a shard: their encodings in logs and on links, and the answer that a client gets.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use distribkv_base::ids::{Index, ShardId};
+use distribkv_base::planted::Planted;
+use distribkv_client::exchange::Exchange;
 use distribkv_client::message::{self, AttemptId, Event};
 use distribkv_client::shard_batch::ShardBatch;
 use distribkv_client::tracker::{Operation, Reply};
@@ -49,6 +53,25 @@ fn assert_encoding(data: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
     let mut again = Vec::new();
     encode(&mut again);
     assert!(again == data, "a body must have a single encoding");
+}
+
+/// Gives the input to a client as a response of a stream. Each item must end exactly once.
+pub fn exchange_response(data: &[u8]) {
+    let (now, mut ended) = (Duration::ZERO, Vec::new());
+    let mut stream = Exchange::new(now, Planted::NONE);
+    stream.receive(now, Bytes::new(), |_| {});
+    for attempt in [1, 2, 3].map(AttemptId) {
+        let payload = Operation::Batch([Operation::Get(<_>::default())][..].into()).into();
+        stream.push(
+            now,
+            ShardBatch { attempt, address: "node".into(), payload, stamp: None },
+            Duration::from_secs(1),
+        );
+    }
+    stream.receive(now, Bytes::copy_from_slice(data), |end| ended.push(end.attempt().0));
+    stream.end(now, "", |end| ended.push(end.attempt().0));
+    ended.sort_unstable();
+    assert_eq!(ended, [1, 2, 3]);
 }
 
 /// Gives the input to a client as the answer to three operations. Their kinds are digits in base 5.

@@ -12,7 +12,7 @@
 //! table       pages: length u16 | the first bytes of the page; a run, a value file or a listing
 //! manifest    a copy of the file, or the payload of one
 //! peer_frame  a frame, or the payload of one, or one parcel, or a command, a query or an answer
-//! grpc_frame  method u8 | chunk size u8 | a stream, or one message; for ShardBatch also its answer
+//! grpc_frame  method u8 | chunk size u8 | a stream, or one message; for ShardBatch and Exchange also an answer
 //! http1       the client's bytes
 //! http2       chunk size u8 | the client's bytes, with or without the preface
 //! ```
@@ -597,12 +597,15 @@ fn read_frames(data: &[u8]) {
 pub fn grpc_frame(data: &[u8]) {
     let [method, cuts, rest @ ..] = data else { return };
     let method = match method {
+        208..224 => "Exchange",
         224..240 => "ShardBatch",
         240.. => "Batch",
         _ => UNARY_METHODS[usize::from(*method) % UNARY_METHODS.len()],
     };
     if method == "ShardBatch" {
         batch::response(*cuts, rest);
+    } else if method == "Exchange" {
+        batch::exchange_response(rest);
     }
     let bounds = RequestBounds {
         limits: Limits::DEFAULT,
