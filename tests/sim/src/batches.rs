@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use distribkv_base::ids::{NodeId, Revision, SessionId, ShardId, Term};
-use distribkv_client::status::{self, Verdict};
+use distribkv_client::status;
 use distribkv_client::tracker::{Operation, Outgoing, Reply};
 use distribkv_client::wire::v1;
 use distribkv_client::{Answer, AttemptId, Event, Request};
@@ -126,11 +126,7 @@ fn event(attempt: AttemptId, outcome: v1::BatchOutcome) -> Event<Box<Reply>> {
 
 /// The end of an attempt with this status. Without the trailer it is lost.
 pub fn failure(attempt: AttemptId, code: i32, trailer: Option<&[u8]>) -> Event<Box<Reply>> {
-    match status::judge(code, "no answer", trailer) {
-        Verdict::Refused(refusal) => Event::Refused { attempt, refusal },
-        Verdict::Unknown { leader, detail } => Event::Unknown { attempt, leader, detail },
-        Verdict::Lost { detail } => Event::Lost { attempt, detail },
-    }
+    status::judge(code, "no answer", trailer).event(attempt)
 }
 
 pub fn answered(reply: Reply) -> Answered {

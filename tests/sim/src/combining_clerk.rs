@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribkv_base::ids::{Sequence, SessionId, ShardId};
+use distribkv_base::keyspace::DEFAULT_NAME;
 use distribkv_base::planted::Planted;
 use distribkv_client::error::NOT_FINALIZED;
+use distribkv_client::exchange::ItemEnd;
 use distribkv_client::shard_batch::{self, ShardBatch};
 use distribkv_client::tracker::{Intake, Operation, Outgoing, Pending, Reply, Tracker};
 use distribkv_client::{AttemptId, Config, Error, Event, Kind, Request, Stamp, Target, Writes};
@@ -24,6 +26,7 @@ use crate::cluster::EdgeCore;
 use crate::edges::{self, Edges, Outcome};
 use crate::marks::Mark;
 use crate::random::Chance;
+use crate::streams::Streams;
 
 const PERMISSION_DENIED: i32 = 7;
 const UNIMPLEMENTED: i32 = 12;
@@ -40,6 +43,8 @@ pub(crate) struct CombiningClerk {
     /// The attempts whose node has lacked ShardBatch.
     unsupported: Rc<RefCell<Vec<AttemptId>>>,
     sent_stamps: BTreeSet<(SessionId, Sequence)>,
+    /// `None`: all its calls are unary.
+    streams: Option<Streams>,
 }
 
 impl CombiningClerk {
@@ -48,11 +53,13 @@ impl CombiningClerk {
         edges: Rc<Edges>,
         config: Config,
         planted: Planted,
+        has_streams: bool,
     ) -> Self {
         let (intake, singles, pending, unsupported, sent_stamps) = Default::default();
         let mut tracker = Tracker::new(config, &transport.endpoints(), Arc::clone(&intake));
         tracker.planted = planted;
-        Self { transport, edges, intake, tracker, singles, pending, unsupported, sent_stamps }
+        let streams = has_streams.then(|| Streams::new(planted));
+        Self { transport, edges, intake, tracker, singles, pending, unsupported, sent_stamps, streams }
     }
 
     /// Starts a call. [`Self::next_finished`] sends it.
@@ -67,9 +74,15 @@ impl CombiningClerk {
             return finished;
         }
         loop {
+            self.end_items();
             self.tracker.advance(self.transport.now(), self.transport.random.draw());
             while let Some((target, outgoing)) = self.tracker.next_send() {
-                self.submit(target, outgoing);
+                if !self.send_item(target, &outgoing) {
+                    self.submit(target, outgoing);
+                }
+            }
+            if let Some(streams) = &mut self.streams {
+                streams.flush(self.transport.now());
             }
             for ((target, ..), members) in std::mem::take(&mut self.singles) {
                 self.send_group(target, &members);
@@ -91,13 +104,56 @@ impl CombiningClerk {
     }
 
     async fn wait(&mut self) {
-        let events = self.transport.wait(self.tracker.wake_at()).await;
+        let due = self.streams.iter().filter_map(Streams::wake_at).chain(self.tracker.wake_at()).min();
+        let events = self.transport.wait(due).await;
         let (now, random) = (self.transport.now(), self.transport.random.draw());
         for attempt in self.unsupported.take() {
             self.tracker.unsupported(now, random, attempt, NOT_FINALIZED);
         }
         for event in events {
             self.tracker.policy.event(now, random, event);
+        }
+    }
+
+    /// Returns whether a stream has taken the attempt. Opens one if the node has none.
+    fn send_item(&mut self, target: Target, Outgoing { attempt, request, expires_at }: &Outgoing) -> bool {
+        let (Some(streams), Request::Call { payload, stamp }) = (&mut self.streams, request.clone()) else {
+            return false;
+        };
+        let (now, address) = (self.transport.now(), self.tracker.policy.address(target));
+        if let Some(end) = streams.open(now, target, &self.transport.events.signal) {
+            self.edges.start_missing();
+            let core = self.transport.random.index(self.transport.cluster.config().cores as usize);
+            let at = EdgeCore { node: node_of(&address), core };
+            self.edges.connect(at, DEFAULT_NAME, ROOT, async |pipe| _ = end.run(pipe).await);
+        }
+        let is_sent = self.tracker.policy.suits_stream(*attempt)
+            && matches!(*payload, Operation::Batch(_))
+            && streams.offer(
+                now,
+                target,
+                ShardBatch { attempt: *attempt, address, payload, stamp },
+                *expires_at,
+            );
+        if is_sent {
+            self.is_resent(stamp);
+        }
+        is_sent
+    }
+
+    fn end_items(&mut self) {
+        let Some(streams) = &mut self.streams else { return };
+        let now = self.transport.now();
+        let ended = streams.advance(now, &mut self.transport.random, self.transport.cluster.marks());
+        self.tracker.has_stream = streams.is_any_open(now);
+        for end in ended {
+            match (self.tracker.policy.target_of(end.attempt()), end) {
+                (_, ItemEnd::Event(event, _)) => {
+                    self.tracker.policy.event(now, self.transport.random.draw(), event)
+                }
+                (Some(target), ItemEnd::Unary(outgoing)) => self.submit(target, outgoing),
+                (None, ItemEnd::Unary(_)) => {}
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 use distribkv::host::PolicyPoller;
 use distribkv::host::store::NodeStore;
 use distribkv_base::ids::NodeId;
@@ -197,36 +197,55 @@ impl Edges {
     /// Makes a call, which waits while its node is paused. `None`: the node is down, or stops meanwhile.
     pub fn call(&self, at: EdgeCore, request: Request) -> AnswerReceiver<Outcome> {
         let (sender, receiver) = answer();
-        let nodes = self.nodes.borrow();
-        let Some(running) = nodes.get(&at.node).filter(|running| self.world.is_alive(running.process)) else {
-            return receiver;
-        };
-        let (env, edge) = running.cores[at.core].clone();
-        let Some(edge) = edge.select(request.keyspace) else { return receiver };
-        self.world.spawn(running.process, async move {
-            let (near, far) = tokio::io::duplex(16 << 10);
-            let client = ClientInfo { common_name: Some(request.user.into()), ..ClientInfo::default() };
-            env.spawn(async move { edge.serve_client(far, client).await });
-            sender.send(exchange(near, request).await.unwrap_or(Err(UNKNOWN)));
+        self.connect(at, request.keyspace, request.user, async move |pipe| {
+            sender.send(exchange(pipe, request).await.unwrap_or(Err(UNKNOWN)));
         });
         receiver
     }
+
+    /// Runs a client on a new connection, in the node's process. It is dropped if the node is down.
+    pub(crate) fn connect(
+        &self,
+        at: EdgeCore,
+        keyspace: &str,
+        user: &'static str,
+        client: impl AsyncFnOnce(tokio::io::DuplexStream) + 'static,
+    ) {
+        let nodes = self.nodes.borrow();
+        let Some(running) = nodes.get(&at.node).filter(|running| self.world.is_alive(running.process)) else {
+            return;
+        };
+        let (env, edge) = running.cores[at.core].clone();
+        let Some(edge) = edge.select(keyspace) else { return };
+        self.world.spawn(running.process, async move {
+            let (near, far) = tokio::io::duplex(16 << 10);
+            let info = ClientInfo { common_name: Some(user.into()), ..ClientInfo::default() };
+            env.spawn(async move { edge.serve_client(far, info).await });
+            client(near).await;
+        });
+    }
+}
+
+/// The head of a call of gRPC.
+pub(crate) fn head(path: &str) -> http::request::Builder {
+    let head = http::Request::post(format!("http://node{path}"));
+    head.header("content-type", "application/grpc").header("te", "trailers")
+}
+
+/// A message with its prefix.
+pub(crate) fn frame(message: &[u8]) -> Bytes {
+    [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat().into()
 }
 
 /// `None`: the connection failed.
 async fn exchange(pipe: tokio::io::DuplexStream, request: Request) -> Option<Outcome> {
     let (mut sender, connection) = h2::client::handshake(pipe).await.ok()?;
-    let mut head = http::Request::post(format!("http://node{}", request.path))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers");
+    let mut head = head(request.path);
     if let Some(token) = &request.token {
         head = head.header("token", token);
     }
     let (response, mut body) = sender.send_request(head.body(()).ok()?, false).ok()?;
-    let mut frame = vec![0];
-    frame.put_u32(u32::try_from(request.message.len()).ok()?);
-    frame.extend(request.message);
-    body.send_data(frame.into(), true).ok()?;
+    body.send_data(frame(&request.message), true).ok()?;
     let read = async {
         let (head, mut body) = response.await.ok()?.into_parts();
         if let Some(data) = body.data().await {

@@ -75,6 +75,7 @@ pub mod scenario;
 pub mod storage;
 pub mod strangers;
 pub mod strays;
+mod streams;
 pub mod tenants;
 pub mod trace;
 pub mod workload;

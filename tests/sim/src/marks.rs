@@ -62,6 +62,12 @@ pub enum Mark {
     ShardBatchResent,
     /// Such a call is denied instead.
     ResentShardBatchDenied,
+    /// An item of a stream is answered.
+    ItemAnswered,
+    /// A stream ends with an unanswered item.
+    ItemCut,
+    /// An item times out, and nothing has arrived on its stream.
+    StreamFellSilent,
     /// A node learns from a peer that the cluster is finalized.
     FinalizedByPeer,
     /// A follower is the witness of its read of the system group.

@@ -23,6 +23,9 @@ pub struct Mode {
     /// Run Clerks with concurrent calls, which they combine into batches for the product's edge.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "access", "storage"])]
     batches: bool,
+    /// With --batches or --expiry, send the batches of the Clerks on streams, which are cut or fall silent.
+    #[arg(long)]
+    streams: bool,
     /// Run Clerks with keys that expire, and with a shared counter; with --access, check how sessions end.
     #[arg(long, conflicts_with_all = ["crowd", "keyspace", "tenants", "mirrors", "storage"])]
     expiry: bool,
@@ -79,6 +82,7 @@ impl Mode {
             disks_fill: self.full_disks,
             is_crowded: self.crowd,
             has_batches: self.batches,
+            has_streams: self.streams,
             has_expiry: self.expiry,
             has_many_shards: self.many_shards,
             has_heads: self.heads,
@@ -136,6 +140,7 @@ impl fmt::Display for Mode {
             (self.heads, "heads"),
             (self.crowd, "crowd"),
             (self.batches, "batches"),
+            (self.streams, "streams"),
             (self.expiry, "expiry"),
             (self.keyspace, "keyspace"),
             (self.tenants, "tenants"),

@@ -48,6 +48,8 @@ pub struct Options {
     pub is_crowded: bool,
     /// Whether some clients have concurrent calls, and combine them.
     pub has_batches: bool,
+    /// Whether the Clerks with concurrent calls use `KV.Exchange`.
+    pub has_streams: bool,
     /// Whether some clients use keys that expire, and a counter.
     pub has_expiry: bool,
     /// Whether the shards are so many, and the memory so small, that they have to flush for each other.
@@ -298,6 +300,7 @@ fn draw_workload(random: &mut Random, options: &Options) -> WorkloadConfig {
         clients: 3 + u32::try_from(random.below(3)).expect("small"),
         streams: 1,
         combining: 0,
+        uses_exchange: options.has_streams,
         keys: if options.has_heads { 6 } else { 2 } + u32::try_from(random.below(3)).expect("small"),
         operations: 40 + random.below(60),
         loss: Chance::per_mille(if random.index(2) == 0 { 0 } else { 30 }),

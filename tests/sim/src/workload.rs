@@ -37,6 +37,8 @@ pub struct WorkloadConfig {
     pub streams: u32,
     /// Number of clients with concurrent calls.
     pub combining: u32,
+    /// Whether those use `KV.Exchange`.
+    pub uses_exchange: bool,
     /// Number of keys that all clients but the streams share.
     pub keys: u32,
     /// Operations per client.
@@ -301,7 +303,7 @@ pub(crate) fn combining_clerk(
 ) -> CombiningClerk {
     let transport =
         Transport::new(world, cluster, process, config.loss, |_| unreachable!("its calls use edges"));
-    CombiningClerk::new(transport, Rc::clone(edges), policy_of(config), config.planted)
+    CombiningClerk::new(transport, Rc::clone(edges), policy_of(config), config.planted, config.uses_exchange)
 }
 
 fn policy_of(config: &WorkloadConfig) -> Config {

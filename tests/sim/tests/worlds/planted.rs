@@ -69,6 +69,8 @@ const OF_ACCESS: [(&str, u64); 3] =
 /// The faults that Clerks with combined calls detect.
 const OF_BATCHES: [(&str, u64); 2] = [("BatchAppliedTwice", 3), ("ClerkSplitsLostBatch", 22)];
 
+const OF_STREAMS: [(&str, u64); 1] = [("ClerkDeniesUnansweredItem", 0)];
+
 /// The faults that clients with expiring keys detect.
 const OF_EXPIRY: [(&str, u64); 2] = [("KeyExpiresEarly", 0), ("RenewedKeyFreed", 1)];
 
@@ -175,6 +177,7 @@ fn deliberate_faults_of_access_control_are_detected() {
 #[test]
 fn deliberate_faults_of_combined_calls_are_detected() {
     find_all(OF_BATCHES.iter(), &Options { has_batches: true, ..Options::default() });
+    find_all(OF_STREAMS.iter(), &Options { has_batches: true, has_streams: true, ..Options::default() });
 }
 
 #[test]
