@@ -23,6 +23,7 @@ static GUARDS: Mutex<BTreeMap<String, Condition>> = Mutex::new(BTreeMap::new());
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failure> {
+    tracing_subscriber::fmt().with_env_filter("distribkv::client=debug").with_writer(std::io::stderr).init();
     let clerk = connect()?;
     let shared = clerk.clone();
     tokio::task::spawn_blocking(move || start_calls(&shared)).await??;
