@@ -27,6 +27,7 @@ http:
 """
 
 # By default nginx refuses requests beyond 1 MiB, which includes those with the largest values.
+NGINX_BODY_SIZE = "client_max_body_size 8m;"
 # `user` is for runs as root only; otherwise nginx ignores it.
 NGINX = """
 daemon off;
@@ -41,9 +42,9 @@ http {{
   fastcgi_temp_path {directory}/fastcgi;
   uwsgi_temp_path {directory}/uwsgi;
   scgi_temp_path {directory}/scgi;
-  client_max_body_size 8m;
   server {{
     listen 127.0.0.1:{port} http2;
+    {directives}
     location / {{ grpc_pass grpc://127.0.0.1:{node_port}; }}
   }}
 }}
@@ -80,8 +81,9 @@ class Traefik(Process):
 
 
 class Nginx(Proxy):
-    def __init__(self, directory: Path, node_port: int) -> None:
+    def __init__(self, directory: Path, node_port: int, directives: str = NGINX_BODY_SIZE) -> None:
         super().__init__("nginx", directory)
         config = directory / "nginx.conf"
-        config.write_text(NGINX.format(port=self.port, node_port=node_port, directory=directory))
+        text = NGINX.format(port=self.port, node_port=node_port, directory=directory, directives=directives)
+        config.write_text(text)
         self.command = ["nginx", "-e", "stderr", "-p", str(directory), "-c", str(config)]

@@ -5,6 +5,8 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property, partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -28,14 +30,23 @@ class Cluster(Fleet):
         flags = ["--profile=dev", "--cores=1", "--no-pin"]
         super().__init__(Store(kvserver, flags, [str(kvserver), "restore", *flags, "--from"]), directory)
         self.settings["shards"] = 3
-        set_initial_cluster(self.three())
-        self.relays = [Relay([node.client_port]) for node in self.nodes]
-        self._advertise_relays("http")
+        self.relays: list[Relay] = []
+        self.add_founders(3)
         self.clerk_settings = {
             "CLERK_ENDPOINTS": ",".join(relay.address for relay in self.relays),
             "CLERK_SESSION_TTL": "600",
         }
+        # False behind a proxy that refuses or buffers them.
+        self.passes_streams = True
         self._credentials: grpc.ChannelCredentials | None = None
+
+    def add_founders(self, number: int) -> None:
+        """Call it before the start."""
+        for _ in range(number):
+            node = self.node(f"m{len(self.nodes) + 1}")
+            self.relays.append(Relay([node.client_port]))
+        set_initial_cluster(self.nodes)
+        self._advertise_relays("http")
 
     def keep_one_node(self) -> None:
         """Call it before the start. Each Clerk then has one connection."""
@@ -116,14 +127,48 @@ class Cluster(Fleet):
 
     def leader_of(self, key: str) -> Node:
         slot = crc32(key.encode()) % SLOTS
-        by_address = {relay.address: node for relay, node in zip(self.relays, self.nodes, strict=True)}
 
         def leader() -> Node | None:
             table = self._call(kv_pb2_grpc.ClusterStub, "Shards", kv_pb2.ShardsRequest())
             shard = next(it for it in table.shards if it.first_slot <= slot <= it.last_slot)
-            return {it.node_id: by_address.get(it.address) for it in table.nodes}.get(shard.leader)
+            return self._nodes_by_id(table).get(shard.leader)
 
         return wait_for(f"the leader of {key}", leader)
+
+    def holders(self) -> dict[str, set[Node]]:
+        """Returns a key of each shard, with the holders of that shard."""
+        table = self._call(kv_pb2_grpc.ClusterStub, "Shards", kv_pb2.ShardsRequest())
+        nodes = self._nodes_by_id(table)
+        return {key_in(shard): {nodes[voter] for voter in shard.voters} for shard in table.shards}
+
+    def _nodes_by_id(self, table: Any) -> dict[int, Node]:
+        by_address = {relay.address: node for relay, node in zip(self.relays, self.nodes, strict=True)}
+        return {it.node_id: by_address[it.address] for it in table.nodes if it.address in by_address}
+
+    @cached_property
+    def has_exchange(self) -> bool:
+        """False for the servers of 0.6.0 and before."""
+
+        def status() -> grpc.StatusCode:
+            with self.channel() as channel:
+                return kv_pb2_grpc.KVStub(channel).Exchange(iter([]), timeout=REQUEST_SECONDS).code()
+
+        code = wait_for("an answer to Exchange", status, lambda it: it != grpc.StatusCode.UNAVAILABLE)
+        return bool(code != grpc.StatusCode.UNIMPLEMENTED)
+
+    def metric(self, name: str, label: str = "") -> float:
+        """The sum over the running nodes, none of which may be frozen. A restart resets a node's counters."""
+        total = 0.0
+        for node in self.nodes:
+            if node.is_running():
+                metrics = wait_for("the metrics", partial(get, node.port, "/metrics"), process=node)
+                lines = re.findall(rf"^{name}\b(.*) (\S+)$", metrics, re.MULTILINE)
+                total += sum(float(value) for labels, value in lines if label in labels)
+        return total
+
+    def items(self, outcome: str = "served") -> float:
+        """Counts the items of streams."""
+        return self.metric("distribkv_exchange_items_total", f'outcome="{outcome}"')
 
     def open_session(self, key: str) -> int:
         request = kv_pb2.OpenSessionRequest(key=key.encode())
@@ -136,11 +181,19 @@ class Cluster(Fleet):
 
         wait_for("the end of all sessions", counts, lambda seen: seen == {"0"})
 
+    def channel(self) -> grpc.Channel:
+        """To the first node."""
+        address, tls = f"127.0.0.1:{self.nodes[0].client_port}", self._credentials
+        return grpc.secure_channel(address, tls) if tls else grpc.insecure_channel(address)
+
     def _call(self, stub: Any, method: str, request: object) -> Any:
         def attempt() -> Any:
-            address, tls = f"127.0.0.1:{self.nodes[0].client_port}", self._credentials
-            channel = grpc.secure_channel(address, tls) if tls else grpc.insecure_channel(address)
-            with channel, suppress(grpc.RpcError):
+            with self.channel() as channel, suppress(grpc.RpcError):
                 return getattr(stub(channel), method)(request, timeout=REQUEST_SECONDS)
 
         return wait_for(f"an answer to {method}", attempt, process=self.nodes[0])
+
+
+def key_in(shard: Any) -> str:
+    keys = (f"key-{number}" for number in count())
+    return next(key for key in keys if shard.first_slot <= crc32(key.encode()) % SLOTS <= shard.last_slot)

@@ -6,7 +6,8 @@ It starts a call for each line of its input, without waiting for earlier ones, a
     ID ok RESULT
     ID ERROR_KIND MESSAGE
 
-The end of the input closes the Clerk. The result of a write is the key's version, unless the table names one.
+The Clerk's log goes to the standard error. The end of the input closes the Clerk. The result of a write is
+the key's version, unless the table names one.
 
     put, append
     put_with_ttl       the key lives for 1 s
@@ -40,6 +41,8 @@ from .checker import Call
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE.parents[2] / "src" / "clients" / "python"
 MANY_KEYS = 1100
+# The Clerks that use `KV.Exchange`.
+STREAMING = ("rust", "go")
 
 Clerks = dict[str, list[str]]
 
@@ -60,6 +63,7 @@ class Worker(Process):
     def __init__(self, name: str, directory: Path, command: list[str], settings: dict[str, str]) -> None:
         super().__init__(name, directory)
         self.command = command
+        self.is_streaming = name.endswith(STREAMING)
         self.environment = os.environ | {"PYTHONPATH": str(PACKAGE)} | settings
         self.calls: list[Call] = []
         self._changed = Condition()

@@ -1,9 +1,13 @@
-"""The same writers for each Clerk. All share five keys, and read their key after each write."""
+"""The same writers for each Clerk. All share five keys, and read their key after each write.
+
+Before a fault, the counters of the nodes prove for each streaming Clerk that it has a stream.
+"""
 
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from threading import Event
 
 from processes import kill_all, wait_for
@@ -61,6 +65,7 @@ class Workload:
             # A session id is a log index. A fixed order repeats the ids in each new cluster.
             for worker in self.workers:
                 worker.call("append", LOG, LONG_TIMEOUT)
+            use_streams(self.cluster, self.workers)
             self.start()
             self.wait_for_all(OK)
             yield self
@@ -111,27 +116,56 @@ class Workload:
     def lose_answers(self) -> list[Call]:
         """Mutes the cluster, and returns appends of each Clerk that are applied, but not answered.
 
-        No call succeeds from now on, until the caller ends the muting.
+        No call succeeds from now on, until the caller ends the muting. A streaming Clerk has sent such writes
+        on its stream.
         """
         lost = wait_for("a lost answer for each Clerk", self._try_to_lose_answers)
         self.start()
         return lost
 
     def _try_to_lose_answers(self) -> list[Call] | None:
-        """Fails if a Clerk needs another answer first, as for a new connection or session."""
+        """Fails if a Clerk needs another answer first, as for a new connection, session or stream."""
         self.stop()
         for worker in self.workers:
             worker.call("append", LOG, LONG_TIMEOUT)
+        use_streams(self.cluster, self.workers)
         self.cluster.set_muted(True)
-        calls = [worker.submit(it, key, self.timeout) for worker in self.workers for key, it in self.writers]
+        lost = []
+        # The counter of items names no client, so the Clerks take turns.
+        for worker in self.workers:
+            if not (applied := self._write_while_muted(worker)):
+                self.cluster.set_muted(False)
+                return None
+            lost += applied
+        return lost
+
+    def _write_while_muted(self, worker: Worker) -> list[Call]:
+        needs_item = has_stream(self.cluster, worker)
+        items = self.cluster.items() if needs_item else 0
+        calls = [worker.submit(operation, key, self.timeout) for key, operation in self.writers]
         for _ in range(LOSS_POLLS_MAX):
             time.sleep(PAUSE)
-            applied = marks_of(self.cluster.read(LOG))
-            lost = [call for call in calls if call.mark in applied]
-            if len({call.client for call in lost}) == len(self.workers):
-                return lost
-        self.cluster.set_muted(False)
-        return None
+            marks = marks_of(self.cluster.read(LOG))
+            if applied := [call for call in calls if call.mark in marks]:
+                return applied if not needs_item or self.cluster.items() > items else []
+        return []
+
+
+def has_stream(cluster: Cluster, worker: Worker) -> bool:
+    return worker.is_streaming and cluster.passes_streams and cluster.has_exchange
+
+
+def use_streams(cluster: Cluster, workers: list[Worker], key: str = LOG, outcome: str = "served") -> None:
+    """Each streaming Clerk reads `key` until a node has counted such an item. No other call may run."""
+
+    def count_after_read(worker: Worker) -> float:
+        worker.call("get", key, LONG_TIMEOUT)
+        return cluster.items(outcome)
+
+    for worker in workers:
+        if has_stream(cluster, worker):
+            subject, before = f"a {outcome} item of {worker.name}", cluster.items(outcome)
+            wait_for(subject, partial(count_after_read, worker), before.__lt__, pause=PAUSE / 5)
 
 
 @contextmanager
@@ -149,9 +183,10 @@ def launched(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
 
 @contextmanager
 def idle_workers(cluster: Cluster, clerks: Clerks) -> Iterator[list[Worker]]:
-    """Each has one session."""
+    """Each has one session, and a streaming one has just used its stream."""
     with launched(cluster, clerks) as workers:
         expect(call_all(workers, "append"), OK)
+        use_streams(cluster, workers)
         yield workers
 
 
@@ -163,9 +198,11 @@ def paused(workers: list[Worker]) -> Iterator[None]:
         yield
 
 
-def call_all(workers: list[Worker], operation: str, timeout: float = LONG_TIMEOUT) -> list[Call]:
-    """Makes concurrent calls on the log."""
-    calls = [(worker, worker.submit(operation, LOG, timeout)) for worker in workers]
+def call_all(
+    workers: list[Worker], operation: str, timeout: float = LONG_TIMEOUT, key: str = LOG, value: str = "{}"
+) -> list[Call]:
+    """Makes concurrent calls."""
+    calls = [(worker, worker.submit(operation, key, timeout, value)) for worker in workers]
     return [worker.finish(call) for worker, call in calls]
 
 
@@ -176,6 +213,20 @@ def calls_of(workers: list[Worker]) -> list[Call]:
 def expect(calls: list[Call], *outcomes: str) -> None:
     others = [str(call) for call in calls if not call.has_ended or call.outcome not in outcomes]
     assert not others, "\n".join([f"expected {outcomes}:", *others[:REPORTED_MAX]])
+
+
+@contextmanager
+def counting(cluster: Cluster, clerks: Clerks) -> Iterator[Workload]:
+    """Increments almost without a pause. All succeed, and none is lost or doubled."""
+    load = Workload(cluster, clerks, [(COUNTER, "increment"), (f"{{{LOG}}}{COUNTER}", "increment")])
+    load.tick_seconds = PAUSE / 5
+    with load.running():
+        yield load
+    expect(load.calls, OK)
+    # `check` would take too long for so many calls.
+    for key, operation in load.writers:
+        sums = sorted(int(it.result) for it in load.calls if (it.key, it.operation) == (key, operation))
+        assert sums == list(range(1, int(cluster.read(key)) + 1)), key
 
 
 def check(cluster: Cluster, calls: list[Call]) -> None:

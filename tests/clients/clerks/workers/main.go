@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"log/slog"
 	"os"
 	"strconv"
 	"strings"
@@ -37,6 +38,7 @@ func connect() *distribkv.Clerk {
 		SessionTTL: must(time.ParseDuration(os.Getenv("CLERK_SESSION_TTL") + "s")),
 		User:       os.Getenv("CLERK_USER"),
 		Password:   os.Getenv("CLERK_PASSWORD"),
+		Logger:     slog.Default(),
 	}
 	if ca := os.Getenv("CLERK_CA"); ca != "" {
 		config.TLS = must(distribkv.LoadTLS(ca, os.Getenv("CLERK_CERT"), os.Getenv("CLERK_KEY")))

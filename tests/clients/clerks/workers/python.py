@@ -4,6 +4,7 @@ Its argument is `blocking` or `asyncio`.
 """
 
 import asyncio
+import logging
 import signal
 import sys
 from os import environ
@@ -162,6 +163,8 @@ async def serve_asyncio() -> None:
             task.add_done_callback(tasks.discard)
 
 
+logging.basicConfig()
+logging.getLogger("distribkv").setLevel(logging.DEBUG)
 if sys.argv[1] == "asyncio":
     asyncio.run(serve_asyncio())
 else:
