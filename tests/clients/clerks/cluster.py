@@ -16,7 +16,7 @@ from distribkv.v1 import kv_pb2, kv_pb2_grpc
 
 from certificates import Authority
 from fleet import Fleet, Node, Store, set_initial_cluster
-from processes import COMMAND_SECONDS, REQUEST_SECONDS, get, kill_all, wait_for
+from processes import COMMAND_SECONDS, REQUEST_SECONDS, SHORT_PAUSE, get, kill_all, wait_for
 
 from .relay import Relay
 
@@ -169,6 +169,11 @@ class Cluster(Fleet):
     def items(self, outcome: str = "served") -> float:
         """Counts the items of streams."""
         return self.metric("distribkv_exchange_items_total", f'outcome="{outcome}"')
+
+    def wait_until_identified(self) -> None:
+        """A new node is ready shortly before it has an instance. A Clerk would repeat its Identify."""
+        identify = partial(self._call, kv_pb2_grpc.ClusterStub, "Identify", kv_pb2.IdentifyRequest())
+        wait_for("the instance", identify, lambda it: it.instance, pause=SHORT_PAUSE)
 
     def open_session(self, key: str) -> int:
         request = kv_pb2.OpenSessionRequest(key=key.encode())

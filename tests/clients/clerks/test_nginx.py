@@ -48,6 +48,7 @@ def behind_nginx(cluster: Cluster, directives: str = "") -> Iterator[Path]:
         cluster.nodes[0].settings["advertise-client-urls"] = f"http://{nginx.address}"
         cluster.clerk_settings["CLERK_ENDPOINTS"] = nginx.address
         cluster.start()
+        cluster.wait_until_identified()
         nginx.start()
         yield log
 

@@ -221,10 +221,11 @@ def is_withheld(cluster: Cluster, worker: Worker) -> bool:
 
 
 def test_tls_with_a_long_round_trip(cluster: Cluster, clerks: Clerks) -> None:
-    """The handshakes and Identify together outlast an attempt."""
+    """The handshakes and Identify together outlast an attempt, but not the default timeout of a call."""
     cluster.keep_one_node()
     cluster.start_secure()
     cluster.relays[0].round_trip = 0.75
     with launched(cluster, clerks) as workers:
-        expect(call_all(workers, "increment", 3 * DEFAULT_TIMEOUT, COUNTER), OK)
+        for operation in ["get", "increment"]:
+            expect(call_all(workers, operation, DEFAULT_TIMEOUT, COUNTER), OK)
     check(cluster, calls_of(workers))
