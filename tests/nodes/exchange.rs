@@ -117,6 +117,28 @@ async fn items_that_wait_for_a_leader_are_limited_and_delay_no_other() {
 }
 
 #[tokio::test]
+async fn a_connection_at_its_limit_of_bytes_refuses_items_and_keeps_the_stream() {
+    let mut cluster = Cluster::quick(3).await;
+    wait_until("a get", async || cluster.node(1).kv().shard_batch(read("k")).await).await;
+    cluster.kill(2);
+    cluster.kill(3);
+    let mut stream = Stream::open(cluster.node(1)).await;
+    let long_reads = shard_batch(None, vec![Op::Get(get(&"k".repeat(4000))); 8]);
+    for _ in 0..800 {
+        stream.send(3_600_000, [long_reads.clone()]);
+    }
+    stream.send(0, vec![v1::ShardBatchRequest::default(); 2]);
+    loop {
+        let answers = stream.next().await.expect("it is open").expect("it has not ended").answers;
+        if answers.iter().any(|it| it.tag == 1) {
+            break;
+        }
+    }
+    let scrape = web::wait_for(cluster.node(1), "/metrics", 200, |_| true).await;
+    assert!(web::sum(&scrape, "grpc_server_handled_total ShardBatch ResourceExhausted") > 100.0);
+}
+
+#[tokio::test]
 async fn a_stopping_node_announces_the_end_of_a_stream_and_does_not_wait_for_it() {
     let mut cluster = Cluster::quick(1).await;
     let mut stream = Stream::open(cluster.node(1)).await;

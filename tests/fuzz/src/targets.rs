@@ -12,7 +12,7 @@
 //! table       pages: length u16 | the first bytes of the page; a run, a value file or a listing
 //! manifest    a copy of the file, or the payload of one
 //! peer_frame  a frame, or the payload of one, or one parcel, or a command, a query or an answer
-//! grpc_frame  method u8 | chunk size u8 | a stream, or one message; for ShardBatch and Exchange also an answer
+//! grpc_frame  method u8 | chunk size u8 | a stream, or one message; for shard batches also an answer
 //! http1       the client's bytes
 //! http2       chunk size u8 | the client's bytes, with or without the preface
 //! ```

@@ -52,6 +52,7 @@ async fn a_node_without_a_leader_denies_no_finalization_and_serves_stale_reads()
     let read = shard_batch(None, [v1::shard_operation::Operation::Get(get("key/0"))]);
     assert_eq!(code_of(cluster.node(3), "", SHARD_BATCH, &read).await, Code::Unavailable);
     assert_eq!(code_of(cluster.node(3), "", SHARD_BATCH, &()).await, Code::Unknown);
+    assert_eq!(code_of(cluster.node(3), "", "/distribkv.v1.KV/Exchange", &()).await, Code::Unknown);
     cluster.kvctl_flags = "--timeout 3s".into();
     cluster.kvctl("cluster finalize").await.observe(3, "").expect("it is not executed");
 

@@ -56,14 +56,7 @@ pub fn requests_of(
         loop {
             match deframer.take_message()? {
                 Some(message) if method == "Batch" => requests.extend(decode_batch(message, bounds)?),
-                Some(RawMessage { mut bytes, reserved }) if method == "Exchange" => {
-                    while let Some(item) = exchange::next_item(&mut bytes)? {
-                        let batch =
-                            RawMessage { bytes: item.request, reserved: reserved.budget().force_reserve(0) };
-                        let ShardRequest { shard, request } = decode_request("ShardBatch", batch, bounds)?;
-                        requests.push((shard, request));
-                    }
-                }
+                Some(message) if method == "Exchange" => requests.extend(decode_items(message, bounds)?),
                 Some(message) => {
                     let ShardRequest { shard, request } = decode_request(method, message, bounds)?;
                     requests.push((shard, request));
@@ -134,6 +127,16 @@ fn decode_batch(message: RawMessage, bounds: &RequestBounds) -> Result<Vec<(Shar
     let bounds = Bounds { limits: &bounds.limits, shards: bounds.shards };
     let convert = |operation| request::operation(Some(operation), &bounds).map(|it| (it.shard, it.request));
     batch::decode(message)?.0.operations.into_iter().map(convert).collect()
+}
+
+fn decode_items(mut message: RawMessage, bounds: &RequestBounds) -> Result<Vec<(ShardId, Request)>, Status> {
+    let mut requests = Vec::new();
+    while let Some(item) = exchange::next_item(&mut message.bytes)? {
+        let batch = RawMessage { bytes: item.request, reserved: message.reserved.split_off() };
+        let ShardRequest { shard, request } = decode_request("ShardBatch", batch, bounds)?;
+        requests.push((shard, request));
+    }
+    Ok(requests)
 }
 
 fn read<M: Message + Default + 'static>(message: RawMessage) -> Result<M, Status> {

@@ -89,6 +89,8 @@ impl Unchecked {
         } else if matches!(method, Method::Unary(Unary::ImportKeys | Unary::Mirror)) {
             budget.widen();
             deframer.set_limit(scope.options().etcd.import_bytes_max(), etcd_error::message_too_large);
+        } else if method == Method::Exchange {
+            deframer.may_overdraw = true;
         }
         let meter = scope.tenant().map(|it| Rc::clone(&it.meter));
         let messages = Messages::new(body, deframer, reply.audit(), meter);

@@ -73,6 +73,8 @@ pub(crate) struct Deframer {
     partial: Option<Partial>,
     encoding: Encoding,
     inflater: Option<Box<Inflater>>,
+    /// Whether a message may exceed the bytes in flight a little, so that its parts can be refused.
+    pub(crate) may_overdraw: bool,
 }
 
 struct Partial {
@@ -86,8 +88,10 @@ impl Partial {
     /// A message up to this length may be a batch of renewals, so it may use the room for short calls.
     const SHORT_BYTES_MAX: usize = 16 << 10;
 
-    fn try_grow(&mut self, bytes: usize) -> bool {
-        if self.length <= Self::SHORT_BYTES_MAX {
+    fn try_grow(&mut self, bytes: usize, may_overdraw: bool) -> bool {
+        if may_overdraw {
+            self.reserved.try_overdraw(bytes)
+        } else if self.length <= Self::SHORT_BYTES_MAX {
             self.reserved.try_grow(bytes)
         } else {
             self.reserved.try_grow_bulk(bytes)
@@ -108,6 +112,7 @@ impl Deframer {
             partial: None,
             encoding,
             inflater: None,
+            may_overdraw: false,
         }
     }
 
@@ -187,7 +192,7 @@ impl Deframer {
         }
         let Some(mut partial) = self.partial.take() else { return Ok(None) };
         if partial.bytes.is_empty() && self.pending.len() >= partial.length {
-            if !partial.try_grow(partial.length) {
+            if !partial.try_grow(partial.length, self.may_overdraw) {
                 return Err(Status::too_many_bytes_in_flight());
             }
             let bytes = self.pending.split_to(partial.length);
@@ -195,7 +200,7 @@ impl Deframer {
         }
         let missing = partial.length - partial.bytes.len();
         let part = self.pending.split_to(missing.min(self.pending.len()));
-        if !partial.try_grow(part.len()) {
+        if !partial.try_grow(part.len(), self.may_overdraw) {
             return Err(Status::too_many_bytes_in_flight());
         }
         partial.bytes.extend_from_slice(&part);

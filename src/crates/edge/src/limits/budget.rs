@@ -424,6 +424,19 @@ impl Reservation {
             && self.try_grow(bytes)
     }
 
+    /// Like [`Self::try_grow`], but it may exceed both limits by a part of them.
+    pub(crate) fn try_overdraw(&mut self, bytes: usize) -> bool {
+        let has_room = |counter: &Counter| {
+            let bytes_max = counter.bytes_max.get();
+            counter.counted() + bytes <= bytes_max + bytes_max / SHORT_CALL_SHARE
+        };
+        if !has_room(&self.budget.connection) || !has_room(&self.budget.core) {
+            return self.try_grow(bytes);
+        }
+        self.bytes += std::mem::take(&mut self.budget.force_reserve(bytes).bytes);
+        true
+    }
+
     /// Reserves more bytes if both limits permit it.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let Some(mut more) = self.budget.try_reserve(bytes) else { return false };

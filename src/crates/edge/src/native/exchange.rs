@@ -4,7 +4,7 @@
 //! - An item passes the checks of a unary call, runs the same function, and has the same counters.
 //! - One shard delays no other: beyond the limit of running items, further ones are refused.
 //! - Unsent answers count as bytes in flight. At their limit the stream is not read.
-//! - Every item that was read is answered before the stream ends, unless the client does not read.
+//! - Every item that has started is answered before the stream ends, unless the client does not read.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -14,7 +14,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use distribkv_client::shard_batch::PATH;
 use distribkv_client::wire::exchange::{Answer as Encoded, Item, Outcome, READ_BYTES_MAX};
 use distribkv_env::{Env, Instant};
 use futures_lite::future::or;
@@ -22,6 +21,7 @@ use futures_lite::stream::{Stream, StreamExt as _, unfold};
 use futures_util::stream::FuturesUnordered;
 use prost::encoding::{self, DecodeContext};
 
+use super::features::require_shard_batches;
 use super::{Answer, shard_batch};
 use crate::access::Caller;
 use crate::call::long_calls::SHORT_CALL_BYTES;
@@ -51,6 +51,10 @@ pub(crate) async fn serve<E: Env, S: Store>(
     reply: Reply,
     deadline: Option<Instant>,
 ) {
+    // A Clerk makes batches of its lone calls while it has a stream.
+    if let Err(status) = require_shard_batches(scope, true, scope.deadline(deadline)).await {
+        return reply.fail(scope, &status);
+    }
     let Ok(mut answers) = reply.start(scope, deadline) else { return };
     let (env, is_closing) = (scope.env(), Cell::new(false));
     let requests = pin!(unfold(messages, async |mut messages| {
@@ -71,7 +75,7 @@ pub(crate) async fn serve<E: Env, S: Store>(
     let exchange = Exchange {
         scope,
         budget,
-        row: Row::of_path(PATH).expect("the method exists"),
+        row: Row::of_path("/distribkv.v1.KV/ShardBatch").expect("the method exists"),
         requests,
         limit: pin!(or(closed, late)),
         is_closing: &is_closing,
