@@ -249,9 +249,10 @@ impl Link {
         }
         let (has_responded, is_long) = (connection.responded_at().is_some(), silence >= LONG_SILENCE);
         let next = || match (has_responded, is_long) {
-            (false, _) => State::Closed,
+            (false, false) => State::Closed,
             (true, false) => State::Open(Arc::clone(connection)),
-            (true, true) => State::Silent(Arc::clone(connection)),
+            // A slow handshake continues beside the new one.
+            (_, true) => State::Silent(Arc::clone(connection)),
         };
         if !self.replace(connection, next) {
             return;
