@@ -302,7 +302,7 @@ impl Driver {
             attempt,
             request,
             expires_at: self.shared.started_at + expires_at,
-            is_proven: self.proven.get(&target) == Some(&true),
+            needs_proof: tracker.is_divisible(attempt) && self.proven.get(&target) != Some(&true),
             is_repeatable: kind != Some(Kind::WriteOnce),
         };
         let (shared, adoptions) = (Arc::clone(&self.shared), self.channels.adoptions());
@@ -329,7 +329,7 @@ struct Call {
     attempt: AttemptId,
     request: Request<Payload>,
     expires_at: Instant,
-    is_proven: bool,
+    needs_proof: bool,
     is_repeatable: bool,
 }
 
@@ -356,7 +356,7 @@ impl Call {
 
     /// After an error, nothing was sent.
     async fn send(self) -> Result<Ended, Status> {
-        let Self { channel, address, attempt, request, expires_at, is_proven, is_repeatable } = self;
+        let Self { channel, address, attempt, request, expires_at, needs_proof, is_repeatable } = self;
         let (channel, link) = channel.map_err(unreached)?;
         if !is_repeatable {
             link.check_if_idle();
@@ -369,7 +369,7 @@ impl Call {
         let mut ended = match request {
             Request::Call { payload, stamp } if matches!(*payload, Operation::Batch(_)) => {
                 let batch = ShardBatch { attempt, address, payload, stamp };
-                return Ok(Box::pin(batch.send(channel, expires_at, is_proven)).await);
+                return Ok(Box::pin(batch.send(channel, expires_at, needs_proof)).await);
             }
             request @ (Request::Open { .. } | Request::KeepAlive { .. }) => {
                 Box::pin(session_end::attempt(channel, attempt, request, timeout)).await

@@ -41,10 +41,6 @@ pub struct Operations {
 }
 
 impl Operations {
-    pub(crate) fn len(&self) -> usize {
-        self.tags.len()
-    }
-
     pub(crate) fn push(&mut self, operation: &Operation) {
         if self.tags.is_empty() {
             self.first_key = operation.key().cloned();

@@ -23,10 +23,8 @@ use crate::operation::BoxedReply;
 use crate::shard_batch::ShardBatch;
 use crate::status::judge_error;
 use crate::tracker::Outgoing;
-use crate::wire::exchange::{Outcome, Response};
+use crate::wire::exchange::{ITEM_BYTES_MAX, Outcome, Response};
 
-/// A larger call would delay the other items. This includes its expected answer.
-pub const ITEM_BYTES_MAX: usize = 32 << 10;
 /// By default, Envoy ends a stream after 15 s, and nginx after 1 MiB of requests.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const SENT_BYTES_MAX: usize = 512 << 10;
@@ -36,6 +34,8 @@ const ENVELOPE_BYTES: usize = 128;
 const END_TIME: Duration = Duration::from_secs(1);
 
 pub struct Exchange {
+    /// Whether the Clerk has a password, but access control was off at its latest login.
+    pub may_lack_login: bool,
     state: State,
     opened_at: Duration,
     heard_at: Option<Duration>,
@@ -93,9 +93,20 @@ impl Exchange {
     /// A stream whose first message is a probe, which has no bytes.
     #[must_use]
     pub fn new(now: Duration, planted: Planted) -> Self {
-        let (heard_at, last_tag, items, unsent, sent_bytes) = Default::default();
+        let (may_lack_login, heard_at, last_tag, items, unsent, sent_bytes) = Default::default();
         let (state, expires_at) = (State::Probing, Duration::MAX);
-        Self { state, opened_at: now, heard_at, last_tag, items, expires_at, unsent, sent_bytes, planted }
+        Self {
+            may_lack_login,
+            state,
+            opened_at: now,
+            heard_at,
+            last_tag,
+            items,
+            expires_at,
+            unsent,
+            sent_bytes,
+            planted,
+        }
     }
 
     /// Whether [`Self::push`] may follow.
@@ -116,11 +127,7 @@ impl Exchange {
         matches!(self.state, State::Retired { has_failed: true, .. })
     }
 
-    pub fn retire(&mut self, now: Duration) {
-        self.retire_as(now, false);
-    }
-
-    fn retire_as(&mut self, now: Duration, has_failed: bool) {
+    pub fn retire(&mut self, now: Duration, has_failed: bool) {
         if !self.is_retired() {
             self.state = State::Retired { at: now, has_failed };
         }
@@ -146,7 +153,7 @@ impl Exchange {
         self.items.insert(self.last_tag, Item { batch, sent_at: now, timeout, expires_at });
         self.expires_at = self.expires_at.min(expires_at);
         if self.sent_bytes + ITEM_BYTES_MAX + ENVELOPE_BYTES > SENT_BYTES_MAX {
-            self.retire(now);
+            self.retire(now, false);
         }
     }
 
@@ -165,7 +172,7 @@ impl Exchange {
             self.state = State::Open;
         }
         if closing {
-            self.retire_as(now, true);
+            self.retire(now, true);
         }
         for answer in answers {
             if let Some(item) = self.items.remove(&answer.tag) {
@@ -180,12 +187,11 @@ impl Exchange {
             Some(Outcome::Response(response)) => ItemEnd::Event(item.batch.event(response), None),
             Some(Outcome::WithheldBytes(_)) if item.batch.stamp.is_none() => item.into_unary(),
             Some(Outcome::Error(error)) => match Code::from(error.code) {
-                code @ (Code::Unauthenticated | Code::Unimplemented) => {
-                    self.retire_as(now, code == Code::Unimplemented);
+                Code::Unauthenticated => {
+                    self.retire(now, false);
                     item.into_unary()
                 }
-                // Access control may have been enabled after the latest login.
-                Code::PermissionDenied => item.into_unary(),
+                Code::PermissionDenied if self.may_lack_login => item.into_unary(),
                 code => ItemEnd::Event(judge_error(error.code, "", &error).event(attempt), Some(code)),
             },
             Some(Outcome::WithheldBytes(_)) | None => {
@@ -196,7 +202,7 @@ impl Exchange {
 
     /// Handles the end of the stream, with any status or none.
     pub fn end(&mut self, now: Duration, detail: &str, mut ended: impl FnMut(ItemEnd)) {
-        self.retire_as(now, true);
+        self.retire(now, true);
         self.unsent.clear();
         for Item { batch: ShardBatch { attempt, .. }, .. } in std::mem::take(&mut self.items).into_values() {
             ended(match self.planted.is(PlantedBug::ClerkDeniesUnansweredItem) {
@@ -220,7 +226,7 @@ impl Exchange {
     /// Does what is due. If an item has timed out on a silent stream, it returns when that was sent.
     pub fn tick(&mut self, now: Duration, mut ended: impl FnMut(ItemEnd)) -> Option<Duration> {
         if now >= self.opened_at + AGE_MAX {
-            self.retire_as(now, self.state == State::Probing);
+            self.retire(now, self.state == State::Probing);
         }
         if now < self.expires_at {
             return None;
@@ -233,7 +239,7 @@ impl Exchange {
         self.expires_at = self.items.values().map(|item| item.expires_at).min().unwrap_or(Duration::MAX);
         if let Some(since) = silent_since {
             // A caller's short deadline says little about the next stream.
-            self.retire_as(now, now - since >= END_TIME);
+            self.retire(now, now - since >= END_TIME);
         }
         silent_since
     }

@@ -155,6 +155,13 @@ impl UserChannel {
         self.login.as_ref().map_or(0, |login| login.count.load(Ordering::Relaxed))
     }
 
+    /// Whether it has a password, but perhaps no token.
+    pub(crate) fn may_lack_token(&self) -> bool {
+        let has_token =
+            |login: &Login| login.latest.try_lock().is_ok_and(|it| matches!(it.token, Some(Some(_))));
+        self.login.as_deref().is_some_and(|login| !has_token(login))
+    }
+
     /// The same channel, which records whether its latest request had a token.
     pub(crate) fn reporting_token(&self, has_token: Arc<AtomicBool>) -> Self {
         let Transport(inner) = self.transport.clone();

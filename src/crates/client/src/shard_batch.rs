@@ -1,8 +1,8 @@
 //! One ShardBatch call: its messages, which the simulator uses too, and its way through tonic.
 //!
 //! Invariant: an address gets a batch only after it has answered an empty one. A proxy that refuses the
-//! method would otherwise leave the outcome unknown. A single operation is sent at once, because it has no
-//! other method.
+//! method would otherwise leave the outcome unknown. A single operation without another method is sent at
+//! once.
 
 use std::marker::PhantomData;
 use std::pin::pin;
@@ -78,10 +78,10 @@ impl ShardBatch {
         }
     }
 
-    /// Sends it. `is_proven`: the address has answered a ShardBatch before.
-    pub(crate) async fn send(self, channel: UserChannel, expires_at: Instant, is_proven: bool) -> Ended {
+    /// Sends it. `needs_proof`: the address may lack the method, and the operations have other ones.
+    pub(crate) async fn send(self, channel: UserChannel, expires_at: Instant, needs_proof: bool) -> Ended {
         let attempt = self.attempt;
-        if !is_proven && self.operations().len() > 1 {
+        if needs_proof {
             // A proxy may swallow the call, and the operations then need the rest of the time.
             let due = expires_at - expires_at.saturating_duration_since(Instant::now()) / 2;
             match call(channel.clone(), None, due).await {

@@ -109,7 +109,7 @@ impl Streams {
         self.streams.iter().any(|stream| stream.rules.is_open(now))
     }
 
-    /// Sends an attempt as an item, or returns false. Without a batch, it only counts as a reason for a stream.
+    /// Sends an attempt as an item, or returns false. Without a batch, it only counts towards a stream.
     pub(crate) fn offer(
         &mut self,
         now: Duration,
@@ -125,9 +125,15 @@ impl Streams {
         let Some((batch, expires_at)) = batch.filter(|_| stream.rules.is_open(now)) else { return false };
         // During a check of the connection, the stream may turn out to be good.
         let Some(binding) = binding_of(&self.channels, &stream.channel, &stream.link) else { return false };
-        let admits = |identity| self.channels.home().check(stream.link.origin, Some(identity)).is_ok();
-        if binding != stream.binding || !stream.identity.is_some_and(admits) {
-            stream.rules.retire(now);
+        // A new node has yet to learn its instance.
+        if binding != stream.binding || stream.identity.is_some_and(|it| it.instance == Instance::Pending) {
+            stream.rules.retire(now, false);
+            return false;
+        }
+        if stream.identity.is_none()
+            || self.channels.home().check(stream.link.origin, stream.identity).is_err()
+        {
+            stream.rules.retire(now, true);
             return false;
         }
         if matches!(scope, Scope::Session(adoptions) if adoptions != binding.adoptions) {
@@ -158,8 +164,10 @@ impl Streams {
         let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let opening =
             async move { grpc.streaming(request, PathAndQuery::from_static(PATH), Encoded::new()).await };
+        let mut rules = Exchange::new(now, Planted::NONE);
+        rules.may_lack_login = channel.may_lack_token();
         self.streams.push(Stream {
-            rules: Exchange::new(now, Planted::NONE),
+            rules,
             address: Arc::clone(address),
             channel,
             link,
@@ -250,9 +258,7 @@ impl Stream {
             match &mut self.responses {
                 Responses::Opening(opening) => match ready!(opening.as_mut().poll(context)) {
                     Ok(response) => {
-                        let has_instance =
-                            |it: &Identity| matches!(it.instance, Instance::Private(_) | Instance::Public(_));
-                        self.identity = response.extensions().get().copied().filter(has_instance);
+                        self.identity = response.extensions().get().copied();
                         self.responses = Responses::Open(Box::new(response.into_inner()));
                     }
                     Err(status) => self.responses = Responses::Ended(reason_of(status)),

@@ -1,3 +1,5 @@
+//! The rules of a stream, without a network.
+
 use distribkv_base::ids::{Sequence, SessionId};
 
 use super::*;

@@ -30,10 +30,10 @@ use distribkv_base::ids::ShardId;
 use distribkv_base::planted::{Planted, PlantedBug};
 
 use crate::error::{Cause, Error, ErrorKind, Reason};
-use crate::exchange::ITEM_BYTES_MAX;
 use crate::message::{Action, AttemptId, CallId, Event, Kind, Refusal, Request, Spec, Target};
 use crate::operation::{BoxedReply, Payload};
-use crate::policy::{Config, Extent, Policy};
+use crate::policy::{Config, Extent, Policy, Purpose};
+use crate::wire::exchange::ITEM_BYTES_MAX;
 use batch::{Batch, LaneId};
 use dropped::Dropped;
 use lane::Lane;
@@ -164,6 +164,12 @@ impl Tracker {
     pub(crate) fn busy_shard(&self, attempt: AttemptId) -> Option<ShardId> {
         let id = LaneId { shard: self.policy.shard_of(attempt), kind: self.policy.kind_of(attempt)? };
         id.shard.filter(|_| self.lanes.get(&id).is_some_and(Lane::is_busy))
+    }
+
+    /// Whether the operations of an attempt could also be sent without a batch.
+    pub(crate) fn is_divisible(&self, attempt: AttemptId) -> bool {
+        let Some(Purpose::Call(id)) = self.policy.purpose_of(attempt) else { return false };
+        self.calls.get(&id).is_some_and(|call| call.is_divisible)
     }
 
     /// Whether all calls that it has taken from the intake have ended.

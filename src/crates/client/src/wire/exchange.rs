@@ -9,6 +9,9 @@ pub const PATH: &str = "/distribkv.v1.KV/Exchange";
 /// A node withholds a longer answer to reads, because it would delay the other items.
 pub const READ_BYTES_MAX: usize = 64 << 10;
 
+/// A Clerk sends a larger batch as a unary call. This includes its expected answer.
+pub const ITEM_BYTES_MAX: usize = 32 << 10;
+
 /// A [`v1::ExchangeItem`].
 #[derive(prost::Message)]
 pub struct Item {
