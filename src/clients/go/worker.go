@@ -140,6 +140,7 @@ func (w *worker) finishItem(answer wire.Message, f *failure) {
 	}
 	w.release(w.flight.conn, nil)
 	w.flight.conn = nil
+	w.lastFailure.Store(nil)
 	if len(w.calls) == 1 && !w.session.hasLargeAnswer {
 		if w.clearBatch(); w.tryRest() {
 			return
