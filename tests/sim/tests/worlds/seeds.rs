@@ -205,6 +205,12 @@ fn a_shard_without_a_quorum_blames_no_destination() {
     run_seeds("--lasting", [1_799_153_854_445_983], &[]);
 }
 
+/// Healing begins between two rounds of the check, and makes the stopping member a voter.
+#[test]
+fn check_stop_follows_a_move_that_begins_meanwhile() {
+    run_seeds("--lasting", [1_799_155_621_454_136], &[StopRefused]);
+}
+
 #[test]
 fn runs_with_strays_are_correct() {
     run_seeds("--mistakes", 0..6, &[StrayRefused, StrayDisplacesNode]);

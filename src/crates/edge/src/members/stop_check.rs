@@ -44,12 +44,19 @@ impl<E: Env, S: Store> StopCheck<'_, E, S> {
         let mut catalog = catalogs.current().await?;
         self.reports(&groups_of(&catalog)).await;
         self.env.sleep(self.election).await;
-        let (mut risks, mut passed) = (Risks::new(), BTreeSet::new());
+        // A group that has passed keeps its report, and the revision of the voters that it should have.
+        let (mut risks, mut passed) = (Risks::new(), BTreeMap::<ShardId, (GroupReport, u64)>::new());
         for round in 1..=ROUNDS_MAX {
             let mut open = groups_of(&catalog);
-            open.retain(|group| !passed.contains(group) || *group == system);
-            let reports = self.reports(&open).await;
+            open.retain(|group| !passed.contains_key(group) || *group == system);
+            let mut reports = self.reports(&open).await;
             catalog = catalogs.current().await?;
+            // A move that has begun meanwhile may give a stopping member a vote.
+            for (group, (report, _)) in
+                passed.extract_if(.., |group, it| catalog.target_of(*group).revision != it.1)
+            {
+                reports.entry(group).or_insert(report);
+            }
             let announced = self.store.announced();
             let verdicts = Verdicts::new(&catalog, &announced);
             let stored =
@@ -62,9 +69,9 @@ impl<E: Env, S: Store> StopCheck<'_, E, S> {
             for group in groups_of(&catalog) {
                 let is_affected = members.iter().any(|it| catalog.row(group).holder(*it).is_some());
                 let outcome = reports.get(&group).map(|report| stop.check(group, report));
-                if outcome == Some(Ok(())) {
-                    passed.insert(group);
-                } else if is_affected && !passed.contains(&group) {
+                if let (Some(Ok(())), Some(report)) = (&outcome, reports.remove(&group)) {
+                    passed.insert(group, (report, catalog.target_of(group).revision));
+                } else if is_affected && !passed.contains_key(&group) {
                     risks.insert(group, outcome.and_then(Result::err));
                 }
             }
