@@ -502,8 +502,12 @@ fn a_seed_determines_the_run() {
 
 #[test]
 fn deliberate_faults_are_detected() {
-    // The policy has no connections, and splits no batch. The simulator detects those bugs.
-    let others = [PlantedBug::ClerkChecksAfterSending, PlantedBug::ClerkSplitsLostBatch];
+    // The policy has no connections or streams, and splits no batch. The simulator detects those bugs.
+    let others = [
+        PlantedBug::ClerkChecksAfterSending,
+        PlantedBug::ClerkSplitsLostBatch,
+        PlantedBug::ClerkDeniesUnansweredItem,
+    ];
     for bug in PlantedBug::CLIENT.iter().copied().filter(|bug| !others.contains(bug)) {
         let found = (0..SEEDS).find_map(|seed| run(seed, Planted::bug(bug)).1.err());
         assert!(found.is_some(), "{bug:?} is not detected in {SEEDS} runs");
