@@ -1,5 +1,5 @@
 // Clients with many operations in flight: the Clerk, Batch, Python, Txns of the etcd API, and other stores.
-// All rows have three nodes and values of 256 B, and their figures are for one key.
+// All rows have three nodes, most have values of 256 B, and their figures are for one key.
 
 package main
 
@@ -20,6 +20,7 @@ const (
 	// One Pipeline has at most 1,024 operations in flight, so this needs several for each node.
 	deepPipeline = "--target pipeline --in-flight 4096" + spread
 	deepClerk    = "--target clerk --in-flight 4096"
+	megabyte     = " --value-size 1048576"
 	// Numbers of calls in flight.
 	deep, shallow = 4096, 256
 	// The length of a run, as a multiple of --duration.
@@ -52,6 +53,9 @@ var batchScenarios = []scenario{
 		{name: "sustained-put", title: "native puts with flushes and merges, then a kill", cost: costRate,
 			moreCosts: []cost{costCPU, costPeak, costRestart}, oursOnly: true, run: sustainedPuts},
 	}),
+	{size: 32, followers: 2, load: preload("--keys # --target clerk" + megabyte), keepsServers: true, pause: 2,
+		rows: oursOnly(putsAndGets("megabyte-%s", "%ss of the Clerk, 1 MiB, 8 in flight",
+			native("clerk"+megabyte, 8)))},
 	{size: 300_000, followers: 2, settings: "block_cache_bytes = 1048576", load: loadFlushed,
 		keepsServers: true, rows: oursOnly([]row{
 			rateRow("uncached-get", "gets of the Clerk, 4,096 in flight, # keys, 1 MiB of cache", deepGets),
