@@ -552,6 +552,7 @@ fn is_from(parcel: &Parcel, from: NodeId) -> bool {
         Parcel::Report(report) => report.from == from,
         Parcel::LeaseTimes(times) => times.from == from,
         Parcel::Export(export) => export.from == from,
+        Parcel::Wait(message) => message.from == from,
         Parcel::ApplyLag(lag) => lag.from == from,
         Parcel::Hint(hint) => hint.from == from,
         Parcel::Hearsay(hearsay) => hearsay.from == from,

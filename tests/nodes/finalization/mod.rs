@@ -18,7 +18,8 @@ use crate::processes::{Cluster, Node, QUICK_FLAGS, sample};
 use crate::shard_batch::SHARD_BATCH;
 
 const REMINDER: &str = "the upgrade is not finalized";
-const FEATURES: [&str; 4] = ["shard-batches", "ordered-session-ends", "placement", "replica-verdicts"];
+const FEATURES: [&str; 5] =
+    ["shard-batches", "ordered-session-ends", "placement", "replica-verdicts", "key-waits"];
 
 async fn features(node: &Node) -> v1::FeaturesResponse {
     node.cluster().features(v1::FeaturesRequest {}).await.expect("the node answers").into_inner()
@@ -118,7 +119,7 @@ async fn a_backup_of_level_1_restores_only_its_features() {
     cluster
         .kvctl("status")
         .await
-        .assert_prints(&["so ordered-session-ends, placement, replica-verdicts are off"]);
+        .assert_prints(&["so ordered-session-ends, placement, replica-verdicts, key-waits are off"]);
     cluster.kvctl("cluster finalize").await.assert_prints(&[&FEATURES.join(",")]);
     assert_level(&cluster, Level::LATEST).await;
 }

@@ -28,7 +28,12 @@ pub const RELEASES: [Release; 3] = [
         backup_format: 4,
         features: &["ordered-session-ends", "placement"],
     },
-    Release { version: "0.7.0", link_minor: 16, backup_format: 4, features: &["replica-verdicts"] },
+    Release {
+        version: "0.7.0",
+        link_minor: 16,
+        backup_format: 4,
+        features: &["replica-verdicts", "key-waits"],
+    },
 ];
 
 impl Level {
@@ -42,6 +47,8 @@ impl Level {
     pub const PLACEMENT: Self = Self(2);
     /// The nodes announce their disks, their cut links, and the faults of the replicas that they lead.
     pub const VERDICTS: Self = Self(3);
+    /// The leaders keep the waits for keys.
+    pub const KEY_WAITS: Self = Self(3);
     pub const LATEST: Self = Self(RELEASES.len() as u8);
 
     /// `None` if only a later version knows this level.

@@ -69,7 +69,7 @@ macro_rules! planted_bugs {
         impl PlantedBug {
             $($(#[$group_doc])* pub const $group: &'static [Self] = &[$(Self::$bug,)*];)*
             /// All bugs, by module.
-            pub const GROUPS: [&'static [Self]; 15] = [$(Self::$group,)*];
+            pub const GROUPS: [&'static [Self]; 16] = [$(Self::$group,)*];
         }
     };
 }
@@ -387,6 +387,13 @@ planted_bugs! {
         KeyExpiresEarly,
         /// A listed key is freed although it was written again.
         RenewedKeyFreed,
+    }
+    /// Bugs of the waits for keys.
+    WAITS {
+        /// A leader does not notice that an awaited key gets a shorter time to live.
+        ShortenedDeadlineMissed,
+        /// A leader does not report the listed waits that it lacks, so a lost parcel loses a wake-up.
+        LostWakeUpNotRepeated,
     }
     /// Bugs of placement.
     PLACEMENT {

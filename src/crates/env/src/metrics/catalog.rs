@@ -193,6 +193,8 @@ catalog! {
     SessionAnswerBytes: Gauge distribkv_session_answers_size_bytes(group);
     /// Stored native keys with a time to live.
     ExpiringKeys: Gauge distribkv_shard_expiring_keys(group);
+    /// Calls of `KV.Wait`, at any node, that the leaders on this one keep.
+    KeyWaiters: Gauge distribkv_key_waiters(group);
     /// Expired native keys that were freed.
     ExpiredKeys: Counter distribkv_shard_expired_keys_total(group);
     /// Size of the table files in use.

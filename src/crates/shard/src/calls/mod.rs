@@ -27,6 +27,7 @@ mod outages;
 mod pending;
 mod placed;
 pub(crate) mod term_end;
+pub(crate) mod waits;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;

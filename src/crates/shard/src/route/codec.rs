@@ -4,7 +4,7 @@
 //! parcel   kind u8                 1 raft, 2 call, 3 reply, 4 table ask, 5 table part, 6 digests, 7 rebuild,
 //!                                  32 report, 33 lease times, 34 apply lag, 35 catalog of members: JSON…,
 //!                                  36 hint: see `hint`, 37 sign and 38 hearsay: see `sign`
-//!                                  40 export: see `export`
+//!                                  40 export: see `export`, 41 wait: see `wait`
 //! raft     shard u32 | message…                                     in the format of raft's codec
 //! call     id | shard u32 | term u64 (0: none) | remaining_us u64
 //!          | ordered u8 (0, 1) [ stream u64 | epoch u64 | position u64 ]
@@ -61,6 +61,7 @@ use crate::route::parcel::{
     TablePart,
 };
 use crate::route::sign::{Hearsay, Sign};
+use crate::route::wait::WaitMessage;
 
 /// A shorter Raft message is copied. A quiet group caches its entries for days, and as slices each of them
 /// would keep a whole input buffer of the link, which no budget counts.
@@ -81,6 +82,7 @@ const HINT: u8 = 36;
 const SIGN: u8 = 37;
 const HEARSAY: u8 = 38;
 const EXPORT: u8 = 40;
+const WAIT: u8 = 41;
 
 impl Parcel {
     /// Appends the encoded parcel to `out`.
@@ -121,6 +123,10 @@ impl Parcel {
                 out.push(EXPORT);
                 export.encode(out);
             }
+            Self::Wait(message) => {
+                out.push(WAIT);
+                message.encode(out);
+            }
             Self::Report(report) => encode_report(report, out),
         }
     }
@@ -147,6 +153,7 @@ impl Parcel {
             HEARSAY => Ok(Self::Hearsay(Hearsay::decode(reader)?)),
             HINT => Ok(Self::Hint(decode_hint(reader)?)),
             EXPORT => Ok(Self::Export(Export::decode(reader)?)),
+            WAIT => Ok(Self::Wait(WaitMessage::decode(reader)?)),
             REPORT => Ok(Self::Report(decode_report(reader)?)),
             MEMBERS => match Catalog::decode(&reader.into_rest()) {
                 Some(catalog) => Ok(Self::Members(catalog.into())),

@@ -195,7 +195,7 @@ fn parcels() -> Vec<Parcel> {
     ];
     parcels.extend(kinds().map(failed));
     parcels.extend(etcd_parcels());
-    parcels.extend(super::export::tests::parcels());
+    parcels.extend(super::export::tests::parcels().chain(super::wait::tests::parcels()));
     parcels.extend(hints().into_iter().chain(finalized_parcels()));
     parcels
 }

@@ -4,8 +4,8 @@
 //! - [`call`] defines the requests that an edge sends to a shard, and their answers.
 //!   [`etcd`] defines those of the etcd keyspace.
 //! - [`parcel`] wraps them, and Raft messages, for the way between cores and nodes. [`codec`] is the wire
-//!   format. [`hint`] has the parcels that save wake-ups, [`sign`] the signs of life, and [`export`]
-//!   those of backups.
+//!   format. [`hint`] has the parcels that save wake-ups, [`sign`] the signs of life, [`export`]
+//!   those of backups, and [`wait`] those of the waits for keys.
 //! - [`outbox`] holds a limited number of outgoing parcels per destination.
 //! - [`window`] detects duplicate calls.
 //!
@@ -20,6 +20,8 @@ pub mod hint;
 pub mod sign;
 #[doc(hidden)]
 pub mod export;
+#[doc(hidden)]
+pub mod wait;
 pub mod call;
 pub mod etcd;
 /// The released path of [`etcd`].

@@ -19,6 +19,7 @@ use crate::route::call::{self, Answered, Failure, FailureKind, Request};
 use crate::route::export::Export;
 use crate::route::hint::Hint;
 use crate::route::sign::{Hearsay, Sign};
+use crate::route::wait::WaitMessage;
 
 /// A message between cores or nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +61,9 @@ pub enum Parcel {
     /// A message between a backup and the holder of a shard.
     #[doc(hidden)]
     Export(Export),
+    /// A message about the waits for keys.
+    #[doc(hidden)]
+    Wait(WaitMessage),
 }
 
 /// How long a follower takes to apply entries that it knows to be committed.
@@ -275,6 +279,7 @@ impl Parcel {
             | Self::Rebuild(Rebuild { shard, .. })
             | Self::LeaseTimes(LeaseTimes { shard, .. })
             | Self::Hint(Hint { shard, .. })
+            | Self::Wait(WaitMessage { shard, .. })
             | Self::ApplyLag(ApplyLag { shard, .. }) => Some(*shard),
             Self::Export(export) => Some(export.id.shard),
             Self::Reply(_) | Self::Report(_) | Self::Members(_) | Self::Sign(_) | Self::Hearsay(_) => None,
@@ -336,6 +341,7 @@ impl Parcel {
                     FIXED * (catalog.members.len() + 2 * catalog.keyspaces().all().len())
                 }
                 Self::Export(export) => export.weight(),
+                Self::Wait(message) => message.weight(),
                 Self::Sign(sign) => sign.announcement.as_deref().map_or(0, Announcement::weight),
                 Self::Hearsay(hearsay) => hearsay.announcement.weight(),
                 Self::TablePart(part) => part.data.len(),

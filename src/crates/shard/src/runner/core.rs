@@ -26,6 +26,7 @@ use crate::route::call::{Failure, FailureKind};
 use crate::route::hint::{Hint, HintKind};
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::route::place::system_group;
+use crate::route::wait::{WaitKind, WaitMessage};
 use crate::route::window::Windows;
 use crate::runner::clock::Clock;
 use crate::runner::event::{Event, MeshItem};
@@ -33,6 +34,7 @@ use crate::runner::peers::Offers;
 use crate::runner::questions::Questions;
 use crate::runner::shards::Shards;
 use crate::runner_config::Config;
+use crate::service::refuse_wait;
 use crate::status::CoreStatus;
 use crate::storage::files::file::TableReadError;
 use crate::storage::group_work::GroupWork;
@@ -150,6 +152,7 @@ impl<E: Env> Core<E> {
         self.take_inbox(&mut turn);
         if self.count_ticks(now, idle_ticks, &mut turn) > 0 {
             self.routes.with_calls(now, Calls::tick);
+            self.routes.tick_waits(now);
             self.sweep(now);
             self.check_other_cores(now);
             self.check_disk(now);
@@ -217,6 +220,7 @@ impl<E: Env> Core<E> {
                 }
             }
             Parcel::Call(call) => self.take_call(call, turn),
+            Parcel::Wait(message) => self.take_wait(message, turn),
             Parcel::TableAsk(ask) => turn.out.storage.asks.push(ask),
             Parcel::Digests(digests) => {
                 if let Some(replica) = self.shards.change(digests.shard) {
@@ -273,6 +277,16 @@ impl<E: Env> Core<E> {
             // One of the two catalogs is behind.
             let outcome = Err(Failure::of(FailureKind::NotProposed));
             turn.out.parcels.push((call.id.node, Parcel::Reply(Reply { id: call.id, outcome })));
+        }
+    }
+
+    fn take_wait(&mut self, message: WaitMessage, turn: &mut Turn<'_>) {
+        if let WaitKind::Wake(..) = message.kind {
+            self.routes.waits.receive(message);
+        } else if let Some(replica) = self.shards.change(message.shard) {
+            replica.receive_wait(message, turn);
+        } else {
+            refuse_wait(message, turn);
         }
     }
 
@@ -394,7 +408,8 @@ impl<E: Env> Core<E> {
 
     fn ticks_until_due(&self, is_idle: bool, now: Instant) -> u32 {
         let presence_at = self.presence.as_ref().map_or(Instant::MAX, Presence::due_at);
-        let due_at = self.routes.calls().due_at(now).min(self.shards.alarm_at()).min(presence_at);
+        let calls_at = self.routes.calls().due_at(now).min(self.routes.waits.due_at());
+        let due_at = calls_at.min(self.shards.alarm_at()).min(presence_at);
         let ticks = self.clock.sleep_ticks_max(is_idle).min(self.clock.ticks_until(due_at)).max(1);
         if is_idle {
             return ticks;

@@ -21,6 +21,7 @@ mod shards;
 mod signs;
 mod sleepers;
 pub(crate) mod stalls;
+mod waits;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -98,7 +99,7 @@ impl<E: Env> Runner<E> {
         let cache = BlockCache::new(config.snapshots.cache_bytes_max);
         cache.borrow_mut().planted = config.planted;
         let pace = Rc::new(Pace::new(config.snapshots));
-        let resources = Resources { lanes, cache, pace, memtables: Rc::default() };
+        let resources = Resources { lanes, cache, pace, memtables: Rc::default(), waiters: Rc::default() };
         let mut replicas = BTreeMap::new();
         for start in starts {
             let shard = start.shard;

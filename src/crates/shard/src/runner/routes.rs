@@ -13,6 +13,7 @@ use distribkv_base::ids::{CoreId, NodeId, ShardId};
 use distribkv_env::Instant;
 
 use crate::calls::directory::{Directory, LeaderUpdate};
+use crate::calls::waits::{NewWait, ToLeader, Waits};
 use crate::calls::{Calls, Moment, Sending};
 use crate::members::Catalog;
 use crate::members::placement::Announcements;
@@ -21,6 +22,7 @@ use crate::route::export::{Export, ExportKind};
 use crate::route::outbox::Outbox;
 use crate::route::parcel::{Call, Parcel, Reply};
 use crate::route::place::system_group;
+use crate::route::wait::{WaitKind, WaitMessage};
 use crate::runner::event::{Event, MeshItem};
 use crate::runner_config::Config;
 use crate::turn::{Notice, Output};
@@ -35,6 +37,7 @@ const MESH_ITEMS_MAX: usize = 64 << 10;
 pub(super) struct Routes {
     config: Rc<Config>,
     calls: Calls,
+    pub(super) waits: Waits,
     directory: Directory,
     inbox: VecDeque<Event>,
     /// When the first event of the inbox arrived.
@@ -54,6 +57,7 @@ impl Routes {
     pub(super) fn new(config: Rc<Config>) -> Self {
         Self {
             calls: Calls::new(Rc::clone(&config)),
+            waits: Waits::new(&config),
             directory: Directory::new(config.layout.groups()),
             inbox: VecDeque::new(),
             inbox_since: None,
@@ -87,6 +91,32 @@ impl Routes {
 
     pub(super) fn directory_mut(&mut self) -> &mut Directory {
         &mut self.directory
+    }
+
+    // ---- waits for keys ----
+
+    /// Returns the number of the wait, unless it has ended at once.
+    pub(super) fn add_wait(&mut self, wait: NewWait, now: Instant) -> Option<u64> {
+        let (number, parcel) = self.waits.add(wait, &Moment { now, directory: &self.directory })?;
+        self.send_to_leader(parcel);
+        Some(number)
+    }
+
+    /// Returns whether there is a parcel to send.
+    pub(super) fn remove_wait(&mut self, shard: ShardId, number: u64) -> bool {
+        let Some(parcel) = self.waits.remove(shard, number) else { return false };
+        self.send_to_leader(parcel);
+        true
+    }
+
+    pub(super) fn tick_waits(&mut self, now: Instant) {
+        for parcel in self.waits.tick(now) {
+            self.send_to_leader(parcel);
+        }
+    }
+
+    fn send_to_leader(&mut self, (leader, parcel): ToLeader) {
+        if leader == self.config.node() { self.deliver(parcel) } else { self.try_link(leader, parcel) }
     }
 
     // ---- the inbox ----
@@ -240,6 +270,8 @@ impl Routes {
                 let Self { calls, directory, .. } = self;
                 calls.reply(reply, &Moment { now, directory }, sendings);
             }
+            Parcel::Wait(wake) if wake.origin.core == self.config.core() => self.waits.receive(wake),
+            parcel @ Parcel::Wait(_) => self.deliver(parcel),
             parcel => {
                 let core = self.core_for(&parcel);
                 self.push_mesh(core, MeshItem::Parcel(parcel));
@@ -259,6 +291,7 @@ impl Routes {
 
     pub(super) fn learn(&mut self, news: LeaderUpdate, now: Instant, sendings: &mut Vec<Sending>) {
         if self.directory.learn(news) {
+            self.waits.follow(&self.directory);
             let Self { calls, directory, .. } = self;
             calls.leader_changed(news.shard, &Moment { now, directory }, sendings);
         }
@@ -268,6 +301,7 @@ impl Routes {
     pub(super) fn follow_announcements(&mut self, mut announced: Announcements, now: Instant) {
         announced.remove(&self.config.node());
         let (changed, ends) = self.directory.follow(&announced, self.config.planted);
+        self.waits.follow(&self.directory);
         self.with_calls(now, |calls, moment, out| {
             for shard in changed {
                 calls.leader_changed(shard, moment, out);
@@ -354,6 +388,7 @@ impl Routes {
             Parcel::Reply(reply) => reply.id.core,
             Parcel::TablePart(part) => part.core,
             Parcel::Export(Export { id, kind: ExportKind::Answer(_), .. }) => id.core,
+            Parcel::Wait(WaitMessage { origin, kind: WaitKind::Wake(..), .. }) => origin.core,
             Parcel::Members(_) => CoreId(0),
             Parcel::Sign(_) | Parcel::Hearsay(_) => self.core_of(system_group(self.config.layout.shards)),
             other => other.group().map_or(own, |group| self.core_of(group)),

@@ -27,11 +27,14 @@ use crate::route::call::{Body, FailureKind, Request, Witnessed};
 use crate::route::groups::Group;
 use crate::route::parcel::{Call, CallId, LeaseTimes};
 use crate::route::place::{GroupKind, system_group};
+use crate::route::wait::WaitMessage;
 use crate::runner_config::Config;
 use crate::service::caller::{CallResult, Caller, Context};
 use crate::service::etcd::Etcd;
 use crate::service::native::Native;
 use crate::storage::files::cache::Pinned;
+
+pub(crate) use native::waiters::refuse as refuse_wait;
 
 pub(crate) enum Service {
     Native(Box<Native>),
@@ -100,6 +103,7 @@ impl Service {
         self.leadership_changed();
         match (self, state) {
             (Self::Native(native), GroupState::Kv(state)) => {
+                native.waiters.invalidate();
                 std::mem::replace(&mut native.state, state).retire()
             }
             (Self::Etcd(etcd), GroupState::Mvcc(state)) => etcd.replace(*state),
@@ -141,7 +145,7 @@ impl Service {
     ) -> Result<ApplyStep, DecodeError> {
         let mut blocks = cx.blocks(pinned);
         let step = match self {
-            Self::Native(native) => native.apply(entry, steps, cx.storage.copy_bytes_max(), &mut blocks),
+            Self::Native(native) => native.apply(entry, steps, &mut blocks, cx),
             Self::Etcd(etcd) => etcd.apply(entry, has_caller, &mut blocks, cx.turn.now),
         };
         if !matches!(step, Ok(ApplyStep::Missing { needs_earlier: true, .. })) {
@@ -215,6 +219,13 @@ impl Service {
             }
             (Self::Etcd(it), Request::Ordered(request)) => it.read(caller, *request, cx),
             _ => cx.fail(&caller, FailureKind::NotProposed),
+        }
+    }
+
+    pub(crate) fn receive_wait(&mut self, message: WaitMessage, is_damaged: bool, cx: &mut Context<'_, '_>) {
+        match self {
+            Self::Native(native) => native.waiters.receive(message, is_damaged, cx),
+            Self::Etcd(_) => refuse_wait(message, cx.turn),
         }
     }
 
@@ -340,13 +351,14 @@ impl Service {
         matches!(self, Self::Native(native) if native.state.expiring_keys() > 0)
     }
 
-    /// Adds the metrics of the keys that expire in a hashed shard.
-    pub(crate) fn measure_expiry(&self, totals: &mut Totals) {
+    /// Adds the metrics of the keys that expire or are awaited in a hashed shard.
+    pub(crate) fn measure_keys(&self, totals: &mut Totals) {
         if let Self::Native(native) = self
             && !native.is_system
         {
             totals.add(Metric::ExpiringKeys, native.state.expiring_keys());
             totals.add(Metric::ExpiredKeys, native.freed_keys);
+            totals.add(Metric::KeyWaiters, native.waiters.len() as u64);
         }
     }
 

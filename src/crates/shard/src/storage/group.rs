@@ -26,7 +26,7 @@ use crate::storage::files::pace::Pace;
 use crate::storage::files::view_files::ViewFiles;
 use crate::storage::flush_schedule::FlushSchedule;
 use crate::storage::merges::Merges;
-use crate::storage::shares::{Memtables, Rate};
+use crate::storage::shares::{Memtables, Rate, WaiterMemory};
 use crate::storage::skipped_keys::SkippedKeys;
 use crate::storage::snapshot_requests::SnapshotRequests;
 use crate::storage::space::{DiskSpace, Pressure};
@@ -40,6 +40,7 @@ pub(crate) struct Resources<E: Env> {
     pub(crate) cache: SharedCache,
     pub(crate) pace: Rc<Pace>,
     pub(crate) memtables: Rc<Cell<Memtables>>,
+    pub(crate) waiters: Rc<WaiterMemory>,
 }
 
 pub(crate) struct GroupStorage<E: Env> {
@@ -78,6 +79,7 @@ pub(crate) struct GroupStorage<E: Env> {
     pub(super) small_index_bytes_max: u64,
     pace: Rc<Pace>,
     memtables: Rc<Cell<Memtables>>,
+    waiters: Rc<WaiterMemory>,
 }
 
 /// A task holds a clone to delay the deletion of its replica, so that its result cannot reach a later one.
@@ -177,7 +179,7 @@ impl<E: Env> GroupStorage<E> {
             log_queue_bytes_max: usize::MAX,
             small_index_bytes_max: u64::MAX,
             pace: Rc::clone(&resources.pace),
-
+            waiters: Rc::clone(&resources.waiters),
             // No load may delay the revocation of a permission.
             memtables: if group.kind == GroupKind::System {
                 Rc::default()
@@ -399,6 +401,10 @@ pub(crate) trait Blocks {
     fn answer_share(&self) -> Option<&AnswerShare> {
         None
     }
+    /// `None`: the waits for keys have no limit.
+    fn waiter_memory(&self) -> Option<&WaiterMemory> {
+        None
+    }
 }
 
 impl<E: Env> Blocks for GroupStorage<E> {
@@ -408,6 +414,10 @@ impl<E: Env> Blocks for GroupStorage<E> {
 
     fn copy_bytes_max(&self) -> usize {
         self.charge.copy_bytes_max()
+    }
+
+    fn waiter_memory(&self) -> Option<&WaiterMemory> {
+        Some(&self.waiters)
     }
 
     fn answer_share(&self) -> Option<&AnswerShare> {

@@ -32,6 +32,8 @@ use crate::storage::unflushed::{Changes, Unflushed};
 /// The memtables of a core are flushed at this fraction of its equal part. Its recent entries get the second.
 const MEMTABLE_SHARE: usize = 4;
 const ENTRY_SHARE: usize = 8;
+/// The same for the waits for keys that its leaders keep.
+const WAITER_SHARE: usize = 8;
 /// The same for the bulk deletes in its memtables, and their least budget.
 const BULK_SHARE: usize = 8;
 const BULK_BYTES_MIN: usize = 2 << 20;
@@ -138,6 +140,7 @@ impl MemoryBudget {
             memtables: (of_core / MEMTABLE_SHARE).max(self.scaled(changes)),
             bulk: (of_core / BULK_SHARE).max(self.scaled(BULK_BYTES_MIN)),
             entries: (of_core / ENTRY_SHARE).max(self.scaled(config.limits.cache_bytes_max)),
+            waiters: of_core / WAITER_SHARE,
             // Small settings keep the windows small, so that values are collected with little data.
             windows_min: self.scaled(WINDOW_BYTES_MIN.min(changes)),
             windows_max: self.scaled(self.bytes / WINDOW_SHARE_MAX),
@@ -171,6 +174,7 @@ struct CoreLimits {
     memtables: usize,
     bulk: usize,
     entries: usize,
+    waiters: usize,
     windows_min: usize,
     windows_max: usize,
     cache_min: usize,
@@ -243,7 +247,7 @@ impl CoreMemory {
     pub(super) fn adjust<E: Env>(
         &mut self,
         groups: &mut [GroupWork<'_, E>],
-        Shared { config, cache, memtables, .. }: &Shared<E>,
+        Shared { config, cache, memtables, waiters, .. }: &Shared<E>,
         is_disk_short: bool,
         now: Instant,
     ) {
@@ -260,7 +264,8 @@ impl CoreMemory {
             budget: Some(budget_of(limits.memtables)),
             bulk_budget: Some(budget_of(limits.bulk)),
         });
-        let mut used = share_entries(groups, limits.entries, config, now);
+        waiters.bytes_max.set(limits.waiters);
+        let mut used = share_entries(groups, limits.entries, config, now) + waiters.bytes.get();
         if budget.withheld.load(Ordering::Relaxed) > 0 {
             // A follower's unapplied entries have no limit of their own, and the log has them too.
             for group in groups.iter_mut() {

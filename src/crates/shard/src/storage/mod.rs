@@ -120,7 +120,7 @@ impl<E: Env> Storage<E> {
         env: E,
         config: Rc<Config>,
         replicas: Rc<RefCell<dyn Replicas<E>>>,
-        Resources { lanes, cache, pace, memtables }: Resources<E>,
+        Resources { lanes, cache, pace, memtables, waiters }: Resources<E>,
     ) -> Rc<Self> {
         let (counters, check_at, has_flushed_full, fetching, memory, segment_began) = Default::default();
         let shared = Rc::new(Shared {
@@ -131,6 +131,7 @@ impl<E: Env> Storage<E> {
             cache,
             pace,
             memtables,
+            waiters,
             counters,
             check_at,
             has_flushed_full,
@@ -164,12 +165,13 @@ impl<E: Env> Storage<E> {
 
     /// What a new group shares with the others.
     pub(crate) fn resources(&self) -> Resources<E> {
-        let Shared { lanes, cache, pace, memtables, .. } = &*self.shared;
+        let Shared { lanes, cache, pace, memtables, waiters, .. } = &*self.shared;
         Resources {
             lanes: lanes.clone(),
             cache: Rc::clone(cache),
             pace: Rc::clone(pace),
             memtables: Rc::clone(memtables),
+            waiters: Rc::clone(waiters),
         }
     }
 

@@ -22,7 +22,7 @@ use crate::storage::files::cache::SharedCache;
 use crate::storage::files::file::TableReadError;
 use crate::storage::files::pace::Pace;
 use crate::storage::group_work::{GroupWork, JobContext};
-use crate::storage::shares::Memtables;
+use crate::storage::shares::{Memtables, WaiterMemory};
 use crate::storage::snapshot_requests::SnapshotReply;
 use crate::storage::transfer::receiver::FetchedSnapshot;
 
@@ -114,6 +114,7 @@ pub(super) struct Shared<E: Env> {
     pub(super) cache: SharedCache,
     pub(super) pace: Rc<Pace>,
     pub(super) memtables: Rc<Cell<Memtables>>,
+    pub(super) waiters: Rc<WaiterMemory>,
     pub(super) counters: RefCell<TableCounters>,
     /// The next check whether a job is due. `None`: in the next turn.
     pub(super) check_at: Cell<Option<Instant>>,

@@ -11,6 +11,7 @@
 //!
 //! Invariant: a group that the sum of the memtables slows down may always flush itself.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use distribkv_base::ids::ShardId;
@@ -124,6 +125,33 @@ pub(super) fn divide_by_rate(
     rates
         .iter()
         .map(move |rate| ((bytes as u128 * *rate as u128 / sum) as usize).max(shared_equally / rates.len()))
+}
+
+/// The memory of the waits for keys that the leaders of a core keep.
+pub(crate) struct WaiterMemory {
+    pub(super) bytes: Cell<usize>,
+    pub(super) bytes_max: Cell<usize>,
+}
+
+impl Default for WaiterMemory {
+    /// The limit holds for a node without a budget.
+    fn default() -> Self {
+        Self { bytes: Cell::new(0), bytes_max: Cell::new(64 << 20) }
+    }
+}
+
+impl WaiterMemory {
+    pub(crate) fn try_take(&self, bytes: usize) -> bool {
+        let fits = self.bytes.get() + bytes <= self.bytes_max.get();
+        if fits {
+            self.bytes.update(|sum| sum + bytes);
+        }
+        fits
+    }
+
+    pub(crate) fn release(&self, bytes: usize) {
+        self.bytes.update(|sum| sum - bytes);
+    }
 }
 
 #[cfg(test)]

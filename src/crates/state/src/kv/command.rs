@@ -130,6 +130,24 @@ impl Command {
         writes.0.iter().any(|change| matches!(change, Change::SetTtl { .. }))
     }
 
+    /// Passes the keys that a client's command may write, and the others of its Txns.
+    #[doc(hidden)]
+    pub fn visit_keys(&self, mut visit: impl FnMut(&Bytes)) {
+        match self {
+            Self::Write { write, .. } => write.visit_keys(&mut visit),
+            Self::Batch { writes, .. } => {
+                for change in writes.0.iter() {
+                    match change {
+                        Change::Write(write) | Change::Expiring { write, .. } => write.visit_keys(&mut visit),
+                        Change::Increment { key, .. } | Change::SetTtl { key, .. } => visit(key),
+                    }
+                }
+            }
+            Self::OpenSession { .. } | Self::KeepAlive { .. } | Self::CloseSession { .. } => {}
+            Self::Expire { .. } | Self::Advance { .. } | Self::Free { .. } | Self::EnterEpoch(_) => {}
+        }
+    }
+
     /// The session that the command names, if any.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
@@ -177,6 +195,13 @@ pub enum Write {
 }
 
 impl Write {
+    fn visit_keys(&self, visit: &mut impl FnMut(&Bytes)) {
+        match self {
+            Self::Put { key, .. } | Self::Append { key, .. } | Self::Delete { key, .. } => visit(key),
+            Self::Txn(txn) => txn.then.iter().chain(&txn.otherwise).map(Operation::key).for_each(visit),
+        }
+    }
+
     fn grows(&self) -> bool {
         let is_growth =
             |operation: &Operation| matches!(operation, Operation::Put { .. } | Operation::Append { .. });

@@ -251,6 +251,27 @@ impl KvState {
         self.store.expiry.keys
     }
 
+    /// The time that the shard's clock has reached. A key is expired from its deadline on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn clock_ms(&self) -> u64 {
+        self.store.expiry.clock_ms
+    }
+
+    /// Resolves the table entries that [`Self::mod_revision_and_deadline`] needs.
+    #[doc(hidden)]
+    pub fn resolve_heads(&self, keys: &[Bytes], source: &mut impl BlockSource) -> Resolved {
+        Resolver::new(&self.store, self.applied, source).without_values(keys)
+    }
+
+    /// The mod revision of a key, or 0 if it is absent, and its deadline if it expires.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mod_revision_and_deadline(&self, key: &[u8], base: &Base) -> (Revision, Option<u64>) {
+        let Some(found) = self.store.reading(base).find(key) else { return (Revision(0), None) };
+        (found.mod_revision, (found.deadline != NEVER).then_some(found.deadline))
+    }
+
     /// Like [`Self::apply`] for a plain Put of a key that the memtable contains, which needs no data of the
     /// table. Returns `None` and changes nothing if the memtable has no value for the key, or the key
     /// expires.

@@ -60,6 +60,7 @@ use crate::replica::transfers::Transfers;
 use crate::route::groups::Group;
 use crate::route::parcel::{Call, Parcel};
 use crate::route::place::GroupKind;
+use crate::route::wait::WaitMessage;
 use crate::runner_config::Config;
 use crate::service::Service;
 use crate::service::caller::Context;
@@ -665,6 +666,12 @@ impl<E: Env> Replica<E> {
             self.cost += Cost::of_reads(call.request.operations() - 1);
         }
         self.calls(turn).accept(call);
+    }
+
+    pub(crate) fn receive_wait(&mut self, message: WaitMessage, turn: &mut Turn<'_>) {
+        self.disturb();
+        let ReplicaCalls { mut cx, service, is_damaged, .. } = self.calls(turn);
+        service.receive_wait(message, is_damaged, &mut cx);
     }
 
     /// The parts that serve calls.

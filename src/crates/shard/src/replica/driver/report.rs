@@ -59,7 +59,7 @@ impl<E: Env> Replica<E> {
     /// Adds the counters of this replica to a scrape. Returns its followers, if it leads.
     pub(crate) fn measure(&self, totals: &mut Totals) -> Vec<raft::Peer> {
         self.counters.measure(&self.raft, totals);
-        self.service.measure_expiry(totals);
+        self.service.measure_keys(totals);
         self.storage.measure(self.service.state(), totals);
         totals.add(Metric::ProposalsFailed, self.proposals.failed());
         totals.add(Metric::ReplicasFilling, self.is_filling());

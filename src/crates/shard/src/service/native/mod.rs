@@ -4,6 +4,7 @@ mod answer_gate;
 mod expiry;
 mod key_expiry;
 mod lookups;
+pub(super) mod waiters;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,6 +25,7 @@ use crate::service::native::answer_gate::AnswerGate;
 use crate::service::native::expiry::SessionClock;
 use crate::service::native::key_expiry::KeyExpiry;
 use crate::service::native::lookups::Lookups;
+use crate::service::native::waiters::Waiters;
 use crate::service::read_indexes::ReadIndexes;
 use crate::storage::files::cache::{CachedBlocks, Pinned};
 use crate::storage::shared::BlocksFor;
@@ -42,6 +44,7 @@ pub(crate) struct Native {
     pub(super) keys: KeyExpiry,
     pub(super) answers: AnswerGate,
     pub(super) lookups: Lookups,
+    pub(super) waiters: Waiters,
     /// The expired keys that were freed since the start.
     pub(super) freed_keys: u64,
     reads: ReadIndexes<Read>,
@@ -87,6 +90,7 @@ impl Native {
             keys: KeyExpiry::default(),
             answers: AnswerGate::default(),
             lookups: Lookups::default(),
+            waiters: Waiters::default(),
             freed_keys: 0,
             reads: ReadIndexes::new(reads_max),
             loading,
@@ -106,17 +110,18 @@ impl Native {
         &mut self,
         entry: &Entry,
         steps: &mut Steps,
-        copy_bytes_max: usize,
         blocks: &mut CachedBlocks<'_>,
+        cx: &Context<'_, '_>,
     ) -> Result<ApplyStep, DecodeError> {
         let command = Command::decode(entry.data.clone())?;
-        Ok(match self.state.resolve_in_steps(&command, steps, copy_bytes_max, blocks) {
+        Ok(match self.state.resolve_in_steps(&command, steps, cx.storage.copy_bytes_max(), blocks) {
             _ if self.state.is_index_lost() => ApplyStep::IndexLost,
             Err(NeedsMemory(bytes)) => ApplyStep::NeedsMemory(bytes),
             Ok(Resolved::Missing(handles)) => ApplyStep::Missing { handles, needs_earlier: true },
             Ok(Resolved::Done(base)) => {
                 let keys = self.state.keys();
                 let outcome = self.state.apply(entry.index, &command, &base);
+                self.waiters.applied(&command, cx.turn.config.planted);
                 if let Command::Free { .. } = command {
                     self.freed_keys += keys - self.state.keys();
                 }
@@ -184,6 +189,7 @@ impl Native {
     pub(super) fn advance(&mut self, cx: &mut Context<'_, '_>) {
         self.answers.settle(&self.state, cx);
         self.keys.advance(&self.state, cx);
+        self.waiters.advance(&self.state, cx);
         self.state.warm(self.reads.applied(self.state.applied()).filter_map(key_of));
         while let Some(read) = self.reads.next_applied(self.state.applied()) {
             self.start(read, cx);
@@ -275,6 +281,8 @@ impl Native {
             self.keys.blocks_loaded(blocks);
         } else if load == lookups::LOAD {
             self.lookups.blocks_loaded(blocks);
+        } else if load == waiters::LOAD {
+            self.waiters.blocks_loaded(blocks);
         } else if let Some(mut reading) = self.loading.remove(&load) {
             self.loading_bytes -= reading.reserved;
             reading.pinned.add(blocks);
@@ -287,6 +295,7 @@ impl Native {
         // A load that has found the damage returns no blocks.
         self.keys = KeyExpiry::default();
         self.lookups.blocks_loaded(&[]);
+        self.waiters.end_all(cx);
         let loading = std::mem::take(&mut self.loading).into_values().map(|reading| reading.read);
         self.loading_bytes = 0;
         for read in loading.chain(self.deferred.drain(..).map(|(read, _)| read)).chain(self.reads.take_all())
@@ -300,9 +309,10 @@ impl Native {
         self.keys.restart();
     }
 
-    /// Whether a leader needs no tick. A client renews its session until it closes it.
+    /// Whether a leader needs no tick. A client renews its session until it closes it. A leader with waiters
+    /// has to notice soon that it is cut off.
     pub(super) fn is_idle(&self) -> bool {
-        self.state.sessions().next().is_none() && self.state.expiring_keys() == 0
+        self.state.sessions().next().is_none() && self.state.expiring_keys() == 0 && self.waiters.len() == 0
     }
 
     pub(super) fn tick(&mut self, raft: &mut Raft, may_propose: bool, now: Instant) {

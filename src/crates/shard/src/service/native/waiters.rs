@@ -1,0 +1,276 @@
+//! The waits that a leader keeps, by their keys; see [`crate::route::wait`].
+//!
+//! ```text
+//!   a new wait, or a write of its key ─► unchecked ─┬─► another mod revision: woken
+//!                           cold: blocks are loaded ┴─► the same: kept with the key's deadline ─► passed: woken
+//! ```
+//!
+//! Invariants:
+//! - A kept wait has the mod revision and the deadline that its key has in the applied state, or its key is
+//!   about to be checked. A needless wake-up only costs a read.
+//! - All waits belong to one term, and end with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use distribkv_base::ids::{Revision, ShardId, Term};
+use distribkv_base::planted::{Planted, PlantedBug};
+use distribkv_env::Instant;
+use distribkv_state::engine::table::{Block, BlockHandle};
+use distribkv_state::kv::{Command, KvState, Resolved};
+use distribkv_state::machine::Machine;
+
+use crate::route::parcel::Parcel;
+use crate::route::wait::{NUMBERS_MAX, Origin, WaitKind, WaitMessage, Wake};
+use crate::service::caller::Context;
+use crate::storage::files::cache::Pinned;
+use crate::storage::shared::BlocksFor;
+use crate::turn::Turn;
+
+/// The number of its loads, which no read reaches.
+pub(super) const LOAD: u64 = u64::MAX - 1;
+
+/// The memory of a wait without its key, if no other one shares the key.
+const WAIT_BYTES: usize = 1 << 10;
+/// The most keys that share a load.
+const LOAD_KEYS_MAX: usize = 32;
+/// The election timeouts after which a wait ends if its origin no longer lists it.
+const UNLISTED_TIMEOUTS_MAX: u32 = 4;
+
+type Id = (Origin, u64);
+
+#[derive(Default)]
+pub(crate) struct Waiters {
+    term: Term,
+    by_id: BTreeMap<Id, Waiter>,
+    by_key: BTreeMap<Bytes, AwaitedKey>,
+    deadlines: BTreeSet<(u64, Bytes)>,
+    unchecked: BTreeSet<Bytes>,
+    cold: BTreeSet<Bytes>,
+    /// The cold keys whose blocks are being loaded. They may need several loads.
+    warming: Vec<Bytes>,
+    pinned: Pinned,
+    is_loading: bool,
+    /// The next search for unlisted waits.
+    sweep_at: Instant,
+}
+
+struct Waiter {
+    key: Bytes,
+    listed_at: Instant,
+}
+
+struct AwaitedKey {
+    mod_revision: Revision,
+    deadline: Option<u64>,
+    ids: BTreeSet<Id>,
+}
+
+impl Waiters {
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(crate) fn receive(&mut self, message: WaitMessage, is_damaged: bool, cx: &mut Context<'_, '_>) {
+        self.follow_term(cx);
+        if is_damaged || !cx.raft.leads_in(self.term) {
+            return refuse(message, cx.turn);
+        }
+        let origin = message.origin;
+        match message.kind {
+            WaitKind::Add { number, key, mod_revision } => {
+                if let Err(cause) = self.add((origin, number), &key, mod_revision, cx) {
+                    send(cx.shard, origin, cause, vec![number], cx.turn);
+                }
+            }
+            WaitKind::Remove(number) => self.remove((origin, number), cx),
+            WaitKind::Keep(numbers) => {
+                let mut unknown = Vec::new();
+                for number in numbers {
+                    match self.by_id.get_mut(&(origin, number)) {
+                        Some(waiter) => waiter.listed_at = cx.turn.now,
+                        None if cx.turn.config.planted.is(PlantedBug::LostWakeUpNotRepeated) => {}
+                        None => unknown.push(number),
+                    }
+                }
+                send(cx.shard, origin, Wake::Lost, unknown, cx.turn);
+            }
+            WaitKind::Wake(..) => {}
+        }
+    }
+
+    fn add(&mut self, id: Id, key: &[u8], mod_revision: Revision, cx: &Context<'_, '_>) -> Result<(), Wake> {
+        if self.by_id.contains_key(&id) {
+            return Ok(());
+        }
+        // If the earlier waits are the outdated ones, they end before this one is added again.
+        if self.by_key.get(key).is_some_and(|awaited| awaited.mod_revision != mod_revision) {
+            return Err(Wake::Changed);
+        }
+        if !cx.storage.waiter_memory().is_none_or(|memory| memory.try_take(WAIT_BYTES + key.len())) {
+            return Err(Wake::Full);
+        }
+        // A slice would keep the whole input buffer of its link.
+        let key = Bytes::copy_from_slice(key);
+        let awaited = self.by_key.entry(key.clone()).or_insert_with(|| {
+            self.unchecked.insert(key.clone());
+            AwaitedKey { mod_revision, deadline: None, ids: BTreeSet::new() }
+        });
+        awaited.ids.insert(id);
+        self.by_id.insert(id, Waiter { key, listed_at: cx.turn.now });
+        Ok(())
+    }
+
+    fn remove(&mut self, id: Id, cx: &Context<'_, '_>) {
+        let Some(Waiter { key, .. }) = self.by_id.remove(&id) else { return };
+        if let Some(memory) = cx.storage.waiter_memory() {
+            memory.release(WAIT_BYTES + key.len());
+        }
+        let awaited = self.by_key.get_mut(&key).expect("each wait has its key");
+        awaited.ids.remove(&id);
+        if awaited.ids.is_empty() {
+            self.set_deadline(&key, None);
+            self.by_key.remove(&key);
+            self.unchecked.remove(&key);
+            self.cold.remove(&key);
+        }
+    }
+
+    /// Notes the awaited keys that an applied command may have changed.
+    pub(super) fn applied(&mut self, command: &Command, planted: Planted) {
+        if self.by_key.is_empty() || (planted.is(PlantedBug::ShortenedDeadlineMissed) && command.renews()) {
+            return;
+        }
+        command.visit_keys(|key| {
+            if let Some((key, _)) = self.by_key.get_key_value(key) {
+                self.unchecked.insert(key.clone());
+            }
+        });
+    }
+
+    /// Checks keys, and ends the waits that are over.
+    pub(super) fn advance(&mut self, state: &KvState, cx: &mut Context<'_, '_>) {
+        if self.by_id.is_empty() && self.warming.is_empty() {
+            return;
+        }
+        self.follow_term(cx);
+        let mut changed = BTreeSet::new();
+        while let Some(key) = self.unchecked.pop_first() {
+            if self.check(std::slice::from_ref(&key), state, &mut changed, cx).is_err() {
+                self.cold.insert(key);
+            }
+        }
+        self.check_cold(state, &mut changed, cx);
+        let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= state.clock_ms());
+        changed.extend(expired.map(|(_, key)| key.clone()));
+        let ids = changed.iter().flat_map(|key| &self.by_key[key].ids).copied().collect();
+        self.wake(ids, Wake::Changed, cx);
+
+        let (now, election) = (cx.turn.now, cx.turn.config.times.election());
+        if now >= self.sweep_at {
+            self.sweep_at = now + election;
+            let is_unlisted =
+                |waiter: &Waiter| now.since(waiter.listed_at) > election * UNLISTED_TIMEOUTS_MAX;
+            let ids = self.by_id.iter().filter(|(_, it)| is_unlisted(it)).map(|(id, _)| *id).collect();
+            self.wake(ids, Wake::Lost, cx);
+        }
+    }
+
+    /// Compares keys with their waits, or returns the blocks that this needs.
+    fn check(
+        &mut self,
+        keys: &[Bytes],
+        state: &KvState,
+        changed: &mut BTreeSet<Bytes>,
+        cx: &Context<'_, '_>,
+    ) -> Result<(), Vec<BlockHandle>> {
+        let base = match state.resolve_heads(keys, &mut cx.blocks(&self.pinned)) {
+            // The repair ends all waits.
+            _ if state.is_index_lost() => return Ok(()),
+            Resolved::Missing(handles) => return Err(handles),
+            Resolved::Done(base) => base,
+        };
+        for key in keys {
+            let (mod_revision, deadline) = state.mod_revision_and_deadline(key, &base);
+            if self.by_key.get(key).is_some_and(|awaited| awaited.mod_revision != mod_revision) {
+                changed.insert(key.clone());
+            }
+            self.set_deadline(key, deadline);
+        }
+        Ok(())
+    }
+
+    fn check_cold(&mut self, state: &KvState, changed: &mut BTreeSet<Bytes>, cx: &mut Context<'_, '_>) {
+        while !self.is_loading && self.warming.len() + self.cold.len() > 0 {
+            let mut keys = std::mem::take(&mut self.warming);
+            if keys.is_empty() {
+                keys.extend(std::iter::from_fn(|| self.cold.pop_first()).take(LOAD_KEYS_MAX));
+            }
+            match self.check(&keys, state, changed, cx) {
+                Ok(()) => self.pinned = Pinned::default(),
+                Err(handles) => {
+                    (self.warming, self.is_loading) = (keys, true);
+                    cx.load(BlocksFor::Read(LOAD), handles, None);
+                }
+            }
+        }
+    }
+
+    pub(super) fn blocks_loaded(&mut self, blocks: &[Block]) {
+        if std::mem::take(&mut self.is_loading) {
+            self.pinned.add(blocks);
+        }
+    }
+
+    fn set_deadline(&mut self, key: &Bytes, deadline: Option<u64>) {
+        let Some(awaited) = self.by_key.get_mut(key) else { return };
+        if let Some(old) = std::mem::replace(&mut awaited.deadline, deadline) {
+            self.deadlines.remove(&(old, key.clone()));
+        }
+        self.deadlines.extend(deadline.map(|deadline| (deadline, key.clone())));
+    }
+
+    fn follow_term(&mut self, cx: &mut Context<'_, '_>) {
+        if !cx.raft.leads_in(self.term) {
+            self.end_all(cx);
+            self.term = cx.raft.term();
+        }
+    }
+
+    /// Makes the next step end all waits, because another state has replaced the checked one.
+    pub(crate) fn invalidate(&mut self) {
+        self.term = Term(0);
+    }
+
+    pub(super) fn end_all(&mut self, cx: &mut Context<'_, '_>) {
+        self.wake(self.by_id.keys().copied().collect(), Wake::Lost, cx);
+        // A load that has found damage returns no blocks.
+        *self = Self::default();
+    }
+
+    fn wake(&mut self, mut ids: Vec<Id>, cause: Wake, cx: &mut Context<'_, '_>) {
+        ids.sort_unstable();
+        for part in ids.chunk_by(|a, b| a.0 == b.0).flat_map(|of_origin| of_origin.chunks(NUMBERS_MAX)) {
+            send(cx.shard, part[0].0, cause, part.iter().map(|(_, number)| *number).collect(), cx.turn);
+        }
+        for id in ids {
+            self.remove(id, cx);
+        }
+    }
+}
+
+/// Answers a message that has not reached a leader.
+pub(crate) fn refuse(message: WaitMessage, turn: &mut Turn<'_>) {
+    let numbers = match message.kind {
+        WaitKind::Add { number, .. } => vec![number],
+        WaitKind::Keep(numbers) => numbers,
+        WaitKind::Remove(_) | WaitKind::Wake(..) => return,
+    };
+    send(message.shard, message.origin, Wake::Lost, numbers, turn);
+}
+
+fn send(shard: ShardId, origin: Origin, cause: Wake, numbers: Vec<u64>, turn: &mut Turn<'_>) {
+    let message =
+        WaitMessage { from: turn.config.node(), shard, origin, kind: WaitKind::Wake(cause, numbers) };
+    turn.out.parcels.push((origin.node, Parcel::Wait(message)));
+}
