@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, Revision, ShardId};
 use distribkv_base::input::address::parse_endpoints;
 use distribkv_base::level::Level;
 use distribkv_base::planted::{Planted, PlantedBug};
@@ -26,6 +26,7 @@ use distribkv_shard::members::{Binding, Catalog, Member};
 use distribkv_shard::route::call::{Answered, Failure, Request};
 use distribkv_shard::route::hint::HintKind;
 use distribkv_shard::route::place::etcd_group;
+use distribkv_shard::route::wait::Wake;
 use distribkv_shard::{
     self as shard, Answering, BackupFacts, LaneStatus, ReplicaStatus, Runner, SnapshotAnswer, TableFailure,
     Wanted,
@@ -130,6 +131,10 @@ impl<E: Env> Store for NodeStore<E> {
 
     fn call(&self, shard: ShardId, request: Request, deadline: Instant) -> Answering {
         self.runner.call(shard, request, deadline)
+    }
+
+    async fn wait_for_key(&self, shard: ShardId, key: Bytes, mod_revision: Revision) -> Wake {
+        self.runner.wait_for_key(shard, key, mod_revision).await
     }
 
     fn pipeline(&self) -> NodePipeline<E> {

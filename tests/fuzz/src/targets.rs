@@ -597,6 +597,7 @@ fn read_frames(data: &[u8]) {
 pub fn grpc_frame(data: &[u8]) {
     let [method, cuts, rest @ ..] = data else { return };
     let method = match method {
+        200..208 => "Wait",
         208..224 => "Exchange",
         224..240 => "ShardBatch",
         240.. => "Batch",

@@ -18,7 +18,7 @@ use crate::processes::{Cluster, KVSERVER, Node, Process, free_port, get, put, wi
 const PIPELINE: &str = "/distribkv.v1.KV/Pipeline";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Writes, linearizable reads and administrative calls that never use the node's own policy.
-const GUARDED: [&str; 17] = [
+const GUARDED: [&str; 18] = [
     GET,
     PIPELINE,
     "/distribkv.v1.KV/Put",
@@ -26,6 +26,7 @@ const GUARDED: [&str; 17] = [
     "/distribkv.v1.KV/Scan",
     "/distribkv.v1.KV/ShardBatch",
     "/distribkv.v1.KV/Exchange",
+    "/distribkv.v1.KV/Wait",
     "/distribkv.v1.Maintenance/Backup",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Range",

@@ -50,6 +50,7 @@ pub fn request_of(path: &str, text: &str, id: i64) -> Option<Vec<u8>> {
     let leader = Some(election::LeaderKey { name: "app/x".into(), key: key.clone(), rev: 1, lease: 1 });
     Some(match (path.starts_with("/distribkv."), path.rsplit('/').next()?) {
         (true, "Get") => get(text).encode_to_vec(),
+        (true, "Wait") => v1::WaitRequest { key, timeout_ms: 1, ..Default::default() }.encode_to_vec(),
         (true, "Put") => put(text, "v").encode_to_vec(),
         (true, "Append") => v1::AppendRequest { key, ..Default::default() }.encode_to_vec(),
         (true, "Delete") => v1::DeleteRequest { key, ..Default::default() }.encode_to_vec(),

@@ -75,6 +75,7 @@ const (
 	KV_Exchange                       = "/distribkv.v1.KV/Exchange"
 	KV_Scan                           = "/distribkv.v1.KV/Scan"
 	KV_ShardBatch                     = "/distribkv.v1.KV/ShardBatch"
+	KV_Wait                           = "/distribkv.v1.KV/Wait"
 	KeepAliveRequest_Acknowledged     = 2 // uint64
 	KeepAliveRequest_Session          = 1 // uint64
 	KeyValue_CreateRevision           = 3 // uint64
@@ -158,4 +159,7 @@ const (
 	TxnRequest_Then                   = 3  // repeated Operation
 	TxnResponse_Results               = 3  // repeated OperationResult
 	TxnResponse_Succeeded             = 2  // bool
+	WaitRequest_Key                   = 1  // bytes
+	WaitRequest_ModRevision           = 2  // uint64
+	WaitRequest_TimeoutMs             = 3  // uint64
 )

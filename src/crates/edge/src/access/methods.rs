@@ -43,7 +43,8 @@ impl Requirement {
             )
             | Method::Scan
             | Method::Pipeline
-            | Method::Exchange => Self::User,
+            | Method::Exchange
+            | Method::Wait => Self::User,
             Method::Unary(Unary::Shard(SessionOpen | SessionKeepAlive | SessionClose)) => Self::Writer,
             Method::Unary(Unary::Shard(TransferLeadership) | Unary::Snapshot | Unary::ChangeMembers)
             | Method::Unary(Unary::ListKeyspaces | Unary::ChangeKeyspace | Unary::ImportKeys)
@@ -118,6 +119,7 @@ impl Method {
             Self::Scan
             | Self::Pipeline
             | Self::Exchange
+            | Self::Wait
             | Self::Backup
             | Self::BackupShards
             | Self::Etcd(Member(_) | Downgrade | Auth(AuthCall::AuthEnable | AuthCall::AuthDisable)) => false,
@@ -177,6 +179,7 @@ pub(crate) fn may_be_linearizable(method: Method) -> bool {
             | Method::Scan
             | Method::Pipeline
             | Method::Exchange
+            | Method::Wait
             | Method::Etcd(EtcdMethod::Kv(KvCall::Range | KvCall::Txn) | EtcdMethod::RangeStream)
     )
 }

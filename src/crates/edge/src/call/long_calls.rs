@@ -1,4 +1,4 @@
-//! Calls that may stay open for any time: streams such as Watch, and Lock and Campaign while they wait.
+//! Calls that may stay open for any time: streams such as Watch, and Wait, Lock and Campaign.
 //!
 //! They must not block the other calls of their connection, which may be the ones that they wait for. So they
 //! do not count towards its concurrent streams or its bytes in flight. Only their memory limits them, in a
@@ -26,6 +26,8 @@ use crate::scope::Scope;
 const STREAM_BYTES: usize = 20 << 10;
 /// The same for a Lock or Campaign call.
 const WAITER_BYTES: usize = 32 << 10;
+/// The same for a call of `KV.Wait`.
+const KEY_WAIT_BYTES: usize = 8 << 10;
 /// The memory of the task of any other call.
 pub(crate) const SHORT_CALL_BYTES: usize = 4 << 10;
 /// The memory that a call keeps of its request, as a multiple of the message. Keys and ranges repeat a name.
@@ -50,6 +52,7 @@ fn bytes_of(method: Method) -> Option<usize> {
             Some(STREAM_BYTES)
         }
         Method::Etcd(EtcdMethod::Lock(LockCall::Lock) | EtcdMethod::Election(Campaign)) => Some(WAITER_BYTES),
+        Method::Wait => Some(KEY_WAIT_BYTES),
         Method::Unary(_) | Method::Scan | Method::Backup | Method::BackupShards | Method::Etcd(_) => None,
     }
 }

@@ -16,7 +16,7 @@ use crate::grpc::method::Services;
 use crate::grpc::{EtcdMethod, Method, RawMessage, Status, Unary};
 use crate::limits::budget::CoreBudget;
 use crate::native::convert::request::{self, Bounds, ShardRequest};
-use crate::native::{answer_message, batch, exchange, shard_batch};
+use crate::native::{answer_message, batch, exchange, shard_batch, wait};
 use crate::scope::options::EtcdOptions;
 
 /// The methods whose messages become requests to one shard.
@@ -38,7 +38,7 @@ pub struct RequestBounds {
     pub encoding: Encoding,
 }
 
-/// Decodes a stream, received in these chunks, whose messages belong to `Batch`, `Exchange` or one of
+/// Decodes a stream, received in these chunks, whose messages belong to `Batch`, `Exchange`, `Wait` or one of
 /// [`UNARY_METHODS`]. Returns each request with its shard. The status is the one that a client would get.
 ///
 /// # Errors
@@ -107,6 +107,7 @@ fn decode_request(method: &str, message: RawMessage, bounds: &RequestBounds) -> 
     let shard_bounds = &Bounds { limits: &bounds.limits, shards: bounds.shards };
     match method {
         "Get" => request::get(read(message)?, shard_bounds),
+        "Wait" => wait::read_of(&read(message)?, shard_bounds),
         "Put" => request::put(read(message)?, shard_bounds),
         "Append" => request::append(read(message)?, shard_bounds),
         "Delete" => request::delete(read(message)?, shard_bounds),

@@ -352,6 +352,10 @@ pub(crate) async fn serve<E: Env, S: Store>(dispatcher: &Dispatcher<E, S>, budge
                 .data_service(|| native::exchange::serve(scope, budget, &caller, messages, reply, deadline))
                 .await
         }
+        Method::Wait => {
+            let ends = (messages, reply);
+            scope.data_service(|| native::wait::serve(scope, native, budget, &caller, ends, deadline)).await
+        }
         Method::HealthWatch => Box::pin(native::health::watch(scope, messages, reply, deadline)).await,
         Method::Reflection => {
             Box::pin(native::reflection::serve(scope, native, messages, reply, deadline)).await

@@ -59,6 +59,8 @@ pub(crate) enum Method {
     Pipeline,
     /// `distribkv.v1.KV/Exchange`.
     Exchange,
+    /// `distribkv.v1.KV/Wait`.
+    Wait,
     /// `distribkv.v1.Maintenance/Backup`.
     Backup,
     /// `distribkv.v1.Maintenance/BackupShards`.
@@ -156,6 +158,7 @@ impl Method {
             "/distribkv.v1.KV/Scan" => Some(Self::Scan),
             "/distribkv.v1.KV/Pipeline" => Some(Self::Pipeline),
             "/distribkv.v1.KV/Exchange" => Some(Self::Exchange),
+            "/distribkv.v1.KV/Wait" => Some(Self::Wait),
             "/distribkv.v1.Maintenance/Backup" => Some(Self::Backup),
             "/distribkv.v1.Maintenance/BackupShards" => Some(Self::BackupShards),
             "/grpc.health.v1.Health/Watch" => Some(Self::HealthWatch),

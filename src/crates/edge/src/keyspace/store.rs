@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, ShardId};
+use distribkv_base::ids::{ClusterId, CoreId, Instance, NodeId, Revision, ShardId};
 use distribkv_base::level::Level;
 use distribkv_base::planted::Planted;
 use distribkv_env::Instant;
@@ -27,6 +27,7 @@ use distribkv_shard::members::placement::{Announcements, Duty, Vote};
 use distribkv_shard::members::{Binding, Catalog};
 use distribkv_shard::route::call::{Answered, Consistency, Failure, Request, Witnessed};
 use distribkv_shard::route::place::{etcd_group, system_group};
+use distribkv_shard::route::wait::Wake;
 use distribkv_shard::{Finalization, LaneStatus, ReplicaStatus, ShardLeader, TableFailure};
 
 use super::published::Members;
@@ -47,6 +48,11 @@ pub trait Store: Clone + 'static {
 
     /// Sends a request to a shard, wherever its leader is.
     fn call(&self, shard: ShardId, request: Request, deadline: Instant) -> Self::Answering;
+    /// Waits until the mod revision of a key may differ from this one. The caller then reads the key.
+    #[doc(hidden)]
+    async fn wait_for_key(&self, _shard: ShardId, _key: Bytes, _mod_revision: Revision) -> Wake {
+        Wake::Lost
+    }
     /// Creates the state of a new Pipeline stream.
     fn pipeline(&self) -> Self::Pipeline;
     /// The cluster, this node, and the number of shards.

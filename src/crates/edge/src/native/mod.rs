@@ -47,6 +47,7 @@ pub(super) mod scan;
 mod session_ends;
 mod settings;
 pub(crate) mod shard_batch;
+pub(crate) mod wait;
 
 /// Answers to reads up to this size are sent even if the limits of bytes in flight are reached.
 const ANSWER_BYTES_SHORT: usize = 16 << 10;
@@ -58,6 +59,7 @@ pub(crate) struct Service {
     backups: Occupancy,
     /// One report of an archiver is stored at a time.
     archiver_turn: tokio::sync::Mutex<()>,
+    read_turns: wait::ReadTurns,
 }
 
 impl Service {
@@ -71,7 +73,12 @@ impl Service {
     }
 
     fn with(reflection: Rc<Reflection>) -> Self {
-        Self { reflection, backups: Occupancy::default(), archiver_turn: tokio::sync::Mutex::default() }
+        Self {
+            reflection,
+            backups: Occupancy::default(),
+            archiver_turn: tokio::sync::Mutex::default(),
+            read_turns: wait::ReadTurns::default(),
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl Topic {
             Method::Unary(unary) => Self::of_unary(unary),
             Method::Etcd(method) => Self::of_etcd(method),
             Method::Backup | Method::BackupShards => Some(Self::Snapshots),
-            Method::Scan | Method::Pipeline | Method::Exchange => None,
+            Method::Scan | Method::Pipeline | Method::Exchange | Method::Wait => None,
             Method::HealthWatch | Method::Reflection => None,
         }
     }
